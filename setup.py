@@ -22,9 +22,10 @@ FORMATS = [
     "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.2", "safetensors>=0.4.3", "tables>=3.10.1", "tensorstore>=0.1.71",
     "xarray>=2024.10", *ZARR,
 ]  # fmt: skip
+DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40"]
 TEST = [
-    "pytest>=8", "pytest-xdist>=3.5", "hypothesis>=6", "joblib>=1.4", "distributed>=2024.8", "nbclient>=0.10",
-    "ipykernel>=6.29", NVRTC, *PLOT, *FORMATS,
+    "pytest>=8", "pytest-xdist>=3.5", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
+    "ipykernel>=6.29", NVRTC, *PLOT, *FORMATS, *DASK, *RAY,
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older Numba: its LLVM spills registers.
@@ -49,6 +50,8 @@ setup(
         "cuda13": ["cupy-cuda13x>=14"],
         "plot": PLOT,
         "zarr": ZARR,
+        "dask": DASK,
+        "ray": RAY,
         "test": TEST,
         "docs": DOCS,
         "lint": ["ruff>=0.8", "mypy>=1.13"],

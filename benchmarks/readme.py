@@ -15,6 +15,7 @@ ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "benchmarks" / "results"
 PAGES = (ROOT / "README.md", ROOT / "docs" / "benchmarks.md")
 PART = re.compile(r"<!-- generated:(\w+) -->\n.*?<!-- /generated -->", re.DOTALL)
+NOT_ON_GPUS = "The speed on several GPUs has not been measured: that code has run on simulated GPUs only."
 
 
 def cell(value: object) -> str:
@@ -22,8 +23,11 @@ def cell(value: object) -> str:
 
 
 def table(name: str) -> str:
+    return markdown(json.loads((RESULTS / f"{name}.json").read_text()))
+
+
+def markdown(stored: dict) -> str:
     """The stored rows as a Markdown table, with machine and date below."""
-    stored = json.loads((RESULTS / f"{name}.json").read_text())
     rows = stored["rows"]
     lines = [" | ".join(rows[0]), " | ".join("---" for _ in rows[0])]
     lines += [" | ".join(cell(value) for value in row.values()) for row in rows]
@@ -93,6 +97,24 @@ def headline() -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in [lines[0], ("---",) * 3, *lines[1:]])
 
 
+def many_gpus() -> str:
+    """The speed-up by the number of GPUs, for the README."""
+    if not (path := RESULTS / "many_scaling_cuda.json").exists():
+        return NOT_ON_GPUS
+    stored, cases = json.loads(path.read_text()), {}
+    for row in stored["rows"]:
+        case = {name: row[name] for name in ("N", "D", "mask", "how")}
+        if row["devices"] > 1:
+            cases.setdefault(tuple(case.values()), case)[f"speed-up, {row['devices']} GPUs"] = row["speed-up"]
+    return markdown({**stored, "rows": list(cases.values())}) if cases else NOT_ON_GPUS
+
+
+def many_gpus_in_detail() -> str:
+    """All tables that ``gpu_many.py`` has stored for GPUs."""
+    names = (f"many_{part}_cuda" for part in ("scaling", "sharing", "long"))
+    return "\n\n".join(table(name) for name in names if (RESULTS / f"{name}.json").exists()) or NOT_ON_GPUS
+
+
 def plan() -> str:
     return f"```text\n{(RESULTS / 'plan.txt').read_text().rstrip()}\n```"
 
@@ -101,7 +123,7 @@ def render(text: str) -> str:
     def part(match: re.Match[str]) -> str:
         name = match[1]
         pairs = {"billion": ("billion_cpu", "billion_cuda"), "durability": ("durability_cpu", "durability_cuda")}
-        whole = {"plan": plan, "headline": headline}
+        whole = {"plan": plan, "headline": headline, "many_gpus": many_gpus, "many_gpus_in_detail": many_gpus_in_detail}
         body = whole[name]() if name in whole else beside(*pairs[name]) if name in pairs else table(name)
         return f"<!-- generated:{name} -->\n{body}\n<!-- /generated -->"
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .api import attention, log_sum_exp, plan, statistics
     from .biases import alibi, relative_bias
     from .calls.jobs import resume, status
+    from .calls.lanes import run_lane
     from .calls.options import Options
     from .distances import gaussian, laplacian
     from .files import open
@@ -58,6 +59,7 @@ _PUBLIC = {
         "StorageError",
     ),
     "calls.jobs": ("resume", "status"),
+    "calls.lanes": ("run_lane",),
     "calls.options": ("Options",),
     "planner": ("Plan",),
     "scoring.block_statistics": ("BlockStatistics", "merge"),
@@ -70,8 +72,8 @@ __all__ = [
     "ArgumentError", "BlockStatistics", "BudgetError", "CqsaError", "DeviceError", "ErrorReport", "JobBusyError",
     "JobStopped", "Mask", "Options", "Plan", "StorageError", "Tolerance", "__version__", "alibi", "attention",
     "block_sparse", "causal", "compare", "gaussian", "global_tokens", "laplacian", "lengths", "log_sum_exp",
-    "merge", "open", "plan", "relative_bias", "resume", "segments", "statistics", "status", "table", "verify",
-    "visible", "window",
+    "merge", "open", "plan", "relative_bias", "resume", "run_lane", "segments", "statistics", "status", "table",
+    "verify", "visible", "window",
 ]  # fmt: skip
 
 

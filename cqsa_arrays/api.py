@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .calls.batches import merged_batches
@@ -33,7 +33,7 @@ def attention(
     bias: Any = None,
     layout: str | None = None,
     memory: int | str | None = None,
-    device: str = "auto",
+    device: str | Sequence[str] = "auto",
     dtype: Any = None,
     out: Any = None,
     options: Options = DEFAULTS,
@@ -77,8 +77,10 @@ def attention(
         Memory budget in bytes, or as text such as "512MiB". It bounds what the call adds to the resident memory of the
         process, or the memory of the GPU that computes. Not counted are an ``out`` array, and the libraries and kernels
         that the first call loads. The default is half of the memory of the machine or GPU.
-    device : str, default "auto"
-        "cpu", "cuda" or "cuda:1". "auto" is the GPU that holds the arrays, or else the first GPU, or else the CPU.
+    device : str or list of str, default "auto"
+        "cpu", "cuda:1", or "cuda" for all equal GPUs, of which a short call uses the first. A list such as ["cuda:0",
+        "cuda:1"], or "cuda:0,cuda:1", names several that share the work. "auto" is the GPU that holds the arrays, or
+        else the first GPU, or else the CPU.
     dtype : dtype_like, optional
         Element type of the result. The default is that of ``q``.
     out : array or path, optional
@@ -149,7 +151,7 @@ def plan(
     bias: Any = None,
     layout: str | None = None,
     memory: int | str | None = None,
-    device: str = "auto",
+    device: str | Sequence[str] = "auto",
     dtype: Any = None,
     out: Any = None,
     options: Options = DEFAULTS,
@@ -227,7 +229,7 @@ def statistics(
     bias: Any = None,
     layout: str | None = None,
     memory: int | str | None = None,
-    device: str = "auto",
+    device: str | Sequence[str] = "auto",
     options: Options = DEFAULTS,
 ) -> BlockStatistics:
     """Compute attention over a part of the keys, as statistics that `merge` combines with those of the other parts.
@@ -307,7 +309,7 @@ def log_sum_exp(
     bias: Any = None,
     layout: str | None = None,
     memory: int | str | None = None,
-    device: str = "auto",
+    device: str | Sequence[str] = "auto",
     options: Options = DEFAULTS,
 ) -> Any:
     """Compute the logarithm of the sum of ``exp(score)`` over the keys that each query sees.

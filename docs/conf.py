@@ -13,6 +13,7 @@ from sphinx.application import Sphinx
 from sphinx.writers.html5 import HTML5Translator
 
 import cqsa_arrays.masks
+from cqsa_arrays.demo.lanes_plot import draw_lanes
 from cqsa_arrays.demo.mask_plot import draw_biases, draw_masks
 from cqsa_arrays.demo.plots import draw_cover
 
@@ -33,6 +34,7 @@ HERE = Path(__file__).parent
 (HERE / "_generated").mkdir(exist_ok=True)
 draw_cover(HERE / "_generated" / "causal.svg", mask=cqsa_arrays.causal())
 draw_cover(HERE / "_generated" / "window.svg", mask=cqsa_arrays.window(1, 1))
+draw_lanes(HERE / "_generated" / "lanes.svg")
 for name, masks in {
     "diagonals": ("causal()", "causal(offset=-8)", "window(7, 0)", "window(4, 4)"),
     "sequences": ("lengths(20)", "lengths(20, queries=24)", "segments(ids)", "segments(ids) & causal()"),
@@ -50,8 +52,11 @@ draw_biases(
 
 sys.path.insert(0, str(HERE.parent / "benchmarks"))
 import roofline  # noqa: E402
+import scaling  # noqa: E402
 
-roofline.draw(HERE / "_generated" / "roofline.svg", HERE.parent / "benchmarks" / "results" / "roofline_cpu.json")
+RESULTS = HERE.parent / "benchmarks" / "results"
+roofline.draw(HERE / "_generated" / "roofline.svg", RESULTS / "roofline_cpu.json")
+scaling.draw(HERE / "_generated" / "scaling.svg", RESULTS / "scaling.json")
 
 extensions = [
     "myst_parser",

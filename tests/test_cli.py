@@ -15,6 +15,7 @@ import termios
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import fields
 from pathlib import Path
 
 import h5py
@@ -24,6 +25,7 @@ from command_line import environment, run_command
 
 from cqsa_arrays import Options, alibi, attention, causal, lengths, relative_bias, segments, window
 from cqsa_arrays.durable import status
+from cqsa_arrays.engine import RunReport
 from cqsa_arrays.proof.verification import verify
 
 COMMAND = [sys.executable, "-c", "import sys; from cqsa_arrays.cli import main; sys.exit(main())"]
@@ -74,7 +76,7 @@ def test_attend_json_holds_the_plan_and_what_was_moved(command):
     done = command("attend in.h5 -o json.h5 --json --cover rectangular --offset 7")
     found = json.loads(done.out)
     assert done.code == 0
-    assert set(found) == {"out", "elapsed_s", "flops", "input_read_bytes", "state_moved_bytes", "plan"}
+    assert set(found) == {"out", "plan", *(field.name for field in fields(RunReport))}
     assert found["out"] == "json.h5"
     assert found["input_read_bytes"] >= 3 * 2 * 500 * 16 * 4
     assert found["plan"]["chosen"]["cover"] == "rectangular"

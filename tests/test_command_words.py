@@ -148,10 +148,9 @@ def test_every_option_with_a_value_says_its_default(name) -> None:
 
 @pytest.mark.parametrize("name", ALL)
 def test_examples_parse(name) -> None:
-    for line in COMMANDS[name].examples.splitlines():
-        words = line.partition(" > ")[0].split()
-        if words[0] == "cqsa":
-            assert build_parser().parse_args(words[1:]).command == name
+    lines = [line.partition(" > ")[0].split() for line in COMMANDS[name].examples.splitlines()]
+    parsed = [build_parser().parse_args(words[1:]).command for words in lines if words[0] == "cqsa"]
+    assert name in parsed
 
 
 def test_the_first_help_lists_every_command(command) -> None:

@@ -57,9 +57,9 @@ def without_cupy(monkeypatch) -> None:
 def test_other_names_are_refused(device, monkeypatch):
     made_up(monkeypatch, (9, 0))
     with pytest.raises(
-        cqsa.ArgumentError, match=r"^device: found .*; expected 'auto', 'cpu', 'cuda' or 'cuda:<number>'"
+        cqsa.ArgumentError, match=r"^device: found .*; expected 'auto', 'cpu', 'cuda', 'cuda:<number>' or a list"
     ):
-        resolve_device(device, set())
+        resolve_device(device, None)
 
 
 def test_each_name_finds_its_device(monkeypatch):
@@ -67,31 +67,29 @@ def test_each_name_finds_its_device(monkeypatch):
     first, second = gpus()
     assert first == Gpu(0, "made up", 80 << 30, (9, 0))
     assert (first.name, second.name) == ("cuda:0", "cuda:1")
-    found = {name: resolve_device(name, set()) for name in ("auto", "cpu", "cuda", "cuda:0", "cuda:1")}
+    found = {name: resolve_device(name, None) for name in ("auto", "cpu", "cuda", "cuda:0", "cuda:1")}
     assert found == {"auto": first, "cpu": None, "cuda": first, "cuda:0": first, "cuda:1": second}
 
 
 def test_arrays_on_a_gpu_decide(monkeypatch):
     made_up(monkeypatch, (9, 0), (8, 0))
     for device in ("auto", "cuda", "cuda:1"):
-        assert resolve_device(device, {1}) == gpus()[1]
+        assert resolve_device(device, 1) == gpus()[1]
     for device in ("cpu", "cuda:0"):
         with pytest.raises(
             cqsa.ArgumentError, match=f"device: found '{device}' with arrays on cuda:1; expected 'cuda:1'"
         ):
-            resolve_device(device, {1})
-    with pytest.raises(cqsa.ArgumentError, match=r"q, k, v, out: found arrays on cuda:0, cuda:1; expected .* one GPU"):
-        resolve_device("auto", {0, 1})
+            resolve_device(device, 1)
 
 
 def test_without_cupy_the_cpu_computes_and_a_gpu_is_refused_with_a_remedy(monkeypatch):
     without_cupy(monkeypatch)
     assert gpus() == []
-    assert resolve_device("auto", set()) is None
-    assert resolve_device("cpu", set()) is None
+    assert resolve_device("auto", None) is None
+    assert resolve_device("cpu", None) is None
     for device in ("cuda", "cuda:3"):
         with pytest.raises(cqsa.ArgumentError, match=r"without CuPy; .*pip install cupy-cuda13x.*device='cpu'"):
-            resolve_device(device, set())
+            resolve_device(device, None)
     x = np.ones((1, 1, 9, 4), "f4")
     with pytest.raises(cqsa.ArgumentError, match="without CuPy"):
         cqsa.attention(x, x, x, device="cuda")
@@ -101,25 +99,25 @@ def test_without_cupy_the_cpu_computes_and_a_gpu_is_refused_with_a_remedy(monkey
 def test_without_a_gpu_the_cpu_computes_and_the_reason_is_said(monkeypatch):
     made_up(monkeypatch, error=CUDARuntimeError("no driver"))
     assert gpus() == []
-    assert resolve_device("auto", set()) is None
+    assert resolve_device("auto", None) is None
     with pytest.raises(cqsa.DeviceError, match=r"cuda:0 was requested, .* no GPU: no driver\. Pass device='cpu'"):
-        resolve_device("cuda", set())
+        resolve_device("cuda", None)
     made_up(monkeypatch)
     with pytest.raises(cqsa.DeviceError, match=r"there is none\. Pass device='cpu'"):
-        resolve_device("cuda", set())
+        resolve_device("cuda", None)
 
 
 def test_a_gpu_that_is_not_there(monkeypatch):
     made_up(monkeypatch, (9, 0), (8, 0))
     with pytest.raises(cqsa.ArgumentError, match="found cuda:2; expected one of cuda:0, cuda:1"):
-        resolve_device("cuda:2", set())
+        resolve_device("cuda:2", None)
 
 
 def test_a_gpu_that_is_too_old(monkeypatch):
     made_up(monkeypatch, (7, 5))
-    assert resolve_device("auto", set()) is None
+    assert resolve_device("auto", None) is None
     with pytest.raises(cqsa.ArgumentError, match=r"compute capability 7\.5; expected 8\.0 or newer\. .*'cpu'"):
-        resolve_device("cuda", set())
+        resolve_device("cuda", None)
 
 
 def test_a_cupy_that_cannot_be_imported(monkeypatch, tmp_path):
@@ -129,9 +127,9 @@ def test_a_cupy_that_cannot_be_imported(monkeypatch, tmp_path):
     for name in [name for name in sys.modules if name.partition(".")[0] == "cupy"]:
         monkeypatch.delitem(sys.modules, name)
     assert gpus() == []
-    assert resolve_device("auto", set()) is None
+    assert resolve_device("auto", None) is None
     with pytest.raises(cqsa.CqsaError, match=r"libnvrtc\.so is missing"):
-        resolve_device("cuda", set())
+        resolve_device("cuda", None)
 
 
 def test_the_oldest_that_kernels_take_is_the_oldest_that_is_chosen():
@@ -145,10 +143,10 @@ def test_the_host_of_a_gpu_has_half_of_its_memory_unless_it_is_said(monkeypatch)
     gpu = Gpu(0, "made up", 80 << 30, (9, 0))
     monkeypatch.setattr(arguments, "machine_bytes", lambda: 100)
     for memory, host_memory, expected in ((None, None, 50), ("1GiB", None, 50), ("1GiB", 7, 7), (None, 7, 7)):
-        budget = arguments.resolve_budget(memory, cqsa.Options(host_memory=host_memory), None, gpu)
+        budget = arguments.resolve_budget(memory, cqsa.Options(host_memory=host_memory), None, (gpu,))
         assert budget.host_bytes == expected
         assert budget.memory_bytes == (40 << 30 if memory is None else 1 << 30)
-    assert arguments.resolve_budget("1GiB", cqsa.Options(), None, None).host_bytes is None
+    assert arguments.resolve_budget("1GiB", cqsa.Options(), None, ()).host_bytes is None
 
 
 # ---- models that are not here
@@ -176,8 +174,7 @@ def test_it_is_the_plan_of_that_gpu(monkeypatch):
     here = planned("cuda:h100", memory="64MiB", options=cqsa.Options(host_memory="4GiB"))
     monkeypatch.undo()
     gpu = Gpu(0, "NVIDIA H100 80GB HBM3", MODELS["h100"].total_bytes, (9, 0))
-    monkeypatch.setattr(arguments, "resolve_device", lambda *_: gpu)
-    monkeypatch.setattr(arguments, "planned_device", lambda *_: gpu)
+    monkeypatch.setattr(arguments, "resolve_devices", lambda *_, planned: (gpu,))
     there = planned("cuda", memory="64MiB", options=cqsa.Options(host_memory="4GiB"))
     assert (there.device, there.chosen, there.kernel) == ("cuda:0", here.chosen, here.kernel)
 
@@ -199,9 +196,9 @@ def test_a_gpu_where_none_is_is_a_model_that_is_named(monkeypatch):
 
 def test_a_gpu_that_is_here_is_planned_for(monkeypatch):
     made_up(monkeypatch, (9, 0))
-    assert devices.planned_device("cuda", set()) == gpus()[0]
+    assert devices.planned_device("cuda", None) == gpus()[0]
     with pytest.raises(cqsa.ArgumentError, match="found cuda:2; expected one of cuda:0"):
-        devices.planned_device("cuda:2", set())
+        devices.planned_device("cuda:2", None)
 
 
 def test_an_unknown_model_is_refused_with_those_that_are_known(monkeypatch):

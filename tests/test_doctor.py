@@ -41,7 +41,7 @@ def test_what_is_missing_comes_with_a_remedy(home, monkeypatch) -> None:
 def test_measured_rates_correct_expected_times_and_no_choice(home, capsys, monkeypatch) -> None:
     x = np.zeros((4, 20_000, 64), "f4")
     before = cqsa.plan(x, x, x, device="cpu", memory="64MiB")
-    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: 1e9)
+    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, 0.01))
     outcome = run_command(capsys, "doctor")
     assert outcome.code == 0
     assert "1 GFLOP/s" in outcome.out
@@ -55,7 +55,7 @@ def test_measured_rates_correct_expected_times_and_no_choice(home, capsys, monke
 
 
 def test_rates_that_cannot_be_kept(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: 1e9)
+    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, 0.01))
     assert "not kept" in run_command(capsys, "doctor").out
 
 
@@ -72,4 +72,24 @@ def test_a_damaged_file_counts_as_none(home) -> None:
     (file,) = home.rglob("speeds.json")
     file.write_bytes(file.read_bytes()[:-3])
     calibration.speeds.cache_clear()
+    assert calibration.speeds() == {}
+
+
+@pytest.mark.parametrize("durable", [False, True], ids=["call", "job"])
+def test_a_long_run_corrects_expected_times(home, monkeypatch, tmp_path, durable) -> None:
+    monkeypatch.setattr(calibration, "LEAST_BUSY_S", 0.0)
+    x = np.ones((2, 3000, 64), "f4")
+    cqsa.attention(x, x, x, device="cpu", out=tmp_path / "out.h5", options=cqsa.Options(durable=durable))
+    ((name, share),) = calibration.speeds().items()
+    assert name == calibration.name_of(None, "float32")
+    assert 0 < share < 10
+    calibration.remember({name: 1000 * share})
+    wrong = cqsa.plan(x, x, x, device="cpu").expected_s
+    cqsa.attention(x, x, x, device="cpu", out=tmp_path / "next.h5", options=cqsa.Options(durable=durable))
+    assert cqsa.plan(x, x, x, device="cpu").expected_s > 10 * wrong
+
+
+def test_a_short_run_says_nothing(home) -> None:
+    x = np.ones((2, 100, 64), "f4")
+    cqsa.attention(x, x, x, device="cpu")
     assert calibration.speeds() == {}

@@ -27,7 +27,7 @@ def prepared(*arrays: np.ndarray, **options) -> np.ndarray:
     for _ in range(2):
         # Memory that the third call takes again must not hold what it leaves out.
         cqsa.attention(*arrays, **options)[...] = np.nan
-    assert [one for one in repeated._KEPT.values() if one is not None], "not prepared"
+    assert [one for one in repeated._KEPT.values() if one.compute is not None], "not prepared"
     return cqsa.attention(*arrays, **options)
 
 
@@ -49,6 +49,7 @@ def test_any_call_has_the_bits_of_the_first(data) -> None:
                 {"causal": True},
                 {"mask": cqsa.window(20, 5)},
                 {"mask": cqsa.causal(offset=9)},
+                {"mask": cqsa.segments(np.arange(queries) // 9, np.arange(keys) // 9) & cqsa.causal()},
                 {"scale": -0.3},
                 {"scale": 2, "softcap": 3.0, "causal": True},
             ]
@@ -143,6 +144,25 @@ def test_few_kinds_are_kept(monkeypatch) -> None:
         x = np.ones((tokens, 2))
         cqsa.attention(x, x, x)
     assert len(repeated._KEPT) == 5
+
+
+def test_masks_are_compared_by_what_they_show() -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 60, 8))
+    for length in (10, 20):
+        found = prepared(q, k, v, mask=cqsa.segments(np.arange(60) // length))
+        assert np.array_equal(
+            found, cqsa.attention(q, k, v, mask=cqsa.segments(np.arange(60) // length), memory="1GiB")
+        )
+
+
+def test_large_masks_are_kept_only_while_there_is_room(monkeypatch) -> None:
+    monkeypatch.setattr(repeated, "MOST_BYTES", 100_000)
+    x = np.ones((1000, 2))
+    for length in range(2, 12):
+        for _ in range(2):
+            cqsa.attention(x, x, x, mask=cqsa.segments(np.arange(1000) // length))
+        assert sum(one.size_bytes for one in repeated._KEPT.values()) <= 100_000
+    assert repeated._KEPT
 
 
 @pytest.mark.parametrize("rows", [4, 100])

@@ -18,7 +18,7 @@ LAYERS = (
     ("engine",),
     ("durable",),
     ("calls",),
-    ("api", "biases", "distances", "files", "formulas", "masks", "errors"),
+    ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),
     ("testing",),
     ("demo",),

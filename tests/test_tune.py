@@ -35,7 +35,7 @@ def fastest_is(monkeypatch, wanted: int) -> list:
         tried[:] = plans
         return [1.0 if number == wanted else 2.0 for number in range(len(plans))]
 
-    monkeypatch.setattr(tuning, "_times", times)
+    monkeypatch.setattr(tuning, "seconds_of", times)
     return tried
 
 
@@ -80,7 +80,7 @@ def test_a_job_that_was_begun_keeps_its_plan(inputs, tmp_path, capsys, monkeypat
 
 
 def test_a_small_gain_changes_nothing(inputs, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(tuning, "_times", lambda job, plans: [1.0, *[0.98] * (len(plans) - 1)])
+    monkeypatch.setattr(tuning, "seconds_of", lambda job, plans: [1.0, *[0.98] * (len(plans) - 1)])
     said = run_command(capsys, "tune", inputs, "--memory", "2M").out
     assert "the usual plan stays" in said
 

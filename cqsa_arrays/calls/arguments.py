@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from numbers import Integral, Number
 from typing import Any
@@ -24,7 +26,7 @@ from ..storage import (
     overlaps_itself,
     refuse_mask,
 )
-from ..system.devices import Gpu, planned_device, resolve_device
+from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
 from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.trace import is_timeline
@@ -114,15 +116,16 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
     return found
 
 
-def computing_device(device: object, inputs: Inputs, out: object, *, dry_run: bool) -> Gpu | None:
-    """Return the GPU that computes, or None for the CPU. By default it is the GPU that holds the arrays.
+def computing_devices(device: object, inputs: Inputs, out: object, *, dry_run: bool) -> tuple[Gpu, ...]:
+    """Return the GPUs that compute, none for the CPU. By default it is the GPU that holds ``out``, or else inputs.
 
     In a ``dry_run`` it may be a GPU model that this machine lacks.
     """
-    arrays_on = {source.device_index for source in inputs.named.values() if isinstance(source, DeviceSource)}
+    sources = (source for source in inputs.named.values() if isinstance(source, DeviceSource))
+    here = next((source.device_index for source in sources), None)
     if hasattr(out, "__cuda_array_interface__"):
-        arrays_on.add(out.device.id if hasattr(out, "device") and hasattr(out.device, "id") else 0)
-    return planned_device(device, arrays_on) if dry_run else resolve_device(device, arrays_on)
+        here = out.device.id if hasattr(out, "device") and hasattr(out.device, "id") else 0
+    return resolve_devices(device, here, planned=dry_run)
 
 
 def check_options(options: object) -> None:
@@ -134,7 +137,9 @@ def check_options(options: object) -> None:
         raise ArgumentError("cover", shown(options.cover), f"one of {', '.join(COVERS)}", remedy)
     check_locking(options.locking)
     check_depth(options.check_inputs)
-    whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
+    if options.lanes is not None:
+        whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
+    whole_number(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
     for name in ("checkpoint_s", "max_time_s"):
         if getattr(options, name) is not None:
             parse_seconds(getattr(options, name), name)
@@ -216,22 +221,26 @@ def whole_number(value: Any, argument: str, least: int, remedy: str, most: int |
     raise ArgumentError(argument, shown(value), f"a whole number, at least {least}", remedy)
 
 
-def resolve_budget(memory: int | str | None, options: Options, out: Any, gpu: Gpu | None) -> Budget:
+def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: Sequence[Gpu]) -> Budget:
     """Return the memory budget, and the directory for states that do not fit in it.
 
-    On the CPU, the smaller of ``memory`` and ``host_memory`` counts. On a GPU, ``memory`` bounds the GPU and
-    ``host_memory`` its host, by default to half of the host's memory.
+    On the CPU, the smaller of ``memory`` and ``host_memory`` counts. ``memory`` bounds each of several GPUs, and
+    ``host_memory`` their host, by default to half of the host's memory.
     """
     limits = {"memory": memory, "host_memory": options.host_memory}
     given = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
     scratch = _scratch(options, out)
     host_total, whose = _host_memory()
-    host_bytes = given.pop("host_memory", int(host_total * DEFAULT_SHARE)) if gpu else None
+    host_bytes = given.pop("host_memory", int(host_total * DEFAULT_SHARE)) if gpus else None
     if given:
         name = min(given, key=lambda name: given[name])
-        return Budget(given[name], Choice(name, limits[name]), scratch, host_bytes)
-    total, whose = (gpu.total_bytes, f"{gpu.name}'s") if gpu else (host_total, whose)
-    return Budget(int(total * DEFAULT_SHARE), f"half of {whose} {format_bytes(total)}", scratch, host_bytes)
+        return Budget(given[name], Choice(name, limits[name]), scratch, host_bytes, max(1, len(gpus)))
+    if not gpus:
+        return Budget(int(host_total * DEFAULT_SHARE), f"half of {whose} {format_bytes(host_total)}", scratch)
+    total_bytes, uses = gpus[0].total_bytes, max(Counter(gpu.name for gpu in gpus).values())
+    share = "half" if uses == 1 else f"1/{2 * uses}"
+    origin = f"{share} of {gpus[0].name}'s {format_bytes(total_bytes)}"
+    return Budget(int(total_bytes * DEFAULT_SHARE) // uses, origin, scratch, host_bytes, len(gpus))
 
 
 def _host_memory() -> tuple[int, str]:
@@ -276,9 +285,31 @@ def compute_dtype(dtype: np.dtype) -> str:
     return "float64" if dtype == np.float64 else "float32"
 
 
+def shared_problem(inputs: Inputs, problem: Problem) -> Problem:
+    """Return ``problem`` for several GPUs: each copies what it needs, also of arrays on a GPU."""
+    named = {name: replace(operand, in_place=False) for name, operand in problem.named.items()}
+    q, k, v, bias = (named.get(name) for name in ("q", "k", "v", "bias"))
+    assert q is not None
+    assert k is not None
+    assert v is not None
+    for source in inputs.named.values():
+        check_copied(source)
+    return replace(problem, q=q, k=k, v=v, bias=bias, result=result_of_lanes(problem.result))
+
+
+def check_copied(source: TokenSource) -> None:
+    """Raise ArgumentError if ``source`` is on a GPU, and no other GPU can copy from it."""
+    if isinstance(source, DeviceSource) and not source.in_order:
+        remedy = "Pass cupy.ascontiguousarray of it."
+        raise ArgumentError("q, k, v", f"{source.description}, with tokens out of order", "an array in order", remedy)
+
+
 def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     """Describe one input to the planner. A GPU reads elements as stored, and uses arrays in its memory in place."""
-    in_place = isinstance(source, DeviceSource) if gpu else source.in_place and source.dtype.name == compute
+    on_gpu = isinstance(source, DeviceSource) and gpu is not None and source.device_index == gpu.index
+    if gpu is not None and not on_gpu:
+        check_copied(source)
+    in_place = on_gpu if gpu else source.in_place and source.dtype.name == compute
     read_as = source.dtype if gpu else np.dtype(compute)
     return Operand(
         source.shape, source.dtype.name, source.dtype.itemsize, in_place, source.token_major,

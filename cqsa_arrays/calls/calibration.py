@@ -1,18 +1,21 @@
 """What was measured on this machine, kept in ``~/.cache/cqsa_arrays`` for each version of the package.
 
-``cqsa doctor`` measures how fast it is beside the rates by which plans are chosen. That corrects expected times, never
-a choice. ``cqsa tune`` tries the plans of one problem, and the fastest is chosen from then on.
+``cqsa doctor`` measures how fast it is beside the rates by which plans are chosen, and so does each long run. That
+corrects expected times, never a choice. ``cqsa tune`` tries the plans of one problem, and the fastest is chosen from
+then on.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
+from ..engine import RunReport
 from ..kernels.cpu.processor import processor_name, this_instruction_set
 from ..planner import Budget, Machine, Plan, Problem, Rates, expected_s
 from ..system.codefiles import CodeFile, home_folder
@@ -21,6 +24,8 @@ from ..system.gpu_models import model_key
 from ..version import __version__
 
 FOLDER = "~/.cache/cqsa_arrays"
+# Shorter runs say little about a machine; what changes less is not written again.
+LEAST_BUSY_S, LEAST_ROWS, LEAST_CHANGE = 3.0, 1000, 0.1
 
 
 def _file(name: str) -> CodeFile:
@@ -36,7 +41,7 @@ def name_of(gpu: Gpu | None, dtype: str) -> str:
 
 @lru_cache(maxsize=1)
 def speeds() -> Mapping[str, float]:
-    """Return the measured rates, as shares of those that plans assume; none if nothing was measured."""
+    """Return how fast devices are beside what plans assume, by ``name_of``; nothing if nothing was measured."""
     try:
         found = json.loads(_file("speeds.json").load() or b"{}")
     except ValueError:
@@ -46,32 +51,47 @@ def speeds() -> Mapping[str, float]:
 
 def remember(measured: Mapping[str, float]) -> bool:
     """Keep ``measured`` shares, by ``name_of``, for later processes and this one. Return whether that was possible."""
+    speeds.cache_clear()  # other processes may have measured some
     kept = _file("speeds.json").save(json.dumps({**speeds(), **measured}).encode())
     speeds.cache_clear()
     return kept
 
 
+def learn(plan: Plan, gpu: Gpu | None, report: RunReport) -> None:
+    """Remember how fast the device has computed a long run, unless it waited for a disk or shared the machine."""
+    problem = plan.problem
+    alone = plan.lanes == 1 and (gpu is None or not problem.on_disk_bytes)
+    if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
+        return
+    name, share = _device_of(plan, gpu), speed_of(plan, gpu, report)
+    if abs(share / speeds().get(name, math.inf) - 1) > LEAST_CHANGE:
+        remember({name: share})
+
+
+def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
+    """Return how fast the device has computed the pairs of a run, as a share of what plans assume."""
+    problem, rates = plan.problem, Rates()
+    if gpu is None:
+        threads, rows = plan.chosen.residency.threads, problem.batch * problem.query_heads * problem.query_tokens
+        merge_s = rows * problem.state.row_bytes / rates.merged_bytes / threads
+        pair_s = rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s / problem.pairs
+    else:
+        pair_s = rates.device_s(problem.q.dtype, problem.flops_per_pair)
+    return report.computed_pairs * pair_s / report.busy_s
+
+
+def _device_of(plan: Plan, gpu: Gpu | None) -> str:
+    return name_of(gpu, plan.problem.compute_dtype if gpu is None else plan.problem.q.dtype)
+
+
 def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
     """Return ``plan`` with the times that it is expected to take by what was measured."""
-    rates = _measured(machine.rates, gpu) if speeds() else machine.rates
-    if rates == machine.rates:
+    share = speeds().get(_device_of(plan, gpu))
+    if share is None:
         return plan
+    rates = machine.rates.computing(share)
     machine, both = replace(machine, rates=rates), (plan.chosen, plan.alternative)
     return replace(plan, measured_s=tuple(expected_s(plan.problem, one, machine) for one in both if one is not None))
-
-
-def _measured(rates: Rates, gpu: Gpu | None) -> Rates:
-    """Return ``rates`` as they were measured on this machine, where they were."""
-
-    def share(dtype: str) -> float:
-        return speeds().get(name_of(gpu, dtype), 1.0)
-
-    if gpu is not None:
-        return replace(rates, device_flops=tuple((dtype, rate * share(dtype)) for dtype, rate in rates.device_flops))
-    return replace(
-        rates, float32_flops_per_thread=rates.float32_flops_per_thread * share("float32"),
-        float64_flops_per_thread=rates.float64_flops_per_thread * share("float64"),
-    )  # fmt: skip
 
 
 @lru_cache(maxsize=1)

@@ -14,18 +14,16 @@ from typing import Any
 import numpy as np
 
 from ..kernels.cpu.processor import processor_name, this_instruction_set
-from ..planner import Rates
 from ..system.devices import CUPY_WHEELS, MIN_CAPABILITY, Gpu, gpus, why_no_gpu
 from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.units import format_bytes
 from ..version import __version__
 from . import arguments
-from .calibration import FOLDER, name_of, remember
+from .calibration import FOLDER, name_of, remember, speed_of
 from .job import Request, compute, prepared
-from .options import Options
 
 # Extras for users; the others are for work on the package itself.
-EXTRAS = {"plot": "pictures", "zarr": "Zarr stores"}
+EXTRAS = {"plot": "pictures", "zarr": "Zarr stores", "dask": "Dask clusters", "ray": "Ray clusters"}
 _FAST = {"avx512": "AVX-512", "avx2": "AVX2", "neon": "Neon"}
 
 
@@ -109,19 +107,14 @@ def _packages() -> Iterator[Finding]:
 
 
 def _rates() -> Iterator[Finding]:
-    """Measure rates of attention, and keep them: expected times are corrected by them from then on."""
-    rates, threads, shares = Rates(), arguments.machine(Options(), None).threads, {}
-    cpu = {"float32": rates.float32_flops_per_thread, "float64": rates.float64_flops_per_thread}
-    devices: list[tuple[Gpu | None, dict[str, float]]] = [
-        (None, {dtype: threads * rate for dtype, rate in cpu.items()}),
-        *((gpu, dict(rates.device_flops)) for gpu in gpus() if gpu.capability >= MIN_CAPABILITY),
-    ]
-    for gpu, assumed in devices:
-        for dtype, expected in assumed.items():
-            rate = _rate(gpu, dtype)
-            shares[name_of(gpu, dtype)] = rate / expected
+    """Measure how fast the devices compute, and keep it: expected times are corrected by that from then on."""
+    shares, usable = {}, [gpu for gpu in gpus() if gpu.capability >= MIN_CAPABILITY]
+    for gpu, dtypes in ((None, ("float32", "float64")), *((gpu, arguments.FLOATS) for gpu in usable)):
+        for dtype in dtypes:
+            rate, share = _rate(gpu, dtype)
+            shares[name_of(gpu, dtype)] = share
             device = "cpu" if gpu is None else gpu.name
-            text = f"{rate / 1e9:,.0f} GFLOP/s, {rate / expected:.0%} of what plans assume"
+            text = f"{rate / 1e9:,.0f} GFLOP/s, {share:.0%} of what plans assume"
             yield Finding(f"{device}, {dtype}", text, number=rate)
     if remember(shares):
         yield Finding("rates", "kept: plans show the times that follow from them")
@@ -129,11 +122,11 @@ def _rates() -> Iterator[Finding]:
         yield Finding("rates", f"not kept, because {FOLDER} cannot be written")
 
 
-def _rate(gpu: Gpu | None, dtype: str) -> float:
-    """Return the operations per second of a call with 8 heads, the best of a few."""
+def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, float]:
+    """Return the operations per second of a call with 8 heads, the best of a few, and its ``speed_of``."""
     import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 
-    tokens, device = (1024, "cpu") if gpu is None else (8192, gpu.name)
+    tokens, device = (2048, "cpu") if gpu is None else (1 << 16, gpu.name)
     array: Any = np.random.default_rng(0).standard_normal((8, tokens, 64), "f4").astype(dtype)
     if gpu is not None:
         import cupy
@@ -141,4 +134,5 @@ def _rate(gpu: Gpu | None, dtype: str) -> float:
         with cupy.cuda.Device(gpu.index):
             array = cupy.asarray(array)
     with prepared(Request(q=array, k=array, v=array, device=device)) as job:
-        return max(compute(job)[1].rate for _ in range(4))
+        best = min((compute(job)[1] for _ in range(4)), key=lambda report: report.elapsed_s)
+        return best.rate, speed_of(job.plan, gpu, best)

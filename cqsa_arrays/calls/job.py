@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -24,17 +24,10 @@ from ..engine import (
     make_ready,
     run_lanes,
 )
-from ..kernels.cpu.processor import this_instruction_set
-from ..kernels.cuda.variants import variant_for
 from ..planner import (
-    Budget,
     Plan,
     Problem,
     Result,
-    adopt_plan,
-    choose,
-    durability,
-    lanes_of,
     output_block_rows,
 )
 from ..scoring.attention import Attention
@@ -43,6 +36,7 @@ from ..scoring.distance import DistanceBias
 from ..scoring.mask import Mask
 from ..storage import (
     ArraySink,
+    DeviceSource,
     DiskArray,
     Locking,
     OutputFile,
@@ -57,21 +51,20 @@ from ..storage import (
     with_dimensions,
 )
 from ..system.devices import Gpu
-from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
+from ..system.errors import ArgumentError, DeviceMemoryError
 from ..system.maps import allocate
 from ..system.trace import recorded
-from ..system.units import format_bytes, parse_seconds
-from ..system.wording import Choice
 from . import arguments, scores
-from .calibration import calibrated, tuned
+from .calibration import learn
 from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
+from .plans import plan_for, smaller_plan, with_lanes
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has as many heads.
 MANY_HEADS = 1024
-# Share of a device's free memory that a smaller plan may use. The driver needs the rest.
-FREE_SHARE = 0.9
+# Whoever asks for "cuda" gets all equal GPUs if one would need longer than this.
+WORTH_SHARING_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +83,7 @@ class Request:
     pairs: Any = None  # the array of a job that is resumed, beside its mask and its bias by distance
     layout: str | None = None
     memory: int | str | None = None
-    device: str = "auto"
+    device: str | Sequence[str] = "auto"
     dtype: Any = None
     out: Any = None
     options: Options = field(default_factory=Options)
@@ -108,13 +101,18 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A checked request with its open inputs, the GPU that computes (None for the CPU) and the plan."""
+    """A checked request with its open inputs, the GPUs that compute (none for the CPU) and the plan."""
 
     request: Request
     inputs: Inputs
-    gpu: Gpu | None
+    gpus: tuple[Gpu, ...]
     plan: Plan
     began: float  # time.monotonic() at the start of the call
+
+    @property
+    def gpu(self) -> Gpu | None:
+        """The first GPU, which the others are like; None if the CPU computes."""
+        return self.gpus[0] if self.gpus else None
 
 
 @contextmanager
@@ -138,21 +136,36 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
             _warn_of_many_heads(*inputs.q.shape[1:3])
         if request.options.durable:
             arguments.check_durable_inputs(inputs)
-        gpu = arguments.computing_device(request.device, inputs, request.out, dry_run=request.dry_run)
+        gpus = arguments.computing_devices(request.device, inputs, request.out, dry_run=request.dry_run)
+        gpu = gpus[0] if gpus else None
         result = _statistics_result(inputs) if as_statistics else _result(inputs, request)
         result = _locate(result, gpu, _stays_on_device(request))
-        if request.options.lanes > 1:
+        if (request.options.lanes or 1) > 1:
             result = arguments.result_of_lanes(result)
         problem = arguments.build_problem(inputs, result, attention, gpu)
         if not as_statistics:  # those of a part of the keys may be empty
             arguments.check_visible(problem)
-        budget = arguments.resolve_budget(request.memory, request.options, request.out, gpu)
-        plan = _plan(problem, budget, request.options, gpu, begun=_is_begun(request))
-        plan = with_lanes(plan, request.options, gpu)
-        job = Job(request, inputs, gpu, plan, began)
+        alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
+        job = _planned(request, inputs, problem, gpus[:1] if alone else gpus, began)
+        if request.device == "cuda" and len(gpus) > 1 and not as_statistics and job.plan.expected_s > WORTH_SHARING_S:
+            job = _planned(request, inputs, problem, gpus, began)
         if request.out is None and not as_statistics:
             check_like(_empty(job, (1, 1, 1, 1), _dtype(job)), request.q)
         yield job
+
+
+def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu, ...], began: float) -> Job:
+    """Return the job with its plan. Several GPUs share its lanes, of which each has at least one."""
+    gpu, options = gpus[0] if gpus else None, request.options
+    lanes = max(options.lanes or 1, len(gpus))
+    if len(gpus) > 1:
+        problem = arguments.shared_problem(inputs, problem)
+    budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
+    plan = plan_for(problem, budget, options, gpu, lanes, begun=_is_begun(request))
+    plan = with_lanes(plan, options, gpu, lanes)
+    if len(gpus) > 1:
+        plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
+    return Job(request, inputs, gpus, plan, began)
 
 
 def _is_begun(request: Request) -> bool:
@@ -194,16 +207,6 @@ def _warn_of_many_heads(heads: int, tokens: int) -> None:
         )  # fmt: skip
 
 
-def with_lanes(plan: Plan, options: Options, gpu: Gpu | None, lanes: int | None = None) -> Plan:
-    """Return ``plan`` divided into ``lanes``, by default those of ``options``, and with commits if it is durable."""
-    lanes = lanes_of(plan.problem, plan.chosen, int(options.lanes if lanes is None else lanes))
-    if not options.durable:
-        return replace(plan, lanes=lanes)
-    rates = arguments.machine(options, gpu).rates
-    interval_s = None if options.checkpoint_s is None else parse_seconds(options.checkpoint_s, "checkpoint_s")
-    return replace(plan, lanes=lanes, durability=durability(plan.problem, plan.chosen, rates, lanes, interval_s))
-
-
 def _locate(result: Result, gpu: Gpu | None, stays: bool) -> Result:
     """Return ``result`` marked as on the GPU if it ``stays`` there. Otherwise a GPU cannot keep states in it."""
     if gpu is None:
@@ -215,38 +218,6 @@ def _stays_on_device(request: Request) -> bool:
     """Return whether the result is an array on the GPU: because ``out`` is, or without ``out``, because ``q`` is."""
     model = request.q if request.out is None else request.out
     return hasattr(model, "__cuda_array_interface__")
-
-
-def _plan(problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, *, begun: bool = False) -> Plan:
-    """Choose a plan. That of a job that was ``begun`` is known: what was tuned since then does not count."""
-    machine, chunks = arguments.machine(options, gpu), arguments.resolve_chunks(options)
-    try:
-        plan = choose(
-            problem, budget, machine, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
-            durable=options.durable,
-        )  # fmt: skip
-        free = options.cover == "auto" and chunks is None and options.lanes == 1 and not begun
-        if free and (choices := tuned(problem, budget, machine, gpu)):
-            reason = "the fastest that cqsa tune has tried"
-            plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)
-        return with_kernel(calibrated(plan, machine, gpu), gpu)
-    except BudgetError as error:
-        # The result could go to a file instead, but statistics cannot.
-        if problem.result.place != "new array" or problem.result.row_scalars:
-            raise
-        size = format_bytes(problem.output_bytes)
-        place = Choice("out", "out.h5")
-        raise BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.") from None
-
-
-def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
-    """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
-    if gpu is None:
-        return replace(plan, arithmetic=this_instruction_set())
-    p, (major, minor) = plan.problem, gpu.capability
-    rows = plan.chosen.residency.rows_per_key_head
-    kernel = variant_for(p.q.dtype, p.head_dim, p.value_dim, gpu.capability, p.attention, pairs=p.bias_dtype, rows=rows)
-    return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {kernel.source}")
 
 
 def _statistics_result(inputs: Inputs) -> Result:
@@ -349,19 +320,15 @@ def _run(job: Job, results: OutputResults | StatisticsResults) -> RunReport:
     progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
     with closing(progress), closing(results):
         plan = job.plan
+        if len(job.gpus) > 1:  # whose threads do not know the streams of the caller
+            for source in job.inputs.named.values():
+                if isinstance(source, DeviceSource):
+                    source.wait()
         while True:
             try:
-                return run_lanes(plan, job.inputs, results, progress)
+                report = run_lanes(plan, job.inputs, results, progress)
             except DeviceMemoryError as error:  # raised before anything is computed
-                plan = smaller_plan(plan, error, job)
-
-
-def smaller_plan(plan: Plan, error: DeviceMemoryError, job: Job) -> Plan:
-    """Return a plan for the memory that is free on the device. Raises ``error`` if that is not less than planned."""
-    free = int(error.free_bytes * FREE_SHARE)
-    if free >= plan.memory_bytes:
-        raise error
-    budget = replace(plan.budget, memory_bytes=free, origin=f"what {plan.device} had left")
-    smaller = replace(_plan(plan.problem, budget, job.request.options, job.gpu), lanes=plan.lanes)
-    logger.info("%s Going on with a smaller plan of %s.", error, format_bytes(smaller.memory_bytes))
-    return smaller
+                plan = smaller_plan(plan, error, job.request.options, job.gpu)
+            else:
+                learn(plan, job.gpu, report)
+                return report

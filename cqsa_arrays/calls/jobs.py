@@ -46,7 +46,7 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
     >>> cqsa.status("out.h5")
     <JobStatus 'out.h5': 100.00% done, finished>
     """
-    path = _output_path(out)
+    path = output_path(out)
     folder = JobFolder(path)
     while True:  # another process may start or finish the job between these checks
         if folder.exists:
@@ -123,7 +123,7 @@ def resume(
     >>> cqsa.resume("long.h5", max_time="8h").shape
     (100, 16)
     """
-    path = _output_path(out)
+    path = output_path(out)
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
     check_depth(check_inputs)
     options = Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
@@ -136,7 +136,7 @@ def resume(
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it
                 raise
-    return dataset_in(path, "/out", argument="out")
+    return dataset_in(path, "/out", locking=False, argument="out")
 
 
 def finished(out: str | os.PathLike[str]) -> JobStatus | None:
@@ -145,8 +145,10 @@ def finished(out: str | os.PathLike[str]) -> JobStatus | None:
     Removes files left behind by runs that were killed just before they ended. Raises ArgumentError if no job has
     written the file.
     """
-    path = _output_path(out)
+    path = output_path(out)
     folder = JobFolder(path)
+    if not (folder.exists or os.path.exists(path)):
+        folder.refresh()
     if folder.exists or not os.path.exists(path):
         return None
     found = status(path)
@@ -157,7 +159,7 @@ def finished(out: str | os.PathLike[str]) -> JobStatus | None:
     return found
 
 
-def _output_path(out: str | os.PathLike[str]) -> str:
+def output_path(out: str | os.PathLike[str]) -> str:
     """Return ``out`` as text. Raises ArgumentError if it is not a path, or is one of the job's own files."""
     try:
         path = os.fsdecode(out)

@@ -41,9 +41,13 @@ class Options:
         Whether to run a job that can be resumed; ``out`` must be a path. The job commits its progress to the folder
         ``out + ".job"``. After an interruption, the same call continues from the last commit. Ctrl-C commits first; a
         second Ctrl-C stops at once.
-    lanes : int, default 1
+    lanes : int, optional
         Number of independent shares of the work. Several processes may compute the lanes of one durable job at the same
-        time. The bits of the result depend on this number.
+        time. The bits of the result depend on this number. The default is one for each GPU, or that of the job that is
+        continued. There may be fewer than asked for, if the work of a lane would be too small.
+    cpu_lanes : int, default 0
+        How many of the lanes of a durable job on a GPU are for processors: the last ones. Workers compute them with
+        ``run_lane(out, device="cpu")``, and nobody else does.
     checkpoint_s : float or str, optional
         Time between commits, in seconds or as text such as "10min". By default commits take at most 3 % of the time.
     max_time_s : float or str, optional
@@ -75,7 +79,8 @@ class Options:
     locking: bool | str | None = None
     progress: bool = False
     durable: bool = False
-    lanes: int = 1
+    lanes: int | None = None
+    cpu_lanes: int = 0
     checkpoint_s: float | str | None = None
     max_time_s: float | str | None = None
     restart: bool = False

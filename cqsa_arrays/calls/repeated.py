@@ -9,26 +9,34 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Hashable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..kernels.cpu.segments import LEAST_KEYS
-from ..scoring.masks import BandMask
+from ..scoring.masks import BandMask, Pieces
 from ..scoring.ranges import Range
 from ..scoring.score import DotProduct
 from .job import Job
 
 # Calls of more operations, which take about 0.1 s, are jobs of their own: those can be interrupted and show progress.
-MOST_FLOPS, LEAST_FLOPS_PER_PAIR = 10**10, 100
-# What a kind of calls may keep, and how many kinds are kept; the oldest is forgotten.
-MOST_BYTES, MOST_KINDS = 1 << 20, 256
+MOST_FLOPS, LEAST_FLOPS_PER_PAIR, MOST_ROWS = 10**10, 100, 1 << 16
+# What all kinds of calls may keep, in memory of the host and of GPUs, and how many there are. The oldest is forgotten.
+MOST_BYTES, MOST_KINDS = 32 << 20, 256
 
 _TYPES = np.dtype("f4"), np.dtype("f8")
 _PLAIN = frozenset({bool, int, float, str, type(None), *(type(dtype) for dtype in _TYPES)})
 Compute = Callable[[Any, Any, Any, Any], Any]
-# None: such a call was seen once, or is none of these.
-_KEPT: dict[Hashable, Compute | None] = {}
+
+
+class Kept(NamedTuple):
+    """What computes calls of a kind, if they can be prepared and were seen often enough, and its size."""
+
+    compute: Compute | None
+    size_bytes: int
+
+
+_KEPT: dict[Hashable, Kept] = {}
 
 
 def kind_of(arrays: tuple[Any, ...], out: Any, mask: Any, numbers: tuple[Any, ...]) -> Hashable | None:
@@ -37,7 +45,7 @@ def kind_of(arrays: tuple[Any, ...], out: Any, mask: Any, numbers: tuple[Any, ..
     ``arrays`` are q, k and v. ``numbers`` are the other arguments; a call with arrays among them is not kept.
     """
     types = tuple(map(type, numbers))  # for 1 == True
-    if not (mask is None or isinstance(mask, BandMask)) or not _PLAIN.issuperset(types):
+    if not (mask is None or isinstance(mask, (BandMask, Pieces))) or not _PLAIN.issuperset(types):
         return None
     every = arrays if out is None else (*arrays, out)
     classes, cupy = set(map(type, every)), sys.modules.get("cupy")
@@ -74,40 +82,50 @@ def _may_overlap(out: Any, array: Any) -> bool:
 
 def known(kind: Hashable | None) -> Compute | None:
     """Return the function that computes calls of this ``kind``, if it is prepared."""
-    return None if kind is None else _KEPT.get(kind)
+    found = None if kind is None else _KEPT.get(kind)
+    return None if found is None else found.compute
 
 
 def remember(kind: Hashable | None, job: Job, found: Any) -> None:
     """Prepare later calls of a ``kind`` like ``job``, whose result is ``found``. On a CPU that is worth it only for the
     second one.
     """
-    if kind is None or _KEPT.get(kind) is not None:
+    if kind is None or known(kind) is not None:
         return
-    compute = None
+    prepared = None
     if job.plan.device != "cpu":
-        compute = _prepared_on_device(job, found)
+        prepared = _prepared_on_device(job, found)
     elif kind in _KEPT:
-        compute = _prepared(job)
-    while kind not in _KEPT and len(_KEPT) >= MOST_KINDS:
-        _KEPT.pop(list(_KEPT)[0], None)  # noqa: RUF015 - an iterator would fail if another thread adds a kind
-    _KEPT[kind] = compute
+        prepared = _prepared(job)
+    compute, size_bytes = prepared or Kept(None, 0)
+    mask = job.request.mask
+    size_bytes += mask.table.nbytes if isinstance(mask, Pieces) else 0
+    if size_bytes > MOST_BYTES:
+        return
+    _KEPT.pop(kind, None)
+    while kept := list(_KEPT.items()):  # other threads may add kinds
+        if len(kept) < MOST_KINDS and sum(one.size_bytes for _, one in kept) + size_bytes <= MOST_BYTES:
+            break
+        _KEPT.pop(kept[0][0], None)
+    _KEPT[kind] = Kept(compute, size_bytes)
 
 
-def _prepared_on_device(job: Job, found: Any) -> Compute | None:
+def _prepared_on_device(job: Job, found: Any) -> Kept | None:
     """Return the function for calls like ``job`` on a GPU; None if they need more than launches."""
     from ..engine.cuda.repeated import repeated_launches
 
-    return repeated_launches(job.plan, job.inputs, found)
+    launches = repeated_launches(job.plan, job.inputs, found)
+    return None if launches is None else Kept(launches, launches.kept_bytes)
 
 
-def _prepared(job: Job) -> Compute | None:
+def _prepared(job: Job) -> Kept | None:
     """Return the function for calls like ``job``; None if they are too large, or need more than one pass."""
     plan, problem = job.plan, job.plan.problem
     (layer, *more), score, size = problem.attention.mask.layers, problem.attention.score, plan.chosen.residency
     whole = size.query_chunk >= problem.query_tokens and size.key_chunk >= problem.key_tokens
     own = problem.attention.mask.by_batch or problem.attention.mask.by_head
     flops = problem.pairs * max(problem.flops_per_pair, LEAST_FLOPS_PER_PAIR)
-    small = flops <= MOST_FLOPS and problem.key_tokens < LEAST_KEYS  # more keys may be divided
+    small = flops <= MOST_FLOPS and problem.key_tokens < LEAST_KEYS and problem.query_tokens <= MOST_ROWS
     if not small or not whole or plan.lanes > 1 or more or own or problem.token_major:
         return None
     if not isinstance(score, DotProduct) or problem.attention.bias is not None:
@@ -123,7 +141,7 @@ def _prepared(job: Job) -> Compute | None:
         heads=heads, shared=problem.heads_per_key, threads=size.threads,
     )  # fmt: skip
     new_bytes = problem.output_bytes if problem.result.place == "new array" else 0
-    if kernel.kept_bytes > MOST_BYTES or kernel.memory_bytes + new_bytes > plan.budget.memory_bytes:
+    if kernel.memory_bytes + new_bytes > plan.budget.memory_bytes:
         return None
 
     def compute(q: np.ndarray, k: np.ndarray, v: np.ndarray, out: np.ndarray | None) -> np.ndarray:
@@ -131,4 +149,4 @@ def _prepared(job: Job) -> Compute | None:
         kernel.attend(q.reshape(-1), k.reshape(-1), v.reshape(-1), found.reshape(-1))
         return found
 
-    return compute
+    return Kept(compute, kernel.kept_bytes)

@@ -8,14 +8,16 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from statistics import median
 from tempfile import TemporaryDirectory
 
-from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, rivals
+import numpy as np
+
+from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, rivals, same_for
 from ..system.units import counted, format_seconds
 from . import arguments
 from .calibration import remember_choices
-from .job import Job, Request, compute, prepared, with_kernel
+from .job import Job, Request, compute, prepared
+from .plans import with_kernel
 
 logger = logging.getLogger("cqsa_arrays")
 # So many plans are tried, and each of them at most so many times, in about so many seconds if they are short.
@@ -71,9 +73,9 @@ def try_plans(request: Request) -> TuningReport:
     ):
         problem, budget, machine = job.plan.problem, job.plan.budget, arguments.machine(options, job.gpu)
         usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
-        others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if choices_of(one) != choices_of(usual))
+        others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if same_for(one) != same_for(usual))
         plans = [usual, *others][:MOST_PLANS]
-        taken = _times(job, plans)
+        taken = seconds_of(job, plans)
         best = min(range(len(plans)), key=taken.__getitem__)
         if taken[best] > (1 - LEAST_GAIN) * taken[0]:
             best = 0
@@ -85,8 +87,9 @@ def try_plans(request: Request) -> TuningReport:
         return TuningReport(tuple(tried), kept)
 
 
-def _times(job: Job, plans: Sequence[Candidate]) -> list[float]:
-    """Return the median seconds of each plan. The plans take turns, because machines are not always equally fast.
+def seconds_of(job: Job, plans: Sequence[Candidate]) -> list[float]:
+    """Return the seconds of each plan. The plans take turns, and are compared in each round: machines are not always
+    equally fast.
 
     The first run loads the kernels, and reads the files for the first time. It counts only if it takes long.
     """
@@ -102,7 +105,9 @@ def _times(job: Job, plans: Sequence[Candidate]) -> list[float]:
         logger.info("a run takes %s; %d other plans are tried once", format_seconds(first), len(plans) - 1)
         return [first, *map(run, plans[1:])]
     rounds = max(1, min(ROUNDS, int(ENOUGH_S / max(first, 1e-3) / len(plans))))
-    return [median(seconds) for seconds in zip(*([run(plan) for plan in plans] for _ in range(rounds)), strict=True)]
+    taken = np.array([[run(plan) for plan in plans] for _ in range(rounds)])
+    pace = taken.mean(1, keepdims=True)  # of the machine in each round
+    return [float(seconds) for seconds in np.median(taken / pace, 0) * np.median(pace)]
 
 
 def _described(plan: Candidate) -> str:

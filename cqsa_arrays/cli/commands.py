@@ -9,22 +9,23 @@ import json
 from argparse import Namespace
 from contextlib import ExitStack, closing
 from dataclasses import asdict
-from functools import reduce
-from operator import and_
+from typing import Any
 
 import numpy as np
 
-from .. import biases, distances, masks
 from ..calls.arguments import resolve_dtype
 from ..calls.doctor import examine
 from ..calls.job import Request, prepared
 from ..calls.jobs import finished
 from ..calls.jobs import status as job_status
+from ..calls.lanes import lane_of, take_lane
 from ..calls.options import Options
 from ..calls.reading import reading_cost
-from ..calls.resumable import resumed, run_job
+from ..calls.resumable import processes, resumed, run_job, run_share
+from ..calls.slurm import submit_script, task_array, write_script
 from ..calls.tuning import try_plans
-from ..durable import Stop
+from ..distributed import forecast
+from ..durable import Ended, JobStatus, Share, Stop
 from ..durable.conversion import convert as copy_arrays
 from ..engine import RunReport
 from ..planner import INPUTS, Plan
@@ -33,37 +34,30 @@ from ..proof.comparison import compare as compare_arrays
 from ..proof.partial import verify_partial
 from ..proof.recomputation import compare_with_device
 from ..proof.verification import verify as verify_file
-from ..scoring.distance import DistanceBias
-from ..scoring.mask import Mask
-from ..scoring.score import Distance
 from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file
 from ..system.errors import ArgumentError, StorageError, one_line
-from ..system.units import format_bytes, format_seconds
+from ..system.units import counted, format_bytes, format_seconds
 from .completion import script
-from .parser import build_parser, input_references
+from .parser import build_parser
+from .requests import request_of
 from .signals import REASONS
+from .watching import watch
 from .written import BytesWritten
 
 
 def attend(arguments: Namespace) -> bool:
     """Start or continue the job that writes the output file, and print a summary."""
-    _run(_request(arguments, progress=not arguments.quiet), arguments)
+    if arguments.prepare:
+        return _prepare(arguments)
+    _run(request_of(arguments, progress=not arguments.quiet), arguments)
     return True
 
 
 def resume(arguments: Namespace) -> bool:
     """Continue an unfinished job. If it is finished, print its status."""
-    options = Options(
-        progress=not arguments.quiet, locking=arguments.locking, check_inputs=arguments.check_inputs,
-        trace=arguments.trace,
-    )  # fmt: skip
-    named = {name: getattr(arguments, name) for name in INPUTS}
     if (found := finished(arguments.out)) is None:
         try:
-            request = resumed(
-                arguments.out, device=arguments.device, memory=arguments.memory, options=options, named=named
-            )  # fmt: skip
-            _run(request, arguments)
+            _run(resumed(arguments.out, **_changes(arguments)), arguments)
             return True
         except (ArgumentError, StorageError):
             if (found := finished(arguments.out)) is None:  # otherwise another process has finished it
@@ -73,13 +67,69 @@ def resume(arguments: Namespace) -> bool:
     return True
 
 
+def _prepare(arguments: Namespace) -> bool:
+    """Begin the job, and compute nothing."""
+    with prepared(request_of(arguments, progress=False)) as job:
+        left = run_share(job, Share(most_lanes=0), _stop(arguments), REASONS).left
+        if arguments.json:
+            print(json.dumps({"out": arguments.out, "left": left, "plan": job.plan.to_dict()}))
+        elif not arguments.quiet:
+            out = one_line(arguments.out)
+            to_do = f"{counted(left, 'lane')} to compute" if left else "all lanes are done"
+            hint = "" if finished(arguments.out) else f"; each worker runs: cqsa lane {out}"
+            print(f"{out}: {to_do}{hint}")
+    return True
+
+
+def lane(arguments: Namespace) -> bool | str:
+    """Run a lane of a job, and print how many are left."""
+    ended = take_lane(
+        arguments.out, Share(1, arguments.lane), **_changes(arguments), stop=_stop(arguments), signals=REASONS
+    )
+    done = lane_of(ended, arguments.lane)
+    if arguments.json:
+        print(json.dumps({"out": arguments.out, "lane": done, "left": ended.left, **asdict(ended.report)}))
+    elif not arguments.quiet:
+        print(f"{_lane_summary(ended, done)}; {_what_is_left(ended, one_line(arguments.out))}")
+    return "no lane" if done is None else True
+
+
+def _lane_summary(ended: Ended, done: int | None) -> str:
+    if done is None:
+        return "there is no lane to take"
+    if not ended.lanes:
+        return f"lane {done} was done before"
+    return f"lane {done}: {format_seconds(ended.report.elapsed_s)}, {ended.report.rate / 1e9:.1f} GFLOP/s"
+
+
+def _what_is_left(ended: Ended, out: str) -> str:
+    if ended.others:
+        return processes(ended)
+    return f"{counted(ended.left, 'lane')} left" if ended.left else f"{out} is finished"
+
+
+def _changes(arguments: Namespace) -> dict[str, Any]:
+    """Return what a command changes in a job that it continues."""
+    options = Options(
+        progress=not arguments.quiet, locking=arguments.locking, check_inputs=arguments.check_inputs,
+        trace=arguments.trace,
+    )  # fmt: skip
+    named = {name: getattr(arguments, name) for name in INPUTS}
+    return {"device": arguments.device, "memory": arguments.memory, "options": options, "named": named}
+
+
+def _stop(arguments: Namespace) -> Stop:
+    """Return what stops a job: the time limit, or a signal, which may have arrived already."""
+    stop = Stop(arguments.max_time_s, arguments.began)
+    if arguments.termination.reason is not None:
+        stop.ask(arguments.termination.reason)
+    return stop
+
+
 def _run(request: Request, arguments: Namespace) -> None:
     """Run a durable job and print a summary. A signal or the time limit makes it commit its progress and stop."""
-    stop = Stop(arguments.max_time_s, arguments.began)
     with prepared(request) as job:
-        if arguments.termination.reason is not None:
-            stop.ask(arguments.termination.reason)
-        output, report = run_job(job, stop, REASONS)
+        output, report = run_job(job, _stop(arguments), REASONS)
         if arguments.json:
             print(json.dumps({"out": arguments.out, **asdict(report), "plan": job.plan.to_dict()}))
         elif not arguments.quiet:
@@ -99,17 +149,40 @@ def _summary(report: RunReport, plan: Plan) -> str:
     )
 
 
+def submit(arguments: Namespace) -> bool:
+    """Write a script for SLURM, and submit it if asked."""
+    array = task_array(
+        arguments.out, tasks=arguments.tasks, cpus=arguments.cpus, time_s=arguments.time_s,
+        directives=tuple(arguments.directives),
+    )  # fmt: skip
+    script, tasks = write_script(array), counted(array.tasks, "task")
+    done = submit_script(script) if arguments.go else f"{one_line(script)}: submit it with sbatch"
+    print(f"{done}, {tasks}")
+    return True
+
+
 def status(arguments: Namespace) -> bool:
     """Print the status of a job."""
-    found = job_status(arguments.out)
-    print(found.to_json() if arguments.json else found)
+
+    def text_of(found: JobStatus) -> str:
+        return found.to_json() if arguments.json else str(found)
+
+    if arguments.watch:
+        watch(lambda: job_status(arguments.out), text_of)
+    else:
+        print(text_of(job_status(arguments.out)))
     return True
 
 
 def plan(arguments: Namespace) -> bool:
     """Print the plan."""
-    with prepared(_request(arguments, progress=False)) as job:
-        print(job.plan.to_json() if arguments.json else job.plan)
+    with prepared(request_of(arguments, progress=False)) as job:
+        expected = None if arguments.workers is None else forecast(job.plan, arguments.workers)
+        if arguments.json:
+            more = {} if expected is None else {"workers": asdict(expected)}
+            print(json.dumps({**json.loads(job.plan.to_json()), **more}, indent=1))
+        else:
+            print(job.plan, *([] if expected is None else ["", expected]), sep="\n")
     return True
 
 
@@ -233,24 +306,6 @@ def completion(arguments: Namespace) -> bool:
     return True
 
 
-def _request(arguments: Namespace, *, progress: bool) -> Request:
-    """Return the request of ``attend`` or ``plan``."""
-    options = Options(
-        host_memory=arguments.host_memory, scratch=arguments.scratch, cover=arguments.cover, chunks=arguments.chunks,
-        threads=arguments.threads, overwrite=getattr(arguments, "overwrite", True), progress=progress, durable=True,
-        lanes=arguments.lanes, checkpoint_s=arguments.checkpoint_s, restart=getattr(arguments, "restart", False),
-        follow_links=arguments.follow_links, locking=arguments.locking,
-        check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
-    )  # fmt: skip
-    q, k, v = input_references(arguments).values()
-    return Request(
-        q=q, k=k, v=v, causal=arguments.causal and arguments.mask is not None, mask=_mask(arguments),
-        scale=arguments.scale, softcap=arguments.softcap, score=_score(arguments), bias=_bias(arguments),
-        layout=arguments.layout, memory=arguments.memory, device=arguments.device, dtype=arguments.dtype,
-        out=arguments.out, options=options, dry_run=arguments.command == "plan",
-    )  # fmt: skip
-
-
 def plot(arguments: Namespace) -> bool:
     """Draw what another command has written as JSON."""
     from ..demo.plots import use_agg_backend
@@ -270,49 +325,6 @@ def doctor(arguments: Namespace) -> bool:
 
 def tune(arguments: Namespace) -> bool:
     """Try some plans, and print how long each has taken."""
-    report = try_plans(_request(arguments, progress=False))
+    report = try_plans(request_of(arguments, progress=False))
     print(report.to_json() if arguments.json else report)
     return True
-
-
-def _mask(arguments: Namespace) -> Mask | str | None:
-    """Return the mask that shows what all options show, or the data set of --mask; None without any."""
-    if arguments.causal and arguments.window is not None:
-        raise ArgumentError("causal", "both --causal and --window", "one of them", "--window LEFT,0 is causal.")
-    found = []
-    if arguments.window is not None:
-        found.append(masks.window(*arguments.window, offset=arguments.offset or 0))
-    elif arguments.causal or (arguments.offset is not None and arguments.slopes is None and arguments.table is None):
-        found.append(masks.causal(arguments.offset or 0))
-    if arguments.keys is not None:
-        found.append(masks.lengths(arguments.keys))
-    if arguments.query_ids is not None:
-        found.append(masks.segments(arguments.query_ids, arguments.key_ids))
-    elif arguments.key_ids is not None:
-        raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", "Pass --segments.")
-    if arguments.mask is not None and (len(found) > arguments.causal or (arguments.causal and arguments.offset)):
-        raise ArgumentError("mask", "another mask beside it", "--mask alone, or with --causal", "Store what both show.")
-    return arguments.mask or (reduce(and_, found) if found else None)
-
-
-def _score(arguments: Namespace) -> Distance | None:
-    """Return the score by distance; None without any."""
-    if arguments.gaussian is not None and arguments.laplacian is not None:
-        raise ArgumentError("gaussian", "both --gaussian and --laplacian", "one of them", "Leave one out.")
-    if arguments.gaussian is not None:
-        return distances.gaussian(arguments.gaussian)
-    return None if arguments.laplacian is None else distances.laplacian(arguments.laplacian)
-
-
-def _bias(arguments: Namespace) -> DistanceBias | str | None:
-    """Return the bias of the scores; None without any."""
-    options = {"slopes": "--alibi", "table": "--relative-bias", "bias": "--bias"}
-    given = [name for name in options if getattr(arguments, name) is not None]
-    if len(given) > 1:
-        found = " and ".join(options[name] for name in given)
-        raise ArgumentError(given[0], found, "one of them", "An array for --bias can hold their sum.")
-    if arguments.slopes is not None:
-        return biases.alibi(arguments.slopes, arguments.offset or 0)
-    if arguments.table is not None:
-        return biases.relative_bias(arguments.table, arguments.offset or 0)
-    return arguments.bias

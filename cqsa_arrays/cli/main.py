@@ -1,8 +1,8 @@
 """Entry point of the command: parse the arguments, run one subcommand, turn errors into messages and exit codes.
 
 Exit codes: 0 success; 1 a comparison or verification failed; 2 an error; 3 a job reached its time limit, with its
-progress committed; 4 a verification found no error, but the arithmetic does not determine some rows; 130 interrupted;
-141 standard output was closed early; 143 terminated.
+progress committed; 4 a verification found no error, but the arithmetic does not determine some rows; 5 there is no
+lane to take; 130 interrupted; 141 standard output was closed early; 143 terminated.
 """
 
 from __future__ import annotations
@@ -25,9 +25,13 @@ from .signals import Termination
 from .spelling import message_for
 from .standard_streams import flush_streams, print_error, replace_closed_streams
 
-RUNS_JOBS = ("attend", "resume")
-DONE, FAILED, ERROR, UNFINISHED, UNDETERMINED, INTERRUPTED, OUTPUT_CLOSED, TERMINATED = 0, 1, 2, 3, 4, 130, 141, 143
-EXIT_CODES = {True: DONE, False: FAILED, "passed": DONE, "failed": FAILED, "undetermined": UNDETERMINED}
+RUNS_JOBS = ("attend", "resume", "lane")
+DONE, FAILED, ERROR, UNFINISHED, UNDETERMINED, NO_LANE, INTERRUPTED, OUTPUT_CLOSED, TERMINATED = (
+    0, 1, 2, 3, 4, 5, 130, 141, 143
+)  # fmt: skip
+EXIT_CODES = {
+    True: DONE, False: FAILED, "passed": DONE, "failed": FAILED, "undetermined": UNDETERMINED, "no lane": NO_LANE,
+}  # fmt: skip
 
 
 def main(argv: Sequence[str] | None = None) -> int:

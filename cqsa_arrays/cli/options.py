@@ -9,15 +9,13 @@ from collections.abc import Callable
 
 from ..system.gpu_models import MODELS
 from . import values
+from .input_options import FLOATS, LAYOUT_DEFAULT, LAYOUTS, add_inputs, listed
 from .suggesting import Parser
 
-FLOATS = ("float16", "bfloat16", "float32", "float64")
-LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
 COVERS = ("auto", "cqs", "rectangular")
 DEVICES = ("auto", "cpu", "cuda")
 CHECKS = ("sampled", "full")
 SHELLS = ("bash", "zsh", "fish")
-_LAYOUT_DEFAULT = "the data sets' attribute, or by number of dimensions"
 
 
 def attend(parser: Parser) -> None:
@@ -31,6 +29,7 @@ def attend(parser: Parser) -> None:
     parser.add_argument(
         "--restart", action="store_true", help="discard an unfinished job of this output and start over"
     )
+    parser.add_argument("--prepare", action="store_true", help="only begin the job; workers run it with cqsa lane")
     _run(parser)
     _check_inputs(parser, "how to recognize the inputs later")
     _locking(parser)
@@ -39,22 +38,38 @@ def attend(parser: Parser) -> None:
 
 def resume(parser: Parser) -> None:
     """Options of ``cqsa resume``."""
+    _continued(parser, "device to continue on: cpu, cuda, cuda:1, ... (default: that of the job)")
+
+
+def lane(parser: Parser) -> None:
+    """Options of ``cqsa lane``."""
+    text = "number of the lane, from 0 (default: the next free one)"
+    parser.add_argument("--lane", type=values.whole, metavar="N", help=text)
+    _continued(parser, "another GPU of the same kind, such as cuda:1 (default: the device of the job)")
+
+
+def submit(parser: Parser) -> None:
+    """Options of ``cqsa submit``."""
     parser.add_argument("out", metavar="OUT.h5", help="output file of the job")
+    parser.add_argument("--slurm", action="store_true", required=True, help="as a job array of SLURM (required)")
+    parser.add_argument("--tasks", type=values.whole, required=True, metavar="N", help="number of workers (required)")
     parser.add_argument(
-        "--device", words=DEVICES[1:], metavar="DEVICE",
-        help="device to continue on: cpu, cuda, cuda:1, ... (default: that of the job)",
+        "--cpus", type=values.whole, metavar="N",
+        help="processors of each worker (default: the threads of the job, or the processors of this machine)",
     )  # fmt: skip
-    parser.add_argument("--memory", metavar="SIZE", help="memory budget (default: that of the job)")
-    _run(parser)
-    _moved_inputs(parser)
-    _check_inputs(parser, "how to check that the inputs are unchanged")
-    _locking(parser)
-    _json(parser)
+    parser.add_argument(
+        "--time", dest="time_s", type=values.seconds, metavar="TIME",
+        help="time limit of each worker, such as 8h; it is queued again if lanes are left (default: that of SLURM)",
+    )  # fmt: skip
+    text = "another option for sbatch, such as --sbatch=--partition=long; may be repeated (default: none)"
+    parser.add_argument("--sbatch", dest="directives", action="append", default=[], metavar="OPTION", help=text)
+    parser.add_argument("--go", action="store_true", help="submit the script, too")
 
 
 def status(parser: Parser) -> None:
     """Options of ``cqsa status``."""
     parser.add_argument("out", metavar="OUT.h5", help="output file of the job")
+    parser.add_argument("--watch", action="store_true", help="show it again every 3 s until the job is finished")
     _json(parser)
 
 
@@ -98,7 +113,7 @@ def compare(parser: Parser) -> None:
     _tolerance(parser)
     parser.add_argument(
         "--layout", words=LAYOUTS, metavar="LAYOUT",
-        help=f"axes of both data sets: {_listed(LAYOUTS)} (default: {_LAYOUT_DEFAULT})",
+        help=f"axes of both data sets: {listed(LAYOUTS)} (default: {LAYOUT_DEFAULT})",
     )  # fmt: skip
     _follow_links(parser)
     _locking(parser)
@@ -121,11 +136,11 @@ def make(parser: Parser) -> None:
     add("--value-dim", type=values.whole, metavar="N", help="elements of each value (default: as --head-dim)")
     add(
         "--dtype", words=FLOATS, type=values.dtype, default="float32", metavar="TYPE",
-        help=f"element type: {_listed(FLOATS)} (default: float32)",
+        help=f"element type: {listed(FLOATS)} (default: float32)",
     )  # fmt: skip
     add(
         "--layout", words=LAYOUTS, default="bhnd", metavar="LAYOUT",
-        help=f"order of the axes: {_listed(LAYOUTS)} (default: bhnd)",
+        help=f"order of the axes: {listed(LAYOUTS)} (default: bhnd)",
     )  # fmt: skip
     _seed(parser, "seed of the random numbers (default: 0)")
     add("--scale", type=values.number, default=1.0, metavar="X", help="standard deviation of the numbers (default: 1)")
@@ -152,11 +167,11 @@ def convert(parser: Parser) -> None:
     add("-o", "--out", required=True, metavar="OUT.h5", help="new HDF5, .npy or safetensors file (required)")
     add(
         "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
-        help=f"element type of the copies: {_listed(FLOATS)} (default: as they are)",
+        help=f"element type of the copies: {listed(FLOATS)} (default: as they are)",
     )  # fmt: skip
     add(
         "--layout", words=LAYOUTS, metavar="LAYOUT",
-        help=f"order of the axes in FILE: {_listed(LAYOUTS)} (default: {_LAYOUT_DEFAULT})",
+        help=f"order of the axes in FILE: {listed(LAYOUTS)} (default: {LAYOUT_DEFAULT})",
     )  # fmt: skip
     add("--overwrite", action="store_true", help="replace an existing file")
     _follow_links(parser)
@@ -187,7 +202,7 @@ def demo(parser: Parser) -> None:
 
 def completion(parser: Parser) -> None:
     """Options of ``cqsa completion``."""
-    parser.add_argument("shell", choices=SHELLS, metavar="SHELL", help=f"the shell: {_listed(SHELLS)}")
+    parser.add_argument("shell", choices=SHELLS, metavar="SHELL", help=f"the shell: {listed(SHELLS)}")
 
 
 def plot(parser: Parser) -> None:
@@ -206,9 +221,9 @@ def doctor(parser: Parser) -> None:
 
 def tune(parser: Parser) -> None:
     """Options of ``cqsa tune``."""
-    _inputs(parser)
+    add_inputs(parser)
     _resources(parser, models=False)
-    parser.set_defaults(cover="auto", chunks=None, lanes=1, checkpoint_s=None)
+    parser.set_defaults(cover="auto", chunks=None, lanes=None, cpu_lanes=0, workers=None, checkpoint_s=None)
     _planned_out(parser)
     _follow_links(parser)
     _locking(parser)
@@ -216,86 +231,18 @@ def tune(parser: Parser) -> None:
 
 
 COMMANDS: dict[str, Callable[[Parser], None]] = {
-    "attend": attend, "resume": resume, "status": status, "plan": plan, "verify": verify, "compare": compare,
-    "make": make, "info": info, "convert": convert, "demo": demo, "plot": plot, "doctor": doctor,
-    "tune": tune,
-    "completion": completion,
+    "attend": attend, "resume": resume, "lane": lane, "submit": submit, "status": status, "plan": plan,
+    "verify": verify, "compare": compare, "make": make, "info": info, "convert": convert, "demo": demo, "plot": plot,
+    "doctor": doctor, "tune": tune, "completion": completion,
 }  # fmt: skip
 
 
 def _problem(parser: Parser, *, models: bool = False) -> None:
     """Options shared by ``attend`` and ``plan``; ``models`` allows GPU models that this machine lacks."""
-    _inputs(parser)
+    add_inputs(parser)
     _resources(parser, models)
     _division(parser)
     _follow_links(parser)
-
-
-def _inputs(parser: Parser) -> None:
-    add = parser.add_argument
-    add("input", nargs="?", metavar="QKV.h5", help="file with /q, /k and /v (not needed with --q, --k and --v)")
-    for name in "qkv":
-        add(f"--{name}", metavar="FILE.h5:/PATH", help=f"data set for {name} (default: /{name} of QKV.h5)")
-    add("--causal", action="store_true", help="query i sees only the keys j <= i")
-    add(
-        "--offset", type=values.whole, metavar="N",
-        help="shift the queries by N tokens, for --causal, --window, --alibi and --relative-bias; without these, "
-        "query i sees only the keys j <= i + N (default: 0)",
-    )  # fmt: skip
-    add(
-        "--window", type=values.window, metavar="LEFT,RIGHT",
-        help="query i sees only LEFT keys before it and RIGHT after it (default: all keys)",
-    )  # fmt: skip
-    add(
-        "--lengths", dest="keys", type=values.numbers, metavar="N,...",
-        help="number of keys before the padding, one or one per batch entry, or FILE.h5:/PATH (default: all keys)",
-    )  # fmt: skip
-    add(
-        "--segments", dest="query_ids", metavar="FILE.h5:/PATH",
-        help="segment ids of the tokens: a query sees only the keys of its segment (default: all keys)",
-    )  # fmt: skip
-    add(
-        "--key-segments", dest="key_ids", metavar="FILE.h5:/PATH",
-        help="segment ids of the keys (default: those of the queries)",
-    )  # fmt: skip
-    add(
-        "--mask", metavar="FILE.h5:/PATH",
-        help="boolean data set (batch, heads, queries, keys), True where a key is seen (default: all keys)",
-    )  # fmt: skip
-    add("--scale", type=values.number, metavar="X", help="factor of the scores q.k (default: 1/sqrt(head dim))")
-    add(
-        "--softcap", type=values.number, metavar="X",
-        help="limit scores to X: a score s becomes X tanh(s / X) (default: no limit)",
-    )  # fmt: skip
-    for kind, falls in (("gaussian", "exp(-(distance / H)^2 / 2)"), ("laplacian", "exp(-distance / H)")):
-        add(
-            f"--{kind}", type=values.floats, metavar="H,...",
-            help=f"weight points by {falls} instead of products: one bandwidth, or one for each coordinate "
-            "(default: products)",
-        )  # fmt: skip
-    add(
-        "--alibi", dest="slopes", type=values.floats, metavar="X,...",
-        help="subtract X times the distance of query and key from their score: a number, one for each head, or "
-        "FILE.h5:/PATH (default: 0)",
-    )  # fmt: skip
-    add(
-        "--relative-bias", dest="table", metavar="FILE.h5:/PATH",
-        help="add a bias by the position of the key relative to the query: 2 r + 1 numbers, from -r to r, or as many "
-        "for each head (default: none)",
-    )  # fmt: skip
-    add(
-        "--bias", metavar="FILE.h5:/PATH",
-        help="add an array (batch, heads, queries, keys) to the scores, in which axes of length 1 count for all "
-        "(default: none)",
-    )  # fmt: skip
-    add(
-        "--layout", words=LAYOUTS, metavar="LAYOUT",
-        help=f"order of the axes: {_listed(LAYOUTS)} (default: {_LAYOUT_DEFAULT})",
-    )  # fmt: skip
-    add(
-        "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
-        help=f"element type of the output: {_listed(FLOATS)} (default: that of q)",
-    )  # fmt: skip
 
 
 def _resources(parser: Parser, models: bool) -> None:
@@ -306,7 +253,7 @@ def _resources(parser: Parser, models: bool) -> None:
     add("--memory", metavar="SIZE", help="memory budget, such as 512MiB or 1G (default: half of the device's memory)")
     add(
         "--device", words=devices, default="auto", metavar="DEVICE",
-        help=f"auto (a GPU if there is one), cpu, cuda, cuda:1, ...{named} (default: auto)",
+        help=f"auto (a GPU if there is one), cpu, cuda:1, cuda:0,cuda:1, cuda (all equal GPUs){named} (default: auto)",
     )  # fmt: skip
     add("--host-memory", metavar="SIZE", help="budget for host memory (default: half of it if a GPU computes)")
     add(
@@ -321,20 +268,40 @@ def _division(parser: Parser) -> None:
     add = parser.add_argument
     add(
         "--cover", words=COVERS, default="auto", metavar="COVER",
-        help=f"how to divide the work: {_listed(COVERS)} (default: auto)",
+        help=f"how to divide the work: {listed(COVERS)} (default: auto)",
     )  # fmt: skip
     add(
         "--chunks", type=values.whole, metavar="N",
         help="number of chunks of the CQS cover (default: chosen by the planner)",
     )  # fmt: skip
     add(
-        "--lanes", type=values.whole, default=1, metavar="N",
-        help="number of independent shares of the work, for several processes (default: 1)",
+        "--lanes", type=values.whole, metavar="N",
+        help="number of independent shares of the work, for several processes (default: 1, or that of the job)",
+    )  # fmt: skip
+    add(
+        "--cpu-lanes", type=values.whole, default=0, metavar="N",
+        help="of the lanes of a GPU's job, so many are for processors: cqsa lane --device cpu (default: 0)",
+    )  # fmt: skip
+    add(
+        "--workers", type=values.whole, metavar="N",
+        help="number of processes that will share the work: four lanes for each, unless --lanes is given (default: 1)",
     )  # fmt: skip
     add(
         "--checkpoint", dest="checkpoint_s", type=values.seconds, metavar="TIME",
         help="time between commits, such as 10min (default: chosen by the planner)",
     )  # fmt: skip
+
+
+def _continued(parser: Parser, device: str) -> None:
+    """An unfinished job, and what may change in it; ``device`` is the help of that option."""
+    parser.add_argument("out", metavar="OUT.h5", help="output file of the job")
+    parser.add_argument("--device", words=DEVICES[1:], metavar="DEVICE", help=device)
+    parser.add_argument("--memory", metavar="SIZE", help="memory budget (default: that of the job)")
+    _run(parser)
+    _moved_inputs(parser)
+    _check_inputs(parser, "how to check that the inputs are unchanged")
+    _locking(parser)
+    _json(parser)
 
 
 def _planned_out(parser: Parser) -> None:
@@ -389,7 +356,3 @@ def _follow_links(parser: Parser) -> None:
 
 def _json(parser: Parser) -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object instead of text")
-
-
-def _listed(names: tuple[str, ...]) -> str:
-    return f"{', '.join(names[:-1])} or {names[-1]}"

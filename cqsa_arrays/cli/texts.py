@@ -13,6 +13,7 @@ exit codes:
   2    an error, which one line on standard error describes
   3    a job reached its time limit; its progress is committed, and cqsa resume continues it
   4    no error was found, but some rows are not determined: their scores are too large for the precision
+  5    cqsa lane has found no lane to take
   130  interrupted (Ctrl-C)    141  standard output was closed early    143  terminated"""
 
 JSON = "With --json, standard output is one JSON object. It is empty if the command ends without a result."
@@ -72,14 +73,39 @@ cqsa resume out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v
 cqsa resume out.h5 --max-time 8h
 cqsa resume out.h5 --device cpu --memory 2G""",
     ),
-    "status": CommandText(
-        "OUT.h5 [--json]",
-        "show the progress of a job, and whether it is running",
+    "lane": CommandText(
+        "OUT.h5 [options]",
+        "run one lane of a job, beside other workers",
         """\
-Show how much of the job that writes OUT.h5 is committed, whether a process is working on it, and the remaining time.
-Nothing is changed.""",
+Take the next free lane of the job that writes OUT.h5, and run it to its end. Any number of processes may do so at once,
+on all machines that share the folder. If no lane is left then, the process finishes the output, together with others
+that are there. The exit code is 5 if there is no lane to take: others compute what is left, or the job is finished.""",
+        """\
+cqsa attend qkv.h5 -o out.h5 --memory 4G --lanes 64 --prepare
+cqsa lane out.h5
+while cqsa lane out.h5 --quiet; do :; done""",
+    ),
+    "submit": CommandText(
+        "OUT.h5 --slurm --tasks N [options]",
+        "write a script that runs a job on a cluster, and submit it",
+        """\
+Write OUT.h5.sbatch, a job array of SLURM whose tasks work on the job that writes OUT.h5. They continue after their time
+limit, and after the failure of a node, until the output is complete. With --go, the script is submitted.""",
+        """\
+cqsa attend qkv.h5 -o out.h5 --memory 4G --threads 16 --lanes 64 --prepare
+cqsa submit out.h5 --slurm --tasks 8 --time 8h --go""",
+        has_json=False,
+    ),
+    "status": CommandText(
+        "OUT.h5 [--watch] [--json]",
+        "show the progress of a job, and who works on it",
+        """\
+Show how much of the job that writes OUT.h5 is committed, the remaining time, which process computes which lane, and
+which lanes are slow or were left by a process that has ended. Nothing is changed. With --watch --json, each line is a
+JSON object.""",
         """\
 cqsa status out.h5
+cqsa status out.h5 --watch
 cqsa status out.h5 --json""",
     ),
     "plan": CommandText(

@@ -6,7 +6,7 @@ that there may be millions of them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, Self
 
@@ -84,7 +84,7 @@ class Cover(Protocol):
     def task(self, index: int) -> Task:
         """Return task ``index``, or raise IndexError."""
 
-    def tasks(self, among: range | None = None) -> Iterator[Task]:
+    def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
         """Yield the tasks of ``among`` (None: of all) that have a step or complete rows, in order.
 
         The others have nothing to do, and skipping them takes no time.

@@ -10,7 +10,7 @@ With q = 2, c = 7 and D = {0, 1, 3}, a row per task and * where a chunk is held:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, Self
@@ -170,7 +170,7 @@ class CqsCover:
         chunks, live = self._live(range(index, index + 1))
         return self._task(index, chunks[0], live[0])
 
-    def tasks(self, among: range | None = None) -> Iterator[QuorumTask]:
+    def tasks(self, among: Sequence[int] | None = None) -> Iterator[QuorumTask]:
         among = range(self.task_count) if among is None else among
         _, x, _ = self.pattern
         at_once = max(1, PAIRS_AT_ONCE // max(1, len(x)))
@@ -182,7 +182,7 @@ class CqsCover:
             if some[-1] == self.task_count - 1 and not live[-1].any():  # the last task completes all rows
                 yield self._task(some[-1], chunks[-1], live[-1])
 
-    def _live(self, tasks: range) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
+    def _live(self, tasks: Sequence[int]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
         """Return the chunks of ``tasks``, (tasks, chunks), and which pairs of the pattern are live, (tasks, pairs)."""
         marks, x, y = self.pattern
         chunks = (np.array(tasks, np.int32)[:, None] + marks) % self.task_count

@@ -7,7 +7,7 @@ tile 1  [ 0 ][ 1 ][ 2 ]     task 1
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
@@ -89,7 +89,7 @@ class RectangularCover:
         check_index(index, self.task_count)
         return TileTask(index, self._tile(index), self.keys, self.mask, self.at_once)
 
-    def tasks(self, among: range | None = None) -> Iterator[TileTask]:
+    def tasks(self, among: Sequence[int] | None = None) -> Iterator[TileTask]:
         among = range(self.task_count) if among is None else among
         return (self.task(index) for index in among if len(self._tile(index)))
 

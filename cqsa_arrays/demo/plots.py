@@ -183,7 +183,7 @@ def owners(cover: Cover) -> np.ndarray:
 def _draw_grid(axes: Axes, cover: Cover, task: int) -> None:
     grid = owners(cover)
     for owner in range(cover.task_count):
-        _fill(axes, np.argwhere(grid == owner), INK if owner == task else _pale(owner / cover.task_count))
+        fill(axes, np.argwhere(grid == owner), INK if owner == task else _pale(owner / cover.task_count))
     for (row, column), owner in np.ndenumerate(grid):
         if owner >= 0:
             color, weight = ("white", "bold") if owner == task else ("#6b7680", "normal")
@@ -192,12 +192,12 @@ def _draw_grid(axes: Axes, cover: Cover, task: int) -> None:
     chosen = cover.task(task)
     rows = [cover.queries.index_of(queries.start) for queries in chosen.query_ranges()]
     columns = [cover.keys.index_of(keys.start) for keys in chosen.key_ranges()]
-    _fill(axes, [(row, -0.85) for row in rows], ACCENT, width=0.5)
-    _fill(axes, [(-0.85, column) for column in columns], ACCENT, height=0.5)
+    fill(axes, [(row, -0.85) for row in rows], ACCENT, width=0.5)
+    fill(axes, [(-0.85, column) for column in columns], ACCENT, height=0.5)
     _label_grid(axes, cover, _title(cover, task, len(rows), len(columns), len({*rows, *columns})))
 
 
-def _fill(axes: Axes, places: Any, color: Any, *, width: float = 0.92, height: float = 0.92) -> None:
+def fill(axes: Axes, places: Any, color: Any, *, width: float = 0.92, height: float = 0.92) -> None:
     """Draw rectangles at ``places`` (row, column), as a single path to keep the file small."""
     from matplotlib.patches import PathPatch
     from matplotlib.path import Path

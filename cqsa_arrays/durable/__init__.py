@@ -8,12 +8,14 @@ from .finding import Depth, Finder
 from .finished import require_finished
 from .folder import JobFolder, Listing
 from .inputs import KnownInput, describe_inputs, read_inputs
+from .lanes import Ended
 from .opening import stored_request
-from .running import Ended, run_durable
+from .running import run_durable
 from .saved import Place, SavedJob, SavedLane
-from .setup import OutputSpec, Setup
+from .setup import OutputSpec, Setup, Share
 from .status import JobStatus, finished_status, status
 from .stop import Stop, stopped_by
+from .together import run_together
 from .watch import InputWatch
 
 __all__ = [
@@ -30,6 +32,7 @@ __all__ = [
     "SavedJob",
     "SavedLane",
     "Setup",
+    "Share",
     "Stop",
     "describe_inputs",
     "finished_status",
@@ -37,6 +40,7 @@ __all__ = [
     "remove_remains",
     "require_finished",
     "run_durable",
+    "run_together",
     "status",
     "stopped_by",
     "stored_request",

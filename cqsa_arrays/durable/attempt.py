@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, closing, suppress
 from typing import Self
 
@@ -62,8 +62,10 @@ class Attempt:
         except FileExistsError:
             if not (os.path.samefile(before, self._path) if self._is_heir else self._adopt_from_heir()):
                 return None
-        except OSError:  # no hard links on this disk
-            return None
+        except OSError:
+            if self._is_heir:  # the second link may exist, so that a copy could not have its name
+                raise
+            return None  # no hard links on this disk
         return open_states(self._path, self._plan, self.record.lane, write=True)
 
     def _adopt_from_heir(self) -> bool:
@@ -98,7 +100,7 @@ class Attempt:
         self.journal.close()
         if not self._is_named:
             self._remove_states()
-        elif not self._at_end:
+        elif self._number and not self._at_end:
             with suppress(OSError), open(f"{self._path}.over", "xb"):
                 pass  # the next attempt may adopt this file
 
@@ -118,10 +120,8 @@ class Attempt:
         path, first = self._paths.checkpoint(record.lane, self.name, self._number + 1), self._number == 0
         if first and self._paths.scratch != self._paths.directory:
             sync_directory(self._paths.scratch)  # checkpoints refer to the state file by its name
-        try:
-            write_record(path, record.to_dict())
-        finally:
-            self._is_named = self._is_named or os.path.exists(path)
+        self._is_named = True  # even after an error the checkpoint may exist, and needs the states
+        write_record(path, record.to_dict())
         if at_end:
             link_once(path, self._paths.done(record.lane))
         sync_directory(self._paths.directory)
@@ -178,12 +178,14 @@ def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, picture: Li
     return max(found, key=lambda record: (record.position, record.attempt), default=LaneRecord(paths.key, lane))
 
 
-def newest_checkpoint_now(paths: JobPaths, plan: Plan | None, lane: int, picture: Listing) -> LaneRecord | None:
-    """Like ``newest_checkpoint``, but list the files again if one was removed; None after MAX_RETRIES failures."""
+def newest_checkpoint_now(
+    paths: JobPaths, plan: Plan | None, lane: int, picture: Listing, look_again: Callable[[], Listing]
+) -> LaneRecord | None:
+    """Like ``newest_checkpoint``, but ``look_again`` if a file was removed; None after MAX_RETRIES failures."""
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):
             return newest_checkpoint(paths, plan, lane, picture)
-        picture = paths.look()
+        picture = look_again()
     return None
 
 

@@ -20,7 +20,7 @@ from typing import Self
 
 from ..system.errors import StorageError
 from .folder import NAME, JobFolder, Listing
-from .record_file import NO_LINKS, gone_or_failed
+from .record_file import GONE, NO_LINKS, gone_or_failed
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
 BEAT_S, STALE_S = 2.0, 20.0
@@ -129,13 +129,13 @@ class Worker:
         self._job_folder, self.folder, self.name = folder, folder.path, secrets.token_hex(4)
         self._who, self._beats, self._end = this_process(), 0, threading.Event()
         self._thread = threading.Thread(target=self._beat, name="cqsa-heartbeat", daemon=True)
-        self._last, self._gap_s = time.monotonic(), 0.0
+        self._last, self._gap_s, self._mount = time.monotonic(), 0.0, UNKNOWN
 
     def __enter__(self) -> Self:
         for again in range(_TRIES, -1, -1):
             self._job_folder.make()
             try:
-                self._make()
+                self.make_file()
                 break
             except OSError as error:
                 if not (isinstance(error, FileNotFoundError) and again):  # another process has just removed the folder
@@ -151,13 +151,11 @@ class Worker:
 
     def _beat(self) -> None:
         while not self._end.wait(BEAT_S):
-            self._gap_s = max(self._gap_s, time.monotonic() - self._last)
-            self._last = time.monotonic()
             self._beats += 1
-            try:
+            with suppress(OSError):  # try again; if the disk keeps failing, the next commit reports the error
                 self._write(self.path, 0)
-            except OSError:  # the folder is gone or the disk fails: the next commit reports the error
-                return
+                self._gap_s = max(self._gap_s, time.monotonic() - self._last)
+                self._last = time.monotonic()
 
     @property
     def was_paused(self) -> bool:
@@ -172,10 +170,12 @@ class Worker:
     @property
     def text(self) -> bytes:
         """The content of this worker's file and of its claims."""
-        return json.dumps({"name": self.name, **asdict(self._who), "beats": f"{self._beats:012}"}).encode()
+        facts = {"name": self.name, **asdict(self._who), "mount": self._mount, "beats": f"{self._beats:012}"}
+        return json.dumps(facts).encode()
 
-    def _make(self) -> None:
-        temporary = f"{self.path}.new-{self.name}"
+    def make_file(self) -> None:
+        """Create this worker's file. Raises OSError."""
+        temporary, self._mount = f"{self.path}.new-{self.name}", os.stat(self.folder).st_dev
         self._write(temporary, os.O_CREAT)
         try:
             os.rename(temporary, self.path)  # a process killed before this leaves no file that looks like a live worker
@@ -267,6 +267,9 @@ class Claims:
                 return os.path.samefile(self._worker.path, path)  # the link was created, but its reply was lost
             return False
         except OSError as error:
+            if error.errno in GONE and not os.path.exists(self._worker.path):
+                self._worker.make_file()  # others have removed it while this process was paused
+                return False
             if error.errno not in NO_LINKS:
                 raise
             return self._write(path)
@@ -312,6 +315,15 @@ def holder(claim: str) -> str:
 def claimed_by(directory: str, what: str, number: int) -> ProcessInfo | None:
     """The process that made a claim, dead or alive; None if unknown."""
     return _parse_process(_text_of(claim_path(directory, what, number)))
+
+
+def writes_no_more(directory: str, what: str, number: int) -> bool:
+    """Whether the process that made a claim is dead, and none of its writes can overtake those of this process.
+
+    Another mount of a network file system has a cache of its own, which may send pages long after their writer's death.
+    """
+    who = _parse_process(text := _text_of(claim_path(directory, what, number)))
+    return who is not None and who.is_dead and json.loads(text).get("mount") == os.stat(directory).st_dev
 
 
 def _text_of(claim: str) -> bytes:

@@ -15,7 +15,7 @@ from ..system.errors import ArgumentError, StorageError
 from .claims import BEAT_S, STALE_S, Observer, read_worker
 from .folder import JOB_FILE, KEY, LEFTOVER_FILE, OLD_FILE, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
-from .record_file import link_once, read_record, sync_directory
+from .record_file import exists_now, link_once, read_record, sync_directory
 from .state_files import remove_states
 from .stop import Stop
 
@@ -47,7 +47,8 @@ def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, hidden
     paths, until = job.paths(folder), time.monotonic() + hidden_s
     if os.path.exists(paths.moved(job.moves + 1)):
         raise StorageError(f"{folder.out}: the job was moved to another device by another process.")
-    while not (output.file.is_at(paths.output) and os.path.exists(folder.record)):
+    while not (output.file.is_at(paths.output) and exists_now(folder.record)):
+        folder.refresh()
         if output.file.is_at(paths.finished) or was_finished(folder.out, job):
             raise JobEnded
         if os.path.exists(paths.dropped):
@@ -76,8 +77,8 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
     try:
         os.rename(paths.output, paths.finished)
     except FileNotFoundError:
-        if not os.path.exists(paths.finished):
-            if was_finished(folder.out, job):
+        if not exists_now(paths.finished):
+            if exists_now(folder.out) and was_finished(folder.out, job):
                 raise JobEnded from None
             raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
     try:
@@ -90,7 +91,7 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
             with suppress(FileNotFoundError):
                 os.remove(paths.finished)
     except FileNotFoundError:
-        if not was_finished(folder.out, job):
+        if not (exists_now(folder.out) and was_finished(folder.out, job)):
             raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
     except OSError as error:
         if isinstance(error, StorageError):
@@ -130,15 +131,30 @@ def remove_other_jobs(folder: JobFolder, own: str = "") -> bool:
     """
     others = [directory for directory in folder.directories() if directory != own]
     for directory in others:
-        other = JobPaths(directory, "", "")
-        with suppress(FileNotFoundError, NotADirectoryError):
-            os.rename(other.record, other.void)
-    if os.path.lexists(folder.record):
+        _void(JobPaths(directory, "", ""))
+    if exists_now(folder.record):
         return False
     for directory in (*others, *folder.directories(".new")):
         _remove_part_link(folder, JobPaths(directory, "", ""))
         remove_job_directory(directory)
     return True
+
+
+def withdraw(folder: JobFolder, paths: JobPaths) -> None:
+    """Remove the directory of a job that could not be begun, unless it has become the job after all.
+
+    A link that has reported an error may exist, and other workers may have committed work since.
+    """
+    _void(paths)
+    job = read_job_record(folder) if exists_now(folder.record) else None
+    if job is None or job.key != paths.key:
+        remove_job_directory(paths.directory)
+
+
+def _void(paths: JobPaths) -> None:
+    """Keep a directory from becoming the job. If it is the job already, it stays so."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.rename(paths.record, paths.void)
 
 
 def remove_unused_folder(folder: JobFolder, observer: Observer) -> None:
@@ -195,7 +211,7 @@ def remove_remains(folder: JobFolder) -> None:
 
 def raise_no_job(folder: JobFolder) -> Never:
     """Raise JobEnded if the output is published and its job gone, ArgumentError if there is no such output."""
-    if not os.path.exists(folder.out):
+    if not exists_now(folder.out):
         folder.require()
     remove_remains(folder)
     raise JobEnded

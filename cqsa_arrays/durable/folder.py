@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from ..storage import JOB_SUFFIX, describe
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.wording import Call, Phrase
+from .record_file import refresh_names
 
 # How often files are read again if another process changes them meanwhile.
 MAX_RETRIES = 100
@@ -22,7 +23,8 @@ CHECKPOINT = re.compile(rf"lane-(\d{{1,9}})\.({ATTEMPT})\.(\d{{1,9}})")
 # ".heir": another attempt has adopted the file. ".over": its writer has closed it.
 STATES = rf"-\d{{1,9}}-{ATTEMPT}\.states(\.heir|\.over)?"
 DONE = re.compile(r"lane-(\d{1,9})\.done")
-CLAIM = re.compile(r"(begin|finish|lane-\d{1,9})\.claim-(\d{1,9})")
+MERGED = re.compile(r"merge-(\d{1,9})\.done")
+CLAIM = re.compile(r"(begin|finish|(?:lane|merge)-\d{1,9})\.claim-(\d{1,9})")
 WORKER = re.compile(rf"worker-({NAME})")
 _TEMPORARY = rf"(\.new-{NAME})?"
 # Names that jobs create in their folder. Names in a job's own directory are JOB_FILE.
@@ -30,7 +32,7 @@ FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.
 # Names that may remain without a job, and are removed with the folder.
 LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}")
 JOB_FILE = re.compile(
-    rf"(job|void|ended|output|finished|dropped|moved-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}){_TEMPORARY}"
+    rf"(job|void|ended|output|finished|dropped|moved-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
     rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}"
 )
 # Names that jobs of older versions created.
@@ -41,7 +43,7 @@ OLD_FILE = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The files in a job's directory at one moment: finished lanes, checkpoints of the others, and claims.
+    """The files in a job's directory at one moment: finished lanes, checkpoints of the others, merged parts, claims.
 
     ``checkpoints`` maps a lane to its (attempt, number) pairs, ``claims`` a claimed item to its highest claim number.
     """
@@ -49,6 +51,7 @@ class Listing:
     done: frozenset[int] = frozenset()
     checkpoints: dict[int, list[tuple[str, int]]] = field(default_factory=dict)
     claims: dict[str, int] = field(default_factory=dict)
+    merged: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,11 @@ class JobFolder:
     def is_old(self) -> bool:
         """Whether the job is one of an older version of this package."""
         return os.path.isfile(os.path.join(self.path, "ledger.sqlite"))
+
+    def refresh(self) -> None:
+        """Make this machine see a job or an output that another one has just created."""
+        refresh_names(os.path.dirname(self.out))
+        refresh_names(self.path)
 
     def job_directory(self, key: str) -> str:
         """The directory of the job with this key."""
@@ -172,6 +180,10 @@ class JobPaths:
     def done(self, lane: int) -> str:
         return os.path.join(self.directory, f"lane-{lane}.done")
 
+    def merged(self, part: int) -> str:
+        """The record of a range of rows that was merged."""
+        return os.path.join(self.directory, f"merge-{part}.done")
+
     def journal(self, attempt: str) -> str:
         return os.path.join(self.directory, f"{attempt}.rows")
 
@@ -185,15 +197,18 @@ class JobPaths:
 
 def look(directory: str) -> Listing:
     """List a job's directory. Raises FileNotFoundError if it is gone."""
-    done, claims, checkpoints = set(), dict[str, int](), defaultdict[int, list[tuple[str, int]]](list)
+    done, merged = set(), set()
+    claims, checkpoints = dict[str, int](), defaultdict[int, list[tuple[str, int]]](list)
     for name in os.listdir(directory):
         if found := DONE.fullmatch(name):
             done.add(int(found[1]))
+        elif found := MERGED.fullmatch(name):
+            merged.add(int(found[1]))
         elif found := CHECKPOINT.fullmatch(name):
             checkpoints[int(found[1])].append((found[2], int(found[3])))
         elif found := CLAIM.fullmatch(name):
             claims[found[1]] = max(claims.get(found[1], 0), int(found[2]))
-    return Listing(frozenset(done), dict(checkpoints), claims)
+    return Listing(frozenset(done), dict(checkpoints), claims, frozenset(merged))
 
 
 def remove_files(directory: str, own: re.Pattern[str]) -> None:
@@ -217,6 +232,6 @@ def remove_files(directory: str, own: re.Pattern[str]) -> None:
 def _is_output(path: str) -> bool:
     """Whether the file at ``path`` is an output: only outputs name their inputs."""
     try:
-        return "inputs" in describe(path).attributes
+        return "inputs" in describe(path, locking=False).attributes
     except StorageError:  # not an HDF5 file
         return False

@@ -25,7 +25,8 @@ class JobRecord:
 
     ``mark`` identifies the job in its output. ``key`` is the name of the job's directory, and part of the names of its
     state files, which are in the directory ``states`` ("": the job's own). ``moves`` counts the moves to another
-    device. ``arithmetic`` is that of the plan.
+    device. ``arithmetic`` is that of the plan. The last ``cpu_lanes`` of the lanes are for processors with the
+    instruction set ``cpu_arithmetic``, beside a GPU.
     """
 
     mark: str
@@ -45,6 +46,8 @@ class JobRecord:
     flops: int
     begun: float
     moves: int = 0
+    cpu_lanes: int = 0
+    cpu_arithmetic: str = ""
 
     @property
     def locking(self) -> Locking:
@@ -61,15 +64,23 @@ class JobRecord:
         """The paths of the job's files."""
         return JobPaths(folder.job_directory(self.key), self.key, self.states or folder.job_directory(self.key))
 
+    def lanes_for(self, plan: Plan) -> range:
+        """The lanes for workers with the device and arithmetic of ``plan``: equal GPUs give the same bits."""
+        others = self.lanes - self.cpu_lanes
+        if self.device.partition(":")[0] == plan.device.partition(":")[0] and self.arithmetic == plan.arithmetic:
+            return range(others)
+        helps = self.cpu_lanes and plan.device == "cpu" and self.cpu_arithmetic == plan.arithmetic
+        return range(others, self.lanes) if helps else range(0)
+
     def uses_device_of(self, plan: Plan) -> bool:
-        """Whether ``plan`` uses the job's device and arithmetic."""
-        return (self.device, self.arithmetic) == (plan.device, plan.arithmetic)
+        """Whether there are lanes for the device and arithmetic of ``plan``."""
+        return len(self.lanes_for(plan)) > 0
 
     def moved(self, plan: Plan, request: Mapping[str, Any]) -> JobRecord:
         """The record after a move to the device of ``plan``."""
         return replace(
             self, device=plan.device, arithmetic=plan.arithmetic, identity=plan.identity, chosen=choice(plan),
-            request=dict(request), moves=self.moves + 1,
+            request=dict(request), moves=self.moves + 1, cpu_lanes=0, cpu_arithmetic="",
         )  # fmt: skip
 
     def require_scratch(self, folder: JobFolder) -> None:
@@ -120,7 +131,8 @@ def _parse_job(fields: Fields) -> JobRecord:
         lanes=fields.whole("lanes", 1, MAX_LANES), chosen=_chosen(fields.within("chosen")),
         problem=fields.mapping("problem"), inputs=fields.mapping("inputs"), request=fields.mapping("request"),
         states=states, overwrite=fields.flag("overwrite"), pairs=fields.whole("pairs"), flops=fields.whole("flops"),
-        begun=fields.number("begun"),
+        begun=fields.number("begun"), cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
+        cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC),
     )  # fmt: skip
 
 
@@ -130,6 +142,7 @@ def _parse_moved(job: JobRecord, fields: Fields) -> JobRecord:
         job, device=fields.text("device", _DEVICE), arithmetic=fields.text("arithmetic", _ARITHMETIC),
         identity=fields.text("identity", r"[0-9a-f]{1,64}"),
         chosen=_chosen(fields.within("chosen")), request=fields.mapping("request"), moves=job.moves + 1,
+        cpu_lanes=0, cpu_arithmetic="",
     )  # fmt: skip
 
 

@@ -1,4 +1,7 @@
-"""Read the saved states of rows that several lanes have computed, for the engine to merge."""
+"""Merge the saved states of rows that several lanes have computed. Any number of workers do so, each some rows.
+
+A worker reads its rows from the files of all lanes, and writes them to the output. No worker sends anything to another.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,71 @@ from contextlib import closing
 
 import numpy as np
 
-from ..engine.lanes import StatesOf
+from ..engine.lanes import StatesOf, merge_lanes
+from ..engine.schedule import Schedule
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import RawFile
 from ..system.errors import START_OVER, StorageError
-from .folder import JobPaths
-from .lane_record import LaneRecord
+from .attempt import new_attempt_name, newest_checkpoint
+from .claims import this_process
+from .folder import JobPaths, Listing
+from .journal import Journal, PagedFile
+from .lane_record import LaneRecord, parse_lane_record
+from .open_job import OpenJob
+from .record_file import damaged, read_record, sync_directory, write_record_once
 from .state_files import open_states
 from .stop import Stop
+
+
+def merge_rows(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
+    """Merge ranges of rows until none is free. Return descriptions of the processes that merge the rest."""
+
+    def left(picture: Listing) -> list[str]:
+        return [f"merge-{part}" for part in range(opened.plan.merge_parts) if part not in picture.merged]
+
+    states_of: StatesOf | None = None
+    while True:
+        claimed, others = opened.claim_next(left, stop)
+        if claimed is None:
+            return others
+        with opened.detecting_end():
+            if states_of is None:
+                records = last_checkpoints(opened, opened.look(), stop)
+                states_of = lane_states(opened.plan, records, opened.paths, stop)
+            _merge_part(opened, int(claimed[0].removeprefix("merge-")), claimed[1], states_of, stop)
+
+
+def _merge_part(opened: OpenJob, part: int, claim: int, states_of: StatesOf, stop: Stop) -> None:
+    """Merge one range of rows, and record its journal. Two workers that do so write the same bytes."""
+    plan, paths, output, name = opened.plan, opened.paths, opened.output, new_attempt_name(claim)
+    with closing(Journal(paths.journal(name), name)) as journal:
+        with closing(opened.results(output.through(PagedFile(output.file, journal)))) as results:
+            merge_lanes(plan, states_of, results, stop.check, part)
+        extent = journal.seal()
+        output.sync()
+        journal.sync()
+    journals = (extent,) if extent.size_bytes else ()
+    record = LaneRecord(paths.key, part, name, this_process(), Schedule.of(plan).end, journals=journals)
+    write_record_once(paths.merged(part), record.to_dict())
+    sync_directory(paths.directory)
+
+
+def merged_records(opened: OpenJob, picture: Listing) -> list[LaneRecord]:
+    """Return the records of all ranges of rows that were merged."""
+    paths = opened.paths
+    return [parse_lane_record(read_record(paths.merged(part)), paths.key, part) for part in sorted(picture.merged)]
+
+
+def last_checkpoints(opened: OpenJob, picture: Listing, stop: Stop) -> list[LaneRecord]:
+    """Return the last checkpoint of each lane. Raises StorageError if one is not at the end of its lane."""
+    records = []
+    for lane in range(opened.plan.lanes):
+        stop.check()
+        records.append(newest_checkpoint(opened.paths, opened.plan, lane, picture))
+        if records[-1].position != Schedule.of(opened.plan).end:
+            raise damaged(opened.paths.done(lane), "its position is not the end of the lane")
+    return records
 
 
 def lane_states(plan: Plan, records: list[LaneRecord], paths: JobPaths, stop: Stop) -> StatesOf:

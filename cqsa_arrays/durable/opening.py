@@ -7,7 +7,6 @@ import os
 import secrets
 import time
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from typing import Any
 
 from ..planner import Plan
@@ -15,22 +14,23 @@ from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
-from .claims import Claims, Observer
+from .claims import Claims
 from .ending import (
     NAME_CACHE_S,
     POLL_S,
     JobEnded,
     raise_no_job,
     remove_job,
-    remove_job_directory,
     remove_other_jobs,
     require_idle,
     was_finished,
+    withdraw,
 )
 from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
-from .record_file import damaged, link_once, sync_directory, write_record
+from .open_job import OpenJob
+from .record_file import damaged, exists_now, link_once, sync_directory, write_record, write_record_once
 from .setup import Setup, mark_of, problem_fields
 from .state_files import require_space
 from .stop import Stop
@@ -40,20 +40,6 @@ logger = logging.getLogger("cqsa_arrays")
 
 class DirectoryRemoved(Exception):
     """Another process considered this one gone, and removed the job directory that it was creating."""
-
-
-@dataclass(frozen=True, slots=True)
-class OpenJob:
-    """A job that this process works on."""
-
-    setup: Setup
-    folder: JobFolder
-    paths: JobPaths
-    claims: Claims
-    observer: Observer
-    output: OutputFile
-    job: JobRecord
-    plan: Plan
 
 
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
@@ -127,38 +113,39 @@ def _open_output(
     setup: Setup, folder: JobFolder, job: JobRecord, claims: Claims, stack: ExitStack, stop: Stop
 ) -> OpenJob:
     job.require_scratch(folder)
-    # A process may have been killed after it linked the output to its final name, but before it removed the old name.
-    overwrite = setup.overwrite or job.overwrite or was_finished(setup.out, job)
+    # Another process may link the output to its final name at any moment, or was killed after it had done so.
+    overwrite = setup.overwrite or job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job)
     check_target(setup.out, setup.output.inputs, overwrite=overwrite, of_job=True)
     _check_same(setup, job)
     paths, plan = job.paths(folder), _plan_to_resume(setup, folder, job)
-    if not job.uses_device_of(plan):
+    if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
         job = _move(setup, folder, job, plan, claims, stop)
-    try:
-        output = OutputFile.reopen(
-            setup.out, shape=setup.output.shape, dtype=setup.output.dtype, layout=setup.output.layout,
-            lse_dtype=setup.output.lse_dtype, marks={"job": job.mark},
-            part=paths.output if os.path.exists(paths.output) else paths.finished,
-        )  # fmt: skip
-    except StorageError:
-        if was_finished(setup.out, job):
-            raise JobEnded from None
-        raise
+    output = _reopen_output(setup, job, paths, paths.output)
     stack.callback(output.keep)
     _link_part(folder, paths)
     return OpenJob(setup, folder, paths, claims, claims.observer, output, job, plan)
+
+
+def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> OutputFile:
+    """Open the output at ``path``, or follow it if another process renames it. Raises JobEnded once it is published."""
+    try:
+        return OutputFile.reopen(
+            setup.out, shape=setup.output.shape, dtype=setup.output.dtype, layout=setup.output.layout,
+            lse_dtype=setup.output.lse_dtype, marks={"job": job.mark}, part=path,
+        )  # fmt: skip
+    except StorageError:
+        if path == paths.output and exists_now(paths.finished):
+            return _reopen_output(setup, job, paths, paths.finished)
+        if exists_now(setup.out) and was_finished(setup.out, job):
+            raise JobEnded from None
+        raise
 
 
 def _move(setup: Setup, folder: JobFolder, job: JobRecord, plan: Plan, claims: Claims, stop: Stop) -> JobRecord:
     """Move the job to the device of ``plan``. Raises ArgumentError while another process works on it."""
     require_idle(folder, stop, "device", plan.device, claims.worker)
     job, paths = job.moved(plan, setup.request), job.paths(folder)
-    prepared = f"{paths.moved(job.moves)}.new-{secrets.token_hex(4)}"
-    write_record(prepared, job.to_dict())
-    first = link_once(prepared, paths.moved(job.moves))
-    with suppress(FileNotFoundError):
-        os.remove(prepared)
-    if not first:
+    if not write_record_once(paths.moved(job.moves), job.to_dict()):
         raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
     sync_directory(paths.directory)
     return job
@@ -180,7 +167,7 @@ def _create_job(setup: Setup, folder: JobFolder) -> None:
     job = _new_job_record(setup)
     paths = job.paths(folder)
     with ExitStack() as undo:
-        undo.callback(remove_job_directory, paths.directory)
+        undo.callback(withdraw, folder, paths)
         try:
             _create_job_directory(setup, folder, job)
             remove_leftover(setup.out + PART_SUFFIX)
@@ -195,6 +182,7 @@ def _create_job(setup: Setup, folder: JobFolder) -> None:
         undo.pop_all()
     sync_directory(folder.path)
     sync_directory(os.path.dirname(folder.path))
+    folder.refresh()
     try:
         check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
     except ArgumentError:  # another job has finished meanwhile, and its output must not be overwritten
@@ -237,7 +225,8 @@ def _new_job_record(setup: Setup) -> JobRecord:
         problem=problem_fields(plan.problem, setup.output.layout),
         inputs={name: one.record for name, one in known.items()}, request=dict(setup.request),
         states=os.path.abspath(setup.scratch) if setup.scratch else "", overwrite=setup.overwrite,
-        pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(),
+        pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(), cpu_lanes=plan.cpu_lanes,
+        cpu_arithmetic=plan.cpu_arithmetic,
     )  # fmt: skip
 
 
@@ -275,10 +264,14 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
         here, there = ((one.device, one.arithmetic) for one in (setup.plan, job))
         move = Call("resume", setup.out, (Choice("device", setup.plan.device),))
         remedy = Phrase.of("To move the job to this device: ", move, ". ", START_OVER)
-        found, expected = (" with ".join(one) if here[0] == there[0] else one[0] for one in (here, there))
+        same_kind = here[0].partition(":")[0] == there[0].partition(":")[0]
+        found, expected = (" with ".join(one) if same_kind else one[0] for one in (here, there))
         raise ArgumentError("device", found, f"{expected}, as in the unfinished job", remedy)
-    if setup.plan.lanes != job.lanes and not setup.moves:
-        raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", START_OVER)
+    # Fewer lanes than asked for, by another budget perhaps, are no other job.
+    same_lanes = setup.lanes in (None, job.request.get("options", {}).get("lanes")) or setup.plan.lanes == job.lanes
+    if not (same_lanes or setup.resumes):
+        remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
+        raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)
 
 
 def _shown(value: object) -> str:

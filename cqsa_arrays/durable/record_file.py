@@ -11,18 +11,20 @@ import os
 import re
 import secrets
 import zlib
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
 from ..system.errors import START_OVER, StorageError
 
-FORMAT = 3
+FORMAT = 4
 # The largest number that a record may contain.
 MOST = 1 << 100
 # Errors of systems and disks that do not support hard links.
 NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK, errno.EXDEV)
+# Errors for a file that was removed: before it was opened, or by another machine afterwards.
+GONE = (errno.ENOENT, errno.ESTALE)
 _MOST_BYTES = 1 << 30
 
 
@@ -31,6 +33,19 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
 
     Call ``sync_directory`` to make the name durable, too. Raises OSError.
     """
+    with _written(path, facts) as (temporary, data):
+        _rename(temporary, path, data)
+
+
+def write_record_once(path: str, facts: Mapping[str, Any]) -> bool:
+    """Create the record ``path`` as ``write_record`` does, unless it exists; return whether it is this one."""
+    with _written(path, facts) as (temporary, _):
+        return link_once(temporary, path)
+
+
+@contextmanager
+def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]:
+    """Write a record to a temporary file, which is removed at the end; yield its path and its content."""
     text = json.dumps({"format": FORMAT, **facts}, separators=(",", ":"))
     data = f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
     temporary = f"{path}.new-{secrets.token_hex(4)}"
@@ -43,11 +58,10 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        _rename(temporary, path, data)
-    except OSError:
+        yield temporary, data
+    finally:
         with suppress(OSError):
             os.remove(temporary)
-        raise
 
 
 def create_own(path: str) -> int:
@@ -96,7 +110,7 @@ def read_record(path: str) -> Fields:
 
 def gone_or_failed(path: str, error: OSError) -> OSError:
     """Return FileNotFoundError if another process has removed the file, even while it was read; else StorageError."""
-    if error.errno in (errno.ENOENT, errno.ESTALE):
+    if error.errno in GONE:
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
     return StorageError(f"{path}: {error.strerror}.")
 
@@ -116,7 +130,7 @@ def link_once(source: str, target: str) -> bool:
         os.link(source, target)
     except FileExistsError:
         with suppress(FileNotFoundError):
-            return os.path.samefile(source, target)  # the call succeeded, but its reply was lost
+            return exists_now(target) and os.path.samefile(source, target)  # it succeeded, but the reply was lost
         return False
     except OSError as error:
         if error.errno not in NO_LINKS:
@@ -124,6 +138,33 @@ def link_once(source: str, target: str) -> bool:
         if os.path.exists(target):
             return False
         os.rename(source, target)
+    return True
+
+
+def refresh_names(directory: str) -> None:
+    """Make this machine see the names that others have created in ``directory``.
+
+    A client of a network file system caches listings, and that names do not exist, until it learns that the directory
+    has changed. Setting the time of the directory tells it so. Raises OSError if the disk does not answer.
+    """
+    try:
+        os.utime(directory or ".")
+    except (OSError, ValueError) as error:
+        if getattr(error, "errno", None) in (errno.EIO, errno.ETIMEDOUT):  # ignore a missing or read-only directory
+            raise
+
+
+def exists_now(path: str) -> bool:
+    """Whether the name exists, even if this machine has cached that it does not. Raises OSError if unknown."""
+    if os.path.lexists(path):
+        return True
+    refresh_names(os.path.dirname(path))
+    try:
+        os.lstat(path)
+    except OSError as error:
+        if error.errno in (*GONE, errno.ENOTDIR):
+            return False
+        raise
     return True
 
 

@@ -35,6 +35,20 @@ class OutputSpec:
 
 
 @dataclass(frozen=True, slots=True)
+class Share:
+    """What a process computes of a job: at most ``most_lanes`` lanes, or ``lane`` alone. None: all that are free.
+
+    If no lane is left, it ``finishes`` the output, maybe together with others. ``has_siblings``: other threads of this
+    process work on the same job.
+    """
+
+    most_lanes: int | None = None
+    lane: int | None = None
+    finishes: bool = True
+    has_siblings: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Setup:
     """A job to begin or resume.
 
@@ -42,6 +56,8 @@ class Setup:
     ``smaller(plan, error)`` returns a plan for the memory that a device has left. ``request`` holds the arguments, as
     JSON, from which ``resume`` makes this setup again. ``moves``: the job may move to another device. ``resumes``: do
     not begin a new job. ``progress(pairs)`` returns a progress display. ``watch`` checks the inputs for changes.
+    ``lanes`` is the number that the caller has named; without one, an existing job may have any. ``share`` is what this
+    process computes.
     """
 
     out: str
@@ -58,6 +74,8 @@ class Setup:
     adopt_plan: Callable[[Mapping[str, Any], int], Plan]
     smaller: Callable[[Plan, DeviceMemoryError], Plan]
     progress: Callable[[int], Progress]
+    lanes: int | None = None
+    share: Share = Share()
 
     def check_inputs(self) -> None:
         """Raise StorageError if the content of an input has changed."""

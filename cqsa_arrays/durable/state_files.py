@@ -16,7 +16,7 @@ from ..storage import RawFile, reserve
 from ..system.errors import START_OVER, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Choice
-from .claims import claimed_by
+from .claims import writes_no_more
 from .folder import ATTEMPT, STATES, JobPaths
 from .record_file import create_own
 
@@ -43,7 +43,8 @@ def make_states(path: str, plan: Plan, lane: int) -> StateFile:
         reserve(descriptor, 0, made.size_bytes)
     except OSError as error:
         made.close()
-        os.remove(path)
+        with suppress(FileNotFoundError):  # the reply was lost
+            os.remove(path)
         raise _no_space_error(path, made.size_bytes, error) from error
     return made
 
@@ -80,8 +81,7 @@ def ended_attempts(paths: JobPaths, lane: int) -> frozenset[str]:
     def is_over(attempt: str) -> bool:
         if os.path.exists(f"{paths.states(lane, attempt)}.over"):
             return True
-        who = claimed_by(paths.directory, f"lane-{lane}", int(attempt.partition("-")[0]))
-        return who is not None and who.is_dead
+        return writes_no_more(paths.directory, f"lane-{lane}", int(attempt.partition("-")[0]))
 
     return frozenset(filter(is_over, attempts_with_states(paths, lane)))
 

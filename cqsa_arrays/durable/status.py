@@ -7,6 +7,7 @@ import os
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from statistics import median
 
 from ..planner import MAX_LANES
 from ..storage import describe, target_of
@@ -14,15 +15,17 @@ from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.tables import html_table
 from ..system.units import format_seconds
 from .attempt import newest_checkpoint_now
-from .claims import BEAT_S, Observer, ProcessInfo, claim_path, holder, read_worker
+from .claims import BEAT_S, Observer, ProcessInfo, claim_path, claimed_by, holder, read_worker
 from .ending import POLL_S, was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
 from .opening import require_job
 
-# If a job has more lanes, its printed status has lines only for the running ones.
+# If a job has more lanes, its printed status has lines only for those that are running or were left.
 MOST_LINES = 16
+# A lane is slow if it computes at less than half of the usual rate.
+SLOW = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +33,8 @@ class LaneStatus:
     """The status of a lane: its committed visible pairs, whether it is ``done``, and the process that runs it.
 
     ``running_since`` and ``committed_at`` are times (``time.time()``) on the machine that computed. ``pairs`` and
-    ``computed_s`` are None for a finished job.
+    ``computed_s`` are None for a finished job. ``rate`` is that of the last commits, in pairs per second. ``left_by``
+    is the process that has ended before it was done, if no other has taken it yet.
     """
 
     lane: int
@@ -40,6 +44,8 @@ class LaneStatus:
     running: str | None
     running_since: float | None
     committed_at: float | None
+    rate: float | None = None
+    left_by: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +73,8 @@ class JobStatus:
         Where it is computed.
     lanes : tuple of LaneStatus
         The progress of each lane.
+    finishing : tuple of str
+        The processes that merge lanes, and check and publish the output.
     """
 
     out: str
@@ -80,6 +88,7 @@ class JobStatus:
     begun: float | None
     device: str
     lanes: tuple[LaneStatus, ...]
+    finishing: tuple[str, ...] = ()
 
     @property
     def running(self) -> bool:
@@ -96,9 +105,17 @@ class JobStatus:
         """The share of the job that is done, from 0 to 1."""
         return 1.0 if self.finished else self.done_pairs / max(1, self.pairs)
 
+    @property
+    def slow(self) -> tuple[int, ...]:
+        """The running lanes that compute at less than ``SLOW`` times the usual rate of running lanes."""
+        rates = {lane.lane: lane.rate for lane in self.lanes if lane.running and lane.rate is not None}
+        usual = median(rates.values()) if rates else 0.0
+        return tuple(lane for lane, rate in rates.items() if rate < SLOW * usual)
+
     def to_json(self) -> str:
         """One JSON object."""
-        return json.dumps({**asdict(self), "running": self.running, "finished": self.finished})
+        more = {"running": self.running, "finished": self.finished, "slow": self.slow}
+        return json.dumps({**asdict(self), **more})
 
     def __str__(self) -> str:
         if self.finished:
@@ -110,12 +127,12 @@ class JobStatus:
         if self.rate is not None and self.left_s is not None:
             gflops = self.rate * self.flops / max(1, self.pairs) / 1e9
             lines.append(f"  {gflops:.1f} GFLOP/s, {format_seconds(self.left_s)} left at this rate")
-        shown = self.lanes
-        if len(shown) > MOST_LINES:
-            done = sum(lane.done for lane in shown)
-            lines.append(f"  {len(shown):,} lanes, of which {done:,} are done")
-            shown = tuple(lane for lane in shown if lane.running)[:MOST_LINES]
-        lines += [f"  lane {lane.lane}: {', '.join(_lane_facts(lane, self.pairs))}" for lane in shown]
+        if len(self.lanes) > 1:
+            lines.append(f"  {self._lane_counts()}")
+        busy = [lane for lane in self.lanes if lane.running or lane.left_by]
+        shown = self.lanes if len(self.lanes) <= MOST_LINES else busy[:MOST_LINES]
+        lines += [f"  lane {lane.lane}: {', '.join(self._lane_facts(lane))}" for lane in shown]
+        lines += [f"  the final step is computed by {one_line(who)}" for who in self.finishing[:MOST_LINES]]
         if not self.running:
             lines.append(f"  resume it: cqsa resume {out}")
         return "\n".join(lines)
@@ -124,23 +141,32 @@ class JobStatus:
         return f"<JobStatus {self.out!r}: {self.share:.2%} done, {self.state}>"
 
     def _repr_html_(self) -> str:
-        lanes = [(lane.lane, *_lane_facts(lane, self.pairs)) for lane in self.lanes if not self.finished]
+        lanes = [(lane.lane, *self._lane_facts(lane)) for lane in self.lanes if not self.finished]
         return html_table(repr(self)[1:-1], lanes, ("lane", "done", "saved", "by") if lanes else ())
 
+    def _lane_counts(self) -> str:
+        """Say how many lanes there are in each state."""
+        counts = {
+            "done": sum(lane.done for lane in self.lanes), "running": sum(bool(lane.running) for lane in self.lanes),
+            "slow": len(self.slow), "left by processes that have ended": sum(bool(lane.left_by) for lane in self.lanes),
+        }  # fmt: skip
+        shown = [f"{number:,} {what}" for what, number in counts.items() if number or what == "done"]
+        return f"{len(self.lanes):,} lanes: {', '.join(shown)}"
 
-def _lane_facts(lane: LaneStatus, pairs: int) -> tuple[str, str, str]:
-    """Texts for people: the share of the job's ``pairs`` that a lane has done, its last commit, and who runs it."""
-    ago = "nothing committed yet"
-    if lane.committed_at is not None:
-        ago = f"committed {format_seconds(max(0.0, time.time() - lane.committed_at))} ago"
-    if lane.done:
-        who = "done"
-    elif lane.running and lane.running_since is not None:
-        since = format_seconds(max(0.0, time.time() - lane.running_since))
-        who = f"computed by {one_line(lane.running)}, which began {since} ago"
-    else:
-        who = "not running"
-    return f"{(lane.pairs or 0) / max(1, pairs):.2%} of the job", ago, who
+    def _lane_facts(self, lane: LaneStatus) -> tuple[str, str, str]:
+        """Texts for people: the share of the job that a lane has done, its last commit, and who runs it."""
+        ago = "nothing committed yet"
+        if lane.committed_at is not None:
+            ago = f"committed {format_seconds(max(0.0, time.time() - lane.committed_at))} ago"
+        if lane.done:
+            who = "done"
+        elif lane.running and lane.running_since is not None:
+            since = format_seconds(max(0.0, time.time() - lane.running_since))
+            who = f"computed by {one_line(lane.running)}, which began {since} ago"
+            who += ", slowly" if lane.lane in self.slow else ""
+        else:
+            who = f"left by {one_line(lane.left_by)}, which has ended" if lane.left_by else "not running"
+        return f"{(lane.pairs or 0) / max(1, self.pairs):.2%} of the job", ago, who
 
 
 def status(out: str) -> JobStatus:
@@ -163,17 +189,20 @@ def status(out: str) -> JobStatus:
 def _status(out: str, folder: JobFolder, job: JobRecord) -> JobStatus:
     paths = job.paths(folder)
     picture = paths.look()
+
+    def look_later() -> Listing:
+        time.sleep(POLL_S)  # a cached listing must expire: refreshing it would be a write
+        return paths.look()
+
     records = [
-        newest_checkpoint_now(paths, None, lane, picture)
+        newest_checkpoint_now(paths, None, lane, picture, look_later)
         if lane in picture.done or lane in picture.checkpoints
         else None
         for lane in range(job.lanes)
     ]
     runners = _runners(folder, paths, picture)
-    lanes = tuple(_lane(lane, record, picture, runners) for lane, record in enumerate(records))
-    rates = [
-        (_rate(record.moments if record else ()), lane.running) for record, lane in zip(records, lanes, strict=True)
-    ]
+    lanes = tuple(_lane(lane, record, paths, picture, runners) for lane, record in enumerate(records))
+    rates = [(lane.rate, lane.running) for lane in lanes]
     now = [rate for rate, running in rates if running and rate is not None]
     known = [rate for rate, _ in rates if rate is not None]
     # Rates add up only for lanes that run at the same time.
@@ -182,15 +211,24 @@ def _status(out: str, folder: JobFolder, job: JobRecord) -> JobStatus:
     done, computed = sum(r.pairs for r in known_records), sum(r.computed_s for r in known_records)
     left = None if not rate else (job.pairs - done) / rate
     state = "running" if runners else "stopped"
-    return JobStatus(out, state, job.pairs, done, job.flops, rate, left, computed, job.begun, job.device, lanes)
+    finishing = {str(who or "another process") for what, who in runners.items() if not what.startswith("lane-")}
+    return JobStatus(
+        out, state, job.pairs, done, job.flops, rate, left, computed, job.begun, job.device, lanes,
+        tuple(sorted(finishing)),
+    )  # fmt: skip
 
 
-def _lane(lane: int, record: LaneRecord | None, picture: Listing, runners: dict[str, ProcessInfo | None]) -> LaneStatus:
-    who = runners.get(f"lane-{lane}")
+def _lane(
+    lane: int, record: LaneRecord | None, paths: JobPaths, picture: Listing, runners: dict[str, ProcessInfo | None]
+) -> LaneStatus:
+    what, done = f"lane-{lane}", lane in picture.done
+    running, who, left_by = what in runners, runners.get(what), None
+    if what in picture.claims and not (done or running):
+        left_by = str(claimed_by(paths.directory, what, picture.claims[what]) or "a process")
     return LaneStatus(
-        lane, record.pairs if record else 0, record.computed_s if record else 0.0, lane in picture.done,
-        str(who or "another process") if f"lane-{lane}" in runners else None, who.since if who else None,
-        record.moments[-1].at if record and record.moments else None,
+        lane, record.pairs if record else 0, record.computed_s if record else 0.0, done,
+        str(who or "another process") if running else None, who.since if who else None,
+        record.moments[-1].at if record and record.moments else None, _rate(record.moments if record else ()), left_by,
     )  # fmt: skip
 
 
@@ -200,7 +238,7 @@ def _runners(folder: JobFolder, paths: JobPaths, picture: Listing) -> dict[str, 
     claimed = {
         what: holder(claim_path(paths.directory, what, number))
         for what, number in picture.claims.items()
-        if what == "finish" or (what.startswith("lane-") and int(what.partition("-")[2]) not in picture.done)
+        if not _is_done(what, picture)
     }
     unknown, found = set(claimed.values()), dict[str, ProcessInfo | None]()
     while unknown:
@@ -219,12 +257,19 @@ def _runners(folder: JobFolder, paths: JobPaths, picture: Listing) -> dict[str, 
     return {what: found[name] for what, name in claimed.items() if name in found}
 
 
+def _is_done(what: str, picture: Listing) -> bool:
+    """Whether the claimed item ``what`` is done, or is nothing that is computed."""
+    kind, _, number = what.partition("-")
+    done = {"lane": picture.done, "merge": picture.merged}.get(kind)
+    return kind != "finish" if done is None else int(number) in done
+
+
 def finished_status(out: str) -> JobStatus:
     """Return the status of a finished job from the attributes of its output ``out``.
 
     Raises ArgumentError if the file is not the output of a job, StorageError if it is missing or unreadable.
     """
-    attributes = describe(out).attributes
+    attributes = describe(out, locking=False).attributes  # a finished output has no writer; its disk may lack locks
     try:
         plan = json.loads(str(attributes["plan"]))
         flops, device, problem = int(plan["flops"]), str(plan["device"]), plan["problem"]

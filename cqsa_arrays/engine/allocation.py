@@ -42,9 +42,7 @@ def make_ready(plan: Plan) -> None:
         from ..kernels.cpu.rows import load_rows
 
         problem, size, by_rows = plan.problem, plan.chosen.residency, _by_rows(plan.problem)
-        load(problem.compute_dtype)
-        if by_rows:
-            load_rows(problem.compute_dtype)
+        (load_rows if by_rows else load)(problem.compute_dtype)
         if problem.flops <= SMALL_FLOPS:  # repeated calls then take no lock of LLVM
             from ..kernels.cpu.small import load_small
 
@@ -57,8 +55,9 @@ def _by_rows(problem: Problem) -> bool:
     """Whether single rows are computed, not panels of them."""
     from ..kernels.cpu.rows import suits
 
-    shape = problem.query_tokens, problem.head_dim, problem.value_dim, problem.key_tokens
-    return problem.attention.score.is_product and suits(problem.compute_dtype, *shape)
+    attention, shape = problem.attention, (problem.query_tokens, problem.head_dim, problem.value_dim)
+    is_plain = attention.score.is_product and attention.bias is None and problem.bias is None
+    return is_plain and suits(problem.compute_dtype, *shape, problem.key_tokens)
 
 
 def allocate(

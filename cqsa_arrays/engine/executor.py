@@ -26,12 +26,17 @@ from .schedule import Schedule, Work
 
 @dataclass(frozen=True, slots=True)
 class RunReport:
-    """How long a run took, how much it computed and how many bytes it moved."""
+    """How long a run took, how much it computed and how many bytes it moved.
+
+    ``computed_pairs`` (query, key) pairs took ``busy_s``, the time in which some were computed.
+    """
 
     elapsed_s: float
     flops: int
     input_read_bytes: int
     state_moved_bytes: int
+    computed_pairs: int = 0
+    busy_s: float = 0.0
 
     @property
     def rate(self) -> float:
@@ -42,6 +47,7 @@ class RunReport:
         return RunReport(
             self.elapsed_s + other.elapsed_s, self.flops + other.flops,
             self.input_read_bytes + other.input_read_bytes, self.state_moved_bytes + other.state_moved_bytes,
+            self.computed_pairs + other.computed_pairs, self.busy_s + other.busy_s,
         )  # fmt: skip
 
 
@@ -58,7 +64,7 @@ def run(
     If several lanes see keys of the same rows (``plan.lanes_share_rows``), the states stay in the file of
     ``checkpoint`` instead, to be merged later.
     """
-    start, before = time.perf_counter(), _bytes_read(inputs)
+    start, before = time.perf_counter(), inputs.bytes_read
     schedule = Schedule.of(plan, lane)
     with ExitStack() as stack:
         in_place = plan.states_in_result and results.accumulator is not None
@@ -94,7 +100,8 @@ def run(
         with span("finish"):
             resident.finish()
         moved = resident.states.moved_bytes
-    return RunReport(time.perf_counter() - start, plan.problem.flops, _bytes_read(inputs) - before, moved)
+    read = inputs.bytes_read - before
+    return RunReport(time.perf_counter() - start, plan.problem.flops, read, moved, *pace.whole)
 
 
 def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -> Callable[[Range], None]:
@@ -111,7 +118,3 @@ def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -
         progress.advance(pairs)
 
     return done
-
-
-def _bytes_read(inputs: Inputs) -> int:
-    return sum(source.bytes_read for source in {id(s): s for s in inputs.named.values()}.values())

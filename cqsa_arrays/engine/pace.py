@@ -39,6 +39,7 @@ class Pace:
         self._clock, self._lock = clock, threading.Lock()
         self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
         self._busy_s = self._last = 0.0
+        self._before = 0, 0.0  # pairs and seconds until the last measurement
         self._rate: float | None = None
 
     def submitted(self, pairs: int) -> None:
@@ -62,6 +63,12 @@ class Pace:
         self._last = now
 
     @property
+    def whole(self) -> tuple[int, float]:
+        """The pairs that are done, and the seconds in which some were computed."""
+        with self._lock:
+            return self._before[0] + self._done_pairs, self._before[1] + self._busy_s
+
+    @property
     def queue_is_full(self) -> bool:
         """Whether a queued part should finish before another is submitted."""
         return self._rate is not None and self._pending_pairs - self._last_part_pairs > self._rate * MAX_QUEUED_S
@@ -70,6 +77,7 @@ class Pace:
         """Number of rows in the next part, which is the start of ``work``."""
         with self._lock:
             if self._done_pairs and self._busy_s > 0:
+                self._before = self._before[0] + self._done_pairs, self._before[1] + self._busy_s
                 self._rate, self._done_pairs, self._busy_s = self._done_pairs / self._busy_s, 0, 0.0
             rate = self._rate
         rows = wanted = min(len(work.rows), self._max_rows)

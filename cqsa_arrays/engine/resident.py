@@ -34,6 +34,11 @@ class Inputs:
         """The sources by the names that plans use."""
         return {name: source for name in INPUTS if (source := getattr(self, name)) is not None}
 
+    @property
+    def bytes_read(self) -> int:
+        """Bytes read from all sources so far, by all runs that share them."""
+        return sum(source.bytes_read for source in {id(one): one for one in self.named.values()}.values())
+
 
 class Blocks(ahead.Blocks, Protocol):
     """The resident blocks of one input; see ``Pages`` and ``cuda.pages.DevicePages``."""

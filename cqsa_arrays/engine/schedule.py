@@ -9,6 +9,7 @@ from typing import Self
 
 from ..cover import Cover, Step, Task
 from ..planner import Group, Plan
+from ..planner.deal import Deal, Dealt
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 
@@ -69,7 +70,7 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The work items of one lane, in the order of the plan. The tasks of each group are spread evenly over ``lanes``.
+    """The work items of one lane, in the order of the plan. The tasks of all groups are dealt to ``lanes`` in turn.
 
     A run can be saved at any row of a step and continue from there; see ``pace``. ``edges`` are the covers of the first
     and the last group, if these have their own.
@@ -103,7 +104,7 @@ class Schedule:
         for index in self.own_groups(start.group):
             resumed, cover, tasks = index == start.group, self.cover_of(index), self.tasks(index)
             if resumed:
-                tasks = tasks[-(-max(0, start.task - tasks.start) // self.lanes) :]
+                tasks = tasks.since(start.task)
             for task, following in pairwise(chain(cover.tasks(tasks), (None,))):
                 assert task is not None
                 at = start if resumed and task.index == start.task else Position(index, task.index)
@@ -116,18 +117,27 @@ class Schedule:
         first = next(self.works(position), None)
         return position == (self.end if first is None else first.position)
 
-    def tasks(self, group: int) -> range:
+    def tasks(self, group: int) -> Dealt:
         """The tasks of group number ``group`` that belong to this lane. Some may have no work."""
-        return range((self.lane - group) % self.lanes, self.cover_of(group).task_count, self.lanes)
+        return Dealt(self.cover_of(group).task_count, self.lanes, self._first(group))
 
     def own_groups(self, start: int = 0) -> Iterator[int]:
         """The groups from ``start`` on in which this lane may have tasks: few of them if there are many lanes."""
+        usual, cycle = self.cover.task_count, self._deal.cycle
         most = max(cover.task_count for cover in (self.cover, *(self.edges or ())))
         while start < len(self.groups):
-            first = (self.lane - start) % self.lanes
+            first = self._first(start)
             if first < most:
                 yield start
-            start += max(1, first - most + 1)
+            start += max(1, min(-(-(first - most + 1) // usual), cycle - start % cycle))
+
+    def _first(self, group: int) -> int:
+        """The first task of group number ``group`` that is dealt to this lane, whether the group has as many or not."""
+        return (self.lane - self._deal.first_lane(group)) % self.lanes
+
+    @property
+    def _deal(self) -> Deal:
+        return Deal(self.cover.task_count, self.lanes)
 
     def _works_of_task(self, start: Position, task: Task, last: bool) -> Iterator[Work]:
         group, step = self.groups[start.group], None

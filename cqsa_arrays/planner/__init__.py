@@ -2,10 +2,11 @@
 
 from .buffers import DISK, HOST, MEMORY, Buffer
 from .candidates import DEVICE_PART_S, HOST_PART_S, Candidate
-from .choose import COVERS, adopt_plan, choices_of, choose, expected_s, rivals
+from .choose import COVERS, adopt_plan, choices_of, choose, expected_s, rivals, same_for
 from .cost import Traffic
-from .durability import MAX_LANES, Durability, durability, lanes_of, state_rows
+from .durability import Durability, durability, state_rows
 from .groups import Group
+from .lanes import LANES_OF_WORKER, MAX_LANES, lanes_of, lanes_read_bytes, longest_lane, shared_rows
 from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
 from .plan import Budget, Plan
@@ -18,6 +19,7 @@ __all__ = [
     "HOST",
     "HOST_PART_S",
     "INPUTS",
+    "LANES_OF_WORKER",
     "MAX_LANES",
     "MEMORY",
     "Budget",
@@ -39,7 +41,11 @@ __all__ = [
     "durability",
     "expected_s",
     "lanes_of",
+    "lanes_read_bytes",
+    "longest_lane",
     "output_block_rows",
     "rivals",
+    "same_for",
+    "shared_rows",
     "state_rows",
 ]  # fmt: skip

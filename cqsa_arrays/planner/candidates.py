@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import islice, product
 from math import ceil
 
-from ..cover import Cover, CqsCover, RectangularCover, perfect_sizes, set_size
+from ..cover import Cover, CqsCover, RectangularCover, set_size
 from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import StateLayout
-from .buffers import DISK, HOST, MEMORY, Buffer, Residency, all_buffers, needs_no_state
+from .buffers import DISK, MEMORY, Buffer, Residency, all_buffers, needs_no_state
 from .cost import AccessPattern, Traffic, estimate_device_s, estimate_s, traffic
 from .edges import edge_tiles
 from .machine import TILE_TOKENS, Machine
@@ -20,23 +17,17 @@ from .memory_table import (
     cpu_terms,
     device_terms,
     host_terms,
-    needed_bytes,
     total_bytes,
 )
 from .problem import Problem
 
-# More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
-MAX_CHUNKS = 1 << 20
 # Memory per chunk while the tables of a CQS cover are built: owners of pairs, and the key chunks each chunk sees.
 CHUNK_TABLE_BYTES = 80
-# Number of fitting block sizes that are priced for a GPU: it waits for its first blocks, so smaller ones can be faster.
-DEVICE_CHOICES = 6
 # State slots on a GPU whose other states wait elsewhere: one is copied in, one is updated, one is copied out.
 STREAMED_STATE_SLOTS = 3
 # With resident keys on a GPU: slots for query tiles, as many as launches are queued, and for key blocks of the next
 # heads.
 TILES_IN_FLIGHT = 4
-MAX_RESIDENT_BLOCKS = 64
 # A step runs in parts of about this many seconds. A run may be saved or stopped between parts, on a GPU after the few
 # parts that are already launched.
 HOST_PART_S, DEVICE_PART_S = 0.9, 0.3
@@ -45,8 +36,6 @@ HOST_PART_S, DEVICE_PART_S = 0.9, 0.3
 HOST_PART_ROWS, DEVICE_PART_ROWS = 48, 384
 # Number of evenly spaced query tiles that are sampled to estimate how many key blocks a tile sees.
 SAMPLED_TILES = 5
-# Longest key block of the rectangular cover.
-KEY_BLOCK_TOKENS = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,21 +101,6 @@ class Candidate:
         return RectangularCover(queries, keys, problem.attention.mask, self.keys_stay)
 
 
-def head_groups(problem: Problem) -> list[tuple[int, int]]:
-    """Return the possible sizes of a group of heads, (batches, query heads), largest first.
-
-    All heads of a group see the same keys. Query heads that use the same key head stay together if the mask allows it.
-    """
-    heads, mask = problem.key_heads, problem.attention.mask
-    if mask.by_head:
-        return [(1, 1)]
-    groups = [(1 if mask.by_batch else problem.batch, heads), (1, heads)]
-    while heads > 1 and not problem.token_major:
-        heads = -(-heads // 2)
-        groups.append((1, heads))
-    return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in dict.fromkeys(groups)]
-
-
 def _key_heads(problem: Problem, group: tuple[int, int]) -> int:
     """Return the number of key heads that the query heads of a group use."""
     return group[0] * -(-group[1] // problem.heads_per_key)
@@ -182,7 +156,7 @@ def cqs_candidate(problem: Problem, machine: Machine, group: tuple[int, int], st
     loads = float(max(1, min(size, ceil(_visible_blocks(problem, machine, chunks, chunks)))))
     moves = 0.0 if states == MEMORY else loads
     groups = problem.batch * problem.query_heads / heads
-    steps = int(groups * chunks * loads)
+    steps = ceil(groups * chunks * loads)
     access = AccessPattern(loads, loads, moves, steps, residency.query_chunk, residency.key_chunk)
     return _priced("cqs", problem, machine, group, (chunks, chunks), states, residency, access)
 
@@ -241,7 +215,7 @@ def rectangular_candidate(
         blocks = max(1.0, _visible_blocks(problem, machine, *parts))
         passes = query_parts * blocks / parts[1]
     same_rows = parts[1] > 1 and not keys_stay
-    steps = int(groups * query_parts * blocks)
+    steps = ceil(groups * query_parts * blocks)
     access = AccessPattern(
         1.0, passes, 0.0, steps, residency.query_chunk, first, same_rows=same_rows, keys_stay=keys_stay
     )
@@ -290,105 +264,3 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
     row_s = heads * keys * pair_s
     rows = min(max(unit, int(most_s / row_s) // unit * unit), residency.query_chunk)
     return rows, rows * row_s, unit
-
-
-def chunk_counts(problem: Problem, machine: Machine) -> list[int]:
-    """Return the numbers of chunks that have a perfect difference set, up to the number of tiles.
-
-    For a GPU also 2: it can start with half of the data that a single chunk needs, at hardly more launches.
-    """
-    tiles = max(1, min(machine.tiles(problem.query_tokens), machine.tiles(problem.key_tokens)))
-    perfect = perfect_sizes(min(tiles, MAX_CHUNKS))
-    return sorted({*perfect, 2}) if machine.gpu and tiles >= 2 else perfect
-
-
-def cqs_candidates(problem: Problem, machine: Machine, budget_bytes: int, chunks: int | None) -> Iterator[Candidate]:
-    """Yield for each group size and place of states the fewest chunks that fit, which move the fewest bytes.
-
-    For a GPU several numbers of chunks are tried. Its states wait elsewhere only if they do not fit on the GPU.
-    """
-    counts = chunk_counts(problem, machine) if chunks is None else [chunks]
-    if not machine.gpu:
-        yield from _fitting_cqs(problem, machine, budget_bytes, counts, (MEMORY, DISK))
-        return
-    on_device = list(_fitting_cqs(problem, machine, budget_bytes, counts, (MEMORY,)))
-    yield from on_device or _fitting_cqs(problem, machine, budget_bytes, counts, (HOST, DISK))
-
-
-def _fitting_cqs(
-    problem: Problem, machine: Machine, budget_bytes: int, counts: Sequence[int], places: Sequence[str]
-) -> Iterator[Candidate]:
-    for group, states in product(head_groups(problem), places):
-
-        def fits(count: int, group: tuple[int, int] = group, states: str = states) -> bool:
-            residency = cqs_residency(problem, machine, group, states, count)
-            return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
-
-        # No bisection: if chunks are only a few tiles long, more of them can need more memory.
-        most = DEVICE_CHOICES if machine.gpu and states == MEMORY else 1
-        for count in islice(filter(fits, counts), most):
-            yield cqs_candidate(problem, machine, group, states, count)
-
-
-def rectangular_candidates(problem: Problem, machine: Machine, budget_bytes: int) -> Iterator[Candidate]:
-    """Yield for each group size the largest query tile that fits beside the longest possible key block.
-
-    For a GPU also a tile as long as the key block, which arrives sooner, and such tiles with all key blocks resident.
-    """
-    parts = range(1, machine.tiles(problem.query_tokens) + 1)
-    groups = head_groups(problem)
-    for group in groups:
-        found, staying = [], []
-        for block in _key_blocks(problem, machine, budget_bytes):
-            build = partial(rectangular_candidate, problem, machine, group, block * machine.tile_tokens)
-            resident = partial(rectangular_residency, problem, machine, group, block * machine.tile_tokens)
-
-            def fits(count: int, resident: Callable[[int], Residency] = resident) -> bool:
-                return needed_bytes(problem, resident(count), gpu=machine.gpu) <= budget_bytes
-
-            fewest = _first_fitting(parts, fits)
-            square = min(parts[-1], -(-machine.tiles(problem.query_tokens) // block))
-            if fewest is not None:
-                found.append(partial(build, fewest))
-                if not machine.gpu:
-                    break
-                found += [partial(build, square)] if square > fewest else []
-            key_parts = -(-machine.tiles(problem.key_tokens) // block)
-            # Resident keys only for the smallest group: with more heads at once they take 5 to 10 % longer, measured.
-            several = machine.gpu and group == groups[-1] and 1 < key_parts <= MAX_RESIDENT_BLOCKS
-            # And only if streamed blocks fit too, because the smallest possible budget is computed for those.
-            if several and fits(square) and fits(square, partial(resident, keys_stay=True)):
-                staying.append(build(square, keys_stay=True))
-        yield from (make() for make in islice(found, 2 * DEVICE_CHOICES))
-        yield from staying
-
-
-def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[int]:
-    """Return the lengths of key blocks to try, in tiles, longest first: from an eighth of the budget down to one tile.
-
-    Each block rounds the states once, so blocks should be long: with 2^20 tokens the error stays flat up to 2^30.
-    """
-    tiles = machine.tiles(problem.key_tokens)
-    if problem.keys_in_place:
-        return [tiles]
-    itemsize = problem.k.itemsize if machine.gpu else problem.compute_itemsize
-    tile_bytes = machine.tile_tokens * (problem.head_dim + problem.value_dim) * itemsize
-    longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
-    lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
-    # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
-    # least memory.
-    few = [tiles, -(-tiles // 2)] if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS else []
-    return list(dict.fromkeys(few + lengths))
-
-
-def _first_fitting(parts: Sequence[int], fits: Callable[[int], bool]) -> int | None:
-    """Return the first number of parts that fits, or None. More parts must not need more memory."""
-    if fits(parts[0]):
-        return parts[0]
-    if not fits(parts[-1]):
-        return None
-    low, high = 0, len(parts) - 1
-    while low < high:
-        middle = (low + high) // 2
-        low, high = (low, middle) if fits(parts[middle]) else (middle + 1, high)
-    return parts[low]

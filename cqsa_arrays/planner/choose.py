@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..system.errors import ArgumentError, BudgetError
-from ..system.units import format_bytes, format_seconds
+from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
 from .buffers import DISK, HOST, MEMORY
-from .candidates import (
-    MAX_CHUNKS,
-    Candidate,
-    chunk_counts,
-    cqs_candidate,
-    cqs_candidates,
-    head_groups,
-    rectangular_candidate,
-    rectangular_candidates,
-)
+from .candidates import Candidate, cqs_candidate, rectangular_candidate
 from .durability import min_interval_s
+from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
+from .lanes import lanes_of, shared_rows, shared_s
 from .machine import Machine
+from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
 from .problem import Problem
 
@@ -34,8 +28,12 @@ CHOICES = ("cover", "query_parts", "key_parts", "batches", "heads", "states", "t
 # states of this many times the size of the output,
 MAX_SLOWDOWN = 1.05
 MAX_STATE_WRITES = 2.0
+# (unless tiles would take this many times as long),
+MAX_DETOUR = 1.5
 # or allow a durable job to be saved only at longer intervals than this.
 MAX_INTERVAL_S = 300.0
+# Several lanes are there for speed, and their prices differ mostly by work that is counted, not estimated.
+MAX_SLOWDOWN_OF_LANES = 1.01
 
 
 @lru_cache(maxsize=64)  # repeated calls with arrays of one shape are planned once, which takes 4 ms
@@ -48,11 +46,12 @@ def choose(
     chunks: int | None,
     device: str,
     durable: bool = False,
+    lanes: int = 1,
 ) -> Plan:
     """Return the plan for ``problem`` within ``budget``; pure arithmetic, no I/O.
 
-    ``cover`` is one of ``COVERS``. ``durable``: the run will be saved at intervals. Raises ArgumentError for an invalid
-    number of ``chunks``, BudgetError if no plan fits.
+    ``cover`` is one of ``COVERS``. ``durable``: the run will be saved at intervals. ``lanes`` share its work. Raises
+    ArgumentError for an invalid number of ``chunks``, BudgetError if no plan fits.
     """
     if chunks is not None and not 1 <= chunks <= MAX_CHUNKS:
         remedy = "Leave it out to let the planner choose."
@@ -62,14 +61,16 @@ def choose(
         raise ArgumentError("chunks", chunks, expected, "Leave one of them out.")
     if chunks is not None:
         cover = "cqs"
-    cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks))
-    rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes))
+    cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
+    rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
     fitting_cqs, fitting_rectangular = ([c for c in each if _fits_host(c, budget)] for each in (cqs, rectangular))
+    price = partial(_price, problem, lanes, machine, cover=cover)
     found = {
-        "cqs": _fastest([c for c in fitting_cqs if not _writes_too_much(c)]) or _fastest(fitting_cqs),
-        "rectangular": _fastest(fitting_rectangular),
+        "cqs": min(fitting_cqs, key=price, default=None),
+        "rectangular": min(fitting_rectangular, key=price, default=None),
     }
-    chosen, reason = _select(found["cqs"], found["rectangular"], cover)
+    slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
+    chosen, reason = _select(found["cqs"], found["rectangular"], cover, price, slowdown)
     if (
         durable
         and cover == "auto"
@@ -89,9 +90,33 @@ def choose(
     return Plan(problem, device, budget, chosen, alternative, reason)
 
 
+class Price(NamedTuple):
+    """What the chosen plan has least of, the first counting most."""
+
+    missing_lanes: int
+    writes_too_much: bool
+    seconds: float
+    written_bytes: int
+
+
+def _price(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, cover: str = "auto") -> Price:
+    """Return the price of a candidate whose work ``lanes`` share, if the caller has asked for ``cover``."""
+    missing, written = lanes - lanes_of(problem, candidate, lanes), _states_written(problem, candidate, lanes)
+    # Equal lanes of CQS Divide leave states. Whoever asks for that cover accepts these, and only their time counts.
+    unwanted = _states_written(problem, candidate, 1) if cover == "cqs" else written
+    too_much = unwanted > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
+    return Price(missing, too_much, shared_s(problem, candidate, lanes, machine), written)
+
+
 def choices_of(candidate: Candidate) -> dict[str, Any]:
     """Return the fields that say what was chosen; the others follow from them."""
     return {name: getattr(candidate, name) for name in CHOICES}
+
+
+def same_for(candidate: Candidate) -> tuple[Any, ...]:
+    """Return what is the same for candidates that do the same: with one part, the cover does not matter."""
+    whole = candidate.query_parts == candidate.key_parts == 1
+    return tuple((choices_of(candidate) | ({"cover": "any"} if whole else {})).values())
 
 
 def rivals(problem: Problem, budget: Budget, machine: Machine, most: int) -> list[Candidate]:
@@ -104,10 +129,10 @@ def rivals(problem: Problem, budget: Budget, machine: Machine, most: int) -> lis
         *rectangular_candidates(problem, machine, budget.memory_bytes),
     )
     different = {
-        tuple(choices_of(one).values()): one
+        same_for(one): one
         for one in every
         if _fits_host(one, budget)
-        and not _writes_too_much(one)
+        and not _price(problem, 1, machine, one).writes_too_much
         and min_interval_s(problem, one, machine.rates) <= MAX_INTERVAL_S
     }
     return sorted(different.values(), key=lambda one: one.estimated_s)[:most]
@@ -148,44 +173,56 @@ def expected_s(problem: Problem, candidate: Candidate, machine: Machine) -> floa
     return _candidate_like(problem, machine, choices_of(candidate)).estimated_s
 
 
+def _host_bytes(candidate: Candidate, budget: Budget) -> int:
+    return total_bytes(for_devices(candidate.host_terms, budget.devices))
+
+
 def _fits_host(candidate: Candidate, budget: Budget) -> bool:
-    return budget.host_bytes is None or candidate.host_bytes <= budget.host_bytes
+    return budget.host_bytes is None or _host_bytes(candidate, budget) <= budget.host_bytes
 
 
 def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetError:
     """Return the error for plans that fit the GPU but not its host."""
     assert budget.host_bytes is not None
     least = min(too_large, key=lambda c: c.host_bytes)
-    largest = max(least.host_terms, key=lambda term: term.size_bytes)
+    largest = max(for_devices(least.host_terms, budget.devices), key=lambda term: term.size_bytes)
+    needed, fed = _host_bytes(least, budget), counted(budget.devices, "device")
     return BudgetError(
-        Choice("host_memory"), f": {least.host_bytes} bytes are needed to feed the device, the budget is"
+        Choice("host_memory"), f": {needed} bytes are needed to feed {fed}, the budget is"
         f' {format_bytes(budget.host_bytes)}; largest term "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ',
-        Choice("host_memory", least.host_bytes, rare=True), " or more.",
+        Choice("host_memory", needed, rare=True), " or more.",
     )  # fmt: skip
 
 
-def _writes_too_much(candidate: Candidate) -> bool:
-    moved = candidate.traffic
-    return candidate.states_on_disk and moved.state_written_bytes > MAX_STATE_WRITES * moved.output_written_bytes
+def _states_written(problem: Problem, candidate: Candidate, lanes: int) -> int:
+    """Return the bytes of states that go to files, because they do not fit in memory or are shared by lanes."""
+    spilled = candidate.traffic.state_written_bytes if candidate.states_on_disk else 0
+    return spilled + shared_rows(problem, candidate, lanes) * candidate.residency.state_row_bytes
 
 
-def _fastest(candidates: list[Candidate]) -> Candidate | None:
-    return min(candidates, key=lambda c: c.estimated_s, default=None)
-
-
-def _select(cqs: Candidate | None, rectangular: Candidate | None, cover: str) -> tuple[Candidate | None, str]:
+def _select(
+    cqs: Candidate | None,
+    rectangular: Candidate | None,
+    cover: str,
+    price: Callable[[Candidate], Price],
+    slowdown: float,
+) -> tuple[Candidate | None, str]:
     if cover == "cqs":
         return cqs, "asked for"
     if cover == "rectangular":
         return rectangular, "asked for"
     if cqs is None or rectangular is None:
         return (cqs or rectangular), "the only cover that fits the budget"
-    if _writes_too_much(cqs):
-        written, output = cqs.traffic.state_written_bytes, cqs.traffic.output_written_bytes
-        return rectangular, f"cqs would write {format_bytes(written)} of states for {format_bytes(output)} of output"
-    if cqs.estimated_s > MAX_SLOWDOWN * rectangular.estimated_s:
-        return rectangular, f"cqs is priced {cqs.estimated_s / rectangular.estimated_s - 1:.0%} slower"
-    return cqs, "the default; not priced over 5 % slower than the other"
+    priced, other = price(cqs), price(rectangular)
+    if priced.missing_lanes != other.missing_lanes:
+        more = cqs if priced.missing_lanes < other.missing_lanes else rectangular
+        return more, "the cover that gives the most lanes"
+    if priced.writes_too_much and other.seconds < MAX_DETOUR * priced.seconds:
+        written, output = map(format_bytes, (priced.written_bytes, cqs.traffic.output_written_bytes))
+        return rectangular, f"cqs would write {written} of states for {output} of output"
+    if (ratio := priced.seconds / other.seconds) > slowdown:
+        return rectangular, f"cqs is priced {f'{ratio - 1:.0%} slower' if ratio < 2 else f'{ratio:.3g} times as slow'}"
+    return cqs, f"the default; not priced over {100 * (slowdown - 1):.0f} % slower than the other"
 
 
 def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str, chunks: int | None) -> BudgetError:

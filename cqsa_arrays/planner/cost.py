@@ -75,10 +75,12 @@ def estimate_s(
     items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
     idle = -(-items // residency.threads) * residency.threads / items
     pair_s = rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, residency.threads)
-    compute_s = problem.pairs * pair_s * idle
+    rows = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
+    merge_s = rows * problem.state.row_bytes / rates.merged_bytes / residency.threads
+    compute_s = (problem.pairs * pair_s + merge_s) * idle
     first_rows = residency.key_heads * residency.key_chunk * residency.key_slots * problem.compute_itemsize
     first_s = first_rows * (problem.head_dim + problem.value_dim) / rates.disk_read_bytes if once else 0.0
-    return max(compute_s, disk_s) + copies_s + first_s + access.steps * rates.step_s
+    return max(compute_s, disk_s) + copies_s + first_s + access.steps * rates.step_s + rates.run_s
 
 
 def estimate_device_s(
@@ -127,7 +129,7 @@ def estimate_device_s(
     output_byte_s = 1 / rates.copied_bytes + (problem.result.place == "file") / rates.disk_write_bytes
     read_s = once / groups / rates.disk_read_bytes
     if access.keys_stay and access.first_keys < problem.key_tokens:  # keys are needed in the order in which they arrive
-        even = _evenness(problem)
+        even = evenness(problem)
         compute_s = _compute_and_launch_s(compute_s, host_s, even)
         wait_s = _disk_wait_s(read_s, compute_s / groups, even)
     else:  # nearly all keys are needed in about the first third of a group's time
@@ -136,7 +138,7 @@ def estimate_device_s(
     return max(compute_s, disk_s, link_s + state_s, host_s, copied_s) + ends_s
 
 
-def _evenness(problem: Problem) -> float:
+def evenness(problem: Problem) -> float:
     """Return 1 if the first rows see as many keys as the last, 0 if they see almost none, as under a causal mask.
 
     The model is that the work of a row grows linearly from ``even`` to ``2 - even`` times the average.

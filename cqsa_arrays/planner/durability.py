@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..cover import set_size
 from ..system.units import format_bytes, format_seconds
 from .candidates import Candidate
+from .lanes import shared_rows
 from .machine import Rates
 from .problem import Problem
 
-MAX_LANES = 1 << 16
 # Share of the run time that commits may take: with 2 %, slower disks stay below 3 %.
 MAX_COMMIT_SHARE = 0.02
 # Even a commit that writes only its record takes some milliseconds.
@@ -56,21 +55,9 @@ def state_rows(problem: Problem, chosen: Candidate) -> int:
     return chosen.residency.query_chunk if chosen.cover == "rectangular" else problem.query_tokens
 
 
-def lanes_of(problem: Problem, chosen: Candidate, asked: int) -> int:
-    """Return the number of lanes that share the tasks of every group: ``asked``, but none without a task."""
-    groups = -(-problem.batch // chosen.batches) * -(-problem.query_heads // chosen.heads)
-    return min(asked, chosen.query_parts + groups - 1)  # task t of group g is lane (g + t) mod lanes
-
-
 def durability(problem: Problem, chosen: Candidate, rates: Rates, lanes: int, interval_s: float | None) -> Durability:
     """Return how a job of ``lanes`` lanes is saved: every ``interval_s`` seconds or as ``MAX_COMMIT_SHARE`` allows."""
-    rows = state_rows(problem, chosen)
-    groups = -(-problem.batch // chosen.batches) * -(-problem.query_heads // chosen.heads)
-    if lanes > 1 and chosen.cover == "cqs" and chosen.query_parts > 1:
-        # Lanes share rows: each keeps the states of the rows that it computes, of every group.
-        tasks = -(-chosen.query_parts // lanes)
-        touched = min(chosen.query_parts, tasks * set_size(chosen.query_parts)) * chosen.residency.query_chunk
-        rows = lanes * groups * min(rows, touched)
+    rows = shared_rows(problem, chosen, lanes) or state_rows(problem, chosen)
     disk = 2 * rows * chosen.residency.state_row_bytes
     if interval_s is None:
         interval_s = min_interval_s(problem, chosen, rates)

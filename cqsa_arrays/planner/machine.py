@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ..kernels.cpu.tiles import BLOCK_KEYS
 
@@ -17,17 +17,20 @@ DEVICE_TILE_TOKENS = 128
 class Rates:
     """Rates of the machine, per second. Until there is a calibration, they are typical figures of one server core."""
 
-    float32_flops_per_thread: float = 150e9
-    float64_flops_per_thread: float = 70e9
-    # The exponential of a pair takes as long as this many operations, however short its vectors are.
-    float32_exponential_flops: int = 32
-    float64_exponential_flops: int = 100
+    float32_flops_per_thread: float = 190e9
+    float64_flops_per_thread: float = 90e9
+    # The softmax of a pair takes as long as this many operations, however short its vectors are.
+    float32_softmax_flops: int = 68
+    float64_softmax_flops: int = 76
     disk_read_bytes: float = 1.9e9
     disk_write_bytes: float = 1.2e9
     cached_bytes: float = 8e9
     # States of a job: written, read back, checked and flushed to disk.
     saved_bytes: float = 0.7e9
+    # A run on the CPU, a call of its kernel, and the states that a thread merges in each call.
+    run_s: float = 1.8e-3
     step_s: float = 1e-4
+    merged_bytes: float = 0.75e9
     # One GPU of the Hopper generation, by element type of the inputs.
     device_flops: tuple[tuple[str, float], ...] = (
         ("float16", 500e12), ("bfloat16", 500e12), ("float32", 75e12), ("float64", 35e12),
@@ -46,11 +49,21 @@ class Rates:
     launch_s: float = 1e-3
     tile_s: float = 2.5e-3
 
+    def computing(self, share: float) -> Rates:
+        """Return the rates of a machine that computes ``share`` times as fast; disks and copies stay as they are."""
+        return replace(
+            self, float32_flops_per_thread=self.float32_flops_per_thread * share,
+            float64_flops_per_thread=self.float64_flops_per_thread * share,
+            device_flops=tuple((dtype, rate * share) for dtype, rate in self.device_flops),
+            device_pair_s=self.device_pair_s / share, row_launch_s=self.row_launch_s / share,
+            run_s=self.run_s / share, step_s=self.step_s / share, merged_bytes=self.merged_bytes * share,
+        )  # fmt: skip
+
     def cpu_s(self, dtype: str, flops_per_pair: int, threads: int) -> float:
         """Return the seconds that ``threads`` threads take for one (query, key) pair."""
         if dtype == "float32":
-            return max(flops_per_pair, self.float32_exponential_flops) / self.float32_flops_per_thread / threads
-        return max(flops_per_pair, self.float64_exponential_flops) / self.float64_flops_per_thread / threads
+            return (flops_per_pair + self.float32_softmax_flops) / self.float32_flops_per_thread / threads
+        return (flops_per_pair + self.float64_softmax_flops) / self.float64_flops_per_thread / threads
 
     def device_s(self, dtype: str, flops_per_pair: int) -> float:
         """Return the seconds that a GPU takes for one (query, key) pair."""

@@ -61,6 +61,11 @@ def host_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer]
     )
 
 
+def for_devices(terms: Iterable[MemoryTerm], devices: int) -> tuple[MemoryTerm, ...]:
+    """Return the memory table of a host that feeds several ``devices``, from that for one. They share the result."""
+    return tuple(MemoryTerm(term.name, term.size_bytes * (1 if term.name == "result" else devices)) for term in terms)
+
+
 def needed_bytes(problem: Problem, residency: Residency, *, gpu: bool) -> int:
     """Return the memory that a run takes on the computing device."""
     if gpu:

@@ -17,8 +17,12 @@ from .candidates import Candidate
 from .durability import Durability
 from .edges import edge_covers
 from .groups import Groups
-from .memory_table import MemoryTerm, total_bytes
+from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
+from .memory_table import MemoryTerm, for_devices, total_bytes
 from .problem import Problem
+
+# Workers merge the rows that lanes share in at most this many ranges. Each reads the records of all lanes.
+MOST_MERGE_PARTS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,13 +30,15 @@ class Budget:
     """Limit on resident memory, the origin of that limit, and the directory for states that do not fit.
 
     ``scratch`` is that directory; None is the system's temporary directory.
-    For a run on a GPU, ``memory_bytes`` limits GPU memory and ``host_bytes`` host memory.
+    For a run on GPUs, ``memory_bytes`` limits the memory of each, and ``host_bytes`` that of the host, which all
+    ``devices`` share.
     """
 
     memory_bytes: int
     origin: str | Choice
     scratch: str | None
     host_bytes: int | None = None
+    devices: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +48,12 @@ class Plan:
     ``print(plan)`` shows it: the cover, every buffer, and the expected time beside that of the alternative. The same
     plan gives the same bits. ``memory_bytes`` is the memory that the run adds to the process or takes on the GPU.
 
+    ``device`` names several GPUs as "cuda:0,cuda:1"; each computes some lanes.
+
     ``kernel`` describes the kernel for people. ``arithmetic`` names the part of it that decides the bits: the
     instruction set of a CPU, or the compute capability of a GPU and its kernel. The tasks of every group of heads are
-    divided among ``lanes``, which run independently of each other.
+    divided among ``lanes``, which run independently of each other. The last ``cpu_lanes`` of a plan for a GPU are for
+    processors with the instruction set ``cpu_arithmetic``.
     """
 
     problem: Problem
@@ -57,6 +66,8 @@ class Plan:
     arithmetic: str = ""
     lanes: int = 1
     durability: Durability | None = None
+    cpu_lanes: int = 0
+    cpu_arithmetic: str = ""
     # Seconds of ``chosen`` and of ``alternative`` by measured rates of this machine, if any. No choice depends on them.
     measured_s: tuple[float, ...] = ()
 
@@ -69,6 +80,12 @@ class Plan:
     def lanes_share_rows(self) -> bool:
         """Whether several lanes compute parts of the same rows, whose states are merged at the end."""
         return self.lanes > 1 and self.cover_name == "cqs" and self.chosen.query_parts > 1
+
+    @property
+    def merge_parts(self) -> int:
+        """Number of row ranges in which the states of lanes are merged, each on its own; 0 if lanes share no rows."""
+        chunks = len(self.groups) * self.chosen.query_parts
+        return min(self.lanes, chunks, MOST_MERGE_PARTS) if self.lanes_share_rows else 0
 
     @property
     def lane_states(self) -> Buffer:
@@ -119,7 +136,7 @@ class Plan:
     def identity(self) -> str:
         """Short hash of everything that decides the bits of the result, and of nothing else."""
         p, c = self.problem, self.chosen
-        facts = {
+        facts: dict[str, object] = {
             "inputs": [[list(operand.shape), operand.dtype] for operand in p.operands],
             "result": p.result.dtype,
             "state": p.compute_dtype,
@@ -130,6 +147,8 @@ class Plan:
             "finished at once": self.no_states,  # from registers, not from a state, which has fewer digits
             "arithmetic": self.arithmetic,
         }
+        if self.cpu_lanes:
+            facts["lanes for processors"] = [self.cpu_lanes, self.cpu_arithmetic]
         return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:16]
 
     def to_dict(self) -> dict[str, object]:
@@ -215,10 +234,25 @@ class Plan:
             f"  chunks       {c.residency.query_chunk:,} query and {c.residency.key_chunk:,} key tokens",
             f"  heads        {together}",
             f"  states       {places}",
-            *([f"  lanes        {self.lanes}, each with an equal share of the tasks"] if self.lanes > 1 else []),
+            *([f"  lanes        {self._lanes_line()}"] if self.lanes > 1 else []),
             *([f"  saved        {self.durability}"] if self.durability is not None else []),
             f"  why          {self.reason}",
         ]
+
+    def _lanes_line(self) -> str:
+        more = longest_lane(self.problem, self.chosen, self.lanes) - 1
+        text = f"{self.lanes}" + (f", of which {self.cpu_lanes} for processors" if self.cpu_lanes else "")
+        return text + (f", the largest with {more:.0%} more work than the average" if more > 0.02 else "")
+
+    def _lane_disk_bytes(self, c: Candidate) -> int:
+        """Disk space for the states of rows that lanes share: of a job, or of a run that merges each lane at once."""
+        if not (rows := shared_rows(self.problem, c, self.lanes)):
+            return 0
+        files = 1
+        if self.durability is None:
+            groups = group_count(self.problem, c.batches, c.heads)
+            rows, files = groups * self.problem.query_tokens, 2 + self.budget.devices * (self.budget.devices > 1)
+        return files * 2 * rows * c.residency.query_heads * self.problem.state.row_bytes
 
     def _memory_lines(self) -> list[str]:
         terms = [_term_line(term) for term in self.chosen.terms]
@@ -228,26 +262,26 @@ class Plan:
             *terms,
             f"    {'total':<24}{format_bytes(self.memory_bytes):>12}  of {budget}",
         ]
-        if self.chosen.host_terms:
-            lines += ["  host memory", *(_term_line(term) for term in self.chosen.host_terms)]
-            lines.append(f"    {'total':<24}{format_bytes(total_bytes(self.chosen.host_terms)):>12}")
+        if host := for_devices(self.chosen.host_terms, self.budget.devices):
+            lines += ["  host memory", *(_term_line(term) for term in host)]
+            fed = f"  for {self.budget.devices} GPUs" if self.budget.devices > 1 else ""
+            lines.append(f"    {'total':<24}{format_bytes(total_bytes(host)):>12}{fed}")
             lines.append("  besides      the CUDA context and the code of the kernels, once for each process")
         return lines
 
     def _price_lines(self) -> list[str]:
         header = f"  {'price':<16}{'time':>12}{'inputs read':>14}{'states moved':>14}{'written':>12}{'disk space':>12}"
-        of_lanes = 2 * self.lane_states.size_bytes if self.lanes_share_rows and self.durability is None else 0
-        rows = [header, self._price_row(self.chosen, self.expected_s, "chosen", of_lanes)]
+        rows = [header, self._price_row(self.chosen, self.expected_s, "chosen")]
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
             rows.append(self._price_row(self.alternative, seconds, "not chosen"))
         return rows
 
-    def _price_row(self, c: Candidate, seconds: float, remark: str, more_disk: int = 0) -> str:
+    def _price_row(self, c: Candidate, seconds: float, remark: str) -> str:
         t = c.traffic
-        disk = c.scratch_bytes + t.output_written_bytes + more_disk
+        disk = c.scratch_bytes + t.output_written_bytes + self._lane_disk_bytes(c)
         cells = (
-            f"{format_seconds(seconds):>12}", f"{format_bytes(t.input_read_bytes):>14}",
+            f"{format_seconds(seconds):>12}", f"{format_bytes(lanes_read_bytes(self.problem, c, self.lanes)):>14}",
             f"{format_bytes(t.state_read_bytes + t.state_written_bytes):>14}",
             f"{format_bytes(t.output_written_bytes):>12}", f"{format_bytes(disk):>12}",
         )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Token sources for arrays on a GPU, which are used in place."""
+"""Token sources for arrays on a GPU: used in place there, and copied to other GPUs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .overlap import share_elements
 
 
 class DeviceSource:
-    """A TokenSource over the CuPy ``array`` in ``layout``. Only a run on the same GPU can use it."""
+    """A TokenSource over the CuPy ``array`` in ``layout``. Only GPUs can use it."""
 
     in_place = True
     held_bytes = touched_bytes = 0
@@ -28,7 +28,7 @@ class DeviceSource:
             raise ArgumentError(label, found, "contiguous vectors", remedy)
         self.device_index: int = array.device.id
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
-        self.description = f"{label}, on cuda:{self.device_index}, used in place"
+        self.description = f"{label}, on cuda:{self.device_index}"
         self.identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
 
     @property
@@ -50,6 +50,22 @@ class DeviceSource:
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         raise TypeError(f"{self.description}: use view() instead of read()")
+
+    @property
+    def in_order(self) -> bool:
+        """Whether tokens follow each other in memory and do not overlap, so that other GPUs can copy them."""
+        return self._array.shape[2] == 1 or self._array.strides[2] >= self._array.shape[3] * self._array.itemsize
+
+    def wait(self) -> None:
+        """Wait until the array is computed, as far as it is on the current stream of its GPU."""
+        self.ready().synchronize()
+
+    def ready(self) -> Any:
+        """Return an event after the work that is now on the current stream of its GPU."""
+        import cupy
+
+        with cupy.cuda.Device(self.device_index):
+            return cupy.cuda.get_current_stream().record()
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
         return self._array[batch.slice, heads.slice, tokens.slice]

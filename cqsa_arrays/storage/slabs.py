@@ -34,7 +34,12 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
 
     The chunk cache allocates from the C heap and fragments it: this took 20 MiB with a budget of 15 MiB.
     """
-    file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
+    try:
+        file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
+    except OSError as error:
+        if locking is not False or "flag values don't match" not in str(error):
+            raise
+        file = h5py.File(path, "r", rdcc_nbytes=0)  # this process has it open with a lock, which HDF5 shares
     config = file.id.get_mdc_config()
     config.set_initial_size = True
     config.initial_size = config.min_size = config.max_size = METADATA_CACHE_BYTES

@@ -20,8 +20,9 @@ from .dtypes import SUPPORTED, check_widening, copy_elements
 from .layout import Layout, Shape4
 from .source import no_view
 
-# Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr.
-LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 7
+# Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
+# threads rarely have so many at once.
+LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
 # What libraries raise for damaged data.
 _READ_ERRORS = (OSError, RuntimeError, ValueError)
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.

@@ -41,6 +41,12 @@ LOADING_BYTES, COMPILING_BYTES = 36 << 20, 128 << 20
 LOADING_ADDRESSES = 256 << 20
 # Stack size that a compiler needs.
 COMPILER_STACK_BYTES = 8 << 20
+# Decorators for functions that only compiled code calls. They halve the time that kernels take to compile, because
+# Numba makes machine code of each function and of all that it calls, and a wrapper for Python. ``inner`` leaves out the
+# wrapper. What is ``inlined`` becomes a part of its callers, so that long functions below it are optimised once.
+_njit: Any = numba.njit  # its types know fewer options
+inner = _njit(no_cpython_wrapper=True, no_cfunc_wrapper=True)
+inlined = _njit(inline="always")
 
 
 def cached_on_disk(function: Any) -> Any:

@@ -12,7 +12,7 @@ from .gpu_models import DEFAULT_MODEL, MODELS, model_key
 from .wording import Choice, Phrase
 
 MIN_CAPABILITY = (8, 0)
-_EXPECTED = "'auto', 'cpu', 'cuda' or 'cuda:<number>'"
+_EXPECTED = "'auto', 'cpu', 'cuda', 'cuda:<number>' or a list of these"
 _ON_THE_CPU = Choice("device", "cpu")
 _LEAVE_OUT = "Leave it out to let the library choose."
 CUPY_WHEELS = ("cupy-cuda13x", "cupy-cuda12x")
@@ -34,24 +34,25 @@ class Gpu:
     capability: tuple[int, int]
 
     @property
+    def kind(self) -> tuple[str, int, tuple[int, int]]:
+        """What is equal for GPUs that compute the same bits in the same plan."""
+        return self.model, self.total_bytes, self.capability
+
+    @property
     def name(self) -> str:
         return f"cuda:{model_key(self.model) if self.index is None else self.index}"
 
 
-def resolve_device(device: object, arrays_on: set[int]) -> Gpu | None:
+def resolve_device(device: object, here: int | None) -> Gpu | None:
     """Return the GPU that computes, or None for the CPU.
 
-    ``arrays_on`` are the numbers of the GPUs that hold inputs or outputs; the computation runs there. If there are
-    none, "auto" selects GPU 0 if CuPy finds it and it is new enough. Raises ArgumentError for a device that does not
-    exist or cannot be used.
+    ``here`` is the number of the GPU that holds the result or, failing that, an input; the computation runs there. If
+    there is none, "auto" selects GPU 0 if CuPy finds it and it is new enough. Raises ArgumentError for a device that
+    does not exist or cannot be used.
     """
     match = re.fullmatch(r"cuda(?::(\d+))?", device) if isinstance(device, str) else None
     if device not in ("auto", "cpu") and match is None:
         raise _unknown(device)
-    if len(arrays_on) > 1:
-        found = ", ".join(f"cuda:{index}" for index in sorted(arrays_on))
-        raise ArgumentError("q, k, v, out", f"arrays on {found}", "arrays on one GPU", "Copy them to one of them.")
-    here = next(iter(arrays_on), None)
     if here is not None and (device == "cpu" or (match and match[1] and int(match[1]) != here)):
         remedy = "To compute on another device, copy the arrays."
         raise ArgumentError("device", f"{device!r} with arrays on cuda:{here}", f"'cuda:{here}'", remedy)
@@ -67,15 +68,39 @@ def resolve_device(device: object, arrays_on: set[int]) -> Gpu | None:
     return usable[0] if usable else None
 
 
-def planned_device(device: object, arrays_on: set[int]) -> Gpu | None:
+def resolve_devices(device: object, here: int | None, *, planned: bool = False) -> tuple[Gpu, ...]:
+    """Return the GPUs that compute together; none for the CPU.
+
+    "cuda" stands for all GPUs like the first one. "cuda:0,cuda:1", or a list of such names, stands for these; a GPU
+    that is named twice computes two lanes at a time. Other names are those of ``resolve_device``, or of
+    ``planned_device`` if the run is only ``planned``. Raises ArgumentError for GPUs of different kinds, which would
+    give different bits.
+    """
+    resolve = planned_device if planned else resolve_device
+    names = device.split(",") if isinstance(device, str) else device
+    if not isinstance(names, (list, tuple)) or len(names) < 2:
+        first = resolve(names[0] if isinstance(names, (list, tuple)) and names else device, here)
+        if device != "cuda" or here is not None or first is None or first.index is None:
+            return () if first is None else (first,)
+        return (first, *(other for other in gpus() if other.index != first.index and other.kind == first.kind))
+    found = [resolve(name.strip() if isinstance(name, str) else name, None) for name in names]
+    named = [gpu for gpu in found if gpu is not None]
+    if len(named) < len(found) or len({gpu.kind for gpu in named}) > 1:
+        kinds = ", ".join("the CPU" if gpu is None else f"{gpu.name} ({gpu.model})" for gpu in found)
+        remedy = "Workers of their own may use other devices: see cqsa lane."
+        raise ArgumentError("device", kinds, "GPUs of one kind", remedy)
+    return tuple(named)
+
+
+def planned_device(device: object, here: int | None) -> Gpu | None:
     """Like ``resolve_device``, for a plan that is not run.
 
     "cuda:h200" then names a model, and "cuda" the default model if there is no GPU.
     """
-    if not isinstance(device, str) or not device.startswith("cuda") or arrays_on:
-        return resolve_device(device, arrays_on)
+    if not isinstance(device, str) or not device.startswith("cuda") or here is not None:
+        return resolve_device(device, here)
     if re.fullmatch(r"cuda(:\d+)?", device):
-        return resolve_device(device, arrays_on) if gpus() else _modelled(DEFAULT_MODEL)
+        return resolve_device(device, here) if gpus() else _modelled(DEFAULT_MODEL)
     key = model_key(device.removeprefix("cuda:"))
     if key is None:
         raise _unknown(device)

@@ -1,6 +1,6 @@
 """Kills jobs at random instants until they are done, many times over, and compares every byte with an unbroken run.
 
-    python tests/durable/campaign.py [--kills 1000] [--seed 0] [--device cpu] [--directory /tmp/campaign]
+    python tests/durable/campaign.py [--kills 1000] [--jobs 500] [--seed 0] [--device cpu] [--directory /tmp/campaign]
 
 Prints a line a job and one in all; the exit code says whether a byte was wrong.
 """
@@ -25,6 +25,7 @@ from durable_cases import (
     HOWS,
     Case,
     KilledAtCommit,
+    _spec,
     command,
     digest,
     folder,
@@ -36,12 +37,19 @@ from durable_cases import (
     start,
     unbroken,
 )
+from state_writers import log_writes, two_writers
 
 from cqsa_arrays.cli import main as cqsa
 from cqsa_arrays.durable import claims
 
+LANES = [
+    *CASES[4:6],
+    Case("lanes of one chunk each", _spec(1500, 3, 16), ("--causal", "--chunks", "13", "--lanes", "13")),
+    Case("lanes of heads", _spec(900, 8, 8, "float16"), ("--chunks", "1", "--lanes", "5")),
+]
 # A job that is killed so often runs to its end then: every kind gets its share.
 MOST = 25
+WRITES = Path("writes.log")
 
 
 def kill_until_done(case: Case, expected: str, seconds: float, rng: random.Random, most: int) -> tuple[int, int, bool]:
@@ -107,7 +115,14 @@ class Done:
     kills: int = 0
     pauses: int = 0
     looks: int = 0
+    crashes: int = 0
+    schedulers: int = 0
     wrong: list[str] = field(default_factory=list)
+
+    def row(self, what: str) -> dict[str, object]:
+        """These figures for a table."""
+        times = self.kills + self.pauses
+        return {"what": what, "times": times, "runs": self.runs, "jobs": self.jobs, "wrong": len(self.wrong)}
 
 
 def together(case: Case, expected: str, workers: int, rng: random.Random, jobs: int, done: Done | None = None) -> Done:
@@ -117,6 +132,7 @@ def together(case: Case, expected: str, workers: int, rng: random.Random, jobs: 
         _one_job(case, workers, rng, done)
         if digest() != expected:
             done.wrong.append(f"{case.name}: wrong bytes")
+        done.wrong += [f"{case.name}: a state file had two writers: {turns}" for turns in two_writers(WRITES)]
         for name in set(os.listdir()) - {"qkv.h5"}:
             if name not in ("out.h5", "out.h5.job") and not name.endswith(".log"):
                 done.wrong.append(f"{case.name}: left behind: {name}")
@@ -131,15 +147,16 @@ def _one_job(case: Case, workers: int, rng: random.Random, done: Done) -> None:
 
     def begin(argv: list[str]) -> None:
         said = f"{next(numbers)}.log"
-        running[start(argv, said=said)] = said, argv
+        running[start(argv, lambda: log_writes(WRITES), said)] = said, argv
         done.runs += argv[0] == "attend"
         done.looks += argv[0] != "attend"
 
     harm = 3 * workers
+    crowd = workers  # more, once a scheduler has forgotten those that it has started
     while running or not os.path.exists("out.h5"):
         working = [pid for pid, (_, argv) in running.items() if argv[0] == "attend"]
         if not os.path.exists("out.h5"):
-            while len(working) < workers:
+            while len(working) < crowd:
                 begin(command(case))
                 working = [pid for pid, (_, argv) in running.items() if argv[0] == "attend"]
             if len(running) == len(working):
@@ -149,8 +166,14 @@ def _one_job(case: Case, workers: int, rng: random.Random, done: Done) -> None:
             del paused[pid]
             os.kill(pid, signal.SIGCONT)
         if harm and working:
-            victim, harm = rng.choice(working), harm - 1
-            if rng.random() < 0.5:
+            victim, harm, what = rng.choice(working), harm - 1, rng.random()
+            if what < 0.1:  # the machine of all of them
+                for pid in working:
+                    os.kill(pid, signal.SIGKILL)
+                done.crashes, paused = done.crashes + 1, {}
+            elif what < 0.15 and crowd == workers:
+                done.schedulers, crowd = done.schedulers + 1, 2 * workers
+            elif what < 0.5:
                 os.kill(victim, signal.SIGKILL)
             elif victim not in paused:
                 os.kill(victim, signal.SIGSTOP)
@@ -194,9 +217,27 @@ def by_several(kills: int, workers: int, seed: int, directory: Path, cases: list
         f"{workers} processes a job, SIGKILL {done.kills} times, SIGSTOP beyond the claim's time {done.pauses} times,"
         f" {done.looks} looks meanwhile"
     )
-    return {
-        "what": what, "times": done.kills + done.pauses, "runs": done.runs, "jobs": done.jobs, "wrong": len(done.wrong)
-    }  # fmt: skip
+    return done.row(what)
+
+
+def of_a_cluster(jobs: int, seed: int, directory: Path) -> dict[str, object]:
+    """So many jobs with lanes by 2 to 6 workers each, which a scheduler starts that may itself die."""
+    rng, done, expected = random.Random(seed), Done(), {}
+    for case in LANES:
+        with folder(directory / f"cluster-{case.name.replace(' ', '-')}"):
+            make(case)
+            expected[case.name] = unbroken(case)
+    while done.jobs < jobs:
+        case, workers = rng.choice(LANES), rng.randint(2, 6)
+        with folder(directory / f"cluster-{case.name.replace(' ', '-')}"):
+            together(case, expected[case.name], workers, rng, 1, done)
+        if done.jobs % 25 == 0 or done.wrong:
+            print(f"{done}", flush=True)
+    what = (
+        f"2 to 6 workers a job: SIGKILL {done.kills} times, SIGSTOP beyond the claim's time {done.pauses} times, all at"
+        f" once {done.crashes} times, twice as many by another scheduler {done.schedulers} times"
+    )
+    return done.row(what)
 
 
 def every_step(case: Case, directory: Path) -> dict[str, object]:
@@ -260,10 +301,19 @@ def on_device(case: Case, device: str) -> Case:
     return Case(case.name, case.spec, (*options, "--device", device))
 
 
+def store_rows(path: str, rows: list[dict[str, object]]) -> None:
+    """Store ``rows`` as the benchmarks do, with machine and date."""
+    sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
+    from report import machine, store
+
+    store(path, {"machine": machine(), "rows": rows})
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=1000)
     parser.add_argument("--several", type=int, default=0, help="so many kills and pauses of two and of three processes")
+    parser.add_argument("--jobs", type=int, default=0, help="so many jobs of a cluster")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--steps", action="store_true", help="kill at every step that changes the disk, too")
@@ -277,21 +327,20 @@ def main() -> None:
     try:
         for case in cases:
             warm(case, directory)
-        rows.append(campaign(arguments.kills, arguments.seed, directory, cases))
-        if arguments.several:
-            claims.STALE_S, claims.BEAT_S = 0.5, 0.05
-            rows += [by_several(arguments.several, n, arguments.seed, directory, cases) for n in (2, 3)]
-            claims.STALE_S, claims.BEAT_S = 20.0, 2.0
+        rows += [campaign(arguments.kills, arguments.seed, directory, cases)] if arguments.kills else []
+        claims.STALE_S, claims.BEAT_S = 0.5, 0.05
+        rows += [
+            by_several(arguments.several, n, arguments.seed, directory, cases) for n in (2, 3) if arguments.several
+        ]
+        rows += [of_a_cluster(arguments.jobs, arguments.seed, directory)] if arguments.jobs else []
+        claims.STALE_S, claims.BEAT_S = 20.0, 2.0
         rows += [every_step(case, directory) for case in cases if arguments.steps]
         rows += [flipped_records(arguments.records, arguments.seed, directory)] if arguments.records else []
     finally:
         if arguments.directory is None:
             shutil.rmtree(directory)
     if arguments.results:
-        sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
-        from report import machine, store
-
-        store(arguments.results, {"machine": machine(), "rows": rows})
+        store_rows(arguments.results, rows)
     sys.exit(1 if any(row["wrong"] for row in rows) else 0)
 
 

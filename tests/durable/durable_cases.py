@@ -37,7 +37,7 @@ def _spec(tokens: int, heads: int, dim: int, dtype: str = "float32", layout: str
 _ALWAYS = ("--threads", "1", "--checkpoint", "0", "--quiet", "--device", "cpu")
 CASES = [
     Case("cqs in memory", _spec(2000, 3, 16), ("--causal", "--chunks", "7")),
-    Case("cqs on disk", _spec(2000, 2, 8, "float64"), ("--chunks", "7", "--memory", "1250KiB")),
+    Case("cqs on disk", _spec(2000, 2, 8, "float64"), ("--chunks", "7", "--memory", "1300KiB")),
     Case("rectangular", _spec(2500, 2, 16, "float16"), ("--causal", "--cover", "rectangular", "--memory", "1200KiB")),
     Case("heads together", _spec(1500, 4, 8, layout="bnhd", batch=2), ("--chunks", "3")),
     Case("lanes of cqs", _spec(1500, 2, 16), ("--causal", "--chunks", "7", "--lanes", "3")),

@@ -1,310 +1,358 @@
 """Runs durable jobs by several clients of a file system with NFS's habits, and compares every byte.
 
-    python tests/durable/nfs_campaign.py [--jobs 20] [--seed 0] [--workers 2] [--only 7] [--keep DIRECTORY]
+    python tests/durable/nfs_campaign.py [--jobs 500] [--seed 0] [--only 7] [--keep DIRECTORY] [--results FILE.json]
 
-Each worker is ``python -m cqsa_arrays attend`` in a mount of its own with habits of its own, which it sees at the same
-path as all others; half of the jobs have workers that cannot see each other's processes either, as those of several
-machines. They are killed, stopped, and cut off at random instants and started again, until the output has its name.
-Then all pages on their way arrive, and every byte must be that of an undisturbed run on a plain folder. Prints a line
-a job and what was found in all; the exit code says whether a byte was wrong, a job was lost or an alarm was false.
-What is drawn repeats with its seed; when it happens does not. PYTHONPATH says which code runs.
+A job has 2 to 6 workers. Each runs ``cqsa attend`` or ``cqsa lane`` in a mount of its own, with habits of its own, and
+sees it at the same path as the others. In half of the jobs the workers cannot look up each other's processes, as on
+several machines. They are killed, stopped and cut off at random instants, and started again until the output has its
+name. Their scheduler dies, too: it takes all workers with it, or its successor starts as many again.
+
+At the end all pages arrive, and every byte must be that of an undisturbed run in a plain folder. The exit code is 1 if
+a byte was wrong, a job was lost, a state file had two writers, or an alarm was false. A seed repeats what is drawn, but
+not when it happens.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import hashlib
+import ctypes
+import multiprocessing
 import os
 import random
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from campaign import LANES, store_rows, warm
+from durable_cases import CASES, Case, command, digest, folder, make, start
 from nfs_like import Habits, Mount, NfsLike, why_not
+from state_writers import log_writes, two_writers, writers
 
-# What no run may say, whatever the file system does: the inputs are whole and nobody touches the job's files.
+from cqsa_arrays.durable import claims
+
+# No run may say this, whatever the file system does: the inputs are whole, and nobody touches the job's files.
 ALARM = re.compile(
     r"damaged|start the job over|begin the job again|was dropped|changing while|truncated|Traceback", re.IGNORECASE
 )
-TOGETHER = ("--threads", "1", "--checkpoint", "0", "--quiet", "--device", "cpu", "--locking", "off")
-MADE = ("--tokens", "20000", "--heads", "2", "--head-dim", "16", "--seed", "1")
-KINDS = {
-    "cqs": (MADE, ("--causal", "--chunks", "7", "--lanes", "3")),
-    "tiles": (MADE, ("--cover", "rectangular", "--memory", "16MiB", "--lanes", "4")),
-    "one lane": (MADE, ("--causal", "--chunks", "5")),
-    "heads": ((*MADE, "--layout", "bnhd", "--dtype", "float64"), ("--chunks", "3", "--lanes", "2")),
-}
-CODE = {"PYTHONPATH": str(Path(__file__).parents[2]), **os.environ}
-CALM_S, END_S = 60.0, 60.0
-"""For the last runs of a job that was not done in time; for workers to end when the output is there."""
-STUCK = 124
+KINDS = [*LANES, CASES[0]]
+NO_LOCKS = ("--locking", "off")
+# Claims, caches and pauses all last a tenth of their real time, so that a job takes seconds.
+SECOND = 0.1
+# Seconds that a job may take; then that its last, undisturbed worker may take; and that a worker may take to end.
+LIMIT_S, CALM_S, END_S = 90.0, 60.0, 60.0
+HARMS = {"kill": 8, "stop": 4, "pause": 4, "crash": 2, "kill all": 1, "new scheduler": 1}
+CLONE_NEWNS, CLONE_NEWUSER, MS_BIND, MS_REC, MS_PRIVATE = 0x20000, 0x10000000, 0x1000, 0x4000, 0x40000
 
 
 @dataclass
 class Found:
-    """What became of one job."""
+    """The outcome of one job. ``ends`` counts the errors that workers ended with; ``left`` names files left behind."""
 
     seconds: float = 0.0
-    wrong: str = ""
-    lost: str = ""
-    disturbed: Counter[str] = field(default_factory=Counter)
+    runs: int = 0
+    state_files: int = 0
+    wrong: bool = False
+    lost: bool = False
+    two_writers: list[list[str]] = field(default_factory=list)
+    harms: Counter[str] = field(default_factory=Counter)
     ends: Counter[str] = field(default_factory=Counter)
     alarms: list[str] = field(default_factory=list)
     left: list[str] = field(default_factory=list)
 
     @property
-    def bad(self) -> bool:
-        return bool(self.wrong or self.lost or self.alarms)
+    def faults(self) -> list[str]:
+        return [name for name in ("wrong", "lost", "two_writers", "alarms") if getattr(self, name)]
 
 
-def at_common_path(folder: Path, common: Path, machine: bool, argv: list[str]) -> list[str]:
-    """A command that sees ``folder`` as ``common`` and runs there; ``machine``: and no processes but its own."""
-    unshare = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else [])]
-    unshare += ["--pid", "--fork", "--kill-child", "--mount-proc"] if machine else []
-    inside = 'mount --bind "$1" "$2" && cd "$2" && shift 2 && exec "$@"'
-    return [*unshare, "sh", "-c", inside, "sh", str(folder), str(common), sys.executable, "-m", "cqsa_arrays", *argv]
+def enter(place: Path, common: Path) -> None:
+    """Make this process, and no other, see the folder ``place`` as ``common``, and work there."""
+    libc, user, group = ctypes.CDLL(None, use_errno=True), os.geteuid(), os.getegid()
+
+    def check(code: int) -> None:
+        if code:
+            raise OSError(ctypes.get_errno(), f"{place} cannot be mounted")
+
+    check(libc.unshare(CLONE_NEWNS | (CLONE_NEWUSER if user else 0)))
+    if user:
+        for name, text in {"setgroups": "deny", "uid_map": f"0 {user} 1", "gid_map": f"0 {group} 1"}.items():
+            Path("/proc/self", name).write_text(text)
+    check(libc.mount(None, b"/", None, MS_REC | MS_PRIVATE, None))
+    check(libc.mount(bytes(place), bytes(common), None, MS_BIND, None))
+    os.chdir(common)
 
 
-def attend(kind: str) -> list[str]:
-    return ["attend", "qkv.h5", "-o", "out.h5", *TOGETHER, *KINDS[kind][1]]
+def shorten_waits() -> None:
+    """Scale the times of the protocol by ``SECOND``, in every module that has imported them."""
+    for module in [module for name, module in sys.modules.items() if name.startswith("cqsa_arrays.durable.")]:
+        for name in {"BEAT_S", "STALE_S", "NAME_CACHE_S"} & vars(module).keys():
+            setattr(module, name, getattr(module, name) * SECOND)
 
 
-def digest(path: Path) -> str:
-    return hashlib.sha256(path.read_bytes()).hexdigest()
+@dataclass(eq=False)
+class Client:
+    """A mount, and the boot of the machine that has it. It is paused ``until`` that time."""
+
+    mount: Mount
+    machine: str
+    until: float = 0.0
 
 
+@dataclass
 class Worker:
-    """A process that runs the job in one mount, again and again."""
+    """A place for one process on a client. The process is stopped, or not yet started, ``until`` that time."""
 
-    def __init__(self, mount: Mount, common: Path, kind: str, machine: bool, log: Path) -> None:
-        self.mount, self.log, self._machine = mount, log, machine
-        self._argv = at_common_path(mount.path, common, machine, attend(kind))
-        self.process: subprocess.Popen | None = None
-        self.again, self.resume = 0.0, 0.0  # when it is started, and when what stands still goes on
-
-    def start(self) -> None:
-        with open(self.log, "w") as log:
-            self.process = subprocess.Popen(
-                self._argv, stdout=log, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL, env=CODE
-            )
+    client: Client
+    process: int = 0
+    log: Path = Path()
+    until: float = 0.0
 
     def signal(self, number: int) -> None:
-        """To the process that computes, and not to the one that waits for it outside of its namespace."""
-        if self.process is None or self.process.poll() is not None:
-            return
-        targets = [self.process.pid]
-        if self._machine:
-            children = Path(f"/proc/{targets[0]}/task/{targets[0]}/children")
-            with contextlib.suppress(OSError):
-                targets = [int(child) for child in children.read_text().split()] or targets
-        for target in targets:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(target, number)
-
-    def end(self) -> int:
-        """Its exit code, waited for; nothing may stand still."""
-        try:
-            return self.process.wait(END_S)
-        except subprocess.TimeoutExpired:
-            self.signal(signal.SIGKILL)
-            self.process.wait()
-            return STUCK
-
-    def go_on(self) -> None:
-        self.resume = 0.0
-        self.mount.resume()
-        self.signal(signal.SIGCONT)
+        if self.process:
+            os.kill(self.process, number)
 
 
 class Job:
-    """One job from its begin to its end, by several workers."""
+    """One job from its beginning to its end, by several workers."""
 
-    def __init__(self, nfs: NfsLike, common: Path, kind: str, rng: random.Random, settings: argparse.Namespace) -> None:
-        self._nfs, self._rng, self._machine, self.found = nfs, rng, rng.random() < 0.5, Found()
-        self._every_s, self._next = rng.choice([1.5, 4.0, 10.0]) / settings.workers, time.monotonic()
-        self._limit_s, self._workers = settings.limit, []
-        for number in range(settings.workers):
-            log, client = nfs.server.parent / f"log-{number}", nfs.client(replace(habits(rng), locks=settings.locks))
-            self._workers.append(Worker(client, common, kind, self._machine, log))
+    def __init__(self, nfs: NfsLike, common: Path, case: Case, rng: random.Random) -> None:
+        self._server, self._common, self._case, self._rng, self.found = nfs.server, common, case, rng, Found()
+        self._out, self._writes = nfs.server / "out.h5", nfs.server.parent / "writes.log"
+        self._machines = rng.random() < 0.5
+        self._clients = [Client(nfs.client(habits(rng)), self._boot()) for _ in range(rng.randint(2, 6))]
+        self._workers = [Worker(client) for client in self._clients]
 
     def run(self, expected: str) -> Found:
-        begun, out = time.monotonic(), self._nfs.server / "out.h5"
-        while not out.exists() and time.monotonic() < begun + self._limit_s:
-            self._turn()
-        if not out.exists():
-            self._calm()
-        self.found.seconds = time.monotonic() - begun
-        if out.exists():
-            self.found.wrong = "" if digest(out) == expected else "wrong when it had its name"
-        for worker in self._workers:
-            worker.go_on()
-            if worker.process is not None:
-                self._ended(worker, worker.end())
-            worker.mount.stop()  # sends what is left
-        if not out.exists():
-            self.found.lost = "no output" if not self.found.wrong else "the output is gone"
-        elif not self.found.wrong and digest(out) != expected:
-            self.found.wrong = "wrong later"
-        paths = {str(path.relative_to(self._nfs.server)) for path in self._nfs.server.rglob("*")}
-        self.found.left = sorted(paths - {"qkv.h5", "out.h5"})
-        return self.found
+        found, begun = self.found, time.monotonic()
+        self._disturbed_runs(begun + LIMIT_S)
+        if not self._out.exists():
+            self._calm_runs()
+        found.seconds = time.monotonic() - begun
+        found.wrong = self._out.exists() and digest(self._out) != expected
+        self._wait_for_workers()
+        for client in self._clients:
+            client.mount.stop()  # sends the pages that are left
+        found.lost = not self._out.exists()
+        found.wrong |= not found.lost and digest(self._out) != expected
+        found.two_writers, found.state_files = two_writers(self._writes), len(writers(self._writes))
+        found.left = sorted(set(os.listdir(self._server)) - {"qkv.h5", "out.h5"})
+        return found
 
-    def kill(self) -> None:
-        """All that still run."""
+    def kill_all(self) -> None:
         for worker in self._workers:
-            worker.go_on()
             worker.signal(signal.SIGKILL)
-        for worker in self._workers:
-            if worker.process is not None:
-                worker.process.wait()
-                worker.process = None
+        self._wait_for_workers()
 
-    def _turn(self) -> None:
-        """Start who has ended, let go on whose time has come, and disturb somebody."""
-        now = time.monotonic()
-        for worker in self._workers:
-            if worker.resume and now >= worker.resume:
-                worker.go_on()
-            if worker.process is None or worker.process.poll() is not None:
-                if worker.process is not None:
-                    self._ended(worker, worker.process.returncode)
-                    worker.process, worker.again = None, now + self._rng.uniform(0, 1)
-                if now >= worker.again and not worker.resume:
-                    worker.start()
-        if now >= self._next:
-            self._next = now + self._rng.uniform(0, 2 * self._every_s)
-            self._disturb(self._rng.choice(self._workers))
-        time.sleep(0.05)
+    def _boot(self) -> str:
+        return f"boot {self._rng.getrandbits(32)}" if self._machines else "the same for all"
 
-    def _disturb(self, worker: Worker) -> None:
-        if worker.resume or worker.process is None:
+    def _disturbed_runs(self, limit: float) -> None:
+        every_s, due = self._rng.choice([0.1, 0.3, 0.8]), time.monotonic() + self._rng.random()
+        while not self._out.exists() and (now := time.monotonic()) < limit:
+            self._resume(now)
+            for worker in self._workers:
+                self._reap(worker)
+                if not worker.process and now >= max(worker.until, worker.client.until):
+                    self._start(worker)
+            if now >= due and self.found.harms.total() < 4 * len(self._clients):
+                due = now + self._rng.uniform(0, 2 * every_s)
+                self._harm(self._rng.choice(self._workers), now)
+            time.sleep(0.02)
+
+    def _calm_runs(self) -> None:
+        """Let one worker with an orderly client finish the job."""
+        self.kill_all()
+        self._clients[0].mount.set(Habits(stale=True))
+        limit = time.monotonic() + CALM_S
+        while time.monotonic() < limit and not self._out.exists():
+            self._start(self._workers[0])
+            self._wait_for_workers()
+        self.found.ends["the job was left to one undisturbed worker"] += 1
+
+    def _start(self, worker: Worker) -> None:
+        def before() -> None:
+            enter(worker.client.mount.path, self._common)
+            shorten_waits()
+            log_writes(self._writes)
+            claims._machine = lambda: worker.client.machine
+
+        one_lane = (self._server / "out.h5.job" / "job").exists() and self._rng.random() < 0.3
+        argv = ["lane", "out.h5", "--quiet", *NO_LOCKS] if one_lane else command(self._case, *NO_LOCKS)
+        self.found.runs += 1
+        worker.log = self._server.parent / f"{self.found.runs}.log"
+        worker.process = start(argv, before, str(worker.log))
+
+    def _resume(self, now: float) -> None:
+        for client in self._clients:
+            if 0 < client.until <= now:
+                client.until = 0.0
+                client.mount.resume()
+        for worker in self._workers:
+            if 0 < worker.until <= now:
+                worker.until = 0.0
+                worker.signal(signal.SIGCONT)
+
+    def _harm(self, worker: Worker, now: float) -> None:
+        client, (what,) = worker.client, self._rng.choices(list(HARMS), list(HARMS.values()))
+        if not worker.process or worker.until or client.until or (what == "new scheduler" and self.found.harms[what]):
             return
-        what = self._rng.choices(["kill", "stop", "pause", "crash"], [4, 2, 2, 1])[0]
-        self.found.disturbed[what] += 1
+        self.found.harms[what] += 1
+        until = now + self._rng.uniform(0, 2) * claims.STALE_S * SECOND
         if what == "kill":
             worker.signal(signal.SIGKILL)
-        elif what == "crash":  # of the machine: what its client has not sent is lost
-            worker.signal(signal.SIGKILL)
-            worker.mount.crash()
-            worker.process.wait()
-            worker.mount.restart()
+        elif what == "kill all":
+            self.kill_all()
+        elif what == "new scheduler":
+            self._workers += [Worker(client) for client in self._clients]
+        elif what == "crash":
+            self._crash(client)
+        elif what == "stop":
+            worker.signal(signal.SIGSTOP)
+            worker.until = until
         else:
-            worker.signal(signal.SIGSTOP) if what == "stop" else worker.mount.pause()
-            worker.resume = time.monotonic() + self._rng.choice([0.5, 2.0, 6.0, 25.0]) * self._rng.random()
+            client.mount.pause()
+            client.until = until
 
-    def _ended(self, worker: Worker, code: int) -> None:
-        text = worker.log.read_text(errors="replace")
-        last = (text.strip().splitlines() or [""])[-1]
-        killed = code in (-signal.SIGKILL, 128 + signal.SIGKILL) or last.startswith("unshare: sigprocmask")
-        if code != 0 and not killed:  # some unshare cannot end as its process has
-            self.found.ends[f"{code}: {re.sub(r'[0-9a-f]{8,}', '#', last)[:150]}"] += 1
-        self.found.alarms += [line for line in text.splitlines() if ALARM.search(line)]
-        if code == STUCK:
-            self.found.alarms.append(f"did not end within {END_S:.0f} s")
+    def _crash(self, client: Client) -> None:
+        """The machine loses power, and with it the pages that its client has not sent."""
+        own = [worker for worker in self._workers if worker.client is client]
+        for worker in own:
+            worker.signal(signal.SIGKILL)
+        client.mount.crash()
+        for worker in own:
+            self._reap(worker, 0)
+        client.mount.restart()
+        client.machine = self._boot()
 
-    def _calm(self) -> None:
-        """The disturbed time is over: one worker alone, with an orderly client, must come to the end."""
-        self.kill()
-        worker = self._workers[0]
-        worker.mount.set(replace(Habits(), stale=True))
-        end = time.monotonic() + CALM_S
-        while time.monotonic() < end and not (self._nfs.server / "out.h5").exists():
-            worker.start()
-            self._ended(worker, worker.end())
-            time.sleep(1)
-        worker.process = None
-        self.found.disturbed["calm"] += 1
+    def _wait_for_workers(self) -> None:
+        self._resume(float("inf"))
+        limit = time.monotonic() + END_S
+        while running := [worker for worker in self._workers if worker.process]:
+            time.sleep(0.02)
+            for worker in running:
+                if time.monotonic() > limit:
+                    self.found.alarms.append(f"a worker did not end within {END_S:.0f} s")
+                    worker.signal(signal.SIGKILL)
+                self._reap(worker)
+
+    def _reap(self, worker: Worker, flags: int = os.WNOHANG) -> None:
+        """If the process of ``worker`` has ended, record how."""
+        ended, status = os.waitpid(worker.process, flags) if worker.process else (0, 0)
+        if not ended:
+            return
+        code, lines = os.waitstatus_to_exitcode(status), worker.log.read_text(errors="replace").splitlines()
+        idle = code in (0, 5)  # a scheduler is in no hurry with a worker that found nothing to do
+        worker.process, worker.until = 0, time.monotonic() + self._rng.uniform(0, 30 if idle else 5) * SECOND
+        if not idle and code != -signal.SIGKILL:
+            said = re.sub(r"[0-9a-f]{8,}|\d+", "#", "".join(lines[-1:]).replace(f"{self._common}/", ""))
+            self.found.ends[f"exit code {code}: {said[:150]}"] += 1
+        self.found.alarms += [f"{worker.log.name}: {line}" for line in lines if ALARM.search(line)]
 
 
 def habits(rng: random.Random) -> Habits:
-    """Of one client: some of the usual, and in half of them errors."""
+    """Draw the habits of one client. More than half of the clients also get errors."""
+
+    def span(*choices: tuple[float, float] | None) -> tuple[float, float] | None:
+        chosen = rng.choice(choices)
+        return chosen and (chosen[0] * SECOND, chosen[1] * SECOND)
+
     failures = [("fsync", "ENOSPC", 0.01), ("fsync", "EIO", 0.01), ("write", "ENOSPC", 0.002), ("close", "EIO", 0.01)]
     return Habits(
         seed=rng.getrandbits(32),
-        known_s=rng.choice([(0.0, 0.0), (0.05, 0.5), (0.5, 3.0), (1.0, 10.0)]),
+        known_s=span((0.0, 0.0), (0.05, 0.5), (0.5, 3.0), (1.0, 10.0)),
         cached=rng.random() < 0.8,
-        write_back_s=rng.choice([None, (0.0, 0.1), (0.1, 5.0), (5.0, 60.0)]),
+        write_back_s=span(None, (0.0, 0.1), (0.1, 5.0), (5.0, 60.0)),
         whole_pages=rng.random() < 0.8,
-        late_after_kill_s=rng.choice([None, (0.0, 2.0), (1.0, 20.0)]),
+        late_after_kill_s=span(None, (0.0, 2.0), (1.0, 20.0)),
         lost=rng.choice([0.0, 0.05, 0.3]),
         lost_as_eio=rng.choice([0.0, 0.1]),
         stale=rng.random() < 0.9,
         failures=tuple(failure for failure in failures if rng.random() < 0.2),
+        locks=rng.random() < 0.2,
     )
 
 
-def undisturbed(kind: str, directory: Path, common: Path) -> str:
-    """Make the input of a kind in a plain folder, and the hash of the output of a run there."""
-    directory.mkdir(parents=True)
-    for argv in (["make", "qkv.h5", *KINDS[kind][0]], attend(kind)):
-        subprocess.run(at_common_path(directory, common, False, argv), check=True, stdout=subprocess.DEVNULL, env=CODE)
-    return digest(directory / "out.h5")
+@dataclass(frozen=True)
+class Campaign:
+    """Jobs in folders below ``directory``. The folders of jobs with faults are kept."""
+
+    directory: Path
+    seed: int
+
+    def prepare(self, case: Case) -> None:
+        """Make the input of ``case``, and its output by an undisturbed run in a plain folder."""
+        (common := self.directory / "shared").mkdir(exist_ok=True)
+        warm(case, self.directory)
+        with folder(self.directory / case.name) as plain:
+            make(case)
+            assert os.waitpid(start(command(case, *NO_LOCKS), lambda: enter(plain, common)), 0)[1] == 0
+
+    def job(self, number: int) -> Found:
+        """Run the job of this number, and print its outcome."""
+        case, place = KINDS[number % len(KINDS)], self.directory / f"job-{number}"
+        place.mkdir()
+        with NfsLike(place) as nfs:
+            shutil.copy2(self.directory / case.name / "qkv.h5", nfs.server)  # with its time, which the output names
+            job = Job(nfs, self.directory / "shared", case, random.Random(f"{self.seed}-{number}"))
+            try:
+                found = job.run(digest(self.directory / case.name / "out.h5"))
+            finally:
+                job.kill_all()
+        line = f"job {number} ({case.name}): {', '.join(found.faults) or 'right'}; {found.seconds:.0f} s"
+        line += f", {found.runs} runs, {found.harms.total()} disturbances; left: {', '.join(found.left) or 'nothing'}"
+        print(line, *found.alarms[:3], *found.two_writers, sep="\n    ", flush=True)
+        if not found.faults:
+            shutil.rmtree(place)
+        return found
 
 
-def one_job(number: int, arguments: argparse.Namespace, directory: Path, common: Path, known: dict[str, str]) -> Found:
-    rng = random.Random(f"{arguments.seed}-{number}")
-    kind = rng.choice(list(KINDS))
-    plain = directory / "plain" / kind.replace(" ", "-")
-    if kind not in known:
-        known[kind] = undisturbed(kind, plain, common)
-    place = directory / f"job-{number}"
-    place.mkdir()
-    with NfsLike(place) as nfs:
-        shutil.copy2(plain / "qkv.h5", nfs.server)  # with its time, which the output names
-        job = Job(nfs, common, kind, rng, arguments)
-        try:
-            found = job.run(known[kind])
-        finally:
-            job.kill()
-    disturbed = ", ".join(f"{count} {what}" for what, count in sorted(found.disturbed.items())) or "nothing"
-    result = found.wrong or found.lost or ("false alarm" if found.alarms else "right")
-    print(
-        f"job {number} ({kind}): {result}; {found.seconds:.0f} s, {disturbed}; {len(found.left)} names left", flush=True
+def summary(jobs: list[Found]) -> dict[str, object]:
+    """Return the row of a table for all ``jobs``."""
+    harms, faults = sum((job.harms for job in jobs), Counter()), Counter(name for job in jobs for name in job.faults)
+    what = (
+        f"2 to 6 clients a job: SIGKILL {harms['kill']} times, SIGSTOP {harms['stop']}, a client cut off"
+        f" {harms['pause']}, without power {harms['crash']}, all workers killed {harms['kill all']}, twice as many by"
+        f" another scheduler {harms['new scheduler']}"
     )
-    for line in [f"alarm: {line}" for line in dict.fromkeys(found.alarms)] + [f"left: {name}" for name in found.left]:
-        print(f"    {line}", flush=True)
-    if not (arguments.keep and found.bad):
-        shutil.rmtree(place)
-    return found
+    return {
+        "what": what, "runs": sum(job.runs for job in jobs), "jobs": len(jobs), "wrong": faults["wrong"],
+        "lost": faults["lost"], "with two writers of a state file": faults["two_writers"],
+        "with false alarms": faults["alarms"],
+    }  # fmt: skip
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=20)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--workers", type=int, default=2, help="clients, each with a process")
-    parser.add_argument("--limit", type=float, default=90.0, help="seconds for a job; then one is to end it in peace")
-    parser.add_argument("--locks", action="store_true", help="files can be locked, by each client for itself")
+    parser.add_argument("--at-once", type=int, default=os.cpu_count(), help="jobs that run at the same time")
     parser.add_argument("--only", type=int, help="just the job of this number")
-    parser.add_argument("--keep", type=Path, help="work in this folder, and keep the jobs that went wrong")
+    parser.add_argument("--keep", type=os.path.abspath, help="work in this folder, and keep the jobs that went wrong")
+    parser.add_argument("--results", help="file to store the summary in, as JSON")
     arguments = parser.parse_args()
     if reason := why_not():
         sys.exit(f"FUSE: {reason}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that nothing stays mounted
-    directory = Path(tempfile.mkdtemp(prefix="cqsa-nfs-", dir=arguments.keep))
-    (common := directory / "shared").mkdir()
-    numbers = range(arguments.jobs) if arguments.only is None else [arguments.only]
+    campaign = Campaign(Path(tempfile.mkdtemp(prefix="cqsa-nfs-", dir=arguments.keep)), arguments.seed)
     try:
-        known: dict[str, str] = {}
-        all_ = [one_job(number, arguments, directory, common, known) for number in numbers]
+        for case in KINDS:
+            campaign.prepare(case)
+        with ProcessPoolExecutor(arguments.at_once, multiprocessing.get_context("fork")) as pool:
+            jobs = list(pool.map(campaign.job, range(arguments.jobs) if arguments.only is None else [arguments.only]))
     finally:
         if not arguments.keep:
-            shutil.rmtree(directory)
-    ends = sum((found.ends for found in all_), Counter())
-    for end, count in ends.most_common(15):
-        print(f"{count:4d} runs ended with {end}")
-    wrong, lost, alarms = (sum(bool(getattr(found, name)) for found in all_) for name in ("wrong", "lost", "alarms"))
-    disturbed = sum(sum(found.disturbed.values()) for found in all_)
-    print(f"{len(all_)} jobs, {disturbed} disturbances: {wrong} wrong, {lost} lost, {alarms} with false alarms")
-    sys.exit(1 if any(found.bad for found in all_) else 0)
+            shutil.rmtree(campaign.directory)
+    for end, count in sum((job.ends for job in jobs), Counter()).most_common():
+        print(f"{count:4d} times: {end}")
+    print(summary(jobs), f"{sum(job.state_files for job in jobs)} state files were watched")
+    if arguments.results:
+        store_rows(arguments.results, [summary(jobs)])
+    sys.exit(1 if any(job.faults for job in jobs) else 0)
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ def gpu(request):
         yield simulator
 
 
-def keys_stay(problem, machine, budget_bytes):
+def keys_stay(problem, machine, budget_bytes, lanes):
     """Four tiles beside five blocks; what ``choose`` has to choose from."""
     yield rectangular_candidate(problem, machine, (1, 1), 340, 4, keys_stay=True)
 

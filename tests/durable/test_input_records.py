@@ -22,7 +22,7 @@ def attributes(path: str | Path = "out.h5") -> dict[str, object]:
         return dict(file.attrs)
 
 
-@pytest.mark.parametrize("more", [(), ("--memory", "1250KiB", "--scratch", "tmp"), ("--check-inputs", "full")])
+@pytest.mark.parametrize("more", [(), ("--memory", "1300KiB", "--scratch", "tmp"), ("--check-inputs", "full")])
 def test_the_same_job_in_two_folders_gives_the_same_bytes(here, more) -> None:
     for name in ("one", "two"):
         with folder(here / name / "results"):

@@ -131,4 +131,4 @@ def test_names_in_tables_are_escaped(here) -> None:
     text = cqsa.status("<b>&.h5")._repr_html_()
     assert "<b>" not in text
     assert "&lt;b&gt;&amp;.h5" in text
-    assert "not running" in text
+    assert "left by process" in text

@@ -17,9 +17,12 @@ from cqsa_arrays.calls.resumable import resumed
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.engine.pace import parts
 from cqsa_arrays.engine.schedule import BEGIN, Position, Schedule
+from cqsa_arrays.planner.deal import Dealt
 from cqsa_arrays.planner.groups import Group, Groups
+from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masks import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
+from cqsa_arrays.scoring.score import DotProduct
 
 GROUPS = tuple(Group(Range(0, 1), Range(h, h + 1), Range(h, h + 1), h) for h in range(3))
 COVERS = {
@@ -27,6 +30,7 @@ COVERS = {
     "tiles": RectangularCover(Cut(100, 5, 4), Cut(90, 3, 4), Causal(-30)),
     "one": CqsCover(Cut(100, 1, 4), Cut(90, 1, 4), Full()),
 }
+ATTENTION = Attention(Causal(), DotProduct(1.0))
 LANES = [CASES[4], CASES[5], Case("lanes of heads", _spec(700, 5, 8), ("--chunks", "1", "--lanes", "2"))]
 
 
@@ -65,9 +69,36 @@ def test_lanes_share_the_work_and_any_place_of_it_is_a_beginning(cover, lanes, p
 @pytest.mark.parametrize("lanes", [1, 2, 3, 8])
 @pytest.mark.parametrize("cover", COVERS.values(), ids=COVERS)
 def test_lanes_have_equal_numbers_of_tasks(cover, lanes) -> None:
-    """Groups of a single task are shared as well."""
     ends = [sum(w.ends_task is not None for w in Schedule(GROUPS, cover, lanes, i).works()) for i in range(lanes)]
-    assert max(ends) - min(ends) <= (1 if cover.task_count == 1 else len(GROUPS))
+    assert max(ends) - min(ends) <= 1
+
+
+@pytest.mark.parametrize(("tiles", "lanes"), [(16, 8), (14, 7), (12, 3)])
+def test_tiles_of_one_group_are_dealt_forth_and_back(tiles, lanes) -> None:
+    cover = RectangularCover(Cut(16 * tiles, tiles, 16), Cut(16 * tiles, 1, 16), Causal())
+    pairs = [sum(w.pairs(ATTENTION) for w in Schedule(GROUPS[:1], cover, lanes, i).works()) for i in range(lanes)]
+    assert len(set(pairs)) == 1
+
+
+@pytest.mark.parametrize("lanes", [1, 2, 3, 7, 40])
+def test_dealt_numbers(lanes) -> None:
+    whole = [Dealt(30, lanes, place) for place in range(lanes)]
+    assert sorted(number for dealt in whole for number in dealt) == list(range(30))
+    for dealt in whole:
+        numbers = list(dealt)
+        assert numbers == sorted(numbers)
+        assert [number in dealt for number in range(31)] == [number in numbers for number in range(31)]
+        for first in range(31):
+            assert list(dealt.since(first)) == [number for number in numbers if number >= first]
+            assert len(dealt.since(first)) == len(list(dealt.since(first)))
+
+
+@pytest.mark.parametrize(("tiles", "lanes"), [(16, 16), (16, 8), (4, 16), (6, 9)])
+def test_no_lane_gets_the_last_tile_of_every_group(tiles, lanes) -> None:
+    """Under a causal mask it has the most work."""
+    cover, groups = RectangularCover(Cut(16 * tiles, tiles, 16), Cut(16 * tiles, 1, 16), Causal()), Groups(1, 1, 144, 1)
+    pairs = [sum(w.pairs(ATTENTION) for w in Schedule(groups, cover, lanes, i).works()) for i in range(lanes)]
+    assert max(pairs) < 1.02 * min(pairs)
 
 
 @pytest.mark.parametrize("lanes", [1, 3, 8, 64, 200])
@@ -88,7 +119,7 @@ def test_what_a_lane_has_to_do_is_found_without_a_look_at_every_group(monkeypatc
     looked, usual = [], Schedule.tasks
     monkeypatch.setattr(Schedule, "tasks", lambda order, group: looked.append(group) or usual(order, group))
     works = list(Schedule(Groups(1, 1, 10**9, 1), COVERS["one"], 10**8, 7).works())
-    assert [work.group.index for work in works] == looked == [7 + 10**8 * i for i in range(10)]
+    assert [work.group.index for work in works] == looked == [10**8 * i + (7 - i) % 10**8 for i in range(10)]
 
 
 @pytest.mark.parametrize("sizes", [(1, 1, 1, 1), (3, 2, 5, 2), (4, 4, 7, 3), (2, 1, 6, 6)])

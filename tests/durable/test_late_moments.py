@@ -62,8 +62,8 @@ def test_a_lane_is_done_by_the_record_that_was_looked_at(here, case) -> None:
 
     def third() -> None:
         of_machine("a third")
-        running = import_module("cqsa_arrays.durable.running")
-        usual, left = running.newest_checkpoint, [1]
+        lanes = import_module("cqsa_arrays.durable.lanes")
+        usual, left = lanes.newest_checkpoint, [1]
 
         def newest(paths, plan, lane, picture):
             if lane == 0 and left and glob("out.h5.job/*/lane-0.claim-3"):
@@ -72,7 +72,7 @@ def test_a_lane_is_done_by_the_record_that_was_looked_at(here, case) -> None:
                 os.remove(old)
             return usual(paths, plan, lane, picture)
 
-        running.newest_checkpoint = attempt.newest_checkpoint = newest
+        lanes.newest_checkpoint = attempt.newest_checkpoint = newest
 
     assert run(command(case), third) == 0, log()
     assert digest() == expected

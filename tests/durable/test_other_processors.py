@@ -44,7 +44,7 @@ def test_a_job_moves_to_another_instruction_set_only_when_asked(here, monkeypatc
     call = {**{name: f"qkv.h5:/{name}" for name in "qkv"}, "out": "out.h5", "device": "cpu", "options": OPTIONS}
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(**call)
-    monkeypatch.setattr("cqsa_arrays.calls.job.this_instruction_set", lambda: "other")
+    monkeypatch.setattr("cqsa_arrays.calls.plans.this_instruction_set", lambda: "other")
     refusal = r"device: found cpu with other; expected cpu with \w+, as in the unfinished job.*device='cpu'"
     for go_on in (partial(cqsa.attention, **call), partial(cqsa.resume, "out.h5")):
         with pytest.raises(cqsa.ArgumentError, match=refusal):

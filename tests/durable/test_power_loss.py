@@ -155,7 +155,7 @@ def test_a_missing_sync_of_what_was_seen_would_be_seen(here, monkeypatch) -> Non
     expected = prepare(case)
     before = killed(case, 2)
     with monkeypatch.context() as patched:
-        patched.setattr(sys.modules["cqsa_arrays.durable.running"], "sync_directory", lambda path: None)
+        patched.setattr(sys.modules["cqsa_arrays.durable.lanes"], "sync_directory", lambda path: None)
         recording = record(case, monkeypatch, before)
     rng = random.Random(0)
     cuts = [len(before.events) + rng.randint(0, 20) for _ in range(60)]

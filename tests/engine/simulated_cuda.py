@@ -30,7 +30,9 @@ from simulated_streams import (
     Event,
     Stream,
     begin,
+    current_device,
     get_current_stream,
+    require_same_device,
     simulator,
     stream_of,
 )
@@ -45,12 +47,13 @@ class Memory:
     """Device memory, full of bytes that make NaN of any float."""
 
     def __init__(self, size_bytes: int) -> None:
-        simulator().take(size_bytes)
+        self.device = current_device()
+        simulator().take(size_bytes, self.device)
         self.bytes = np.full(size_bytes, 0xFF, np.uint8)
 
     def __del__(self) -> None:
         if hasattr(self, "bytes"):
-            simulator().used_bytes -= len(self.bytes)
+            simulator().give_back(len(self.bytes), self.device)
 
 
 class Array(np.ndarray):
@@ -58,18 +61,21 @@ class Array(np.ndarray):
 
     def __new__(cls, shape, dtype=float, memptr=None):
         if memptr is None:
-            return np.full(shape, np.nan, dtype).view(cls)
+            return np.full(shape, np.nan if np.dtype(dtype).kind == "f" else 99, dtype).view(cls)
         memory, offset = memptr
         size = int(np.prod(shape)) * np.dtype(dtype).itemsize
         return memory.bytes[offset : offset + size].view(dtype).reshape(shape).view(cls)
 
+    def __array_finalize__(self, of) -> None:
+        self._device = getattr(of, "_device", current_device())
+
     @property
     def data(self):
-        return SimpleNamespace(ptr=self.ctypes.data, device_id=0)
+        return SimpleNamespace(ptr=self.ctypes.data, device_id=self._device)
 
     @property
     def device(self):
-        return Device()
+        return Device(self._device)
 
     def __setitem__(self, key, value) -> None:
         get_current_stream().synchronize()  # as if it were the next piece of work there
@@ -214,8 +220,10 @@ class Function:
     def __init__(self, macros: Mapping[str, str]) -> None:
         self._element, self._macros = KINDS[int(macros["ELEMENT"])], macros
         self._real = np.dtype("f8" if self._element == np.float64 else "f4")
+        self._device = current_device()
 
     def __call__(self, grid, block, arguments, shared_mem=0) -> None:
+        require_same_device(self._device, current_device())
         call = arguments[0].copy().view(CALL)
         simulator().launches += 1
         if simulator().fail_at is not None and simulator().launches >= simulator().fail_at:
@@ -387,9 +395,9 @@ def modules() -> dict[str, types.ModuleType]:
     runtime = module(
         "cupy.cuda.runtime",
         CUDARuntimeError=CudaError, memcpyAsync=memcpy_async, memcpy2DAsync=memcpy_2d_async, memcpyHostToDevice=1,
-        memcpyDeviceToHost=2, memoryTypeHost=1, getDevice=lambda: 0,
-        pointerGetAttributes=pointer_attributes, getDeviceCount=lambda: 1,
-        memGetInfo=lambda: (TOTAL_BYTES - simulator().used_bytes, TOTAL_BYTES),
+        memcpyDeviceToHost=2, memcpyDefault=4, memoryTypeHost=1, getDevice=current_device,
+        pointerGetAttributes=pointer_attributes, getDeviceCount=lambda: simulator().devices,
+        memGetInfo=lambda: (TOTAL_BYTES - simulator().used_of[current_device()], TOTAL_BYTES),
         getDeviceProperties=lambda index: {"name": b"simulated", "totalGlobalMem": TOTAL_BYTES, "major": 9, "minor": 0},
     )  # fmt: skip
     cuda = module(
@@ -407,7 +415,9 @@ def modules() -> dict[str, types.ModuleType]:
         full=lambda shape, value, dtype: np.full(shape, value, dtype).view(Array),
         broadcast_to=lambda array, shape: np.broadcast_to(array, shape, subok=True),
         zeros=lambda shape, dtype: np.zeros(shape, dtype).view(Array), may_share_memory=np.may_share_memory,
-        asarray=lambda array, dtype=None: np.asarray(array, dtype).view(Array), asnumpy=lambda array: array.get(),
+        asarray=lambda array, dtype=None: (
+            array if isinstance(array, Array) and dtype in (None, array.dtype) else np.asarray(array, dtype).view(Array)
+        ), asnumpy=lambda array: array.get(),
     )  # fmt: skip
     backend = module("cupy_backends.cuda.api.driver", CUDADriverError=type("CUDADriverError", (RuntimeError,), {}))
     backends = [module(name) for name in ("cupy_backends", "cupy_backends.cuda", "cupy_backends.cuda.api")]

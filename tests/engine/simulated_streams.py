@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
 from typing import ClassVar
@@ -23,8 +23,10 @@ class Simulator:
     def __init__(self, seed: int) -> None:
         self.random, self.lock = random.Random(seed), threading.RLock()
         self.streams: list[Stream] = []
+        self.default_streams: dict[int, Stream] = {}  # by device
         self.current = threading.local()
         self.used_bytes = self.peak_bytes = 0
+        self.devices, self.used_of, self.peak_of = 1, Counter[int](), Counter[int]()  # the last two by device
         self.locked: list[tuple[int, int]] = []
         self.pool: list[object] = []  # arrays whose memory is kept
         self.fail_at: int | None = None
@@ -49,13 +51,19 @@ class Simulator:
         """Mostly the stream of the highest rank, so that those of low ranks are starved."""
         return max(ready, key=lambda stream: stream.rank) if self.random.random() < 0.7 else self.random.choice(ready)
 
-    def take(self, size_bytes: int) -> None:
-        if self.used_bytes + size_bytes > TOTAL_BYTES:
+    def take(self, size_bytes: int, device: int) -> None:
+        if self.used_of[device] + size_bytes > TOTAL_BYTES:
             error = CudaError("out of memory")
             error.status = 2
             raise error
         self.used_bytes += size_bytes
         self.peak_bytes = max(self.peak_bytes, self.used_bytes)
+        self.used_of[device] += size_bytes
+        self.peak_of[device] = max(self.peak_of[device], self.used_of[device])
+
+    def give_back(self, size_bytes: int, device: int) -> None:
+        self.used_bytes -= size_bytes
+        self.used_of[device] -= size_bytes
 
 
 _NOW = [Simulator(0)]
@@ -71,17 +79,19 @@ class Event:
     numbers: ClassVar[count[int]] = count(1)
 
     def __init__(self, block: bool = False, disable_timing: bool = False) -> None:
-        on_device = getattr(simulator().current, "devices", 0) or threading.current_thread() is threading.main_thread()
+        on_device = getattr(simulator().current, "devices", []) or threading.current_thread() is threading.main_thread()
         assert on_device, "made on whatever device this thread has"
         self.recorded = self.reached = 0
-        self.ptr = next(self.numbers)
+        self.ptr, self.device = next(self.numbers), current_device()
         self.everyone[self.ptr] = self
 
     def record(self, stream: Stream | None = None) -> None:
+        stream = stream or get_current_stream()
+        require_same_device(self.device, stream.device)
         with simulator().lock:
             self.recorded += 1
             number = self.recorded
-            (stream or get_current_stream()).put(lambda: self._reach(number))
+            stream.put(lambda: self._reach(number))
 
     def _reach(self, number: int) -> None:
         self.reached = max(self.reached, number)
@@ -102,7 +112,7 @@ class Stream:
         with simulator().lock:
             simulator().streams.append(self)
             self.rank = simulator().random.random()
-            self.ptr = len(simulator().streams)
+            self.ptr, self.device = len(simulator().streams), current_device()
 
     def put(self, work: Callable[[], None], may_run: Callable[[], bool] = lambda: True) -> None:
         with simulator().lock:
@@ -129,6 +139,7 @@ class Stream:
         mark.synchronize()
 
     def __enter__(self) -> Stream:
+        require_same_device(self.device, current_device())
         stack = simulator().current.__dict__.setdefault("stack", [])
         stack.append(self)
         return self
@@ -138,8 +149,20 @@ class Stream:
 
 
 def get_current_stream() -> Stream:
-    stack = simulator().current.__dict__.setdefault("stack", [])
-    return stack[-1] if stack else simulator().streams[0]
+    """Each thread has a current stream for each device."""
+    device, defaults = current_device(), simulator().default_streams
+    if entered := [stream for stream in getattr(simulator().current, "stack", []) if stream.device == device]:
+        return entered[-1]
+    with simulator().lock:
+        if device not in defaults:
+            defaults[device] = Stream()
+        return defaults[device]
+
+
+def require_same_device(one: int, other: int) -> None:
+    """Streams, events and loaded kernels belong to the device that was current when they were made."""
+    if one != other:
+        raise CudaError(f"cudaErrorInvalidResourceHandle: a handle of device {one} is used with device {other}")
 
 
 def stream_of(ptr: int) -> Stream:
@@ -147,24 +170,31 @@ def stream_of(ptr: int) -> Stream:
 
 
 class Device:
-    def __init__(self, index: int = 0) -> None:
-        self.id, self.compute_capability = index, "90"
+    def __init__(self, index: int | None = None) -> None:
+        self.id, self.compute_capability = current_device() if index is None else index, "90"
+        assert self.id < simulator().devices
 
     def __enter__(self) -> Device:
-        simulator().current.devices = getattr(simulator().current, "devices", 0) + 1
+        simulator().current.__dict__.setdefault("devices", []).append(self.id)
         return self
 
     def __exit__(self, *error: object) -> None:
-        simulator().current.devices -= 1
+        simulator().current.devices.pop()
 
     def use(self) -> None:
         simulator().current.context = True
 
     def synchronize(self) -> None:
-        simulator().run_until(lambda: not any(stream._work for stream in simulator().streams))
+        own = [stream for stream in simulator().streams if stream.device == self.id]
+        simulator().run_until(lambda: not any(stream._work for stream in own))
 
 
 def begin(seed: int) -> None:
     """Another simulator from now on, with its default stream."""
     _NOW[0] = Simulator(seed)
-    Stream()
+    get_current_stream()
+
+
+def current_device() -> int:
+    """The number of this thread's device."""
+    return next(reversed(getattr(simulator().current, "devices", [])), 0)

@@ -10,7 +10,10 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import repeated
 
 SHAPES = {"a few tokens": (2, 4, 70, 70), "many keys, in parts": (1, 8, 3, 5000), "rows and parts": (1, 2, 100, 4000)}
-OPTIONS = ({}, {"causal": True}, {"scale": 0.3, "softcap": 5.0}, {"mask": cqsa.window(20, 5)}, {"layout": "bnhd"})
+OPTIONS = (
+    {}, {"causal": True}, {"scale": 0.3, "softcap": 5.0}, {"mask": cqsa.window(20, 5)}, {"layout": "bnhd"},
+    {"mask": cqsa.causal(1) & cqsa.lengths(40)},
+)  # fmt: skip
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +45,7 @@ def test_other_arrays_of_the_same_kind(shape, options, into) -> None:
         if into:
             options = {**options, "out": arrays(shape, 3, options.get("layout"))[0]}
         cqsa.attention(*first, **options)
-        (compute,) = repeated._KEPT.values()
+        ((compute, _),) = repeated._KEPT.values()
         assert compute is not None
         used = simulator.used_bytes
         found = cqsa.attention(*second, **options)
@@ -84,7 +87,7 @@ def test_calls_that_are_more_than_launches_are_planned_each_time() -> None:
     with simulated_gpu(1):
         q, k, v = arrays((1, 2, 40, 40), 1)
         bias = np.zeros(40, "f4")
-        for options in ({"bias": bias}, {"mask": cqsa.segments(np.arange(40) // 9)}, {"scale": np.ones(2)}):
+        for options in ({"bias": bias}, {"mask": np.eye(40, dtype=bool)}, {"scale": np.ones(2)}):
             for _ in range(3):
                 cqsa.attention(q, k, v, **options)
         assert not repeated._KEPT

@@ -208,7 +208,7 @@ def keys_stay(monkeypatch):
     choose = importlib.import_module("cqsa_arrays.planner.choose")
 
     def force(tiles, blocks, heads=1) -> Options:
-        def only(problem, machine, budget_bytes):
+        def only(problem, machine, budget_bytes, lanes):
             block = -(-problem.key_tokens // blocks)
             yield rectangular_candidate(problem, machine, (1, heads), block, tiles, keys_stay=True)
 

@@ -73,7 +73,7 @@ def moving(request, monkeypatch):
         return Options(cover="cqs", chunks=7, durable=True, checkpoint_s=0.0)
     choose = importlib.import_module("cqsa_arrays.planner.choose")
 
-    def only(problem, machine, budget_bytes):
+    def only(problem, machine, budget_bytes, lanes):
         yield rectangular_candidate(problem, machine, (1, 1), 1600, 4, keys_stay=True)
 
     monkeypatch.setattr(choose, "rectangular_candidates", only)

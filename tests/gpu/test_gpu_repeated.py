@@ -27,12 +27,15 @@ def bits(array) -> bytes:
 def again(*arrays, **options):
     """The result of a call that is certainly a repeated one."""
     cqsa.attention(*arrays, **options)
-    (compute,) = repeated._KEPT.values()
+    ((compute, _),) = repeated._KEPT.values()
     assert compute is not None, "not prepared"
     return cqsa.attention(*arrays, **options)
 
 
-CASES = [{}, {"causal": True}, {"mask": cqsa.window(20, 5)}, {"scale": 0.3, "softcap": 5.0}, {"layout": "bnhd"}]
+CASES = [
+    {}, {"causal": True}, {"mask": cqsa.window(20, 5)}, {"scale": 0.3, "softcap": 5.0}, {"layout": "bnhd"},
+    {"mask": cqsa.causal(1) & cqsa.lengths(40)},
+]  # fmt: skip
 
 
 @pytest.mark.parametrize("options", CASES, ids=str)

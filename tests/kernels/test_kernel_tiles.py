@@ -18,6 +18,7 @@ from cqsa_arrays.kernels.cpu.tiles import (
     group_panels,
     instruction_set,
     largest_scratch_bytes,
+    room_panels,
     tile_for,
 )
 
@@ -65,7 +66,7 @@ def test_a_run_stays_within_its_scratch(dtype, shape, threads):
     )
     count = host_tile(dtype).scratch_bytes(rows, head_dim, value_dim) // np.dtype(dtype).itemsize
     scratch = [guarded(count) for _ in range(threads)]
-    kernel = CpuKernel(dtype, rows=rows, head_dim=head_dim, value_dim=value_dim, scratch=scratch)
+    kernel = CpuKernel(dtype, rows=rows, head_dim=head_dim, value_dim=value_dim, scratch=scratch, enough_items=1)
     for diagonal in (1 << 40, 250 - rows, 0):
         state = GuardedState((1, 2, rows), value_dim, dtype)
         kernel.accumulate(
@@ -94,7 +95,7 @@ def test_the_parts_of_the_scratch_fit_and_are_aligned(dtype, family, shape):
     """For every instruction set, also those that this machine lacks: the layout of the kernel, in NumPy."""
     _, head_dim, value_dim = shape
     tile = tile_for(family, dtype)
-    panels, columns = group_panels(tile, *shape), tile.columns(value_dim)
+    panels, columns = room_panels(tile, *shape), tile.columns(value_dim)
     space = np.empty(tile.scratch_bytes(*shape) // tile.itemsize + ALIGNMENT, dtype)
     first = -space.ctypes.data % ALIGNMENT // tile.itemsize
     scratch = space[first : first + tile.scratch_bytes(*shape) // tile.itemsize]

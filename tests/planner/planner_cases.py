@@ -8,13 +8,8 @@ from effort import examples
 from hypothesis import strategies as st
 
 from cqsa_arrays.planner import Budget, Candidate, Machine, Operand, Plan, Problem, Rates, Result, choose
-from cqsa_arrays.planner.candidates import (
-    KEY_BLOCK_TOKENS,
-    chunk_counts,
-    cqs_candidate,
-    head_groups,
-    rectangular_candidate,
-)
+from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
+from cqsa_arrays.planner.enumeration import KEY_BLOCK_TOKENS, chunk_counts, head_groups
 from cqsa_arrays.planner.machine import TILE_TOKENS
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masks import Causal, Full

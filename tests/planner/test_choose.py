@@ -1,13 +1,14 @@
 """Choosing: every plan fits, refusals name the smallest budget, and the design's rule decides between the covers."""
 
 import re
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from planner_cases import BRIEF, MACHINE, THOROUGH, budget, covers, every_candidate, plan_for, problem, problems
 
-from cqsa_arrays.planner import Machine, Rates, choose
+from cqsa_arrays.planner import Machine, Rates, choose, lanes_of, longest_lane
 from cqsa_arrays.scoring.masks import Causal
 from cqsa_arrays.system.errors import ArgumentError, BudgetError
 from cqsa_arrays.system.units import format_bytes
@@ -101,7 +102,13 @@ def test_a_refusal_names_the_smallest_plan_and_its_largest_term() -> None:
         (problem(heads=4, queries=8192, in_place=True, place="array"), 1 << 30, MACHINE, "cqs", "the default"),
         (problem(queries=1 << 24, dtype="float16"), 1 << 28, MACHINE, "rectangular", "cqs would write"),
         (problem(queries=99_840, result_dtype="float64"), 23_000_000, MACHINE, "rectangular", "cqs would write"),
-        (problem(queries=1 << 16), 44 << 20, Machine(2, 1 << 40, Rates(cached_bytes=1e7)), "rectangular", "slower"),
+        (
+            problem(queries=1 << 16),
+            44 << 20,
+            Machine(2, 1 << 40, Rates(cached_bytes=1e7)),
+            "rectangular",
+            "is priced 2",
+        ),
     ],
     ids=["in memory", "in place", "cqs writes 76 times the output", "2.6 times", "cqs copies too much"],
 )
@@ -163,3 +170,15 @@ def test_with_room_to_spare_another_number_of_threads_gives_a_plan_of_the_same_i
     one = problem(queries=1 << 18, dtype="float16", mask=Causal())
     identities = {plan_for(one, 2 << 30, machine=Machine(n, 16 << 30, Rates())).identity for n in (1, 2, 4, 8)}
     assert len(identities) == 1
+
+
+@pytest.mark.parametrize("cover", ["auto", "cqs", "rectangular"])
+@pytest.mark.parametrize(("gpu", "lanes"), [(False, 2), (False, 5), (False, 100), (True, 2), (True, 5), (True, 16)])
+@pytest.mark.parametrize("one", [problem(heads=1, queries=1 << 17, mask=Causal()), problem(heads=3, queries=1 << 17)])
+def test_there_are_as_many_lanes_as_asked_for(one, gpu, lanes, cover) -> None:
+    """Also where one chunk would fit: that gives one lane for each group of heads."""
+    machine = Machine(2, 1 << 40, Rates(), gpu=gpu)
+    host = budget(1 << 30) if not gpu else replace(budget(1 << 30), host_bytes=8 << 30)
+    plan = choose(one, host, machine, cover=cover, chunks=None, device="cpu", lanes=lanes)
+    assert lanes_of(one, plan.chosen, lanes) == lanes
+    assert longest_lane(one, plan.chosen, lanes) < (1.4 if gpu else 1.1)

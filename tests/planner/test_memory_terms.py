@@ -8,13 +8,8 @@ from hypothesis import strategies as st
 from planner_cases import BRIEF, MACHINE, every_candidate, key_blocks, problem, problems, tiles
 
 from cqsa_arrays.kernels.cpu.tiles import tile_for
-from cqsa_arrays.planner.candidates import (
-    chunk_counts,
-    cqs_candidate,
-    cqs_candidates,
-    head_groups,
-    rectangular_candidate,
-)
+from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
+from cqsa_arrays.planner.enumeration import chunk_counts, cqs_candidates, head_groups
 
 
 def scratch(dtype, *, rows, head_dim, value_dim) -> int:

@@ -9,7 +9,7 @@ import pytest
 from planner_cases import MACHINE, plan_for, problem
 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
-from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, _evenness
+from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, evenness
 from cqsa_arrays.scoring.masks import Causal, Full, Window
 
 TOKENS = 1 << 20
@@ -37,7 +37,7 @@ def test_a_window_is_priced_by_the_blocks_that_it_sees(build) -> None:
 
 @pytest.mark.parametrize(("mask", "even"), [(Full(), 1), (WINDOW, 1), (Causal(), 0), (Causal(TOKENS // 2), 0.7)])
 def test_launches_grow_only_where_later_rows_see_more_keys(mask, even) -> None:
-    assert _evenness(problem(queries=TOKENS, mask=mask)) == pytest.approx(even, abs=0.02)
+    assert evenness(problem(queries=TOKENS, mask=mask)) == pytest.approx(even, abs=0.02)
 
 
 def test_a_window_over_a_billion_tokens_is_planned_within_a_second() -> None:

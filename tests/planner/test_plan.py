@@ -14,7 +14,8 @@ from planner_cases import BRIEF, MACHINE, THOROUGH, budget, plan_for, problem
 
 from cqsa_arrays.cover import CqsCover, RectangularCover, check_cover, set_size
 from cqsa_arrays.planner import Machine, Plan, Rates, choose
-from cqsa_arrays.planner.candidates import cqs_candidate, head_groups, rectangular_candidate
+from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
+from cqsa_arrays.planner.enumeration import head_groups
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.head_masks import mask_from_dict
 from cqsa_arrays.scoring.masks import Causal, Full
@@ -132,6 +133,7 @@ def test_json_keeps_every_number(one, cover) -> None:
         "origin": f"memory={5 << 30}",
         "scratch": "/scratch",
         "host_bytes": None,
+        "devices": 1,
     }
     assert found["problem"]["scale"] == one.attention.score.scale
     assert found["problem"]["q"]["shape"] == list(one.q.shape)

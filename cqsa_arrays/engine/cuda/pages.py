@@ -32,6 +32,7 @@ class Access(Enum):
 
     IN_PLACE = "they are on the device already"
     PINNED = "the device copies them from page-locked memory itself"
+    PEER = "the device copies them from another GPU"
     COPIED = "copy threads pass them through staging buffers in compiled code"
     READ = "Python reads them into staging buffers"
 
@@ -75,7 +76,7 @@ class DevicePages:
         It stays valid until as many other blocks are loaded as there are slots.
         """
         place = self._place(self._current, tokens)
-        if isinstance(self._source, DeviceSource):
+        if self._in_place and isinstance(self._source, DeviceSource):
             return self._source.view(*place)
         if self._in_place:
             return cupy.empty((*map(len, place), 0), self._source.dtype)
@@ -146,11 +147,11 @@ class DevicePages:
         used, slot.used = tuple(slot.used.values()), {}
         slot.waiting_streams.clear()
         upload = self._upload
-        if self._access is Access.PINNED:
+        if self._access in (Access.PINNED, Access.PEER):
             for event in used:
                 upload.copy_stream.wait_event(event)
             for part in self._parts(place, upload.staging.buffer_bytes):
-                self._copy_pinned(slot, part)
+                self._copy_directly(slot, part)
             slot.arrived.record(upload.copy_stream)
         elif self._access is Access.COPIED:
             parts = self._parts(place, _UNLIMITED)
@@ -190,24 +191,27 @@ class DevicePages:
             finally:
                 upload.staging.give_back(buffer)
 
-    def _copy_pinned(self, slot: Slot, part: Part) -> None:
+    def _copy_directly(self, slot: Slot, part: Part) -> None:
         """Have the device copy a part, whose vectors may have gaps between them; all heads at once if contiguous."""
-        assert isinstance(self._source, HostSource), "only arrays are page-locked"
-        block = self._source.array[part.batch.slice, part.heads.slice, part.tokens.slice][0]
+        if isinstance(self._source, DeviceSource):
+            block, kind = self._source.view(part.batch, part.heads, part.tokens)[0], runtime.memcpyDefault
+        else:
+            assert isinstance(self._source, HostSource), "only arrays are page-locked"
+            block = self._source.array[part.batch.slice, part.heads.slice, part.tokens.slice][0]
+            kind = runtime.memcpyHostToDevice
         tokens, dim = block.shape[1:]
         vector_bytes, pitch = dim * block.itemsize, block.strides[1]
         row_bytes = vector_bytes * (len(part.heads) if self._source.token_major else 1)
-        to, kind = slot.memory.data.ptr + part.offset_bytes, runtime.memcpyHostToDevice
-        stream = self._upload.copy_stream.ptr
+        to, stream = slot.memory.data.ptr + part.offset_bytes, self._upload.copy_stream.ptr
         if self._source.token_major and block.strides[0] == vector_bytes and (tokens == 1 or pitch >= row_bytes):
-            source, pitch = block.ctypes.data, pitch if tokens > 1 else row_bytes
-            runtime.memcpy2DAsync(to, row_bytes, source, pitch, row_bytes, tokens, kind, stream)
+            pitch = pitch if tokens > 1 else row_bytes
+            runtime.memcpy2DAsync(to, row_bytes, _address(block), pitch, row_bytes, tokens, kind, stream)
         else:
             pitch = pitch if tokens > 1 else vector_bytes
             step = vector_bytes if self._source.token_major else tokens * vector_bytes
             for h, head in enumerate(block):
                 runtime.memcpy2DAsync(
-                    to + h * step, row_bytes, head.ctypes.data, pitch, vector_bytes, tokens, kind, stream
+                    to + h * step, row_bytes, _address(head), pitch, vector_bytes, tokens, kind, stream
                 )
         self._source.bytes_read += block.nbytes
 
@@ -244,13 +248,20 @@ class DevicePages:
         return whole[:, :, :tokens]
 
 
-def access_to(source: TokenSource) -> Access:
-    """Return how blocks of ``source`` get to the device."""
-    if isinstance(source, DeviceSource) or not source.shape[3]:  # nothing to copy: values of a log-sum-exp
+def access_to(source: TokenSource, *, in_place: bool) -> Access:
+    """Return how blocks of ``source`` get to the device; ``in_place``: they are there already."""
+    if in_place or not source.shape[3]:  # nothing to copy: values of a log-sum-exp
         return Access.IN_PLACE
+    if isinstance(source, DeviceSource):
+        return Access.PEER
     if not isinstance(source, HostSource) or not source.vectors_together:
         return Access.READ
     return Access.PINNED if _page_locked(source.array) else Access.COPIED
+
+
+def _address(array: Any) -> int:
+    """Return the address of the first element of an array on the host or on a GPU."""
+    return int(array.ctypes.data if isinstance(array, np.ndarray) else array.data.ptr)
 
 
 def _page_locked(array: np.ndarray) -> bool:

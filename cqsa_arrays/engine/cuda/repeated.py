@@ -20,7 +20,7 @@ from ..resident import Inputs
 from .resident import translated_errors
 
 # Bounds and numbers of scores stay on the device as long as the call is remembered, if they take no more than this.
-MOST_KEPT_BYTES = 1 << 16
+MOST_KEPT_BYTES = 4 << 20
 # The addresses in ``Call``, by the array that they lead to.
 _FIELDS = {"queries": "q", "out": "out", "acc": "partial", "m": "partial", "l": "partial", "partial": "partial"}
 _ARRAYS = ("q", "k", "v", "out", "partial")
@@ -58,7 +58,7 @@ class RepeatedLaunches:
             finish=Finish(arrays["out"], None),
         )  # fmt: skip
         cupy.cuda.get_current_stream().synchronize()  # bounds and numbers are there
-        self._kept = bounds, numbers
+        self._kept, self.kept_bytes = (bounds, numbers), sum(one.nbytes for one in (*bounds, *numbers))
         self._templates = [_template(launch, arrays) for call in calls for launch in kernel.launches(call)]
 
     def __call__(self, q: Any, k: Any, v: Any, out: Any | None) -> Any:

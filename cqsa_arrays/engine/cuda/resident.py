@@ -17,7 +17,7 @@ from ...planner import Group, Plan, Problem
 from ...planner.buffers import DISK, HOST, OUTPUT_SLOTS, keys_of_block, output_slot
 from ...planner.memory_table import READER_THREADS
 from ...scoring.ranges import Range
-from ...storage import ArraySink
+from ...storage import ArraySink, DeviceSource
 from ...system.errors import DeviceError
 from ...system.wording import Choice
 from ...system.workers import Workers, reusable_workers
@@ -127,7 +127,8 @@ def allocate_on_device(
     stack.enter_context(translated_errors(plan.device))
     device = stack.enter_context(cupy.cuda.Device(int(plan.device.removeprefix("cuda:"))))
     device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
-    problem, accesses = plan.problem, {name: access_to(source) for name, source in inputs.named.items()}
+    problem, named = plan.problem, inputs.named
+    accesses = {name: access_to(one, in_place=problem.named[name].in_place) for name, one in named.items()}
     transfers = _transfers(accesses.values(), results, problem)
     arena = stack.enter_context(closing(Arena()))
     pieces = plan.chosen.buffer("pieces")
@@ -135,11 +136,14 @@ def allocate_on_device(
     # Even after an error, no memory is released while a copy or kernel still uses it.
     stack.callback(device.synchronize)
     upload = _upload_pipeline(accesses.values(), device, staging, transfers, stack)
+    for source in named.values():
+        if isinstance(source, DeviceSource) and source.device_index != device.id:
+            upload.copy_stream.wait_event(source.ready())
     arena.allocate(plan.memory_bytes)  # takes about as long as the copy threads take to start
     compute = _compute_streams(plan)
     blocks = {
         name: DevicePages(source, accesses[name], upload, arena, plan.chosen.buffer(name))
-        for name, source in inputs.named.items()
+        for name, source in named.items()
     }
     operands = Operands(blocks)
     _preload(operands, upload, first)

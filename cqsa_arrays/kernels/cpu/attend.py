@@ -12,7 +12,7 @@ from typing import Any
 import numba as nb
 import numpy as np
 
-from ...system.compiled import cached_on_disk
+from ...system.compiled import cached_on_disk, inlined, inner
 from .biases import add_biases, new_biases
 from .intrinsics import (
     block_capped,
@@ -50,7 +50,7 @@ def signature(dtype: str) -> Any:
     return nb.void(queries, bounds, key_blocks, *score, distances, nb.int64, queries, *state, real[::1])
 
 
-@nb.njit
+@inlined
 def _split_scratch(scratch, panels, head_dim, columns, rows):
     """Split the scratch into its arrays, in the order of ``Tile.scratch_bytes``. Each is aligned to whole vectors.
 
@@ -73,7 +73,7 @@ def _split_scratch(scratch, panels, head_dim, columns, rows):
     return packed, span, totals, margins, maxima, alpha, limits, rest[ends[7] : ends[8]], rest[ends[8] :]
 
 
-@nb.njit
+@inlined
 def _state(memory, panels, columns, rows):
     """An empty state in ``memory``: acc (panels, columns, rows), m and l (panels, rows)."""
     end = panels * columns * rows
@@ -84,7 +84,7 @@ def _state(memory, panels, columns, rows):
     return acc, m, normalizer
 
 
-@nb.njit
+@inlined
 def _set_margins(scratch, sums, margins, count, margin):
     """Set ``margins`` to ``margin`` for those of the first ``count`` rows that have a sum which is not finite.
 
@@ -102,7 +102,7 @@ def _set_margins(scratch, sums, margins, count, margin):
     return found
 
 
-@nb.njit
+@inlined
 def _pack(scratch, queries, scale, parts):
     """Fill the panels with scaled queries, transposed."""
     packed, alpha = parts[0], parts[2][4][0]
@@ -114,7 +114,7 @@ def _pack(scratch, queries, scale, parts):
         panel_queries(scratch, first, queries.strides[0], count, head_dim, alpha.ctypes.data, packed[panel].ctypes.data)
 
 
-@nb.njit
+@inner
 def _rescale(acc, alpha):
     """Multiply each row of the transposed ``acc`` by its ``alpha``, which is 1 then."""
     for column in range(acc.shape[0]):
@@ -123,7 +123,7 @@ def _rescale(acc, alpha):
     alpha[:] = 1
 
 
-@nb.njit
+@inlined
 def _set_scores(scores, packed, keys, key_stride, count, score, first_row, first_key, maxima_at):
     """Set ``scores`` and their maxima for the packed queries of a panel and ``count`` keys."""
     form, factors, formula = score
@@ -149,7 +149,7 @@ def _set_scores(scores, packed, keys, key_stride, count, score, first_row, first
         block_formula(scores, formula[0], scores_at, count, formula[1], query, first_key, tables_at, maxima_at)
 
 
-@nb.njit
+@inlined
 def _attend_cache_block(parts, bounds, visible, start, block, value_dim, with_margins):
     """Process one cache block of keys, which starts at token ``start``, for all panels and one layer of the mask.
 
@@ -191,7 +191,7 @@ def _attend_cache_block(parts, bounds, visible, start, block, value_dim, with_ma
             block_values(scores, scores_at, values, value_stride, count, value_dim, alpha_at, limits_at, acc_at)
 
 
-@nb.njit
+@inlined
 def _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_stride, with_margins):
     """Process all key blocks, and merge each span of them into the totals.
 
@@ -263,12 +263,12 @@ def attend_group(
     copied_stride = columns * scratch.itemsize + ALIGNMENT
     _pack(scratch, queries, scale, parts)
     visible = visible_ranges(bounds, panels, rows)
-    _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_stride, False)
-    # Rows that are still not finite with a margin have inputs that are not finite. They are computed again without one,
-    # so that their bits do not depend on the rows computed with them.
-    for margin in (MARGIN, 0.0):
-        if not _set_margins(scratch, parts[2][0], parts[3], queries.shape[0], margin):
-            break
-        clear_totals(parts[2])
-        _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_stride, True)
+    # Rows with a sum that is not finite are computed again with a margin. If that does not help, their inputs are not
+    # finite, and they are computed without a margin, so that their bits do not depend on the rows computed with them.
+    for attempt in range(3):
+        if attempt:
+            if not _set_margins(scratch, parts[2][0], parts[3], queries.shape[0], MARGIN if attempt == 1 else 0.0):
+                break
+            clear_totals(parts[2])
+        _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_stride, attempt > 0)
     merge_state(scratch, acc, m, normalizer, parts[2])

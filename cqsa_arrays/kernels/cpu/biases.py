@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import numba as nb
 import numpy as np
 
+from ...system.compiled import inner
 from .intrinsics import block_bias, block_key_bias, panel_rows
 from .tiles import BLOCK_KEYS
 
 
-@nb.njit
+@inner
 def new_biases(scratch, distances, nearest, pairs):
     """Return the argument ``biases`` of ``add_biases``; see ``attend_group`` for the others."""
     rows = panel_rows(scratch)
@@ -17,7 +17,7 @@ def new_biases(scratch, distances, nearest, pairs):
     return distances, nearest, pairs, np.empty(elements, scratch.dtype)
 
 
-@nb.njit
+@inner
 def add_biases(biases, scratch, first_row, first_key, count, scores_at, maxima_at):
     """Add the biases to the scores of a panel and ``count`` keys, and update the maxima of its rows."""
     distances, nearest, pairs, room = biases
@@ -36,7 +36,7 @@ def add_biases(biases, scratch, first_row, first_key, count, scores_at, maxima_a
         block_bias(scratch, scores_at, count, room.ctypes.data, rows, maxima_at)
 
 
-@nb.njit
+@inner
 def _set_diagonals(diagonals, distances, distance, count):
     """Set ``diagonals[count - 1 - key + row]`` to the bias of each pair: along a diagonal it is the same.
 
@@ -56,14 +56,14 @@ def _set_diagonals(diagonals, distances, distance, count):
         diagonals[diagonal] = distances[2 + min(max(at, 0), last)] + outside
 
 
-@nb.njit
+@inner
 def _set_line(diagonals, end, slope, tokens, step):
     """Set ``diagonals`` where all are on one side of the table, the first ``tokens`` from its ``end``."""
     for diagonal in range(diagonals.size):
         diagonals[diagonal] = end + slope * (tokens + step * diagonal)
 
 
-@nb.njit
+@inner
 def _set_pairs(block, pairs, first_row, first_key):
     """Set ``block`` (keys, rows) to the biases of its pairs. Rows past the end are like the last.
 

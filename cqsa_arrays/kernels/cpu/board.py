@@ -10,7 +10,7 @@ import numba as nb
 import numpy as np
 
 from ...system.atomics import add_atomic, call_c, load_atomic, pause, store_atomic
-from ...system.compiled import cached_on_disk
+from ...system.compiled import cached_on_disk, inner
 from .intrinsics import fails
 
 # What a thread needs to know about a call. Names that end in _at are addresses.
@@ -32,7 +32,7 @@ BOARD_SIZE = SLEEPERS + 2 * (1 + MOST_HELPERS)
 PATIENCE, LOOKS = 10_000, 50
 
 
-@nb.njit
+@inner
 def work_together(board, calls):
     """Compute the call in ``calls`` with all threads that look at the ``board``, and return when it is done.
 
@@ -61,7 +61,7 @@ def work_together(board, calls):
         raise MemoryError("the system refused memory for a small call")
 
 
-@nb.njit
+@inner
 def _wait(board, looks):
     """Wait for a moment. Another thread may need this processor."""
     pause()
@@ -70,12 +70,12 @@ def _wait(board, looks):
     return looks + 1
 
 
-@nb.njit
+@inner
 def _parts(call):
     return min(call.workers, MOST_PARTS)
 
 
-@nb.njit
+@inner
 def next_item(board, calls, worker):
     """The number of an item that nobody has taken, or -1.
 
@@ -92,7 +92,7 @@ def next_item(board, calls, worker):
     return -1
 
 
-@nb.njit
+@inner
 def _leave_processor(board, allowed):
     """Go to another processor than the caller's, if this thread was woken there. ``allowed`` is working memory.
 

@@ -27,7 +27,7 @@ from .attend import attend_group, signature
 from .intrinsics import host_tile
 from .rows import load_rows
 from .segments import divided, join, segment_keys
-from .tiles import CAPPED, DISTANCES, PRODUCTS, SHARING_PANELS, SQUARES, group_panels
+from .tiles import CAPPED, DISTANCES, PRODUCTS, SHARING_PANELS, SQUARES, group_panels, room_panels
 
 # Default of ``enough_items``: few rows are split as finely as ``group_panels`` says.
 MANY_ITEMS = 1 << 20
@@ -44,7 +44,7 @@ class CpuKernel:
     Each scratch array has at least ``Tile.scratch_bytes`` bytes and is aligned to ``tiles.ALIGNMENT`` bytes.
     ``enough_items`` work items per head keep all threads busy: if there are few rows, they are not split further.
     ``key_tokens`` is the number of keys of the whole problem, by which ``segments`` divides them between threads.
-    ``by_rows`` is what ``rows.suits`` says about that problem.
+    ``by_rows``: single rows are computed, not panels of them. ``rows.suits`` says whether that is possible.
     """
 
     def __init__(
@@ -59,11 +59,11 @@ class CpuKernel:
         key_tokens: int = 0,
         by_rows: bool = False,
     ) -> None:
-        self._attend_group, self._attend_rows = load(dtype), load_rows(dtype) if by_rows else None
+        self._attend = load_rows(dtype) if by_rows else load(dtype)
         self._tile = host_tile(dtype)
         self._shape = (head_dim, value_dim)
         self._max_rows, self._enough_items, self._key_tokens = rows, enough_items, key_tokens
-        self._max_panels = group_panels(self._tile, rows, head_dim, value_dim)
+        self._max_panels = room_panels(self._tile, rows, head_dim, value_dim)
         self._scratch = deque(scratch)
         self._workers = Workers(len(self._scratch), "kernel")
 
@@ -90,8 +90,6 @@ class CpuKernel:
         by_distance, tables = attention.bias, _bias_tables(attention.bias, heads)
         score = score_arguments(attention.score, queries.dtype, head_dim)
         formula = _formula(attention.score, queries.dtype)
-        plain = self._attend_rows if attention.score.is_product and attention.bias is None and bias is None else None
-        attend = plain or self._attend_group
         pairs = _bias_of_pairs(bias, queries)
         layers = live_layers(attention.mask, Range(query_start, query_start + rows), blocks)
         segments = self._segments(blocks, state)
@@ -110,7 +108,7 @@ class CpuKernel:
             part, tokens = slice(start, start + step), Range(query_start + start, query_start + min(start + step, rows))
             scratch = self._scratch.popleft()
             try:
-                attend(
+                self._attend(
                     queries[b, h, part], bounds(tokens), key_blocks[s, b, h], *score, formula(h, tokens.start),
                     tables[h], 0 if by_distance is None else by_distance.first + tokens.start,
                     pairs[b, h, part if pairs.shape[2] > 1 else slice(None)],

@@ -12,7 +12,7 @@ from functools import lru_cache
 import numba as nb
 import numpy as np
 
-from ...system.compiled import cached_on_disk, entry_point
+from ...system.compiled import cached_on_disk, entry_point, inner
 from .attend import signature
 from .intrinsics import (
     host_tile,
@@ -69,7 +69,7 @@ def attend_rows(
         _merge_rows(scratch, (acc, m, normalizer), shape, tops, sums, totals)
 
 
-@nb.njit
+@inner
 def _attend_keys(scratch, bounds, key_blocks, shape, tops, factors, places):
     """Add what some rows see to their sums. ``places`` are addresses of the arrays for that."""
     first_row, rows, head_dim, value_dim, width = shape
@@ -97,7 +97,7 @@ def _attend_keys(scratch, bounds, key_blocks, shape, tops, factors, places):
                     row += 2 if pair else 1
 
 
-@nb.njit
+@inner
 def _score(scratch, block, seen, head_dim, own, pair):
     """Compute the scores of one row, or a ``pair`` of rows, and the keys ``seen`` by them."""
     (keys, stride, _, _, ahead), (query, top, _, weights, _), (first, last) = block, own, seen
@@ -108,7 +108,7 @@ def _score(scratch, block, seen, head_dim, own, pair):
         row_scores(scratch, query, keys, stride, count, head_dim, weights, top, later)
 
 
-@nb.njit
+@inner
 def _add(scratch, block, seen, value_dim, own, pair):
     """Add the weights of these keys, and their weighted values, to the sums."""
     (_, _, values, stride, ahead), (_, top, sums, weights, factors), (first, last) = block, own, seen
@@ -119,19 +119,19 @@ def _add(scratch, block, seen, value_dim, own, pair):
         row_sums(scratch, weights, count, top, values, stride, value_dim, factors, sums, later)
 
 
-@nb.njit
+@inner
 def _seen(bounds, layer, row, key_start, start, stop):
     """The keys of a step that a row sees."""
     return max(bounds[layer, 0, row] - key_start, start), min(bounds[layer, 1, row] - key_start, stop)
 
 
-@nb.njit
+@inner
 def _factor(before, top):
     """What makes sums relative to the largest score so far."""
     return exp(np.float64(before) - np.float64(top)) if top > before > -np.inf else 1.0
 
 
-@nb.njit
+@inner
 def _merge_rows(scratch, state, shape, tops, sums, totals):
     """Merge the sums of some rows into their state."""
     (acc, m, normalizer), (first_row, rows, _, value_dim, width) = state, shape

@@ -58,7 +58,7 @@ class Tile:
 
     def scratch_bytes(self, rows: int, head_dim: int, value_dim: int) -> int:
         """Scratch of one thread in bytes: the panels of a work item, one block of scores, one block of values."""
-        return self.panel_bytes(group_panels(self, rows, head_dim, value_dim), head_dim, value_dim)
+        return self.panel_bytes(room_panels(self, rows, head_dim, value_dim), head_dim, value_dim)
 
     def panel_bytes(self, panels: int, head_dim: int, value_dim: int) -> int:
         """The same for a work item of so many panels."""
@@ -107,6 +107,12 @@ def tile_for(instruction_set: str, dtype: str) -> Tile:
 def group_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
     """Number of panels per work item. It depends on the shapes alone, not on the number of threads."""
     return max(1, min(most_panels(tile, head_dim, value_dim), -(-rows // (12 * tile.rows))))
+
+
+def room_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
+    """Number of panels that the scratch has room for: those of a work item, or some that share a pass over the keys."""
+    sharing = min(SHARING_PANELS, most_panels(tile, head_dim, value_dim), -(-rows // tile.rows))
+    return max(sharing, group_panels(tile, rows, head_dim, value_dim))
 
 
 def most_panels(tile: Tile, head_dim: int, value_dim: int) -> int:

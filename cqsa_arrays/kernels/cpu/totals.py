@@ -8,11 +8,12 @@ from __future__ import annotations
 import numba as nb
 import numpy as np
 
+from ...system.compiled import inlined, inner
 from .intrinsics import block_totals, panel_results, vector_lanes
 from .scalars import exp, inverse_power, log
 
 
-@nb.njit
+@inlined
 def new_totals(memory, panels, columns, rows, exact):
     """The empty totals of all spans, in ``memory``: (high, low, m, unit, factors).
 
@@ -31,13 +32,13 @@ def new_totals(memory, panels, columns, rows, exact):
     return totals
 
 
-@nb.njit
+@inlined
 def clear_totals(totals):
     """Empty the totals."""
     totals[0][:], totals[1][:], totals[2][:], totals[3][:] = 0, 0, -np.inf, 1
 
 
-@nb.njit
+@inner
 def merge_span(scratch, totals, span):
     """Merge one span into the totals, whose precision keeps the error from growing with the number of spans."""
     (high, low, _, _, factors), (acc, span_m, normalizer) = totals, span
@@ -57,7 +58,7 @@ def merge_span(scratch, totals, span):
     span_m[:] = -np.inf
 
 
-@nb.njit
+@inner
 def _is_empty(m, normalizer):
     """Whether no row of a panel has seen a key."""
     empty = True
@@ -66,7 +67,7 @@ def _is_empty(m, normalizer):
     return empty
 
 
-@nb.njit
+@inner
 def _set_span_factors(totals, span, panel):
     """Set the factors that bring the totals and the span of each row of a panel to a common base.
 
@@ -85,7 +86,7 @@ def _set_span_factors(totals, span, panel):
         m[lane], unit[lane], old[lane], new[lane] = joint, less * unit[lane], less * kept, less * added
 
 
-@nb.njit
+@inner
 def merge_state(scratch, acc, m, normalizer, totals):
     """Merge the totals into the caller's state: acc (rows, Dv), m and l (rows,). The totals are used up.
 
@@ -117,7 +118,7 @@ def merge_state(scratch, acc, m, normalizer, totals):
                     row[d] = row[d] * old[lane] + sums[d, lane]
 
 
-@nb.njit
+@inner
 def _all_new(old, new, rows):
     """Whether all rows saw a key in this call, and none before."""
     found = True
@@ -155,7 +156,7 @@ def merge_weights(m, normalizer, total_m, total_l, units, old, new):
             m[row], normalizer[row] = total_m[row], total_l[row]
 
 
-@nb.njit
+@inner
 def _add_to_state(m, normalizer, total_m, total_l, old, new):
     """Add m and l of rows that have seen keys before to the totals, and set the factors of both."""
     for row in range(m.size):
@@ -167,7 +168,7 @@ def _add_to_state(m, normalizer, total_m, total_l, old, new):
         old[row], new[row] = -1.0 if fresh else kept, new[row] if new[row] < 0 else added
 
 
-@nb.njit
+@inner
 def _scale(sums, low, factors):
     """Multiply the sums of a panel by a factor for each row, after adding their low-order parts, if there are any."""
     for d in range(sums.shape[0]):

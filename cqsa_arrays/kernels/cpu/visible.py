@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import numba as nb
 import numpy as np
 
+from ...system.compiled import inner
 
-@nb.njit
+
+@inner
 def visible_ranges(bounds, panels, rows):
     """Two key ranges for each layer and panel, (layers, panels, 4): what any row sees, and what all rows see."""
     visible = np.empty((bounds.shape[0], panels, 4), np.int64)
@@ -21,7 +22,7 @@ def visible_ranges(bounds, panels, rows):
     return visible
 
 
-@nb.njit
+@inner
 def is_seen(visible, start, end):
     """Whether any row may see a key from ``start`` to ``end``."""
     for layer in range(visible.shape[0]):
@@ -31,7 +32,7 @@ def is_seen(visible, start, end):
     return False
 
 
-@nb.njit
+@inner
 def row_sees(bounds, first_row, rows, start, end):
     """Whether one of ``rows`` rows of a panel sees a key from ``start`` to ``end``."""
     for row in range(first_row, min(first_row + rows, bounds.shape[1])):
@@ -40,7 +41,7 @@ def row_sees(bounds, first_row, rows, start, end):
     return False
 
 
-@nb.njit
+@inner
 def set_limits(limits, bounds, first_row, start, count):
     """Set ``limits`` to the interval that each row of a panel sees among ``count`` keys from token ``start`` on.
 

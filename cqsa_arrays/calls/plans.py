@@ -1,0 +1,90 @@
+"""Choose the plan of a call: what was tuned and measured on this machine, its kernel, its lanes and how it is saved."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from ..kernels.cpu.processor import this_instruction_set
+from ..kernels.cuda.variants import variant_for
+from ..planner import Budget, Plan, Problem, adopt_plan, choose, durability, lanes_of
+from ..system.devices import Gpu
+from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
+from ..system.units import format_bytes, parse_seconds
+from ..system.wording import Choice
+from . import arguments
+from .calibration import calibrated, tuned
+from .options import Options
+
+logger = logging.getLogger("cqsa_arrays")
+# Share of a device's free memory that a smaller plan may use. The driver needs the rest.
+FREE_SHARE = 0.9
+
+
+def plan_for(
+    problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, lanes: int, *, begun: bool = False
+) -> Plan:
+    """Choose a plan. That of a job that was ``begun`` is known: what was tuned since then does not count."""
+    machine, chunks = arguments.machine(options, gpu), arguments.resolve_chunks(options)
+    try:
+        plan = choose(
+            problem, budget, machine, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
+            durable=options.durable, lanes=lanes,
+        )  # fmt: skip
+        free = options.cover == "auto" and chunks is None and lanes == 1 and not begun
+        if free and (choices := tuned(problem, budget, machine, gpu)):
+            reason = "the fastest that cqsa tune has tried"
+            plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)
+        return with_kernel(calibrated(plan, machine, gpu), gpu)
+    except BudgetError as error:
+        # The result could go to a file instead, but statistics cannot.
+        if problem.result.place != "new array" or problem.result.row_scalars:
+            raise
+        size = format_bytes(problem.output_bytes)
+        place = Choice("out", "out.h5")
+        raise BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.") from None
+
+
+def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
+    """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
+    if gpu is None:
+        return replace(plan, arithmetic=this_instruction_set())
+    p, (major, minor) = plan.problem, gpu.capability
+    rows = plan.chosen.residency.rows_per_key_head
+    kernel = variant_for(p.q.dtype, p.head_dim, p.value_dim, gpu.capability, p.attention, pairs=p.bias_dtype, rows=rows)
+    return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {kernel.source}")
+
+
+def with_lanes(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
+    """Return ``plan`` divided into ``lanes``, and with commits if it is durable."""
+    lanes = lanes_of(plan.problem, plan.chosen, int(lanes))
+    if lanes == 1 and not options.durable:
+        return plan
+    # Only some devices cut the first and the last group of heads: all workers of a job must divide it alike.
+    plan = replace(plan, lanes=lanes, chosen=replace(plan.chosen, edge_tiles=1))
+    if not options.durable:
+        return plan
+    rates = arguments.machine(options, gpu).rates
+    interval_s = None if options.checkpoint_s is None else parse_seconds(options.checkpoint_s, "checkpoint_s")
+    plan = replace(plan, durability=durability(plan.problem, plan.chosen, rates, lanes, interval_s))
+    return plan if gpu is None or not options.cpu_lanes else _with_cpu_lanes(plan, options.cpu_lanes)
+
+
+def _with_cpu_lanes(plan: Plan, cpu_lanes: int) -> Plan:
+    """Return ``plan`` with some lanes for processors like this one."""
+    if cpu_lanes >= plan.lanes:
+        found, expected = f"{cpu_lanes} of {plan.lanes} lanes", "fewer than there are lanes"
+        raise ArgumentError("cpu_lanes", found, expected, "Ask for more lanes.")
+    return replace(plan, cpu_lanes=cpu_lanes, cpu_arithmetic=this_instruction_set())
+
+
+def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gpu | None) -> Plan:
+    """Return a plan for the memory that is free on the device. Raises ``error`` if that is not less than planned."""
+    free = int(error.free_bytes * FREE_SHARE)
+    if free >= plan.memory_bytes:
+        raise error
+    budget = replace(plan.budget, memory_bytes=free, origin=f"what {plan.device} had left")
+    smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
+    smaller = replace(smaller, lanes=plan.lanes, device=plan.device)
+    logger.info("%s Going on with a smaller plan of %s.", error, format_bytes(smaller.memory_bytes))
+    return smaller

@@ -1,0 +1,88 @@
+"""What the options of ``attend``, ``plan`` and ``tune`` ask for, as the request that the library runs."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from functools import reduce
+from operator import and_
+
+from .. import biases, distances, masks
+from ..calls.arguments import whole_number
+from ..calls.job import Request
+from ..calls.options import Options
+from ..planner import LANES_OF_WORKER, MAX_LANES
+from ..scoring.distance import DistanceBias
+from ..scoring.mask import Mask
+from ..scoring.score import Distance
+from ..system.errors import ArgumentError
+from .parser import input_references
+
+
+def request_of(arguments: Namespace, *, progress: bool) -> Request:
+    """Return the request of ``attend`` or ``plan``."""
+    options = Options(
+        host_memory=arguments.host_memory, scratch=arguments.scratch, cover=arguments.cover, chunks=arguments.chunks,
+        threads=arguments.threads, overwrite=getattr(arguments, "overwrite", True), progress=progress, durable=True,
+        lanes=_lanes(arguments), cpu_lanes=arguments.cpu_lanes, checkpoint_s=arguments.checkpoint_s,
+        restart=getattr(arguments, "restart", False), follow_links=arguments.follow_links, locking=arguments.locking,
+        check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
+    )  # fmt: skip
+    q, k, v = input_references(arguments).values()
+    return Request(
+        q=q, k=k, v=v, causal=arguments.causal and arguments.mask is not None, mask=_mask(arguments),
+        scale=arguments.scale, softcap=arguments.softcap, score=_score(arguments), bias=_bias(arguments),
+        layout=arguments.layout, memory=arguments.memory, device=arguments.device, dtype=arguments.dtype,
+        out=arguments.out, options=options, dry_run=arguments.command == "plan",
+    )  # fmt: skip
+
+
+def _lanes(arguments: Namespace) -> int | None:
+    """Return the number of lanes: as given, or as it suits the number of workers; None if neither was given."""
+    given: int | None = arguments.lanes
+    if given is not None or arguments.workers is None:
+        return given
+    most, remedy = MAX_LANES // LANES_OF_WORKER, "Leave it out for one."
+    return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, remedy, most)
+
+
+def _mask(arguments: Namespace) -> Mask | str | None:
+    """Return the mask that shows what all options show, or the data set of --mask; None without any."""
+    if arguments.causal and arguments.window is not None:
+        raise ArgumentError("causal", "both --causal and --window", "one of them", "--window LEFT,0 is causal.")
+    found = []
+    if arguments.window is not None:
+        found.append(masks.window(*arguments.window, offset=arguments.offset or 0))
+    elif arguments.causal or (arguments.offset is not None and arguments.slopes is None and arguments.table is None):
+        found.append(masks.causal(arguments.offset or 0))
+    if arguments.keys is not None:
+        found.append(masks.lengths(arguments.keys))
+    if arguments.query_ids is not None:
+        found.append(masks.segments(arguments.query_ids, arguments.key_ids))
+    elif arguments.key_ids is not None:
+        raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", "Pass --segments.")
+    if arguments.mask is not None and (len(found) > arguments.causal or (arguments.causal and arguments.offset)):
+        raise ArgumentError("mask", "another mask beside it", "--mask alone, or with --causal", "Store what both show.")
+    return arguments.mask or (reduce(and_, found) if found else None)
+
+
+def _score(arguments: Namespace) -> Distance | None:
+    """Return the score by distance; None without any."""
+    if arguments.gaussian is not None and arguments.laplacian is not None:
+        raise ArgumentError("gaussian", "both --gaussian and --laplacian", "one of them", "Leave one out.")
+    if arguments.gaussian is not None:
+        return distances.gaussian(arguments.gaussian)
+    return None if arguments.laplacian is None else distances.laplacian(arguments.laplacian)
+
+
+def _bias(arguments: Namespace) -> DistanceBias | str | None:
+    """Return the bias of the scores; None without any."""
+    options = {"slopes": "--alibi", "table": "--relative-bias", "bias": "--bias"}
+    given = [name for name in options if getattr(arguments, name) is not None]
+    if len(given) > 1:
+        found = " and ".join(options[name] for name in given)
+        raise ArgumentError(given[0], found, "one of them", "An array for --bias can hold their sum.")
+    if arguments.slopes is not None:
+        return biases.alibi(arguments.slopes, arguments.offset or 0)
+    if arguments.table is not None:
+        return biases.relative_bias(arguments.table, arguments.offset or 0)
+    return arguments.bias

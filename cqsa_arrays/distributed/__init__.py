@@ -1,0 +1,121 @@
+"""Attention on a cluster of Dask or Ray, for arrays in files that all workers see.
+
+Needs the package ``distributed`` or ``ray``: ``pip install cqsa-arrays[dask]`` or ``cqsa-arrays[ray]``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from ..calls.cluster import attend_on
+from ..calls.job import Request
+from ..calls.options import Options
+from ..system.errors import ArgumentError
+from .forecast import Forecast, forecast
+
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
+
+__all__ = ["Forecast", "attend", "forecast"]
+
+DEFAULTS = Options()
+
+
+def attend(
+    client: Any,
+    q: Any,
+    k: Any,
+    v: Any,
+    *,
+    out: Any,
+    memory: int | str,
+    lanes: int | None = None,
+    causal: bool = False,
+    mask: Any = None,
+    scale: ArrayLike | None = None,
+    softcap: float | None = None,
+    score: Any = None,
+    bias: Any = None,
+    layout: str | None = None,
+    device: str = "auto",
+    dtype: Any = None,
+    options: Options = DEFAULTS,
+    retries: int = 3,
+    resources: Mapping[str, float] | None = None,
+) -> Any:
+    """Compute attention with all workers of a `Dask <https://distributed.dask.org>`_ or `Ray <https://docs.ray.io>`_
+    cluster, and write it to a file.
+
+    No array is sent: workers read the inputs and write the output themselves, as a durable job with ``lanes`` lanes. If
+    workers die, others continue their lanes. If the scheduler or this process ends, call the function again: the job
+    goes on from its last commits.
+
+    Parameters
+    ----------
+    client : distributed.Client or module
+        The connection to a cluster of Dask: a ``LocalCluster``, one of dask-cuda, or one that dask-jobqueue has started
+        on SLURM. Or the module ``ray``, after ``ray.init()``.
+    q, k, v : str, path-like, DiskArray or dask.array.Array
+        Arrays in files, as "file.h5:/q" or from `cqsa_arrays.open`, which all workers see under the same path. The
+        workers of a Dask cluster first write lazy Dask arrays, block by block, to the folder ``out + ".inputs"``.
+    out : str or path-like
+        The file to write, as for `attention`.
+    memory : int or str
+        Memory budget of each worker process, in bytes or as text such as "2GiB". A process computes one lane at a time,
+        also if it has several threads. Dask ends workers that use more memory than it gives them: leave them 500 MiB.
+    lanes : int, optional
+        Number of independent shares of the work. Choose several times as many as workers, so that they end together.
+        The bits of the result depend on this number, not on the cluster. The default is 16, or that of the unfinished
+        job.
+    causal, mask, scale, softcap, score, bias, layout, dtype
+        As for `attention`. Arrays for ``mask`` and ``bias`` must be in files, too.
+    device : str, default "auto"
+        Where each worker computes.
+    options : Options
+        As for `attention`. ``threads`` should be the number of processors that belong to a worker.
+    retries : int, default 3
+        How often a task that fails is started again, perhaps on another worker.
+    resources : mapping, optional
+        What each task needs, such as ``{"GPU": 1}``. If no worker offers it, the call waits for one. With Ray each task
+        takes one processor by default: pass ``{"CPU": 4}`` for tasks of four threads.
+
+    Returns
+    -------
+    DiskArray or dask.array.Array
+        The data set /out, as a lazy Dask array if ``q`` is one.
+
+    Raises
+    ------
+    ArgumentError
+        If an input is not in a file, or an argument cannot be used.
+    distributed.KilledWorker, ray.exceptions.WorkerCrashedError
+        If several workers have died with the same task, for example for lack of memory.
+    BudgetError, DeviceError, StorageError
+        As for `attention`.
+
+    Examples
+    --------
+    >>> import cqsa_arrays.distributed
+    >>> from distributed import Client
+    >>> with Client("tcp://scheduler:8786") as client:  # doctest: +SKIP
+    ...     out = cqsa_arrays.distributed.attend(
+    ...         client, "qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v", out="out.h5", causal=True, memory="16GiB"
+    ...     )
+    """
+    request = Request(
+        q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias, layout=layout,
+        memory=memory, device=device, dtype=dtype, out=out, options=replace(options, durable=True, lanes=lanes),
+    )  # fmt: skip
+    if getattr(client, "__name__", "") == "ray":
+        from .ray import run_on_ray
+
+        return attend_on(run_on_ray(client, retries, resources or {}), request)
+    if not hasattr(client, "submit") or not hasattr(client, "ncores"):
+        expected, remedy = "a distributed.Client, or the module ray", "Connect to a cluster first."
+        raise ArgumentError("client", f"type {type(client).__name__}", expected, remedy)
+    from .dask import LazyInputs, is_lazy, lazy_result, run_on_dask
+
+    found = attend_on(run_on_dask(client, retries, resources or {}), request, LazyInputs(client).write)
+    return lazy_result(found, q) if is_lazy(q) else found

@@ -1,0 +1,86 @@
+"""Which lane gets which task. The engine follows this deal, and the planner prices it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TypeVar, overload
+
+import numpy as np
+
+Numbers = TypeVar("Numbers", int, np.ndarray)
+
+
+@dataclass(frozen=True, slots=True)
+class Dealt(Sequence[int]):
+    """The numbers below ``total`` that one of ``lanes`` gets, ascending, if they are dealt forth and back.
+
+    Forth and back, because the later query tiles of a group see more keys under a causal mask. ``skipped`` numbers of
+    the lane are left out.
+
+    >>> [list(Dealt(10, 4, place)) for place in range(4)]
+    [[0, 7, 8], [1, 6, 9], [2, 5], [3, 4]]
+    """
+
+    total: int
+    lanes: int
+    place: int
+    skipped: int = 0
+
+    def _number(self, turn: int) -> int:
+        return turn * self.lanes + (self.lanes - 1 - self.place if turn % 2 else self.place)
+
+    def __len__(self) -> int:
+        turns = self.total // self.lanes  # whole ones; there may be another
+        return max(0, turns + (self._number(turns) < self.total) - self.skipped)
+
+    @overload
+    def __getitem__(self, index: int) -> int: ...
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[int]: ...
+    def __getitem__(self, index: int | slice) -> int | Sequence[int]:
+        if isinstance(index, slice):
+            return [self._number(self.skipped + i) for i in range(*index.indices(len(self)))]
+        return self._number(self.skipped + range(len(self))[index])
+
+    def __contains__(self, number: object) -> bool:
+        return isinstance(number, int) and number < self.total and self._number(number // self.lanes) == number
+
+    def since(self, number: int) -> Dealt:
+        """Return those from ``number`` on."""
+        turn = number // self.lanes
+        return replace(self, skipped=turn + (self._number(turn) < number))
+
+
+@dataclass(frozen=True, slots=True)
+class Deal:
+    """Deals the ``tasks`` of one group of heads after the other to ``lanes``."""
+
+    tasks: int
+    lanes: int
+
+    @property
+    def cycle(self) -> int:
+        """The number of groups after which equal tasks would go to the same lanes again; the deal then skips a lane.
+
+        Otherwise a lane could get the last query tile of every group, which sees the most keys under a causal mask.
+        """
+        return self.lanes // math.gcd(self.lanes, self.tasks)
+
+    def first_lane(self, group: Numbers) -> Numbers:
+        """Return the lane that gets the first task of group number ``group``."""
+        return (group * self.tasks + group // self.cycle) % self.lanes
+
+    def work_of_lanes(self, task_work: np.ndarray, group_heads: np.ndarray) -> np.ndarray:
+        """Return the work of each lane, from that of each task for one head and the number of heads in each group.
+
+        >>> Deal(3, 2).work_of_lanes(np.array([1, 3, 5]), np.array([2, 1])).tolist()
+        [10.0, 17.0]
+        """
+        turn, place = np.divmod(np.arange(self.tasks), self.lanes)
+        by_place = np.bincount(np.where(turn % 2, self.lanes - 1 - place, place), task_work, self.lanes)
+        by_first = np.bincount(self.first_lane(np.arange(len(group_heads))), group_heads, self.lanes)
+        # A cyclic convolution. Plain sums round alike on all machines, which must choose the same plan.
+        sparse, dense = sorted((by_place, by_first), key=np.count_nonzero)
+        return sum((sparse[shift] * np.roll(dense, shift) for shift in np.flatnonzero(sparse)), np.zeros(self.lanes))

@@ -1,0 +1,191 @@
+"""Enumerates the candidate plans of a problem that fit a budget."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice, product
+from math import gcd
+
+from ..cover import perfect_sizes
+from .buffers import DISK, HOST, MEMORY, Residency
+from .candidates import (
+    Candidate,
+    cqs_candidate,
+    cqs_residency,
+    rectangular_candidate,
+    rectangular_residency,
+)
+from .lanes import group_count
+from .machine import Machine
+from .memory_table import needed_bytes
+from .problem import Problem
+
+# More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
+MAX_CHUNKS = 1 << 20
+# Number of fitting block sizes that are priced if smaller blocks can be faster: a GPU waits for its first ones, and
+# several lanes need as many tasks.
+CHOICES = 6
+# Tasks of several lanes have at least so many tiles of tokens: smaller ones compute more slowly.
+TASK_TILES, DEVICE_TASK_TILES = 2, 8
+# Longest key block of the rectangular cover.
+KEY_BLOCK_TOKENS = 1 << 20
+# Most key blocks of which all are resident on a GPU.
+MAX_RESIDENT_BLOCKS = 64
+
+
+def head_groups(problem: Problem) -> list[tuple[int, int]]:
+    """Return the possible sizes of a group of heads, (batches, query heads), largest first.
+
+    All heads of a group see the same keys. Query heads that use the same key head stay together if the mask allows it.
+    """
+    heads, mask = problem.key_heads, problem.attention.mask
+    if mask.by_head:
+        return [(1, 1)]
+    groups = [(1 if mask.by_batch else problem.batch, heads), (1, heads)]
+    while heads > 1 and not problem.token_major:
+        heads = -(-heads // 2)
+        groups.append((1, heads))
+    return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in dict.fromkeys(groups)]
+
+
+def chunk_counts(problem: Problem, machine: Machine) -> list[int]:
+    """Return the numbers of chunks that have a perfect difference set, up to the number of tiles.
+
+    For a GPU also 2: it can start with half of the data that a single chunk needs, at hardly more launches.
+    """
+    tiles = max(1, min(machine.tiles(problem.query_tokens), machine.tiles(problem.key_tokens)))
+    perfect = perfect_sizes(min(tiles, MAX_CHUNKS))
+    return sorted({*perfect, 2}) if machine.gpu and tiles >= 2 else perfect
+
+
+def cqs_candidates(
+    problem: Problem, machine: Machine, budget_bytes: int, chunks: int | None, lanes: int = 1
+) -> Iterator[Candidate]:
+    """Yield for each group size and place of states the fewest chunks that fit, which move the fewest bytes.
+
+    For a GPU and for several ``lanes`` more numbers of chunks are tried. The states of a GPU wait elsewhere only if
+    they do not fit on it.
+    """
+    counts = chunk_counts(problem, machine) if chunks is None else [chunks]
+    if not machine.gpu:
+        yield from _fitting_cqs(problem, machine, budget_bytes, counts, (MEMORY, DISK), lanes)
+        return
+    on_device = list(_fitting_cqs(problem, machine, budget_bytes, counts, (MEMORY,), lanes))
+    yield from on_device or _fitting_cqs(problem, machine, budget_bytes, counts, (HOST, DISK), lanes)
+
+
+def _fitting_cqs(
+    problem: Problem, machine: Machine, budget_bytes: int, counts: Sequence[int], places: Sequence[str], lanes: int
+) -> Iterator[Candidate]:
+    for group, states in product(head_groups(problem), places):
+
+        def fits(count: int, group: tuple[int, int] = group, states: str = states) -> bool:
+            residency = cqs_residency(problem, machine, group, states, count)
+            return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
+
+        # No bisection: if chunks are only a few tiles long, more of them can need more memory.
+        most = CHOICES if machine.gpu and states == MEMORY else 1
+        chosen = set(islice(filter(fits, counts), most))
+        if lanes > 1:
+            suitable = _chunks_of_lanes(problem, machine, group, counts, lanes, min(chosen, default=1))
+            chosen |= set(islice(filter(fits, suitable), CHOICES))
+        for count in sorted(chosen):
+            yield cqs_candidate(problem, machine, group, states, count)
+
+
+def _parts_of_lanes(problem: Problem, machine: Machine, group: tuple[int, int], lanes: int, least: int) -> list[int]:
+    """Return the numbers of parts of each group that give all lanes about as much work, from ``least`` on.
+
+    Parts are not so small that computing them would take much longer. Then there are fewer lanes.
+    """
+    if lanes == 1:
+        return []
+    groups = group_count(problem, *group)
+    most = max(1, machine.tiles(problem.query_tokens) // (DEVICE_TASK_TILES if machine.gpu else TASK_TILES))
+    turns = max(1, -(-least * groups // lanes))  # tasks of each lane
+    exact = [-(-lanes * turns // groups), lanes * turns // groups, lanes * (turns + 1) // groups]
+    # As many tasks for each lane; and as many early as late tiles, which differ under a causal mask.
+    exact += [-(-least // unit) * unit for unit in (lanes // gcd(lanes, groups), 2 * lanes)]
+    return sorted({min(most, count) for count in exact if min(most, count) >= least})
+
+
+def _chunks_of_lanes(
+    problem: Problem, machine: Machine, group: tuple[int, int], counts: Sequence[int], lanes: int, least: int
+) -> list[int]:
+    """Return the numbers of chunks that suit ``lanes``: as many tasks for each, and some larger perfect numbers."""
+    exact = _parts_of_lanes(problem, machine, group, lanes, least) if len(counts) > 1 else []
+    enough, most = -(-lanes // group_count(problem, *group)), max(exact, default=0)
+    # Under a causal mask, half of an even number of tasks are larger. With four for each lane, each gets two of these.
+    exact += _parts_of_lanes(problem, machine, group, lanes, max(least, 4 * lanes))[:1] if exact else []
+    return sorted({*exact, *(count for count in counts if enough <= count <= 2 * most)})
+
+
+def rectangular_candidates(
+    problem: Problem, machine: Machine, budget_bytes: int, lanes: int = 1
+) -> Iterator[Candidate]:
+    """Yield for each group size the largest query tile that fits beside the longest possible key block.
+
+    For several ``lanes`` also smaller tiles, of which each lane has some. For a GPU also a tile as long as the key
+    block, which arrives sooner, and such tiles with all key blocks resident.
+    """
+    parts = range(1, machine.tiles(problem.query_tokens) + 1)
+    groups = head_groups(problem)
+    for group in groups:
+        found, staying = [], []
+        for block in _key_blocks(problem, machine, budget_bytes):
+            build = partial(rectangular_candidate, problem, machine, group, block * machine.tile_tokens)
+            resident = partial(rectangular_residency, problem, machine, group, block * machine.tile_tokens)
+
+            def fits(count: int, resident: Callable[[int], Residency] = resident) -> bool:
+                return needed_bytes(problem, resident(count), gpu=machine.gpu) <= budget_bytes
+
+            fewest = _first_fitting(parts, fits)
+            square = min(parts[-1], -(-machine.tiles(problem.query_tokens) // block))
+            if fewest is not None:
+                of_lanes = _parts_of_lanes(problem, machine, group, lanes, fewest)
+                found += [partial(build, count) for count in dict.fromkeys((fewest, *of_lanes))]
+                if not machine.gpu:
+                    break
+                found += [partial(build, square)] if square > fewest else []
+            key_parts = -(-machine.tiles(problem.key_tokens) // block)
+            # Resident keys only for the smallest group: with more heads at once they take 5 to 10 % longer, measured.
+            several = machine.gpu and group == groups[-1] and 1 < key_parts <= MAX_RESIDENT_BLOCKS
+            # And only if streamed blocks fit too, because the smallest possible budget is computed for those.
+            if several and fits(square):
+                counts = {square, *_parts_of_lanes(problem, machine, group, lanes, square)}
+                stays = partial(fits, resident=partial(resident, keys_stay=True))
+                staying += [build(count, keys_stay=True) for count in sorted(filter(stays, counts))]
+        yield from (make() for make in islice(found, 2 * CHOICES))
+        yield from staying
+
+
+def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[int]:
+    """Return the lengths of key blocks to try, in tiles, longest first: from an eighth of the budget down to one tile.
+
+    Each block rounds the states once, so blocks should be long: with 2^20 tokens the error stays flat up to 2^30.
+    """
+    tiles = machine.tiles(problem.key_tokens)
+    if problem.keys_in_place:
+        return [tiles]
+    itemsize = problem.k.itemsize if machine.gpu else problem.compute_itemsize
+    tile_bytes = machine.tile_tokens * (problem.head_dim + problem.value_dim) * itemsize
+    longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
+    lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
+    # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
+    # least memory.
+    few = [tiles, -(-tiles // 2)] if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS else []
+    return list(dict.fromkeys(few + lengths))
+
+
+def _first_fitting(parts: Sequence[int], fits: Callable[[int], bool]) -> int | None:
+    """Return the first number of parts that fits, or None. More parts must not need more memory."""
+    if fits(parts[0]):
+        return parts[0]
+    if not fits(parts[-1]):
+        return None
+    low, high = 0, len(parts) - 1
+    while low < high:
+        middle = (low + high) // 2
+        low, high = (low, middle) if fits(parts[middle]) else (middle + 1, high)
+    return parts[low]

@@ -1,0 +1,92 @@
+"""How the tasks of a plan are shared among its lanes, which are independent of each other."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from ..cover import difference_set, set_size
+from .candidates import Candidate
+from .cost import evenness
+from .deal import Deal
+from .machine import Machine
+from .problem import KEYS, Problem
+
+MAX_LANES = 1 << 16
+# Several lanes for each worker: those that are faster take more of them, and all end together.
+LANES_OF_WORKER = 4
+# Workers read while they compute, but for this share of the shorter of both.
+NOT_HIDDEN = 0.1
+# The work of each lane is summed unless that takes more additions than this. Then all tasks count as equal.
+MOST_ADDITIONS = 1 << 18
+
+
+def group_count(problem: Problem, batches: int, heads: int) -> int:
+    """Return the number of groups of at most ``batches`` x ``heads`` query heads."""
+    return -(-problem.batch // batches) * -(-problem.query_heads // heads)
+
+
+def lanes_of(problem: Problem, chosen: Candidate, asked: int) -> int:
+    """Return the number of lanes that share the tasks of every group: ``asked``, but none without a task."""
+    return min(asked, group_count(problem, chosen.batches, chosen.heads) * chosen.query_parts)
+
+
+def shared_rows(problem: Problem, chosen: Candidate, lanes: int) -> int:
+    """Return how many rows' states ``lanes`` leave to be merged, over all groups; 0 if they share no rows."""
+    if lanes == 1 or chosen.cover != "cqs" or chosen.query_parts == 1:
+        return 0
+    tasks = -(-chosen.query_parts // lanes)
+    touched = min(chosen.query_parts, tasks * set_size(chosen.query_parts)) * chosen.residency.query_chunk
+    return lanes * group_count(problem, chosen.batches, chosen.heads) * min(problem.query_tokens, touched)
+
+
+def longest_lane(problem: Problem, chosen: Candidate, lanes: int) -> float:
+    """Return the work of the busiest of ``lanes`` beside that of an average one.
+
+    The last group of a batch entry may have fewer heads.
+    """
+    tasks, groups = chosen.query_parts, group_count(problem, chosen.batches, chosen.heads)
+    if lanes == 1 or max(tasks, groups, min(tasks, groups, lanes) * lanes) > MOST_ADDITIONS:
+        return lanes * -(-tasks * groups // lanes) / (tasks * groups)
+    heads = np.minimum(chosen.heads, np.arange(problem.query_heads, 0, -chosen.heads))
+    work = Deal(tasks, lanes).work_of_lanes(_task_work(problem, chosen), np.tile(heads, groups // len(heads)))
+    return round(float(work.max()) * lanes / math.fsum(work), 6)
+
+
+def _task_work(problem: Problem, chosen: Candidate) -> np.ndarray:
+    """Return the work of each task beside the average. Under a causal mask, later rows see more keys."""
+    tasks, slope = chosen.query_parts, 1 - evenness(problem)
+    if chosen.cover == "rectangular":
+        return 1 + slope * ((2 * np.arange(tasks) + 1) / tasks - 1)
+    if tasks % 2:
+        return np.ones(tasks)
+    # A task of CQS Divide has both directions of its pairs of chunks, except for the pair that is half a cycle apart.
+    marks, half = np.array(difference_set(tasks)), tasks // 2
+    query_chunks = (np.arange(tasks) + marks[np.isin((marks + half) % tasks, marks)][0]) % tasks
+    return 1 + slope * np.where(query_chunks < half, -1, 1) / tasks
+
+
+def lanes_read_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
+    """Return the bytes of inputs that all ``lanes`` read at most. Each lane loads resident keys for itself."""
+    resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
+    again = min(lanes, chosen.query_parts) - 1 if resident else 0
+    return chosen.traffic.input_read_bytes + again * sum(one.file_bytes for one in problem.along(KEYS).values())
+
+
+def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) -> float:
+    """Return the seconds until ``lanes`` are done and merged, if each worker computes ``LANES_OF_WORKER`` of them.
+
+    It is what plans for several lanes are chosen by. One disk serves all workers, but each keeps inputs that fit its
+    page cache.
+    """
+    if lanes == 1:
+        return chosen.estimated_s
+    rates, workers = machine.rates, max(1, lanes // LANES_OF_WORKER)
+    compute_s = chosen.estimated_s * longest_lane(problem, chosen, lanes) / workers
+    cached = problem.file_bytes <= machine.cache_bytes
+    read_rate = workers * rates.cached_bytes if cached else rates.disk_read_bytes
+    read_s = lanes_read_bytes(problem, chosen, lanes) / read_rate
+    state_bytes = shared_rows(problem, chosen, lanes) * chosen.residency.state_row_bytes
+    merge_s = state_bytes * (1 / rates.disk_write_bytes + 1 / rates.disk_read_bytes)
+    return max(compute_s, read_s) + NOT_HIDDEN * min(compute_s, read_s) + merge_s
