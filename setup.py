@@ -24,8 +24,8 @@ FORMATS = [
 ]  # fmt: skip
 DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40"]
 TEST = [
-    "pytest>=8", "pytest-xdist>=3.5", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
-    "ipykernel>=6.29", NVRTC, *PLOT, *FORMATS, *DASK, *RAY,
+    "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
+    "ipykernel>=6.29", NVRTC, *PLOT, *FORMATS, *DASK,
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older Numba: its LLVM spills registers.

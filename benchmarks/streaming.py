@@ -28,7 +28,7 @@ from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.units import format_bytes
 
 MIB = 1 << 20
-PEAK = Path(__file__).parent.parent / "tests" / "peak.py"
+PEAK = Path(__file__).parent.parent / "tests" / "support" / "peak.py"
 
 
 def forget(path: Path) -> None:

@@ -9,19 +9,14 @@ import hashlib
 import json
 import os
 import re
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from itertools import product
-from pathlib import Path
 
 import ml_dtypes
 import numpy as np
-
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("engine", "")]
-
-import simulated_cuda
-from simulated_cuda import simulated_gpu
+from support.simulated_gpu import simulated_cuda
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -23,7 +23,7 @@ PROCESSOR = {"NUMBA_CPU_NAME": "generic", "NUMBA_CPU_FEATURES": ""}
 def computed() -> dict[str, str]:
     child = subprocess.run(
         [sys.executable, HERE / "bits_child.py"],
-        env=os.environ | PROCESSOR,
+        env=os.environ | PROCESSOR | {"PYTHONPATH": str(HERE.parent)},
         capture_output=True,
         text=True,
         check=False,
@@ -32,7 +32,7 @@ def computed() -> dict[str, str]:
     return json.loads(child.stdout)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the stored hashes are those of x86-64")
 def test_every_plan_gives_the_bits_that_it_gave() -> None:
     stored, found = json.loads(STORED.read_text()), computed()

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
-from effort import examples
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from support.effort import examples
 
 from cqsa_arrays.cover import CoverError, CqsCover, RectangularCover, Step, check_cover
 from cqsa_arrays.cover.residues import _check_task, _owner_marks, check_residues

@@ -7,9 +7,9 @@ from itertools import islice, pairwise
 
 import numpy as np
 import pytest
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
+from support.effort import examples
 
 from cqsa_arrays.cover import CqsCover, RectangularCover, Step, check_cover, set_size
 from cqsa_arrays.scoring.masks import Causal, Full, Window

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from durable_cases import KilledAtCommit, command, make, run, unbroken
-from fault_cases import CASE
+from support.cases.durable_cases import KilledAtCommit, command, make, run, unbroken
+from support.cases.fault_cases import CASE
 
 from cqsa_arrays.kernels.cpu.kernel import load
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from campaign import flipped_records
-from durable_cases import (
+from support.campaigns.campaign import flipped_records
+from support.cases.durable_cases import (
     KilledAtCommit,
     command,
     digest,
@@ -29,7 +29,7 @@ from durable_cases import (
     unbroken,
     wait,
 )
-from fault_cases import CASE, RECORD, TILES, goes_on, in_job, refused
+from support.cases.fault_cases import CASE, RECORD, TILES, goes_on, in_job, refused
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
@@ -83,7 +83,7 @@ def test_a_checkpoint_that_is_no_good_any_more(begun, what) -> None:
     assert digest() == begun
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_flipped_byte_of_a_record_is_noticed_or_does_no_harm(here) -> None:
     done = flipped_records(40, 0, here)
     assert done["wrong"] == 0
@@ -233,7 +233,7 @@ def test_a_restart_that_is_refused_drops_nothing(begun) -> None:
     goes_on(begun)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_commit_that_nobody_knows_of_leaves_the_slots_alone(here) -> None:
     """It is on the disk, and an error is reported: what it names must stay."""
     make(CASE)

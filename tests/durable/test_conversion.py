@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pytest
 import zarr
-from command_line import run_command
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import conversion

@@ -7,13 +7,10 @@ import os
 import re
 import sys
 from dataclasses import replace
-from pathlib import Path
 
 import h5py
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "engine"))
-from simulated_cuda import simulated_gpu
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -164,7 +161,7 @@ def test_an_error_of_the_device_stops_it_and_it_goes_on(gpu, call, monkeypatch) 
         assert cqsa.verify("out.h5", rows=64).passed
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_commit_that_does_not_wait_for_the_device_would_be_seen(here, monkeypatch) -> None:
     """Saving states while launches are under way gives wrong ones."""
     make_inputs("qkv.h5", InputSpec(tokens=1700, heads=3, head_dim=16, dtype="float16", seed=2))

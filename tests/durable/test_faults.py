@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from durable_cases import (
+from support.cases.durable_cases import (
     Fault,
     command,
     digest,
@@ -18,7 +18,7 @@ from durable_cases import (
     run,
     unbroken,
 )
-from fault_cases import CASE, broken, goes_on, refused
+from support.cases.fault_cases import CASE, broken, goes_on, refused
 
 from cqsa_arrays.storage.content import BLOCKS
 

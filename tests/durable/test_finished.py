@@ -13,7 +13,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from durable_cases import CASES, Fault, command, digest, log, make, run, run_and_read, unbroken
+from support.cases.durable_cases import CASES, Fault, command, digest, log, make, run, run_and_read, unbroken
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import opening

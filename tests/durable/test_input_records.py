@@ -10,9 +10,9 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from durable_cases import command, digest, folder, log, make, run
-from fault_cases import refused
-from input_cases import CASE, NAMED, VERIFY, finished, move_inputs, touch
+from support.cases.durable_cases import command, digest, folder, log, make, run
+from support.cases.fault_cases import refused
+from support.cases.input_cases import CASE, NAMED, VERIFY, finished, move_inputs, touch
 
 import cqsa_arrays as cqsa
 

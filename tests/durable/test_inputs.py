@@ -9,9 +9,9 @@ from pathlib import Path
 
 import h5py
 import pytest
-from durable_cases import command, digest, folder, log, make, run, unbroken
-from fault_cases import goes_on, refused
-from input_cases import CASE, NAMED, RESUME, SAME, VERIFY, change, finished, move_inputs, sampled, stopped
+from support.cases.durable_cases import command, digest, folder, log, make, run, unbroken
+from support.cases.fault_cases import goes_on, refused
+from support.cases.input_cases import CASE, NAMED, RESUME, SAME, VERIFY, change, finished, move_inputs, sampled, stopped
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.job import Request, prepared

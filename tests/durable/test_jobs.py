@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from durable_cases import CASES, KilledAtCommit, command, digest, make, run, unbroken
+from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, make, run, unbroken
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.proof.partial import verify_partial

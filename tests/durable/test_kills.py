@@ -9,8 +9,8 @@ import time
 from glob import glob
 
 import pytest
-from campaign import kill_until_done
-from durable_cases import (
+from support.campaigns.campaign import kill_until_done
+from support.cases.durable_cases import (
     CASES,
     HOWS,
     Killed,
@@ -43,7 +43,7 @@ def test_killed_at_random_instants(here, case) -> None:
     assert runs > kills
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [CASES[0], CASES[1], CASES[5]], ids=lambda case: case.name)
 def test_killed_at_steps_that_change_the_disk(here, case) -> None:
     """The first and last ones, and some of those between; the campaign takes each, in each of these ways."""
@@ -79,7 +79,7 @@ def test_a_commit_that_was_not_synced_would_be_seen(here, monkeypatch) -> None:
     pytest.fail("no byte was wrong")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_asked_to_stop_a_job_commits_and_goes_on(here, number, code) -> None:
     case = CASES[0]

@@ -10,7 +10,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from durable_cases import (
+from support.cases.durable_cases import (
     CASES,
     Case,
     _spec,

@@ -9,7 +9,20 @@ from dataclasses import replace
 import h5py
 import numpy as np
 import pytest
-from durable_cases import CASES, Case, _spec, command, digest, kill_after, log, make, run, start, unbroken, wait
+from support.cases.durable_cases import (
+    CASES,
+    Case,
+    _spec,
+    command,
+    digest,
+    kill_after,
+    log,
+    make,
+    run,
+    start,
+    unbroken,
+    wait,
+)
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

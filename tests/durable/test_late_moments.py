@@ -14,7 +14,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from durable_cases import CASES, Fault, KilledAtCommit, command, digest, log, make, run, start, unbroken
+from support.cases.durable_cases import CASES, Fault, KilledAtCommit, command, digest, log, make, run, start, unbroken
 
 from cqsa_arrays.calls import resumable
 from cqsa_arrays.durable import attempt, claims
@@ -31,7 +31,7 @@ def of_machine(name: str) -> None:
     claims.STALE_S, claims.BEAT_S = 0.3, 0.05
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [CASES[4], CASES[5]], ids=lambda case: case.name)
 def test_a_lane_is_done_by_the_record_that_was_looked_at(here, case) -> None:
     """A checkpoint goes between the list and the look, and another one is at the end of the lane by then."""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from durable_cases import (
+from support.cases.durable_cases import (
     CASES,
     KilledAtCommit,
     command,
@@ -95,7 +95,7 @@ def test_a_wrong_state_fails(here, monkeypatch) -> None:
     assert not verify_partial("out.h5").passed
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_status_of_a_job_that_runs(here) -> None:
     case = CASES[0]
     make(case)

@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from durable_cases import CASES, command, digest, log, make, run, start, unbroken, wait
+from support.cases.durable_cases import CASES, command, digest, log, make, run, start, unbroken, wait
 
 CASE, PARTS = CASES[4], 3
 

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from nfs_like import USUAL, Habits, NfsLike, mounted
+from support.disks.nfs_like import USUAL, Habits, NfsLike, mounted
 
 LONG, SHORT = (1000.0, 1000.0), (0.3, 0.3)
 # Nothing reaches the server by itself, and nothing is asked again.
@@ -344,7 +344,7 @@ def test_mounts_end_with_a_failed_test(tmp_path: Path) -> None:
 STARTER = """
 import sys, time
 from pathlib import Path
-from nfs_like import Habits, NfsLike
+from support.disks.nfs_like import Habits, NfsLike
 with NfsLike(Path(sys.argv[1])) as nfs:
     nfs.client(Habits()).pause()
     print("paused", flush=True)
@@ -356,7 +356,7 @@ def test_mounts_end_with_a_killed_test(nfs: NfsLike, tmp_path: Path) -> None:
     """Also one that stands still, which would hold everybody who looks at it."""
     (directory := tmp_path / "other").mkdir()
     starter = subprocess.Popen(
-        [sys.executable, "-c", STARTER, directory], stdout=subprocess.PIPE, cwd=Path(__file__).parent
+        [sys.executable, "-c", STARTER, directory], stdout=subprocess.PIPE, cwd=Path(__file__).parents[1]
     )
     assert starter.stdout.readline() == b"paused\n"
     assert str(directory) in Path("/proc/self/mounts").read_text()

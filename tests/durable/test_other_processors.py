@@ -19,7 +19,7 @@ from cqsa_arrays.storage import InputSpec, make_inputs
 OPTIONS = Options(chunks=3, durable=True, max_time_s=1e-6)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_instruction_set_is_known_without_numba() -> None:
     assert this_instruction_set() == host_tile("float32").name
     text = """

@@ -15,8 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from durable_cases import CASES, Case, command, digest, log, make, run, unbroken
-from power_loss import Recorder, Recording, ToFile, lay_out
+from support.cases.durable_cases import CASES, Case, command, digest, log, make, run, unbroken
+from support.disks.power_loss import Recorder, Recording, ToFile, lay_out
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import attempt
@@ -76,7 +76,7 @@ def survives(recording: Recording, expected: str, cut: int, rng: random.Random, 
     return run(command(case)) == 0 and digest() == expected
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("case", SOME, ids=lambda case: case.name)
 def test_whatever_was_not_synced_is_not_missed(here, case, monkeypatch) -> None:
     expected = prepare(case)
@@ -89,7 +89,7 @@ def test_whatever_was_not_synced_is_not_missed(here, case, monkeypatch) -> None:
         assert survives(recording, expected, cut, rng, case), f"after {cut} events: {log()}"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [LONG, CASES[1], CASES[5]], ids=lambda case: case.name)
 def test_what_a_killed_run_has_not_synced_is_not_missed(here, case, monkeypatch) -> None:
     """The run that goes on sees all of it, and the disk may lose it yet."""
@@ -148,7 +148,7 @@ def test_a_missing_sync_would_be_seen(here, missing, monkeypatch) -> None:
     assert not all(survives(recording, expected, cut, rng, case) for cut in cuts)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_missing_sync_of_what_was_seen_would_be_seen(here, monkeypatch) -> None:
     """The next run writes over what a checkpoint before the one that it has seen names."""
     case = LONG

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from model_mutations import MUTATIONS
-from protocol_model import STANDARD, Exploration, Setting
+from support.protocol.model_mutations import MUTATIONS
+from support.protocol.protocol_model import STANDARD, Exploration, Setting
 
 
 @pytest.mark.parametrize("name", STANDARD)

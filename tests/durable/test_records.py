@@ -13,7 +13,7 @@ from glob import glob
 from pathlib import Path
 
 import pytest
-from durable_cases import CASES, KilledAtCommit, command, make, run
+from support.cases.durable_cases import CASES, KilledAtCommit, command, make, run
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import attempt, claims, record_file
@@ -42,7 +42,7 @@ def changed(text: bytes, at: tuple, value: object) -> bytes:
     return b"%b\n%08x\n" % (new, zlib.crc32(new))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["job", "checkpoint"])
 def test_any_field_may_be_anything(here, which, capfd) -> None:
     case = CASES[2]

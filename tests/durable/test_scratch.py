@@ -8,7 +8,7 @@ from glob import glob
 
 import h5py
 import pytest
-from durable_cases import CASES, Fault, Killed, KilledAtCommit, command, digest, log, make, run, unbroken
+from support.cases.durable_cases import CASES, Fault, Killed, KilledAtCommit, command, digest, log, make, run, unbroken
 
 CASE = CASES[0]
 
@@ -36,7 +36,7 @@ def test_two_jobs_of_one_name_in_one_scratch_directory(here) -> None:
     assert _data("a/out.h5") == _data("out.h5")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_that_is_killed_while_it_begins_leaves_nothing_in_the_scratch_directory(here) -> None:
     make(CASE)
     os.mkdir("scratch")

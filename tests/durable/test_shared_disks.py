@@ -14,10 +14,22 @@ from pathlib import Path
 
 import h5py
 import pytest
-from durable_cases import CASES, Fault, KilledAtCommit, command, digest, folder, log, make, run, start, unbroken
-from fault_cases import CASE, broken, goes_on
-from nfs_like import Habits, mounted, why_not
-from state_writers import log_writes, two_writers, writers
+from support.campaigns.state_writers import log_writes, two_writers, writers
+from support.cases.durable_cases import (
+    CASES,
+    Fault,
+    KilledAtCommit,
+    command,
+    digest,
+    folder,
+    log,
+    make,
+    run,
+    start,
+    unbroken,
+)
+from support.cases.fault_cases import CASE, broken, goes_on
+from support.disks.nfs_like import Habits, mounted, why_not
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import claims, lanes, opening, running
@@ -242,11 +254,11 @@ def test_the_campaigns_would_see_two_writers_of_a_state_file(here, monkeypatch, 
     assert len(two_writers(here / "writes.log")) == found
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_short_campaign() -> None:
     if reason := why_not():
         pytest.skip(f"FUSE: {reason}")
-    argv = [sys.executable, Path(__file__).with_name("nfs_campaign.py"), "--jobs", "2"]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
+    argv = [sys.executable, "-m", "support.campaigns.nfs_campaign", "--jobs", "2"]
+    done = subprocess.run(argv, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count(": right;") == 2

@@ -10,7 +10,7 @@ from glob import glob
 from pathlib import Path
 
 import pytest
-from durable_cases import CASES, KilledAtCommit, command, digest, log, make, run, unbroken
+from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, log, make, run, unbroken
 
 from cqsa_arrays.durable import attempt, claims
 from cqsa_arrays.durable.folder import JobPaths
@@ -18,7 +18,7 @@ from cqsa_arrays.durable.state_files import heirs_of
 from cqsa_arrays.engine.statefile import StateFile
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_states_of_those_that_were_killed_do_not_pile_up(here) -> None:
     """Before they could commit anything, and after."""
     case = CASES[1]
@@ -32,7 +32,7 @@ def test_the_states_of_those_that_were_killed_do_not_pile_up(here) -> None:
     assert digest() == expected
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_an_heir_that_is_killed_before_it_commits_has_an_heir(here) -> None:
     """The disk may have no room for the states twice."""
     case = CASES[1]

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from durable_cases import CASES, KilledAtCommit, command, digest, log, make, run, unbroken, wait
+from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, log, make, run, unbroken, wait
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -9,7 +9,7 @@ import signal
 import time
 
 import pytest
-from durable_cases import CASES, command, kill_after, make, run, run_and_read, start, stuck
+from support.cases.durable_cases import CASES, command, kill_after, make, run, run_and_read, start, stuck
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.status import JobStatus, LaneStatus

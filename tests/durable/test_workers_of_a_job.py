@@ -18,8 +18,8 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from campaign import together
-from durable_cases import (
+from support.campaigns.campaign import together
+from support.cases.durable_cases import (
     CASES,
     Fault,
     KilledAtCommit,
@@ -143,7 +143,7 @@ def slow_and_blind() -> None:
     import_module("cqsa_arrays.durable.running").is_result_of = lambda setup: False
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [slow, slow_and_blind])
 def test_one_that_stands_still_loses_its_lane_and_does_no_harm_when_it_wakes(here, how, monkeypatch) -> None:
     monkeypatch.setattr(claims, "STALE_S", 0.4)

@@ -9,10 +9,10 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_cuda import simulated_gpu
+from support.effort import examples
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 from test_grouped_heads import close, least, qkv
 
 import cqsa_arrays as cqsa

@@ -10,9 +10,9 @@ from contextlib import closing, contextmanager
 
 import numpy as np
 import pytest
-import simulated_cuda
-from our_threads import running
-from simulated_cuda import simulated_gpu
+from support.our_threads import running
+from support.simulated_gpu import simulated_cuda
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 from cqsa_arrays.system.workers import Workers
 

@@ -8,11 +8,11 @@ from itertools import islice, pairwise
 
 import numpy as np
 import pytest
-from effort import examples
-from engine_cases import TILE, Case, Counter, case, open_files_below
 from hypothesis import given
 from hypothesis import strategies as st
-from our_threads import ours_alive
+from support.cases.engine_cases import TILE, Case, Counter, case, open_files_below
+from support.effort import examples
+from support.our_threads import ours_alive
 
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.cover.base import Step
@@ -367,7 +367,7 @@ def test_a_read_error_reaches_the_caller_and_leaves_nothing(fail, on_disk, error
 
 
 def test_an_error_of_the_sink_reaches_the_caller_and_leaves_nothing(tmp_path, monkeypatch) -> None:
-    from engine_cases import CountingSink
+    from support.cases.engine_cases import CountingSink
 
     def full(*_arguments) -> None:
         raise StorageError("no room")

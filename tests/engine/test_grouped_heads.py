@@ -9,11 +9,11 @@ import h5py
 import ml_dtypes
 import numpy as np
 import pytest
-import simulated_cuda
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_cuda import simulated_gpu
+from support.effort import examples
+from support.simulated_gpu import simulated_cuda
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -11,7 +11,7 @@ from typing import ClassVar
 import h5py
 import numpy as np
 import pytest
-from simulated_cuda import simulated_gpu
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

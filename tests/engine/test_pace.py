@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import random
-import sys
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
-from engine_cases import TILE, Counter, case
-from simulated_cuda import simulated_gpu
+from support.cases.engine_cases import TILE, Counter, case
+from support.cases.planner_cases import MACHINE, plan_for, problem
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine.pace import Pace, parts
@@ -19,9 +18,6 @@ from cqsa_arrays.planner import DEVICE_PART_S, HOST_PART_S, Plan, Problem
 from cqsa_arrays.planner.durability import durability
 from cqsa_arrays.planner.machine import DEVICE_TILE_TOKENS, TILE_TOKENS
 from cqsa_arrays.scoring.masks import Causal, Full
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "planner"))
-from planner_cases import MACHINE, plan_for, problem
 
 
 class Machine:

@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from effort import examples
-from engine_cases import FakeSource, group, normal
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.engine_cases import FakeSource, group, normal
+from support.effort import examples
 
 from cqsa_arrays.engine.pages import Pages
 from cqsa_arrays.planner import Buffer

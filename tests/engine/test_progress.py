@@ -6,10 +6,10 @@ import sys
 import threading
 
 import pytest
-from effort import examples
-from engine_cases import TILE, Counter, case
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.engine_cases import TILE, Counter, case
+from support.effort import examples
 
 from cqsa_arrays.engine import ProgressBar, Silent, progress
 from cqsa_arrays.scoring.masks import Causal, Full

@@ -5,11 +5,11 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from effort import examples
-from engine_cases import TILE, CountingSink, case, group, normal
 from hypothesis import given
 from hypothesis import strategies as st
-from our_threads import ours_alive
+from support.cases.engine_cases import TILE, CountingSink, case, group, normal
+from support.effort import examples
+from support.our_threads import ours_alive
 
 from cqsa_arrays.engine import OutputResults, StatisticsResults
 from cqsa_arrays.planner import Group

@@ -10,7 +10,7 @@ import time
 
 import numpy as np
 import pytest
-from simulated_cuda import simulated_gpu
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -17,9 +17,9 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-import simulated_cuda
-from our_threads import ours_alive, running
-from simulated_cuda import lock, simulated_gpu
+from support.our_threads import ours_alive, running
+from support.simulated_gpu import simulated_cuda
+from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -74,7 +74,7 @@ def least(*operands, **call) -> int:
     return int(re.search(r"Pass memory=(\d+)", str(caught.value))[1])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @by_cover
 @pytest.mark.parametrize("offset", [None, 0, -500], ids=lambda offset: f"offset {offset}")
 @pytest.mark.parametrize("room", [1.0, 1.7, 40])
@@ -90,7 +90,7 @@ def test_many_chunks_of_unequal_lengths(gpu, cover, offset, room) -> None:
     assert gpu.used_bytes == before
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("states", ["memory", "host", "disk"])
 @pytest.mark.parametrize("offset", [None, 0, -700], ids=lambda offset: f"offset {offset}")
 def test_states_wait_where_the_plan_says(gpu, states, offset, tmp_path) -> None:

@@ -6,11 +6,11 @@ import re
 from dataclasses import dataclass
 
 import numpy as np
-import simulated_cuda
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_cuda import lock, simulated_gpu
+from support.effort import examples
+from support.simulated_gpu import simulated_cuda
+from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
 from test_simulated_gpu import exact
 
 import cqsa_arrays as cqsa

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from effort import examples
-from engine_cases import TILE, case, group, open_files_below
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.engine_cases import TILE, case, group, open_files_below
+from support.effort import examples
 
 from cqsa_arrays.engine.states import FileStates, ResidentStates, StateBlock, TileStates, open_states, scratch_file
 from cqsa_arrays.planner import Buffer

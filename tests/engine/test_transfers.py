@@ -7,11 +7,11 @@ from functools import partial
 
 import numpy as np
 import pytest
-import simulated_cuda
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_cuda import simulated_gpu
+from support.effort import examples
+from support.simulated_gpu import simulated_cuda
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 DTYPES = ("u1", "f2", "f4", "f8")
 

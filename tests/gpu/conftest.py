@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from our_threads import ours_alive
+from support.our_threads import ours_alive
 
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
 

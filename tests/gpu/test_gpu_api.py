@@ -4,7 +4,18 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from gpu_cases import DTYPES, assert_close, assert_lse_close, by_dtype, coarser, exact, exact_where, host, normal, qkv
+from support.cases.gpu_cases import (
+    DTYPES,
+    assert_close,
+    assert_lse_close,
+    by_dtype,
+    coarser,
+    exact,
+    exact_where,
+    host,
+    normal,
+    qkv,
+)
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -7,7 +7,7 @@ import os
 
 import h5py
 import pytest
-from gpu_cases import least_bytes, qkv
+from support.cases.gpu_cases import least_bytes, qkv
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from gpu_cases import BFLOAT16, assert_close, by_dtype, coarser, exact, host, normal, qkv
-from kernel_launches import (
+from support.cases.gpu_cases import BFLOAT16, assert_close, by_dtype, coarser, exact, host, normal, qkv
+from support.cases.kernel_launches import (
     EVERYTHING,
     FAMILIES,
     by_family,

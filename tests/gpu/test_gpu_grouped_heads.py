@@ -5,7 +5,7 @@ from __future__ import annotations
 import h5py
 import numpy as np
 import pytest
-from gpu_cases import assert_close, by_cover, by_dtype, exact, host, least_bytes, normal
+from support.cases.gpu_cases import assert_close, by_cover, by_dtype, exact, host, least_bytes, normal
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

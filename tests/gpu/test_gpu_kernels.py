@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close
-from kernel_launches import (
+from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close
+from support.cases.kernel_launches import (
     EVERYTHING,
     FAMILIES,
     SPAN,

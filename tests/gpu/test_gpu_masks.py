@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-from gpu_cases import assert_close, by_cover, by_dtype, exact_where, least_bytes, qkv
+from support.cases.gpu_cases import assert_close, by_cover, by_dtype, exact_where, least_bytes, qkv
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from gpu_cases import (
+from support.cases.gpu_cases import (
     GRANULARITY,
     Midway,
     assert_close,

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from gpu_cases import DTYPES, device_free, host, qkv
+from support.cases.gpu_cases import DTYPES, device_free, host, qkv
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import repeated

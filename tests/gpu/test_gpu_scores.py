@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from effort import examples
-from gpu_cases import DTYPES, TOLERANCE, assert_close, by_dtype, host, normal
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.gpu_cases import DTYPES, TOLERANCE, assert_close, by_dtype, host, normal
+from support.effort import examples
 
 import cqsa_arrays as cqsa
 

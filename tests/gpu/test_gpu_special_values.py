@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from gpu_cases import TOLERANCE
-from kernel_launches import (
+from support.cases.gpu_cases import TOLERANCE
+from support.cases.kernel_launches import (
     FAMILIES,
     SPAN,
     Case,

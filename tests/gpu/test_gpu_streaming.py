@@ -9,7 +9,7 @@ import h5py
 import ml_dtypes
 import numpy as np
 import pytest
-from gpu_cases import (
+from support.cases.gpu_cases import (
     BFLOAT16,
     Midway,
     as_map,
@@ -22,7 +22,7 @@ from gpu_cases import (
     least_bytes,
     qkv,
 )
-from our_threads import ours_alive
+from support.our_threads import ours_alive
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
-from kernel_cases import FULL, blocks_of, check_exact, exact, normal, run_fast
+from support.cases.kernel_cases import FULL, blocks_of, check_exact, exact, normal, run_fast
 
 from cqsa_arrays.kernels.cpu.attend import attend_group, signature
 from cqsa_arrays.kernels.cpu.intrinsics import host_tile

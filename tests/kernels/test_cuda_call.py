@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import ml_dtypes
 import numpy as np
 import pytest
-from nvrtc import CompileError, compile_cubin
+from support.nvrtc import CompileError, compile_cubin
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.bounds import Diagonals

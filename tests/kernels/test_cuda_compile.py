@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from nvrtc import CompileError, compile_cubin, kernel_reports
+from support.nvrtc import CompileError, compile_cubin, kernel_reports
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source

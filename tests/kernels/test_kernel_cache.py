@@ -58,7 +58,7 @@ def cache(tmp_path_factory):
     return tmp_path_factory.mktemp("cache")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_first_process_compiles_and_says_so_the_second_loads(cache):
     first = run_child(cache, "float32")
     assert (first["imported"], first["hits"], first["misses"]) == (0, 0, 1)
@@ -97,7 +97,7 @@ assert len(attend_group.signatures) == 2, attend_group.signatures
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_kernel_runs_while_another_is_loaded(cache):
     start_child(cache, CALLS_WHILE_LOADING)
 

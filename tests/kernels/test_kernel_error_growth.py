@@ -10,7 +10,16 @@ import functools
 
 import numpy as np
 import pytest
-from kernel_cases import FULL, TOLERANCE, PoisonedKernel, attention_of, normal, nothing, relative_error, run_fast
+from support.cases.kernel_cases import (
+    FULL,
+    TOLERANCE,
+    PoisonedKernel,
+    attention_of,
+    normal,
+    nothing,
+    relative_error,
+    run_fast,
+)
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.scoring.block_statistics import BlockStatistics

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from kernel_cases import (
+from support.cases.kernel_cases import (
     FIELDS,
     FULL,
     RUNS,

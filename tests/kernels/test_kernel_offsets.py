@@ -6,7 +6,7 @@ makes the offsets large, so an offset that was cut to 32 bits would read or writ
 
 import numpy as np
 import pytest
-from kernel_cases import (
+from support.cases.kernel_cases import (
     FULL,
     GuardedState,
     PoisonedKernel,

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from kernel_cases import (
+from support.cases.kernel_cases import (
     FULL,
     GuardedState,
     PoisonedKernel,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
-from kernel_cases import FIELDS, FULL, TOLERANCE, blocks_of, exact, normal, relative_error, run_fast
+from support.cases.kernel_cases import FIELDS, FULL, TOLERANCE, blocks_of, exact, normal, relative_error, run_fast
+from support.effort import examples
 
 from cqsa_arrays.kernels.cpu.row_ir import STEP_KEYS
 

@@ -10,7 +10,7 @@ import threading
 import numba as nb
 import numpy as np
 import pytest
-from our_threads import running
+from support.our_threads import running
 
 from cqsa_arrays.kernels.cpu import board, small, team
 from cqsa_arrays.kernels.cpu.small import SmallKernel

@@ -2,7 +2,18 @@
 
 import numpy as np
 import pytest
-from kernel_cases import FIELDS, FULL, RUNS, blocks_of, check_exact, exact, normal, run_fast, run_simply, same_bits
+from support.cases.kernel_cases import (
+    FIELDS,
+    FULL,
+    RUNS,
+    blocks_of,
+    check_exact,
+    exact,
+    normal,
+    run_fast,
+    run_simply,
+    same_bits,
+)
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.scoring.block_statistics import BlockStatistics

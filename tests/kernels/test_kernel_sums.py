@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from kernel_cases import FULL, run_fast, run_simply
+from support.cases.kernel_cases import FULL, run_fast, run_simply
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.scoring.block_statistics import BlockStatistics

@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from assembly import calls, functions, hot_loops, innermost_loops
 from llvmlite import binding as llvm
 from llvmlite import ir
+from support.assembly import calls, functions, hot_loops, innermost_loops
 
 import cqsa_arrays
 from cqsa_arrays.kernels.cpu.tiles import tile_for
@@ -175,7 +175,7 @@ def children(cache, tmp_path_factory):
             "NUMBA_CPU_NAME": name,
             "NUMBA_CPU_FEATURES": features,
             "NUMBA_CACHE_DIR": str(cache),
-            "PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE}",
+            "PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parent}",
         }
         argv = [sys.executable, HERE / "target_child.py", folder]
         return folder, subprocess.run(argv, env=environment, capture_output=True, text=True, timeout=600, check=False)
@@ -185,7 +185,7 @@ def children(cache, tmp_path_factory):
         return dict(zip(able, pool.map(compile_and_try, able), strict=True))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("processor", FOREIGN)
 def test_other_processors_compute_right(processor, children):
     """The whole kernel, compiled for another processor whose instructions this one has."""
@@ -210,6 +210,6 @@ def test_other_processors_compute_right(processor, children):
         assert [loop.spills for loop in products] == [[]] * len(products)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_processor_has_code_of_its_own(children, cache):
     assert len(list(cache.rglob("*.nbc"))) == len(DTYPES) * len(children)

@@ -4,7 +4,7 @@ import inspect
 
 import numpy as np
 import pytest
-from kernel_cases import GuardedState, attention_of, blocks_of, normal, nothing
+from support.cases.kernel_cases import GuardedState, attention_of, blocks_of, normal, nothing
 
 from cqsa_arrays.kernels.cpu.attend import _split_scratch
 from cqsa_arrays.kernels.cpu.intrinsics import host_tile

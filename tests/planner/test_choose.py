@@ -6,7 +6,17 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from planner_cases import BRIEF, MACHINE, THOROUGH, budget, covers, every_candidate, plan_for, problem, problems
+from support.cases.planner_cases import (
+    BRIEF,
+    MACHINE,
+    THOROUGH,
+    budget,
+    covers,
+    every_candidate,
+    plan_for,
+    problem,
+    problems,
+)
 
 from cqsa_arrays.planner import Machine, Rates, choose, lanes_of, longest_lane
 from cqsa_arrays.scoring.masks import Causal

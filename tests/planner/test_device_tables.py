@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from planner_cases import BRIEF, budget, problem, problems
+from support.cases.planner_cases import BRIEF, budget, problem, problems
 
 from cqsa_arrays.cover import check_cover
 from cqsa_arrays.planner import Budget, Machine, Plan, Rates, adopt_plan, choose

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from planner_cases import BRIEF, problem
+from support.cases.planner_cases import BRIEF, problem
 
 from cqsa_arrays.cover.check import check_cover
 from cqsa_arrays.planner import Machine, Plan, Rates

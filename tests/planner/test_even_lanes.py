@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from planner_cases import budget, problem
+from support.cases.planner_cases import budget, problem
 
 from cqsa_arrays.engine.schedule import Schedule
 from cqsa_arrays.planner import Machine, Plan, Rates, choose, longest_lane

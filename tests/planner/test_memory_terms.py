@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from planner_cases import BRIEF, MACHINE, every_candidate, key_blocks, problem, problems, tiles
+from support.cases.planner_cases import BRIEF, MACHINE, every_candidate, key_blocks, problem, problems, tiles
 
 from cqsa_arrays.kernels.cpu.tiles import tile_for
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate

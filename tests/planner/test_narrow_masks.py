@@ -6,7 +6,7 @@ import time
 
 import numpy as np
 import pytest
-from planner_cases import MACHINE, plan_for, problem
+from support.cases.planner_cases import MACHINE, plan_for, problem
 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, evenness

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from planner_cases import BRIEF, MACHINE, THOROUGH, budget, plan_for, problem
+from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, plan_for, problem
 
 from cqsa_arrays.cover import CqsCover, RectangularCover, check_cover, set_size
 from cqsa_arrays.planner import Machine, Plan, Rates, choose

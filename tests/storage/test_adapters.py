@@ -6,7 +6,7 @@ import sys
 
 import numpy as np
 import pytest
-from storage_files import BFLOAT16, normal, qkv, read
+from support.cases.storage_files import BFLOAT16, normal, qkv, read
 
 from cqsa_arrays.storage import as_source, open_file
 from cqsa_arrays.system.errors import ArgumentError

@@ -2,7 +2,17 @@
 
 import numpy as np
 import pytest
-from storage_files import BFLOAT16, DTYPES, layout_shape, normal, peak_bytes, qkv, read, reset_peak, resident_bytes
+from support.cases.storage_files import (
+    BFLOAT16,
+    DTYPES,
+    layout_shape,
+    normal,
+    peak_bytes,
+    qkv,
+    read,
+    reset_peak,
+    resident_bytes,
+)
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout, as_source, open_file

@@ -9,7 +9,7 @@ import pytest
 from h5py import h5d, h5t
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from storage_files import (
+from support.cases.storage_files import (
     BFLOAT16,
     DTYPES,
     PAGE,

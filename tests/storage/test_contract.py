@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pytest
 import safetensors.numpy
-from storage_files import write_array
+from support.cases.storage_files import write_array
 from test_flat import FORMS
 from test_sliced import xarray_of, zarr_of
 

@@ -10,9 +10,9 @@ import h5py
 import ml_dtypes
 import numpy as np
 import pytest
-from command_line import run_command
 from h5py import h5d, h5t
-from storage_files import create_low_level, normal, qkv
+from support.cases.storage_files import create_low_level, normal, qkv
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from command_line import run_command
-from storage_files import normal
+from support.cases.storage_files import normal
+from support.command_line import run_command
 from test_contract import INPUTS
 
 import cqsa_arrays as cqsa

@@ -10,9 +10,9 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from command_line import environment, run_command
 from h5py import h5d, h5p, h5s, h5t, h5z
-from storage_files import normal
+from support.cases.storage_files import normal
+from support.command_line import environment, run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import StorageError

@@ -11,10 +11,10 @@ import h5py
 import numpy as np
 import pytest
 import safetensors.numpy
-from effort import examples
 from hypothesis import given
 from hypothesis import strategies as st
-from storage_files import BFLOAT16, layout_shape, normal
+from support.cases.storage_files import BFLOAT16, layout_shape, normal
+from support.effort import examples
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import LAYOUTS, DiskArray, dataset, describe

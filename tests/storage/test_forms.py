@@ -8,7 +8,16 @@ import h5py
 import numpy as np
 import pytest
 from h5py import h5d, h5t
-from storage_files import BFLOAT16, create_low_level, hdf5_bfloat16, layout_shape, normal, qkv, read, write_array
+from support.cases.storage_files import (
+    BFLOAT16,
+    create_low_level,
+    hdf5_bfloat16,
+    layout_shape,
+    normal,
+    qkv,
+    read,
+    write_array,
+)
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, as_source, dataset, open_file

@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pytest
 from h5py import h5d, h5t
-from storage_files import BFLOAT16, create_low_level, hdf5_bfloat16, normal, write_array
+from support.cases.storage_files import BFLOAT16, create_low_level, hdf5_bfloat16, normal, write_array
 
 from cqsa_arrays.storage import DiskArray, dataset
 

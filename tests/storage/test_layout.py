@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from storage_files import AXES, layout_shape, normal
+from support.cases.storage_files import AXES, layout_shape, normal
 
 from cqsa_arrays.storage import LAYOUTS, Layout, parse_layout
 from cqsa_arrays.system.errors import ArgumentError

@@ -9,7 +9,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from storage_files import normal, qkv
+from support.cases.storage_files import normal, qkv
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, Options, StorageError

@@ -13,8 +13,8 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from command_line import run_command
-from storage_files import normal, qkv
+from support.cases.storage_files import normal, qkv
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
@@ -109,7 +109,7 @@ def test_only_what_h5py_takes_is_taken(value, inputs):
             call()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_command_opens_without_locks(inputs, capsys):
     with locked(inputs):
         for command in (["info", inputs], ["plan", inputs], ["attend", inputs, "-o", "out.h5"]):

@@ -12,8 +12,8 @@ import tables
 import tensorstore
 import xarray
 import zarr
-from command_line import run_command
-from storage_files import normal
+from support.cases.storage_files import normal
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import as_source

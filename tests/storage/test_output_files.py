@@ -10,7 +10,7 @@ from itertools import product
 import h5py
 import numpy as np
 import pytest
-from storage_files import AXES, BFLOAT16, DTYPES, normal, peak_bytes, qkv, reset_peak, resident_bytes
+from support.cases.storage_files import AXES, BFLOAT16, DTYPES, normal, peak_bytes, qkv, reset_peak, resident_bytes
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, ArraySink, Layout, OutputFile, dataset

@@ -8,8 +8,8 @@ import time
 import h5py
 import numpy as np
 import pytest
-from command_line import run_command
-from storage_files import normal, write_array
+from support.cases.storage_files import normal, write_array
+from support.command_line import run_command
 
 from cqsa_arrays.calls.reading import ReadingCost, reading_cost
 from cqsa_arrays.storage import describe

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import xarray
 import zarr
-from command_line import run_command
-from storage_files import normal
+from support.cases.storage_files import normal
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range

@@ -6,7 +6,7 @@ import os
 import h5py
 import numpy as np
 import pytest
-from storage_files import BFLOAT16, DTYPES, normal, peak_bytes, qkv, reset_peak, resident_bytes
+from support.cases.storage_files import BFLOAT16, DTYPES, normal, peak_bytes, qkv, reset_peak, resident_bytes
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, open_file

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from storage_files import normal, peak_bytes, read, reset_peak, resident_bytes, whole, write_array
+from support.cases.storage_files import normal, peak_bytes, read, reset_peak, resident_bytes, whole, write_array
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, chunkmap, dataset

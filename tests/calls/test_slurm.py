@@ -1,0 +1,116 @@
+"""``cqsa submit``: a job array of the real SLURM, whose tasks are stopped, killed, and queued again."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.command_line import run_command
+from support.slurm_cluster import missing, slurm
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls import slurm as scripts
+from cqsa_arrays.storage import InputSpec, make_inputs
+
+PREPARED = (
+    "attend", "qkv.h5", "-o", "out.h5", "--causal", "--device", "cpu", "--prepare", "--lanes", "6", "--chunks", "7"
+)  # fmt: skip
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make_inputs("qkv.h5", InputSpec(tokens=20_000, heads=2, head_dim=64, seed=1))
+
+
+def test_the_script_asks_for_what_the_job_needs(here, capsys) -> None:
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--threads", "4").code == 0
+    options = ("--slurm", "--tasks", "9", "--time", "8h", "--sbatch=--partition=long")
+    said = run_command(capsys, "submit", "out.h5", *options)
+    assert "submit it with sbatch" in said.out
+    text = Path("out.h5.sbatch").read_text()
+    asked = [line.removeprefix("#SBATCH ") for line in text.splitlines() if line.startswith("#SBATCH ")]
+    assert {"--array=0-5", "--cpus-per-task=4", "--mem=372M", "--time=480", "--requeue", "--partition=long"} <= {*asked}
+    subprocess.run(["bash", "-n", "out.h5.sbatch"], check=True)
+
+
+def test_what_cannot_be_submitted(here, capsys, monkeypatch) -> None:
+    options = ("submit", "out.h5", "--slurm", "--tasks", "2")
+    assert "no unfinished job" in run_command(capsys, *options).err
+    assert run_command(capsys, *PREPARED).code == 0
+    assert "expected the memory of each task" in run_command(capsys, *options).err
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--restart").code == 0
+    monkeypatch.setattr(scripts.shutil, "which", lambda _name: None)
+    assert "no command sbatch" in run_command(capsys, *options, "--go").err
+    assert "at least 1" in run_command(capsys, *options[:-1], "0").err
+    assert "at least 10 min" in run_command(capsys, *options, "--time", "2min").err
+
+
+@pytest.fixture
+def submitted(here, tmp_path_factory, capsys):
+    """A job that two tasks of SLURM compute, and its expected result. It takes some seconds."""
+    make_inputs("qkv.h5", InputSpec(tokens=45_000, heads=2, head_dim=64, seed=1), overwrite=True)
+    x, options = cqsa.open("qkv.h5"), cqsa.Options(durable=True, lanes=6, chunks=7, threads=1)
+    alone = cqsa.attention(x.q, x.k, x.v, causal=True, memory="64MiB", device="cpu", out="alone.h5", options=options)
+    expected = alone[...]
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--threads", "1", "--checkpoint", "0").code == 0
+    with slurm(tmp_path_factory.mktemp("slurm")) as daemons:
+        said = run_command(capsys, "submit", "out.h5", "--slurm", "--tasks", "2", "--time", "10min", "--go")
+        assert "Submitted batch job" in said.out, said.err
+        _wait_for(lambda: sum(lane.running is not None for lane in cqsa.status("out.h5").lanes) == 2)
+        yield daemons, said.out.split(",")[0].split()[-1], expected
+
+
+NEEDS_SLURM = pytest.mark.skipif(bool(missing()), reason=missing() or "it runs")
+
+
+@pytest.mark.slow
+@NEEDS_SLURM
+def test_tasks_commit_before_their_time_limit_and_are_queued_again(submitted) -> None:
+    """The signal is sent here, because SLURM counts limits in minutes."""
+    _, job, expected = submitted
+    subprocess.run(["scancel", "--batch", "--signal=USR1", job], check=True)
+    _wait_for(lambda: _logs().count("terminated; committed work is kept") == 2)
+    _wait_for(_is_finished)
+    assert np.array_equal(cqsa.open("out.h5:/out")[...], expected), _logs()
+
+
+@pytest.mark.slow
+@NEEDS_SLURM
+def test_daemons_and_a_task_that_are_killed(submitted) -> None:
+    """The other task, or the one that SLURM starts again, takes over."""
+    daemons, job, expected = submitted
+    for daemon in ("ctld", "slurmd"):
+        daemons.kill(daemon)
+    found = subprocess.run(["pgrep", "-f", f"cqsa resume {os.getcwd()}"], capture_output=True, text=True, check=True)
+    os.kill(int(found.stdout.split()[0]), signal.SIGKILL)
+    daemons.start()
+
+    def is_over() -> bool:
+        if "held" in daemons.queue():
+            daemons.release(job)
+        return _is_finished()
+
+    _wait_for(is_over)
+    assert np.array_equal(cqsa.open("out.h5:/out")[...], expected), _logs()
+
+
+def _is_finished() -> bool:
+    return os.path.exists("out.h5") and not os.path.exists("out.h5.job")
+
+
+def _logs() -> str:
+    """What the tasks have printed."""
+    return "\n".join(path.read_text() for path in Path().glob("slurm-*.out"))
+
+
+def _wait_for(what, seconds: float = 150.0) -> None:
+    end = time.monotonic() + seconds
+    while not what():
+        assert time.monotonic() < end, subprocess.run(["squeue"], capture_output=True, text=True).stdout + _logs()
+        time.sleep(0.1)

@@ -1,0 +1,62 @@
+"""What the README and the documentation show runs as it stands, page by page, each in an empty directory."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.command_line import environment
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if "design" not in path.parts)]
+BLOCK = re.compile(r"^```(python|console|bash)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+LINK = re.compile(r"\]\((?!https?:)([^)#]+)(?:#[^)]*)?\)")
+
+
+def blocks(page: Path, *languages: str) -> str:
+    """All blocks of a page in some languages, one after the other."""
+    return "\n".join(text for language, text in BLOCK.findall(page.read_text()) if language in languages)
+
+
+def pages_with(*languages: str) -> pytest.MarkDecorator:
+    found = [page for page in PAGES if blocks(page, *languages)]
+    return pytest.mark.parametrize("page", found, ids=lambda page: str(page.relative_to(ROOT)))
+
+
+def run(command: list[str], folder: Path) -> None:
+    done = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, f"{shlex.join(command)}\n{done.stdout}{done.stderr}"
+
+
+@pytest.mark.slow
+@pages_with("python", "console")
+def test_code_runs(page: Path, tmp_path: Path) -> None:
+    """First the Python of a page, then its commands, which may use the files that it has written."""
+    if code := blocks(page, "python"):
+        run([sys.executable, "-c", code], tmp_path)
+    for line in filter(None, blocks(page, "console").splitlines()):
+        words = shlex.split(line.removeprefix("$ "), comments=True)
+        if words[0] == "cqsa":
+            run([sys.executable, "-m", "cqsa_arrays", *words[1:]], tmp_path)
+        else:
+            assert words[:2] == ["pip", "install"], line
+
+
+@pages_with("bash")
+def test_scripts_parse(page: Path) -> None:
+    subprocess.run(["bash", "-n"], input=blocks(page, "bash"), text=True, check=True)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_lead_somewhere(page: Path) -> None:
+    lost = [link for link in LINK.findall(page.read_text()) if not os.path.exists(page.parent / link)]
+    assert [link for link in lost if "_generated" not in link.split("/")] == []  # the site draws those
+
+
+def test_the_readme_is_read_in_three_minutes() -> None:
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 150

@@ -1,0 +1,55 @@
+"""The examples of the gallery run, and import only public names."""
+
+from __future__ import annotations
+
+import ast
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import nbclient
+import nbformat
+import pytest
+from support.command_line import environment
+
+import cqsa_arrays
+
+EXAMPLES = sorted((Path(__file__).parents[2] / "examples").glob("*.py"))
+by_example = pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
+
+
+@pytest.mark.slow
+@by_example
+def test_runs_in_an_empty_folder_and_leaves_it_so(path: Path, tmp_path: Path) -> None:
+    command = [sys.executable, "-W", "error", str(path)]
+    variables = environment(MPLBACKEND="agg")
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=300)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert os.listdir(tmp_path) == []
+
+
+@by_example
+def test_imports_only_public_names(path: Path) -> None:
+    names = set()
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("cqsa_arrays"):
+            names |= {f"{node.module}.{name.name}" for name in node.names}
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "cqsa":
+            assert node.attr in cqsa_arrays.__all__
+    assert names <= {"cqsa_arrays.demo.load_recording"}
+
+
+def test_the_notebook_runs(tmp_path: Path, monkeypatch) -> None:
+    """By Jupyter, in an empty folder; what it shows is looked at."""
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([environment()["PYTHONPATH"], *sys.path]))
+    monkeypatch.setenv("JUPYTER_RUNTIME_DIR", str(tmp_path / "runtime"))
+    book = nbformat.read(EXAMPLES[0].with_name("files.ipynb"), as_version=4)
+    assert not any(cell.get("outputs") for cell in book.cells)  # the site and readers make their own
+    resources = {"metadata": {"path": tmp_path}}
+    nbclient.NotebookClient(book, timeout=300, kernel_name="python3", resources=resources).execute()
+    outputs = [one for cell in book.cells if cell.cell_type == "code" for one in cell.outputs]
+    tables = "".join(one["data"].get("text/html", "") for one in outputs if "data" in one)
+    for part in ("<caption>q.npy</caption>", "<caption>plan ", "<caption>out.npy:out</caption>", "<caption>PASSED"):
+        assert part in tables
+    assert "attend: 100%" in "".join(one.get("text", "") for one in outputs)

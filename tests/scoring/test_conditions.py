@@ -1,0 +1,192 @@
+"""Masks by a condition of one's own, against the condition evaluated for every pair."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from support.effort import examples
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.scoring.visible import Tokens
+
+QUERIES, KEYS, HEADS = 130, 170, 3
+rng = np.random.default_rng(0)
+QUERY_IDS, KEY_IDS = (np.sort(rng.integers(0, 6, count)) for count in (QUERIES, KEYS))
+WIDTHS = np.array([3, 40, 90])
+NEAR = rng.integers(-5, 5, 11)
+of_query, of_key, of_head, near = map(cqsa.table, (QUERY_IDS, KEY_IDS, WIDTHS, NEAR))
+# As a function for symbols, and the same with arrays instead of tables.
+CONDITIONS: dict[str, Callable] = {
+    "causal": lambda query, key: key <= query,
+    "window": lambda query, key: abs(query - key) < 30,
+    "prefix": lambda query, key: (key <= query) | (key < 50),
+    "dilated": lambda query, key: ((query - key) % 4 == 0) & (key <= query) & (query - key < 60),
+    "blocks": lambda query, key: key // 32 <= query // 32,
+    "blocks, later ones": lambda query, key: query // 32 < key // 32,
+    "falling": lambda query, key: query - 40 < np.minimum(-key, -20) + 90,
+    "rows": lambda query, key: (query % 3 == 0) | (key > 100),
+    "not both": lambda query, key: ~((key <= query) & (key > 20)),
+    "no separable": lambda query, key: (query + 2 * key) % 5 < 2,
+    "nothing": lambda query, key: key < query * 0,
+}
+WITH_TABLES: dict[str, tuple[Callable, Callable]] = {
+    "documents": (
+        lambda query, key: (of_query[query] == of_key[key]) & (key <= query),
+        lambda query, key, head: (QUERY_IDS[query] == KEY_IDS[key]) & (key <= query),
+    ),
+    "other documents": (
+        lambda query, key: of_query[query] != of_key[key],
+        lambda query, key, head: QUERY_IDS[query] != KEY_IDS[key],
+    ),
+    "distances": (
+        lambda query, key: near[key - query] > 0,
+        lambda query, key, head: NEAR[np.clip(key - query, -5, 5) + 5] > 0,
+    ),
+    "distances and more": (
+        lambda query, key: (near[key - query] > 0) | (key == query + 20),
+        lambda query, key, head: (NEAR[np.clip(key - query, -5, 5) + 5] > 0) | (key == query + 20),
+    ),
+    "widths": (
+        lambda query, key, head: abs(query - key) < of_head[head],
+        lambda query, key, head: abs(query - key) < WIDTHS[head],
+    ),
+    "heads": (
+        lambda query, key, head: (key + head) % 7 < 3,
+        lambda query, key, head: (key + head) % 7 < 3,
+    ),
+}
+
+
+def expected(q, k, v, seen: np.ndarray) -> np.ndarray:
+    scores = np.where(seen, q @ k.swapaxes(-1, -2) / q.shape[-1] ** 0.5, -np.inf)
+    weights = np.exp(scores - np.maximum(scores.max(-1, keepdims=True), -1e300))
+    total = weights.sum(-1, keepdims=True)
+    return weights @ v / np.where(total == 0, 1, total)
+
+
+def inputs() -> list[np.ndarray]:
+    return [np.random.default_rng(1).standard_normal((HEADS, count, 8)) for count in (QUERIES, KEYS, KEYS)]
+
+
+@pytest.mark.parametrize("name", [*CONDITIONS, *WITH_TABLES])
+def test_what_queries_see(name) -> None:
+    traced, plain = WITH_TABLES.get(name) or (CONDITIONS[name], lambda query, key, head: CONDITIONS[name](query, key))
+    query, key, head = np.arange(QUERIES)[:, None], np.arange(KEYS), np.arange(HEADS)[:, None, None]
+    seen = np.broadcast_to(plain(query, key, head), (HEADS, QUERIES, KEYS))
+    if not seen.any():
+        with pytest.raises(cqsa.ArgumentError, match="mask"):
+            cqsa.attention(*inputs(), mask=cqsa.visible(traced))
+        return
+    out = cqsa.attention(*inputs(), mask=cqsa.visible(traced))
+    np.testing.assert_allclose(out, expected(*inputs(), seen), atol=1e-13)
+    both = cqsa.attention(*inputs(), mask=cqsa.window(40, None) & cqsa.visible(traced))
+    np.testing.assert_allclose(both, expected(*inputs(), seen & (query - key <= 40)), atol=1e-13)
+
+
+def terms(variables: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
+    """Texts of conditions on whole numbers."""
+    numbers = st.recursive(
+        variables | st.integers(-60, 60).map(str),
+        lambda some: st.one_of(
+            st.tuples(some, st.sampled_from("+-*"), some).map(lambda x: f"({' '.join(x)})"),
+            st.tuples(some, st.sampled_from(["//", "%"]), st.integers(1, 40)).map(lambda x: f"({x[0]} {x[1]} {x[2]})"),
+            some.map(lambda x: f"abs({x})"),
+            st.tuples(st.sampled_from(["np.minimum", "np.maximum"]), some, some).map(
+                lambda x: f"{x[0]}({x[1]}, {x[2]})"
+            ),
+        ),
+        max_leaves=4,
+    )
+    left = numbers.map(lambda x: f"0 * query + {x}")  # Python's own False is not NumPy's: ~False is true
+    compared = st.tuples(left, st.sampled_from(["<", "<=", "==", "!=", ">=", ">"]), numbers).map(" ".join)
+    return st.recursive(
+        compared.map(lambda x: f"({x})"),
+        lambda some: st.one_of(
+            st.tuples(some, st.sampled_from("&|"), some).map(lambda x: f"({' '.join(x)})"),
+            some.map(lambda x: f"(~{x})"),
+        ),
+        max_leaves=4,
+    )
+
+
+@examples(400)
+@given(
+    text=terms(st.sampled_from(["query", "key", "(key - query)"])), queries=st.integers(1, 90), keys=st.integers(1, 90)
+)
+def test_any_condition(text, queries, keys) -> None:
+    function = eval(f"lambda query, key: {text}", {"np": np})
+    query, key = np.arange(queries)[:, None], np.arange(keys)
+    seen = np.broadcast_to(np.asarray(function(query, key)), (queries, keys)).astype(bool)
+    condition = cqsa.visible(function)
+    assert np.array_equal(condition.shown(keys)(0, 0, Range(0, queries)), seen)
+    mask = condition.mask(1, 1, Tokens(queries, keys))
+    if mask is not None:
+        shown = np.zeros((queries, keys), int)
+        for layer in mask.layers:
+            low, high = layer.bounds(Range(0, queries))[..., None]
+            shown += (low <= key) & (key < high)
+        assert np.array_equal(shown, seen)
+
+
+def test_long_sequences_take_no_array_of_all_tokens() -> None:
+    """Also where a condition is one of // and %, as long as few stretches are seen."""
+    began = time.process_time()
+    tokens = Tokens(1 << 40, 1 << 40)
+    assert str(cqsa.visible(lambda query, key: key <= query).mask(1, 1, tokens)) == "causal, offset 0"
+    sink = cqsa.visible(lambda query, key: ((key - query) // 4096 == 0) | (key < 4)).mask(1, 1, tokens)
+    assert sink.keys_of(1 << 39, 1 << 40) == (Range(0, 4), Range(1 << 39, (1 << 39) + 4096))
+    assert time.process_time() - began < 60  # counting would take days
+
+
+def test_a_mask_of_many_intervals_is_computed_pair_by_pair() -> None:
+    x = np.random.default_rng(0).standard_normal((4000, 4))
+    odd = cqsa.visible(lambda query, key: (query - key) % 2 == 0)
+    assert odd.mask(1, 1, Tokens(4000, 4000)) is None
+    found = cqsa.attention(x, x, x, mask=odd)
+    np.testing.assert_allclose(found[::2], cqsa.attention(x[::2], x[::2], x[::2]), atol=1e-13)
+    assert "computed for all pairs" in str(cqsa.plan(x, x, x, mask=odd))
+
+
+@pytest.mark.parametrize(
+    ("function", "says"),
+    [
+        (lambda query, key: key / 2 < query, r"np\.divide in line \d+"),
+        (lambda query, key: np.exp(key) < query, r"np\.exp in line \d+"),
+        (lambda query, key: key // query == 0, r"floor_divide by something else than a positive whole number"),
+        (lambda query, key: key % 0 == 0, r"remainder by something else"),
+        (lambda query, key: (key & 1) == 0, r"& \| ~ of numbers, not of comparisons in line"),
+        (lambda query, key: key < 1.5, r"the number 1\.5 in a condition"),
+        (lambda query, key: key - query, r"a function that returns a number"),
+        (lambda query, key: True, r"a function that returns a constant"),
+        (lambda query, key: key if key < query else query, r"a condition of Python"),
+        (lambda product: product > 0, r"a function with the parameter product"),
+        (lambda query, key: np.arange(3)[key] < 2, r"an array that is indexed in line \d+.*cqsa\.table\(array\)"),
+        ("key <= query", r"type str"),
+    ],
+)
+def test_what_is_no_condition_is_refused(function, says) -> None:
+    with pytest.raises(cqsa.ArgumentError, match=says):
+        cqsa.visible(function)
+
+
+def test_what_does_not_fit_the_arrays_is_refused() -> None:
+    x = np.ones((50, 2))
+    short = cqsa.table([1, 2])
+    with pytest.raises(cqsa.ArgumentError, match=r"mask: found a table of 2 numbers; expected 50, one for each key"):
+        cqsa.attention(x, x, x, mask=cqsa.visible(lambda key: short[key] == 1))
+    for large in (lambda key: key * 2**52 * 4096 < 5, lambda query, key: query * 2**52 * 4096 < key):
+        with pytest.raises(cqsa.ArgumentError, match=r"expected less than 2\^62"):
+            cqsa.attention(x, x, x, mask=cqsa.visible(large))
+    with pytest.raises(cqsa.ArgumentError, match="a condition to be computed for 1099511627776 tokens"):
+        cqsa.visible(lambda query, key: query // 3 < key // 2).mask(1, 1, Tokens(1 << 40, 1 << 40))
+    odd = cqsa.visible(lambda query, key: (query * key) % 3 == 0)
+    with pytest.raises(cqsa.ArgumentError, match="mask: found a mask for 40 queries"):
+        cqsa.attention(x, x, x, mask=odd & cqsa.segments(np.zeros(40, int)))
+    with pytest.raises(cqsa.ArgumentError, match="both causal=True and mask="):
+        cqsa.attention(x, x, x, mask=cqsa.visible(lambda key: key > 1), causal=True)

@@ -1,0 +1,1 @@
+"""Random campaigns that kill and pause the workers of many jobs."""

@@ -1,0 +1,1 @@
+"""Inputs, fakes and references for the tests of each layer."""

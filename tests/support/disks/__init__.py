@@ -1,0 +1,1 @@
+"""Simulated disks: a network file system, and a disk that loses power."""

@@ -1,0 +1,1 @@
+"""A fuzzer of input files and command lines."""

@@ -1,0 +1,1 @@
+"""An emulator that runs the PTX of the CUDA kernels with NumPy."""
