@@ -203,9 +203,9 @@ def _blocks(spec: InputSpec, name: str, tokens_at_once: int) -> Iterator[tuple[R
     """Yield the blocks to generate, in the order of the file."""
     batch, heads, tokens, _ = spec.shapes[name]
     heads_at_once = heads if _token_major(spec) else 1
-    return product(
-        Range(0, batch).split(1), Range(0, heads).split(heads_at_once), Range(0, tokens).split(tokens_at_once)
-    )
+    for entry, group in product(Range(0, batch).split(1), Range(0, heads).split(heads_at_once)):
+        for start in range(0, tokens, tokens_at_once):  # a list of these would grow with the file
+            yield entry, group, Range(start, min(start + tokens_at_once, tokens))
 
 
 def _write_contiguous(part: PartFile, rows: Rows, spec: InputSpec, name: str, report: _Report) -> None:
