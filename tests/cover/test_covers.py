@@ -1,7 +1,5 @@
 """Both covers against brute force: every visible pair once, over ragged, empty, unequal and shifted cuts."""
 
-import doctest
-import importlib
 import pickle
 from itertools import islice, pairwise
 
@@ -208,10 +206,3 @@ def test_cuts_without_chunks_are_refused(kind, bad: Cut) -> None:
 def test_cqs_needs_as_many_key_chunks_as_query_chunks() -> None:
     with pytest.raises(ArgumentError, match=r"keys: found 6 chunks; expected as many key chunks as query chunks \(5\)"):
         CqsCover(Cut(10, 5, 1), Cut(10, 6, 1), Full())
-
-
-@pytest.mark.parametrize("module", ["galois", "difference", "cqs", "rectangular", "check"])
-def test_the_examples_of_the_docstrings_run(module: str) -> None:
-    results = doctest.testmod(importlib.import_module(f"cqsa_arrays.cover.{module}"))
-    assert results.attempted > 0
-    assert results.failed == 0

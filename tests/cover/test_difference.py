@@ -27,27 +27,30 @@ def times_reached(marks: np.ndarray, c: int) -> np.ndarray:
     return np.bincount(((marks[None, :] - marks[:, None]) % c).ravel(), minlength=c)
 
 
-@pytest.mark.parametrize("q", ORDERS + LARGE_ORDERS)
-def test_perfect_set_reaches_each_residue_exactly_once(q: int) -> None:
-    c = q * q + q + 1
-    marks = difference_set(c)
-    times = times_reached(marks, c)
-    assert perfect_order(c) == q
-    assert times[0] == len(marks) == set_size(c) == q + 1
-    assert (times[1:] == 1).all()
-    assert marks[0] == 0
-    assert all(a < b for a, b in pairwise(marks.tolist()))
+def assert_ascending_residues(marks: np.ndarray, c: int) -> None:
+    assert marks[0] == 0, c
+    assert all(a < b for a, b in pairwise(marks.tolist())), c
     assert marks[-1] < c
 
 
-@pytest.mark.parametrize("c", [*range(1, 700), *range(9_990, 10_010), 65_536, 99_999, 999_999, 1_000_000, 1_500_001])
-def test_every_set_reaches_every_residue_with_few_marks(c: int) -> None:
-    marks = difference_set(c)
-    assert (times_reached(marks, c) >= 1).all()
-    assert len(marks) == set_size(c) <= 1.25 * c**0.5 + 6
-    assert marks[0] == 0
-    assert all(a < b for a, b in pairwise(marks.tolist()))
-    assert marks[-1] < c
+@pytest.mark.parametrize("orders", [ORDERS, LARGE_ORDERS], ids=["small", "large"])
+def test_perfect_set_reaches_each_residue_exactly_once(orders: list[int]) -> None:
+    for q in orders:
+        c = q * q + q + 1
+        marks = difference_set(c)
+        times = times_reached(marks, c)
+        assert perfect_order(c) == q
+        assert times[0] == len(marks) == set_size(c) == q + 1, q
+        assert (times[1:] == 1).all(), q
+        assert_ascending_residues(marks, c)
+
+
+def test_every_set_reaches_every_residue_with_few_marks() -> None:
+    for c in [*range(1, 700), *range(9_990, 10_010), 65_536, 99_999, 999_999, 1_000_000, 1_500_001]:
+        marks = difference_set(c)
+        assert (times_reached(marks, c) >= 1).all(), c
+        assert len(marks) == set_size(c) <= 1.25 * c**0.5 + 6, c
+        assert_ascending_residues(marks, c)
 
 
 def test_set_size_keeps_its_bound_without_the_set() -> None:

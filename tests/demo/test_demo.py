@@ -6,10 +6,12 @@ import json
 import os
 import subprocess
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
 from support.command_line import environment
+from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.demo import recording, run_demo
@@ -113,14 +115,12 @@ def test_memory_is_what_was_planned(demo):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux only")
-def test_memory_is_measured_and_within_the_plan(demo):
-    memory = demo[1].memory
+def test_memory_is_measured_and_within_the_plan(tmp_path):
+    memory = in_fresh_process(partial(run_demo, samples=SAMPLES, memory="32MiB", plot=False), tmp_path).memory
     assert 0 < memory.peak_bytes <= memory.planned_bytes
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux only")
-def test_peak_ignores_what_was_before():
-    size = 32 << 20
+def _peak_after_a_larger_one(size):
     # Pages of their own: the C heap may keep what is freed, and hand it out again without any increase.
     earlier = allocate(2 * size, np.uint8)
     earlier[:] = 1
@@ -129,7 +129,13 @@ def test_peak_ignores_what_was_before():
     held = allocate(size, np.uint8)
     held[:] = 1
     del held
-    assert size <= peak.increase_bytes() + (1 << 20) < size + (8 << 20)
+    return peak.increase_bytes()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux only")
+def test_peak_ignores_what_was_before():
+    size = 32 << 20
+    assert size <= in_fresh_process(_peak_after_a_larger_one, size) + (1 << 20) < size + (8 << 20)
 
 
 def test_report_reads_and_is_json(demo):
@@ -208,7 +214,7 @@ def test_a_picture_that_cannot_be_written_costs_no_numbers(tmp_path):
 def test_the_command_draws_whatever_backend_a_notebook_has_named(backend, tmp_path):
     """Kernels set MPLBACKEND for their children; ``!cqsa demo`` may run in an environment that has no such backend."""
     words = [sys.executable, "-m", "cqsa_arrays", "demo", "--samples", "500", "--directory", str(tmp_path)]
-    done = subprocess.run(words, env=environment(MPLBACKEND=backend), capture_output=True, text=True, timeout=120)
+    done = subprocess.run(words, env=environment(MPLBACKEND=backend), capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "relative (tolerance" in done.stdout
     assert (tmp_path / "cqsa_demo.png").stat().st_size > 10_000

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
-import resource
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -107,8 +108,14 @@ def test_a_plan_of_a_billion_keys_is_drawn_at_once(folder) -> None:
     for name in "qkv":
         plan["problem"][name]["shape"] = [1, 1, 10**9, 64]
     (folder / "plan.json").write_text(json.dumps(plan, default=str))
-    plot_file("plan.json", "plan.png")
-    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss < 2 << 20  # KiB: every key would take 10 GB
+    importlib.import_module("matplotlib.figure")  # slow under tracemalloc
+    tracemalloc.start()
+    try:
+        plot_file("plan.json", "plan.png")
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 256 << 20  # one byte for every key would take 1 GB
 
 
 def test_the_picture_has_a_known_format(folder, capsys) -> None:

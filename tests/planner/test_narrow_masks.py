@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 import numpy as np
 import pytest
-from support.cases.planner_cases import MACHINE, plan_for, problem
+from support.cases.planner_cases import MACHINE, calls_of, plan_for, problem
 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, evenness
@@ -40,10 +38,8 @@ def test_launches_grow_only_where_later_rows_see_more_keys(mask, even) -> None:
     assert evenness(problem(queries=TOKENS, mask=mask)) == pytest.approx(even, abs=0.02)
 
 
-def test_a_window_over_a_billion_tokens_is_planned_within_a_second() -> None:
-    start = time.process_time()
-    plan_for(problem(queries=1 << 30, mask=WINDOW), 1 << 32)
-    assert time.process_time() - start < 1
+def test_a_window_over_a_billion_tokens_is_planned_with_little_work() -> None:
+    assert calls_of(lambda: plan_for(problem(queries=1 << 30, mask=WINDOW), 1 << 32)) < 200_000
 
 
 @pytest.mark.parametrize("even", [0.0, 0.3, 1.0])

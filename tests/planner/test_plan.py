@@ -2,7 +2,6 @@
 
 import json
 import re
-import sys
 import tracemalloc
 from dataclasses import asdict, replace
 
@@ -10,7 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, plan_for, problem
+from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, calls_of, plan_for, problem
 
 from cqsa_arrays.cover import CqsCover, RectangularCover, check_cover, set_size
 from cqsa_arrays.planner import Machine, Plan, Rates, choose
@@ -314,23 +313,6 @@ def test_the_cover_holds_each_pair_once_in_chunks_that_fit_the_residency(count, 
 
 
 # What planning costs.
-
-
-def calls_of(work) -> int:
-    """Function calls, Python's and C's, while ``work`` runs."""
-    calls = 0
-
-    def count(_frame, event, _argument) -> None:
-        nonlocal calls
-        calls += event in ("call", "c_call")
-
-    previous = sys.getprofile()
-    sys.setprofile(count)
-    try:
-        work()
-    finally:
-        sys.setprofile(previous)
-    return calls
 
 
 BILLION = {

@@ -17,14 +17,14 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.formula import Formula
 
 HEADS, QUERIES, KEYS, DIM = 2, 130, 300, 8
-RNG = np.random.default_rng(0)
-SLOPES, OF_QUERY, OF_KEY = (RNG.uniform(0.1, 1, n) for n in (HEADS, QUERIES, KEYS))
+SLOPES, OF_QUERY, OF_KEY = (np.random.default_rng(n).uniform(0.1, 1, n) for n in (HEADS, QUERIES, KEYS))
 TABLES = {"head": cqsa.table(SLOPES), "query": cqsa.table(OF_QUERY), "key": cqsa.table(OF_KEY)}
 ERRORS = {"float32": 2e-6, "float64": 2e-14}
 
 
 def vectors(dtype: object = "f8") -> list[np.ndarray]:
-    return [RNG.standard_normal((HEADS, n, DIM)).astype(dtype) for n in (QUERIES, KEYS, KEYS)]
+    rng = np.random.default_rng(0)
+    return [rng.standard_normal((HEADS, n, DIM)).astype(dtype) for n in (QUERIES, KEYS, KEYS)]
 
 
 def pairs(q: np.ndarray, k: np.ndarray) -> dict[str, np.ndarray]:
@@ -79,7 +79,7 @@ def test_tables_by_difference(dtype) -> None:
     """The same as a bias by relative position; a difference beyond the table has its last entry."""
     q, k, v = vectors(dtype)
     for reach in (0, 1, 70, 500):
-        numbers = RNG.standard_normal(2 * reach + 1)
+        numbers = np.random.default_rng(reach).standard_normal(2 * reach + 1)
         near = cqsa.table(numbers)
         found = cqsa.attention(q, k, v, score=lambda product, query, key, near=near: product + near[key - query])
         expected = cqsa.attention(*(x.astype("f8") for x in (q, k, v)), bias=cqsa.relative_bias(numbers))
@@ -129,7 +129,7 @@ def test_any_formula(formula, causal) -> None:
 
 def test_a_job_goes_on_in_groups_of_heads_and_is_verified(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
-    x = RNG.standard_normal((4, 900, 5)).astype("f4")
+    x = np.random.default_rng(0).standard_normal((4, 900, 5)).astype("f4")
     np.save("x.npy", x)
     slopes, places = cqsa.table([0.1, 0.2, 0.3, 0.4]), cqsa.table(np.linspace(0, 3, 900))
 

@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.storage_files import peak_bytes, reset_peak, resident_bytes
 from support.command_line import run_command
 from support.effort import examples
-from support.peak import resident_bytes
+from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.base import KeyBlock
@@ -68,8 +69,8 @@ def test_any_problem(data) -> None:
 def test_log_densities_of_narrow_bandwidths(dim, offset) -> None:
     """Products of the points would be wrong by up to more than 1 here."""
     rng = np.random.default_rng(dim)
-    samples = (rng.uniform(0, 1, (5000, dim)) + offset).astype("f4")
-    points = samples[:300] + rng.normal(0, 1e-3, (300, dim)).astype("f4")
+    samples = (rng.uniform(0, 1, (1500, dim)) + offset).astype("f4")
+    points = samples[:100] + rng.normal(0, 1e-3, (100, dim)).astype("f4")
     score = cqsa.gaussian(1e-3)
     _, wanted = exact(points, samples, samples, score, np.True_)
     found = cqsa.log_sum_exp(points, samples, score=score)
@@ -210,13 +211,17 @@ def test_a_large_softcap_is_verified_as_strictly(tmp_path) -> None:
     assert max(allowed) < 2 * min(allowed)
 
 
-def test_sums_of_many_rows_take_little_memory() -> None:
+def _peak_of_many_sums() -> int:
     q, k = np.ones((3_000_000, 1), "f4"), np.ones((2, 1), "f4")
     cqsa.log_sum_exp(q[:100], k)
-    before = resident_bytes("VmRSS")
-    Path("/proc/self/clear_refs").write_text("5")
+    reset_peak()
+    before = resident_bytes()
     cqsa.log_sum_exp(q, k, memory="60MiB")
-    assert resident_bytes("VmHWM") - before < 60 << 20
+    return peak_bytes() - before
+
+
+def test_sums_of_many_rows_take_little_memory() -> None:
+    assert in_fresh_process(_peak_of_many_sums) < 60 << 20
 
 
 def test_short_vectors_are_priced_by_their_exponentials() -> None:

@@ -1,5 +1,6 @@
 """Arrays in memory and memory maps: used in place or block by block, and maps let their pages go."""
 
+import h5py
 import numpy as np
 import pytest
 from support.cases.storage_files import (
@@ -13,6 +14,7 @@ from support.cases.storage_files import (
     reset_peak,
     resident_bytes,
 )
+from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout, as_source, open_file
@@ -100,28 +102,44 @@ def test_bfloat16_maps_are_widened(tmp_path):
     assert np.array_equal(read(as_source(mapped, "q"))[0, 0], array.astype("f4"))
 
 
-@pytest.mark.parametrize("view", [lambda a: a, lambda a: a.transpose(0, 2, 1, 3)], ids=["heads-outside", "bnhd"])
-def test_reading_a_map_lets_its_pages_go(tmp_path, view):
-    _, mapped = _map(tmp_path, (1, 4, 64_000, 64))  # 62.5 MiB
-    source = as_source(view(mapped), "q", "bhnd" if view(mapped) is mapped else "bnhd")
+@pytest.fixture(scope="module")
+def large_file(tmp_path_factory):
+    path = tmp_path_factory.mktemp("maps") / "x.bin"
+    np.ones((64_000, 256), "f4").tofile(path)  # 62.5 MiB
+    return path
+
+
+def _memory_of_reading(path, layout):
+    mapped = np.memmap(path, "f4", "r", shape=(1, 4, 64_000, 64))
+    source = as_source(mapped if layout == "bhnd" else mapped.transpose(0, 2, 1, 3), "q", layout)
     out = np.zeros((1, 4, 1000, 64), "f4")
     source.read(Range(0, 1), Range(0, 4), Range(0, 1000), out)
     reset_peak()
     before = resident_bytes()
     for tokens in Range(0, 64_000).split(1000):
         source.read(Range(0, 1), Range(0, 4), tokens, out)
-    assert resident_bytes() - before < 1 * MIB
-    assert peak_bytes() - before < source.staging_bytes(out.dtype) + 1 * MIB
+    return resident_bytes() - before, peak_bytes() - before, source.staging_bytes(out.dtype)
 
 
-def test_scattered_reads_of_a_map_leave_no_pages_behind(tmp_path):
-    _, mapped = _map(tmp_path, (64_000, 256))  # 62.5 MiB, a quarter of which is read in pieces of 16 KiB
+@pytest.mark.parametrize("layout", ["bhnd", "bnhd"])
+def test_reading_a_map_lets_its_pages_go(large_file, layout):
+    retained, peak, staging = in_fresh_process(_memory_of_reading, large_file, layout)
+    assert retained < 1 * MIB
+    assert peak < staging + 1 * MIB
+
+
+def _retained_by_scattered_reads(path):
+    mapped = np.memmap(path, "f4", "r", shape=(64_000, 256))  # a quarter is read, in pieces of 16 KiB
     source = as_source(mapped, "q")
     out = np.zeros((1, 1, 16, 256), "f4")
     before = resident_bytes()
     for start in range(0, 64_000, 64):
         source.read(Range(0, 1), Range(0, 1), Range(start, start + 16), out)
-    assert resident_bytes() - before < 2 * MIB
+    return resident_bytes() - before
+
+
+def test_scattered_reads_of_a_map_leave_no_pages_behind(large_file):
+    assert in_fresh_process(_retained_by_scattered_reads, large_file) < 2 * MIB
 
 
 def test_copy_on_write_maps_keep_what_was_changed(tmp_path):
@@ -141,15 +159,21 @@ def test_writable_maps_keep_what_was_changed(tmp_path):
     assert np.array_equal(np.fromfile(tmp_path / "x.bin", "f4").reshape(5000, 64)[1000:2000], np.full((1000, 64), 7))
 
 
-def test_prefetch_leaves_resident_memory_flat(tmp_path):
-    array, mapped = _map(tmp_path, (1, 4, 64_000, 64))
-    contiguous = open_file(qkv(tmp_path / "x.h5", array)).q.source()
-    del array
+def _retained_by_prefetch(path, tmp_path):
+    mapped = np.memmap(path, "f4", "r", shape=(1, 4, 64_000, 64))
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["q"] = file["k"] = file["v"] = np.ones(mapped.shape, "f4")
+    contiguous = open_file(tmp_path / "x.h5").q.source()
     before = resident_bytes()
     for source in (contiguous, as_source(mapped, "q")):
         list(source.prefetch(Range(0, 1), Range(0, 4), Range(0, 64_000)))
-    assert resident_bytes() - before < 2 * MIB
+    retained = resident_bytes() - before
     contiguous.close()
+    return retained
+
+
+def test_prefetch_leaves_resident_memory_flat(large_file, tmp_path):
+    assert in_fresh_process(_retained_by_prefetch, large_file, tmp_path) < 2 * MIB
 
 
 def test_slices_of_disk_arrays_are_known_as_maps(tmp_path):

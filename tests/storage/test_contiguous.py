@@ -2,12 +2,13 @@
 
 import itertools
 import os
+from contextlib import closing
 
 import h5py
 import numpy as np
 import pytest
 from h5py import h5d, h5t
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.storage_files import (
     BFLOAT16,
@@ -23,6 +24,8 @@ from support.cases.storage_files import (
     resident_bytes,
     write_array,
 )
+from support.effort import examples
+from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout, dataset, open_file
@@ -57,7 +60,7 @@ def ranges(draw, length):
     return Range(start, draw(st.integers(start + 1, length)))
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@examples(150)
 @given(b=ranges(2), h=ranges(3), n=ranges(701), wide=st.booleans())
 def test_positioned_reads_equal_h5py_for_any_ranges(stored, b, h, n, wide):
     path, layout = stored
@@ -77,16 +80,21 @@ def test_blocks_longer_than_a_piece_are_widened_whole(tmp_path):
     source.close()
 
 
-def test_reading_holds_no_more_than_its_staging(tmp_path):
-    for options in ({}, {"chunks": (4000, 64), "compression": "gzip"}):
-        source = open_file(qkv(tmp_path / "x.h5", np.ones((120_000, 64), "f2"), **options)).q.source()
+def _memory_of_reading(path):
+    with closing(open_file(path).q.source()) as source:
         out = np.ones((1, 1, 120_000, 64), "f4")
         source.read(Range(0, 1), Range(0, 1), Range(0, 1000), out[:, :, :1000])
         reset_peak()
         before = resident_bytes()
         source.read(Range(0, 1), Range(0, 1), Range(0, 120_000), out)
-        assert peak_bytes() - before <= source.staging_bytes(out.dtype) + (1 << 20)
-        source.close()
+        return peak_bytes() - before, source.staging_bytes(out.dtype)
+
+
+@pytest.mark.parametrize("options", [{}, {"chunks": (4000, 64), "compression": "gzip"}], ids=["contiguous", "gzip"])
+def test_reading_holds_no_more_than_its_staging(tmp_path, options):
+    path = qkv(tmp_path / "x.h5", np.ones((120_000, 64), "f2"), **options)
+    peak, staging = in_fresh_process(_memory_of_reading, path)
+    assert peak <= staging + (1 << 20)
 
 
 def test_special_values_are_widened_to_themselves(tmp_path):
@@ -134,6 +142,7 @@ def test_a_file_cut_short_under_the_reader_is_named_with_its_byte(tmp_path):
 
 def test_a_file_changed_since_it_was_opened_is_refused(tmp_path):
     path = qkv(tmp_path / "x.h5", normal((1000, 64)))
+    os.utime(path, (0, 0))  # or both writes could fall into one tick of the file system's clock
     q = open_file(path).q
     with h5py.File(path, "r+") as file:
         del file["q"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import struct
 from contextlib import suppress
 from pathlib import Path
@@ -53,12 +54,13 @@ def saved(request, tmp_path, monkeypatch):
 
 def test_a_job_goes_on_and_is_verified(saved) -> None:
     q, k = (saved(normal((2, 700, 16), seed=seed), name) for seed, name in enumerate(("q", "k")))
+    file = Path(q.partition(":")[0])
+    os.utime(file, (0, 0))  # or the change below could fall into the same tick of the file system's clock
     options = cqsa.Options(durable=True, lanes=2, chunks=7, max_time_s=1e-6)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(q, k, k, out="out.h5", options=options)
     cqsa.resume("out.h5")
     assert cqsa.verify("out.h5").passed
-    file = Path(q.partition(":")[0])
     content = bytearray(file.read_bytes())
     content[-1000] ^= 0x40
     file.write_bytes(content)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
+from types import SimpleNamespace
 
 import h5py
 import numpy as np
@@ -11,6 +11,7 @@ import pytest
 from support.cases.storage_files import normal, write_array
 from support.command_line import run_command
 
+from cqsa_arrays.calls import reading
 from cqsa_arrays.calls.reading import ReadingCost, reading_cost
 from cqsa_arrays.storage import describe
 from cqsa_arrays.storage.contiguous import ContiguousSource
@@ -35,15 +36,17 @@ def test_the_slowest_array_counts(capsys) -> None:
 
 def test_slow_reads_are_measured(monkeypatch) -> None:
     np.save("in.npy", normal((2, 500, 16)))
-    read = ContiguousSource.read
+    read, delays_s = ContiguousSource.read, []
+    monkeypatch.setattr(reading, "time", SimpleNamespace(perf_counter=lambda: sum(delays_s)))
 
     def slow(self, *arguments) -> None:
-        time.sleep(0.6)
+        delays_s.append(0.6)
         read(self, *arguments)
 
     monkeypatch.setattr(ContiguousSource, "read", slow)
     cost = reading_cost(describe("in.npy"), None)
     assert cost is not None
+    assert delays_s == [0.6]  # one slow block is enough
     assert cost.is_bound
     assert "Reading takes longer" in str(cost)
 

@@ -2,11 +2,13 @@
 
 import json
 import os
+import tracemalloc
 
 import h5py
 import numpy as np
 import pytest
 from support.cases.storage_files import BFLOAT16, DTYPES, normal, peak_bytes, qkv, reset_peak, resident_bytes
+from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, open_file
@@ -137,13 +139,32 @@ def test_progress_ends_at_all_bytes(tmp_path):
     assert told[-1] == (told[0][1],) * 2 == (2 * 3 * (700 * 16 + 300 * 16 + 300 * 8) * 4,) * 2
 
 
-@pytest.mark.parametrize("layout", ["bhnd", "bnhd"])
-def test_memory_does_not_grow_with_the_file(tmp_path, layout):
+def _peak_of_making(tmp_path, layout):
     make_inputs(tmp_path / "warm.h5", InputSpec(tokens=1000, heads=8, layout=layout))
     reset_peak()
     before = resident_bytes()
     make_inputs(tmp_path / "x.h5", InputSpec(tokens=20_000, heads=8, layout=layout, shared=True))  # 39 MiB
-    assert peak_bytes() - before < 6 * MIB
+    return peak_bytes() - before
+
+
+@pytest.mark.parametrize("layout", ["bhnd", "bnhd"])
+def test_memory_does_not_grow_with_the_file(tmp_path, layout):
+    assert in_fresh_process(_peak_of_making, tmp_path, layout) < 4 * MIB  # two blocks of 1 MiB are alive at a time
+
+
+def test_blocks_are_not_listed_before_the_first_is_written(tmp_path):
+    def interrupt(done, total):
+        raise KeyboardInterrupt
+
+    make_inputs(tmp_path / "warm.h5", InputSpec(tokens=256, chunk_tokens=256))
+    tracemalloc.start()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            make_inputs(tmp_path / "x.h5", InputSpec(tokens=1 << 26, chunk_tokens=256), progress=interrupt)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 4 * MIB  # a list of all blocks takes 32 MiB
 
 
 def test_description_of_inputs(tmp_path):

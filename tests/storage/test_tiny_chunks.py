@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.storage_files import normal, peak_bytes, read, reset_peak, resident_bytes, whole, write_array
+from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, chunkmap, dataset
@@ -38,16 +39,20 @@ def read_all(path: Path) -> object:
         return read(source)[0, 0]
 
 
+def _peak_of_reading(warm_up: Path, path: Path) -> int:
+    read_all(warm_up)
+    reset_peak()
+    before = resident_bytes()
+    read_all(path)
+    return peak_bytes() - before
+
+
 @needs_proc
 def test_a_read_of_many_chunks_takes_little_memory(one_token_a_chunk, tmp_path):
     """HDF5 takes 6 KiB for each chunk that one read touches, which would be 180 MiB here."""
     with h5py.File(tmp_path / "few.h5", "w") as file:
         file.create_dataset("q", (100, 2), "f4", chunks=(1, 2), data=normal((100, 2)))
-    read_all(tmp_path / "few.h5")
-    before = resident_bytes()
-    reset_peak()
-    read_all(one_token_a_chunk)
-    assert peak_bytes() - before < 3 * MIB
+    assert in_fresh_process(_peak_of_reading, tmp_path / "few.h5", one_token_a_chunk) < 3 * MIB
 
 
 def test_little_of_the_index_of_chunks_is_kept(one_token_a_chunk):

@@ -14,7 +14,10 @@ PR_SET_THP_DISABLE = 41
 
 
 def in_fresh_process(function, *arguments):
-    """Return ``function(*arguments)``, for a function at the top of a module. An error in it fails the test."""
+    """Return ``function(*arguments)``, for a function at the top of a module. An error in it fails the test.
+
+    The process has no transparent huge pages and at most two processors, so that its resident memory is repeatable.
+    """
     with TemporaryDirectory() as folder:
         result = Path(folder, "result")
         child = subprocess.run(
@@ -29,7 +32,9 @@ def in_fresh_process(function, *arguments):
 
 
 if __name__ == "__main__":
-    # Whether Linux rounds an allocation up to a page of 2 MiB depends on what else runs on the machine.
+    # NumPy asks for pages of 2 MiB. Linux grants them at any later time, and fills the holes of the heap to do so.
     ctypes.CDLL(None).prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0)
+    # Linux counts resident pages in batches for each processor: the error of the peak grows with the number in use.
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
     function, arguments = pickle.load(sys.stdin.buffer)
     Path(sys.argv[1]).write_bytes(pickle.dumps(function(*arguments)))

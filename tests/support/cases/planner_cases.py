@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 
 from hypothesis import strategies as st
@@ -68,6 +69,23 @@ def budget(size_bytes: int) -> Budget:
 
 def plan_for(one: Problem, size_bytes: int, *, cover="auto", chunks=None, machine=MACHINE) -> Plan:
     return choose(one, budget(size_bytes), machine, cover=cover, chunks=chunks, device="cpu")
+
+
+def calls_of(work) -> int:
+    """Function calls, Python's and C's, while ``work`` runs."""
+    calls = 0
+
+    def count(_frame, event, _argument) -> None:
+        nonlocal calls
+        calls += event in ("call", "c_call")
+
+    previous = sys.getprofile()
+    sys.setprofile(count)
+    try:
+        work()
+    finally:
+        sys.setprofile(previous)
+    return calls
 
 
 # From one token to about 10,000 tiles, small numbers more often than large ones.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from pathlib import Path
 
 import h5py
@@ -85,4 +86,7 @@ def peak_bytes() -> int:
 
 
 def reset_peak() -> None:
+    """Start a measurement, in a fresh process. Free heap pages are returned first: their reuse would not count."""
+    if hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+        libc.malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")
