@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -27,16 +31,40 @@ class Outcome:
     err: str
 
 
-def run_command(capsys: pytest.CaptureFixture[str], *argv: object) -> Outcome:
-    """Exit code and what was printed; the process's handlers are put back afterwards."""
-    capsys.readouterr()
-    terminated, logger = signal.getsignal(signal.SIGTERM), logging.getLogger("cqsa_arrays")
-    handlers = logger.handlers[:]
+def without_compiler_notices(err: str) -> str:
+    """Remove the lines that only the first user of a kernel gets, which may be any test."""
+    return re.sub(r"(?m)^cqsa: compiling .*\n", "", err)
+
+
+@contextmanager
+def restored_handlers() -> Iterator[None]:
+    """Let the command set up signals and logging as in a new process, and undo that afterwards."""
+    signals = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
+    logger = logging.getLogger("cqsa_arrays")
+    handlers, level = logger.handlers[:], logger.level
+    logger.handlers.clear()
     try:
-        code = main([str(one) for one in argv])
+        yield
+    finally:
+        for number, handler in signals.items():
+            signal.signal(number, handler)
+        logger.handlers[:] = handlers
+        logger.setLevel(level)
+
+
+def run_command(capsys: pytest.CaptureFixture[str], *argv: object) -> Outcome:
+    """Return the exit code and what was printed, without the compiler's notices."""
+    capsys.readouterr()
+    try:
+        with restored_handlers():
+            code = main([str(one) for one in argv])
     except SystemExit as left:  # argparse
         code = left.code
-    finally:
-        signal.signal(signal.SIGTERM, terminated)
-        logger.handlers[:] = handlers
-    return Outcome(code, *capsys.readouterr())
+    out, err = capsys.readouterr()
+    return Outcome(code, out, without_compiler_notices(err))
+
+
+def run_without_trial(capsys: pytest.CaptureFixture[str], *argv: object) -> Outcome:
+    """Like ``run_command``, for undamaged files: skips the trial reads, whose forks take most of the time."""
+    with mock.patch("cqsa_arrays.cli.trial.run_in_child"):
+        return run_command(capsys, *argv)

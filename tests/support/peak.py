@@ -1,6 +1,6 @@
 """Run one job in a fresh process and print its plan's bound and the peak of resident memory that it added, as JSON.
 
-Used by the tests: ``python peak.py INPUT OUT.h5 MEMORY [cover]``. Resident means anonymous, shared and mapped pages:
+As a script: ``python peak.py INPUT OUT.h5 MEMORY [cover]``. Resident means anonymous, shared and mapped pages:
 the high-water mark of the process, reset after a tiny warm-up call that loads the kernels, less what was resident then.
 """
 
@@ -17,10 +17,17 @@ def resident_bytes(field: str) -> int:
         return next(int(line.split()[1]) * 1024 for line in status if line.startswith(field))
 
 
-def main(source: str, out: str, memory: str, cover: str = "auto") -> None:
+def cache_kernels() -> None:
+    """Compile the common kernels unless they are on disk, so that the compiler's memory counts in no child process."""
+    for dtype in ("float32", "float64"):
+        tiny = np.ones((200, 8), dtype)
+        cqsa.statistics(tiny, tiny, tiny, device="cpu")
+
+
+def measure(source: str, out: str, memory: str | int, cover: str = "auto", threads: int | None = None) -> dict:
     opened = cqsa.open(source)
     q, k, v = (opened,) * 3 if hasattr(opened, "dtype") else (opened.q, opened.k, opened.v)
-    options = cqsa.Options(cover=cover, overwrite=True)
+    options = cqsa.Options(cover=cover, overwrite=True, threads=threads)
     dtype = "float64" if q.dtype == np.float64 else "float32"
     tiny = np.ones((1, 1, 200, 8), dtype)
     cqsa.attention(tiny, tiny, tiny, out=out, options=options)
@@ -32,8 +39,9 @@ def main(source: str, out: str, memory: str, cover: str = "auto") -> None:
     cqsa.attention(q, k, v, memory=memory, out=out, options=options)
     peak = resident_bytes("VmHWM") - before
     row = {"plan": plan.memory_bytes, "peak": peak, "budget": plan.budget.memory_bytes, "cover": plan.cover_name}
-    print(json.dumps({**row, "parts": plan.chosen.query_parts, "heads": plan.chosen.heads * plan.chosen.batches}))
+    row["states_on_disk"] = plan.chosen.states_on_disk
+    return {**row, "parts": plan.chosen.query_parts, "heads": plan.chosen.heads * plan.chosen.batches}
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    print(json.dumps(measure(*sys.argv[1:])))

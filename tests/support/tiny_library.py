@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import ctypes
 import math
+import sys
 from types import ModuleType
 
 import ml_dtypes
 import numpy as np
+
+# The library of an array is the top-level package of its class.
+sys.modules["tiny_library"] = sys.modules[__name__]
 
 CODES = {"float16": (2, 16), "bfloat16": (4, 16), "float32": (2, 32), "float64": (2, 64)}
 _NAMES = {code: name for name, code in CODES.items()}
@@ -55,6 +59,8 @@ def _let_go(managed: object) -> None:
 
 class Tensor:
     """Bytes, a shape and the name of an element type."""
+
+    __module__ = "tiny_library"
 
     def __init__(self, array: np.ndarray) -> None:
         self._bytes = bytearray(array.tobytes())

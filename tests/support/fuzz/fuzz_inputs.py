@@ -18,7 +18,8 @@ from pathlib import Path
 from support.fuzz.fuzz_commands import plays
 from support.fuzz.fuzz_runner import Fuzz, run_cases
 
-LIMIT_S = 30.0
+# Only a hang takes this long: a case may have to compile kernels on a busy machine.
+LIMIT_S = 300.0
 
 
 def main() -> int:
