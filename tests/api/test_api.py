@@ -9,7 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 
@@ -33,6 +33,16 @@ DTYPES = [pytest.param(dtype, id=dtype.name) for dtype in ATOL]
 SHAPES = {
     "bhnd": (2, 3, 150, 24), "bnhd": (2, 150, 3, 24), "hnd": (3, 150, 24), "nhd": (150, 3, 24), "nd": (150, 24),
 }  # fmt: skip
+# Layouts and dtypes meet where blocks are copied: each dtype has a layout with heads first and one with tokens first.
+STORAGES = [
+    pytest.param(np.dtype(name), layout, id=f"{name}-{layout}")
+    for name, layouts in {
+        "float32": SHAPES, "float16": ("bhnd", "nhd"), "bfloat16": ("hnd", "bnhd"), "float64": ("nd", "bhnd", "bnhd"),
+    }.items()
+    for layout in layouts
+]  # fmt: skip
+# Each thread needs memory, so a small budget does not fit one for every core of a large machine.
+TWO_THREADS = Options(threads=2)
 
 
 def normal(shape: tuple[int, ...], dtype: object = "f4", seed: int = 0) -> np.ndarray:
@@ -70,8 +80,7 @@ def assert_close(found: np.ndarray, expected: np.ndarray, dtype: np.dtype) -> No
 # ---- exactness
 
 
-@pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("layout", SHAPES)
+@pytest.mark.parametrize(("dtype", "layout"), STORAGES)
 @pytest.mark.parametrize("offset", [None, 0, 40, -40])
 def test_equals_the_formula(dtype, layout, offset):
     q, k, v = qkv(SHAPES[layout], dtype)
@@ -250,8 +259,7 @@ def test_out_array_is_filled_and_handed_back(make, cover, folder):
     assert_close(out, exact(q, k, v, "hnd", offset=-9)[0], narrow)
 
 
-@pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("layout", SHAPES)
+@pytest.mark.parametrize(("dtype", "layout"), STORAGES)
 def test_out_file_holds_output_and_log_sum_exp(dtype, layout, folder):
     q, k, v = qkv(SHAPES[layout], dtype)
     out = cqsa.attention(q, k, v, mask=cqsa.causal(-20), layout=layout, out=Path("out.h5"))
@@ -327,6 +335,11 @@ def least_bytes(**arguments: object) -> int:
     return int(str(caught.value).partition("Pass memory=")[2].split()[0])
 
 
+@cache
+def exact_of_big(offset: int | None) -> np.ndarray:
+    return exact(*big(), "hnd", offset=offset)[0]
+
+
 @pytest.mark.parametrize("way", WAYS, ids=[way.name for way in WAYS])
 @pytest.mark.parametrize("offset", [None, 0, -300])
 def test_every_way_gives_the_same_result(way, offset, stored):
@@ -346,16 +359,16 @@ def test_every_way_gives_the_same_result(way, offset, stored):
     assert plan.chosen.states_on_disk == ("on disk" in way.name)
     assert way.chunks is None or plan.chosen.query_parts == way.chunks
     out = cqsa.attention(**arguments, memory=memory)
-    assert_close(out[...], exact(q, k, v, "hnd", offset=offset)[0], q.dtype)
+    assert_close(out[...], exact_of_big(offset), q.dtype)
     assert sorted(os.listdir()) == ["big.h5", "in.h5", "out.h5"]  # and no scratch
 
 
 def test_plan_is_what_attention_does(folder):
     q, k, v = big()
-    plan = cqsa.plan(q, k, v, causal=True, out="out.h5", memory="16MiB")
+    plan = cqsa.plan(q, k, v, causal=True, out="out.h5", memory="16MiB", options=TWO_THREADS)
     assert isinstance(plan, cqsa.Plan)
     assert os.listdir() == []
-    cqsa.attention(q, k, v, causal=True, out="out.h5", memory="16MiB")
+    cqsa.attention(q, k, v, causal=True, out="out.h5", memory="16MiB", options=TWO_THREADS)
     with h5py.File("out.h5") as file:
         assert json.loads(file.attrs["plan"])["identity"] == plan.identity
 
@@ -396,7 +409,9 @@ def test_merged_statistics_are_attention(dtype, layout):
 
 
 def test_statistics_take_masks_and_files(stored):
-    found = cqsa.statistics("in.h5:/q", "in.h5:/k", "in.h5:/v", mask=cqsa.causal(-10), memory="16MiB")
+    found = cqsa.statistics(
+        "in.h5:/q", "in.h5:/k", "in.h5:/v", mask=cqsa.causal(-10), memory="16MiB", options=TWO_THREADS
+    )
     expected, lse = exact(*stored, "hnd", offset=-10)
     assert (found.acc.shape, found.m.shape) == ((2, 150, 24), (2, 150))
     assert_close(found.output(), expected, np.dtype("f4"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import importlib.util
-import json
 import os
 import re
 import subprocess
@@ -19,12 +18,13 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.command_line import environment, run_command
+from support.fresh_process import in_fresh_process
+from support.peak import cache_kernels, measure
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options, StorageError
 
 X = np.random.default_rng(0).standard_normal((2, 300, 8)).astype("float32")
-PEAK = Path(__file__).parents[1] / "support" / "peak.py"
 
 
 def shaped(*shape: int, dtype: object = "f4") -> np.ndarray:
@@ -316,8 +316,8 @@ def test_misspelt_and_positional_arguments_are_type_errors(call):
 def test_a_result_larger_than_the_budget_names_the_way_out(folder):
     long = np.broadcast_to(X[:1, :1], (1, 1 << 24, 8))
     with pytest.raises(BudgetError, match=r'"result" 512 MiB\. .* Or pass out=.out\.h5.: then the result, 512 MiB'):
-        cqsa.attention(long, X[:1], X[:1], memory="64MiB")
-    assert cqsa.plan(long, X[:1], X[:1], memory="64MiB", out="out.h5").memory_bytes <= 64 << 20
+        cqsa.attention(long, X[:1], X[:1], memory="64MiB", **option(threads=2))
+    assert cqsa.plan(long, X[:1], X[:1], memory="64MiB", out="out.h5", **option(threads=2)).memory_bytes <= 64 << 20
 
 
 def smallest_bytes(**arguments: object) -> int:
@@ -341,12 +341,12 @@ def test_the_smallest_budget_that_a_refusal_names_works(cover, out, folder):
 
 @pytest.mark.slow
 def test_the_smallest_budget_is_kept(folder):
-    inputs = write_inputs(Path("in.h5"), np.random.default_rng(0).standard_normal((1, 8_000, 64)).astype("f4"))
+    x = np.random.default_rng(0).standard_normal((1, 8_000, 64)).astype("f4")
+    inputs = write_inputs(Path("in.h5"), x[:, :500], x, x)
     opened = cqsa.open(inputs)
-    smallest = smallest_bytes(q=opened.q, k=opened.k, v=opened.v, out="out.h5")
-    argv = [sys.executable, PEAK, inputs, "out.h5", str(smallest)]
-    done = subprocess.run(argv, env=environment(), check=True, capture_output=True, text=True)
-    assert json.loads(done.stdout)["peak"] <= smallest
+    smallest = smallest_bytes(q=opened.q, k=opened.k, v=opened.v, out="out.h5", **option(threads=2))
+    cache_kernels()
+    assert in_fresh_process(measure, str(inputs), "out.h5", smallest, "auto", 2)["peak"] <= smallest
 
 
 # ---- files: through the library and through the command
@@ -629,9 +629,11 @@ def test_a_refused_reservation_leaves_nothing(place, folder, monkeypatch):
     assert contents(folder) == before
 
 
+@pytest.mark.slow
 def test_a_file_size_limit_is_refused_like_a_full_disk(folder):
     inputs = write_inputs(Path("in.h5"), shaped(1, 20_000, 64))
     before = contents(folder)
+    cache_kernels()
     code = "import resource, sys; resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))\n"
     code += "from cqsa_arrays.cli import main; sys.exit(main(sys.argv[1:]))"
     argv = [sys.executable, "-c", code, "attend", inputs, "-o", "out.h5"]

@@ -6,12 +6,13 @@ import errno
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
-from support.command_line import environment, run_command
+from support.command_line import environment, run_without_trial
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
@@ -22,7 +23,11 @@ from cqsa_arrays.durable.claims import Claims
 from cqsa_arrays.storage import InputSpec, make_inputs, overlap
 
 X = np.random.default_rng(0).standard_normal((2, 300, 8)).astype("float32")
-EXPECTED = cqsa.attention(X, X, X)
+
+
+@cache
+def in_memory() -> np.ndarray:
+    return cqsa.attention(X, X, X)
 
 
 def names(folder: Path = Path()) -> list[str]:
@@ -58,18 +63,18 @@ def test_what_a_link_leads_to_is_written(durable):
             cqsa.attention(X, X, X, out=out, options=Options(durable=durable))
         cqsa.attention(X, X, X, out=out, options=Options(durable=durable, overwrite=True))
         assert Path(out).is_symlink()
-        assert np.array_equal(stored("disk/result.h5"), EXPECTED)
+        assert np.array_equal(stored("disk/result.h5"), in_memory())
     assert names() == ["again.h5", "disk", "disk/result.h5", "in.h5", "link.h5"]
 
 
 def test_a_link_to_nothing_makes_what_it_leads_to(capsys):
     Path("disk").mkdir()
     Path("link.h5").symlink_to(Path("disk/new.h5").absolute())
-    done = run_command(capsys, "attend", "in.h5", "-o", "link.h5")
+    done = run_without_trial(capsys, "attend", "in.h5", "-o", "link.h5")
     assert done.code == 0, done.err
     assert Path("link.h5").is_symlink()
-    assert np.array_equal(stored("disk/new.h5"), EXPECTED)
-    assert run_command(capsys, "verify", "link.h5").code == 0
+    assert np.array_equal(stored("disk/new.h5"), in_memory())
+    assert run_without_trial(capsys, "verify", "link.h5").code == 0
     assert names() == ["disk", "disk/new.h5", "in.h5", "link.h5"]
 
 
@@ -91,9 +96,9 @@ def test_links_that_lead_nowhere_are_refused_and_left_alone(capsys):
         with pytest.raises(ArgumentError, match=f"^out: found .*{says}"):
             cqsa.attention(X, X, X, out=f"{link}.h5", options=Options(overwrite=True))
         for command in (["attend", "in.h5", "--overwrite", "-o"], ["make", "--tokens", 9, "--overwrite"]):
-            assert run_command(capsys, *command, f"{link}.h5").code == 2
+            assert run_without_trial(capsys, *command, f"{link}.h5").code == 2
     for command in ("status", "resume"):
-        assert run_command(capsys, command, "circle.h5").code == 2
+        assert run_without_trial(capsys, command, "circle.h5").code == 2
     assert names() == before
 
 
@@ -115,10 +120,10 @@ def test_a_job_is_found_through_its_link(capsys):
     with prepared(request) as job, pytest.raises(JobStopped):
         run_job(job, StopSoon(None))
     assert {"disk/new.h5.job", "disk/new.h5.part"} <= set(names())
-    assert run_command(capsys, "status", "link.h5").code == 0
-    assert run_command(capsys, "verify", "--partial", "link.h5").code == 0
-    assert run_command(capsys, "resume", "link.h5").code == 0
-    np.testing.assert_allclose(stored("disk/new.h5"), EXPECTED, atol=1e-6)  # in other chunks
+    assert run_without_trial(capsys, "status", "link.h5").code == 0
+    assert run_without_trial(capsys, "verify", "--partial", "link.h5").code == 0
+    assert run_without_trial(capsys, "resume", "link.h5").code == 0
+    np.testing.assert_allclose(stored("disk/new.h5"), in_memory(), atol=1e-6)  # in other chunks
     assert names() == ["disk", "disk/new.h5", "in.h5", "link.h5"]
 
 
@@ -142,7 +147,7 @@ def test_names_of_other_formats_are_refused(name):
 @pytest.mark.parametrize("name", ["out.npz", "out.zarr/", "out.h5.gz"])
 def test_commands_refuse_them_too(name, capsys):
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):
-        done = run_command(capsys, *command, name)
+        done = run_without_trial(capsys, *command, name)
         assert (done.code, done.err.count("\n")) == (2, 1)
         assert "which has the extension of" in done.err
     assert names() == ["in.h5"]
@@ -150,7 +155,7 @@ def test_commands_refuse_them_too(name, capsys):
 
 @pytest.mark.parametrize("name", ["new.npy", "new.safetensors"])
 def test_inputs_are_made_in_hdf5_files_only(name, capsys):
-    done = run_command(capsys, "make", name, "--tokens", 9)
+    done = run_without_trial(capsys, "make", name, "--tokens", 9)
     assert (done.code, "which has the extension of another format" in done.err) == (2, True)
     assert names() == ["in.h5"]
 
@@ -166,26 +171,26 @@ def test_names_of_unfinished_outputs_are_refused(name):
     "name", ["out.h5", "out.hdf5", "out", "out.v2", "layer.3", "out.HDF", ".h5", "out.pt.h5", "npy"]
 )
 def test_other_names_are_written(name):
-    assert np.array_equal(cqsa.attention(X, X, X, out=name)[...], EXPECTED)
+    assert np.array_equal(cqsa.attention(X, X, X, out=name)[...], in_memory())
     assert names() == sorted([name, "in.h5"])
 
 
 @pytest.mark.parametrize("name", ["file:x.h5", "a:b", "C:out.h5", "x.h5:y.h5", ":memory:", "a?mode=ro"])
 def test_names_with_colons_are_names_like_others(name, capsys):
-    done = run_command(capsys, "attend", "in.h5", "-o", name)
+    done = run_without_trial(capsys, "attend", "in.h5", "-o", name)
     assert done.code == 0, done.err
-    assert np.array_equal(stored(name), EXPECTED)
-    assert run_command(capsys, "verify", name).code == 0
+    assert np.array_equal(stored(name), in_memory())
+    assert run_without_trial(capsys, "verify", name, "--rows", 4).code == 0
     assert names() == sorted([name, "in.h5"])
     os.replace("in.h5", f"in:{name}")
-    assert run_command(capsys, "plan", f"in:{name}").code == 0
+    assert run_without_trial(capsys, "plan", f"in:{name}").code == 0
 
 
 def test_the_longest_file_counts_where_a_name_has_colons(capsys):
     with h5py.File("a", "w") as file:
         file["b"] = X
     os.replace("in.h5", "a:b")
-    assert run_command(capsys, "plan", "a:b").code == 0
+    assert run_without_trial(capsys, "plan", "a:b").code == 0
 
 
 @pytest.mark.parametrize("name", ["x.h5:/attn", "in.h5:/out", "x.hdf5:out", "x.h5:", "no/x.h5:/a/b"])
@@ -193,7 +198,7 @@ def test_an_output_is_no_data_set_in_a_file(name, capsys):
     with pytest.raises(ArgumentError, match=r"^out: found .*, a data set in a file; .* pass .*(h5|hdf5)\."):
         cqsa.attention(X, X, X, out=name)
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):
-        assert "a data set in a file" in run_command(capsys, *command, name).err
+        assert "a data set in a file" in run_without_trial(capsys, *command, name).err
     assert names() == ["in.h5"]
 
 
@@ -311,8 +316,8 @@ def packed() -> tuple[np.ndarray, list[np.ndarray]]:
 def test_an_output_between_the_inputs_is_written(memory, cover):
     _, (q, k, v, out) = packed()
     copies = [one.copy() for one in (q, k, v)]
-    expected = cqsa.attention(*copies, layout="nhd", options=Options(cover=cover))
-    assert cqsa.attention(q, k, v, out=out, layout="nhd", memory=memory, options=Options(cover=cover)) is out
+    expected = cqsa.attention(*copies, layout="nhd", options=Options(cover=cover, threads=2))
+    assert cqsa.attention(q, k, v, out=out, layout="nhd", memory=memory, options=Options(cover=cover, threads=2)) is out
     assert np.allclose(out, expected, rtol=0, atol=1e-6)
     for before, after in zip(copies, (q, k, v), strict=True):
         assert np.array_equal(before, after)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import os
 import pickle
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -13,6 +14,7 @@ from importlib import import_module
 from multiprocessing import get_context
 from pathlib import Path
 from pkgutil import walk_packages
+from unittest import mock
 
 import h5py
 import numpy as np
@@ -76,7 +78,7 @@ def things(folder: Path) -> dict[str, object]:
     )  # fmt: skip
     memory = MemoryReport(budget_bytes=1, planned_bytes=2, peak_bytes=None, score_matrix_bytes=4)
     inputs = [folder / f"in.h5:/{name}" for name in "qkv"]
-    durable = Options(durable=True, lanes=2, overwrite=True)
+    durable = Options(durable=True, lanes=2, overwrite=True, threads=2)
     return {
         "options": Options(host_memory="2GiB", scratch=folder, threads=2),
         "causal": cqsa.causal(-3),
@@ -95,7 +97,7 @@ def things(folder: Path) -> dict[str, object]:
         "demo": DemoReport(
             signal=signal, memory=memory, error=_report(), elapsed_s=1.0, flops=2, plot=None, notice="no plot"
         ),
-        "plan": cqsa.plan(x, x, x, memory="8MiB", causal=True),
+        "plan": cqsa.plan(x, x, x, memory="8MiB", causal=True, options=Options(threads=2)),
         "plan of files": cqsa.plan(*inputs, memory="32MiB", out=folder / "out.h5", options=durable),
         "statistics": cqsa.statistics(x, x, x),
         "statistics of float32": cqsa.statistics(*(x.astype("f4"),) * 3),
@@ -281,7 +283,10 @@ def _joblib() -> Iterator[Call]:
 @contextmanager
 def _distributed() -> Iterator[Call]:
     distributed = pytest.importorskip("distributed")
+    timeouts = {f"distributed.comm.timeouts.{name}": WAIT_S for name in ("connect", "tcp")}
     with (
+        mock.patch.dict(os.environ),  # a nanny sets its workers' variables, such as MALLOC_TRIM_THRESHOLD_, here too
+        import_module("dask").config.set(timeouts),
         distributed.LocalCluster(
             n_workers=1, threads_per_worker=1, host="127.0.0.1", dashboard_address="127.0.0.1:0", silence_logs=50
         ) as cluster,
@@ -290,8 +295,8 @@ def _distributed() -> Iterator[Call]:
         yield lambda function, *arguments: client.submit(function, *arguments, pure=False).result(WAIT_S)
 
 
+# Both ways to start a new interpreter (the executor spawns), and each library that pickles in its own way.
 WAYS = {
-    "spawn": lambda: _pool("spawn"),
     "forkserver": lambda: _pool("forkserver"),
     "executor": _executor,
     "joblib": _joblib,

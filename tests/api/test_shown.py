@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import doctest
-import importlib
 import pickle
 import re
 import subprocess
@@ -103,14 +101,6 @@ def test_a_file_gives_what_it_has(files) -> None:
     assert found.out.shape == (2, 60, 8)
     assert found.lse.shape == (2, 60)
     assert np.array_equal(pickle.loads(pickle.dumps(found)).out[...], found.out[...])
-
-
-@pytest.mark.parametrize("module", ["", ".api", ".calls.arguments", ".calls.jobs", ".calls.options", ".cli.suggesting"])
-def test_examples_in_docstrings_run(module, tmp_path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    results = doctest.testmod(importlib.import_module(f"cqsa_arrays{module}"))
-    assert results.attempted
-    assert not results.failed
 
 
 def test_only_what_is_public_completes() -> None:

@@ -4,9 +4,9 @@ import tempfile
 
 import numpy as np
 import pytest
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.cli import main
 
 X, MEMORY = np.ones((1, 1, 20000, 16), "f4"), "1.5MiB"
 ON_DISK = {"memory": MEMORY, "options": cqsa.Options(cover="cqs", threads=1)}
@@ -31,13 +31,13 @@ def test_calls_in_memory_do_without() -> None:
     assert cqsa.compare(x, x).passed
 
 
-def test_calls_of_files_do_without(tmp_path, monkeypatch) -> None:
+def test_calls_of_files_do_without(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     for command in (
         "make in.h5 --tokens 200 --head-dim 8", "plan in.h5", "info in.h5", "attend in.h5 -o out.h5",
         "verify out.h5", "compare out.h5:/out out.h5:/out",
     ):  # fmt: skip
-        assert main(command.split()) == 0, command
+        assert run_command(capsys, *command.split()).code == 0, command
 
 
 def test_states_that_do_not_fit_say_where_they_would_go() -> None:
