@@ -46,6 +46,7 @@ def refused(capsys: pytest.CaptureFixture[str], says: str) -> None:
         ("mask", f'{{"kind": "causal", "offset": {2**62 + 1}}}'),
         *(("scale", text) for text in ("one", "", [1.0, 2.0])),
     ],
+    ids=lambda value: str(value)[:50],
 )  # fmt: skip
 def test_outputs_that_do_not_name_their_inputs_are_refused(name, value, folder, capsys):
     with h5py.File("out.h5", "r+") as file:
@@ -65,6 +66,7 @@ def test_outputs_of_another_shape_than_their_inputs_give_are_refused(name, folde
     refused(capsys, says)
 
 
+@pytest.mark.slow
 def test_names_that_the_terminal_cannot_show_are_shown_as_escapes(folder):
     with h5py.File("odd.h5", "w") as file:
         file["\x1b[31mred\nblue"] = file["\u00e9"] = X

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 import re
+from importlib import import_module
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
-from support.command_line import Outcome, run_command
+from support.command_line import Outcome, restored_handlers, run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.cli import main, trial
+from cqsa_arrays.cli import main
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.engine import progress
 
@@ -23,7 +24,7 @@ IN_PYTHON = re.compile(r"Options\(|\b[a-z_]+='|\b(memory|out|layout|chunks|devic
 def made(tmp_path_factory) -> Path:
     """A folder with in.h5, its attention out.h5 and the unfinished job of part.h5: nothing here changes them."""
     folder = tmp_path_factory.mktemp("made")
-    with pytest.MonkeyPatch.context() as patched:
+    with pytest.MonkeyPatch.context() as patched, restored_handlers():
         patched.chdir(folder)
         with h5py.File("in.h5", "w") as file:
             file["q"] = file["k"] = file["v"] = np.random.default_rng(0).standard_normal((2, 60, 8)).astype("f4")
@@ -36,7 +37,7 @@ def made(tmp_path_factory) -> Path:
 def command(capsys, monkeypatch, made):
     """``command("info", "in.h5")`` in that folder."""
     monkeypatch.chdir(made)
-    return lambda *words: run_command(capsys, *words)
+    return lambda *words: run_without_trial(capsys, *words)
 
 
 def is_one_line(done: Outcome, name: str) -> bool:
@@ -105,9 +106,10 @@ LINES = {
 }  # fmt: skip
 # Names of files and data sets are tried elsewhere.
 NAMES = ("q", "k", "v", "scratch", "out", "directory", "device")
+PARSER = build_parser()
 VALUED = [
     (name, action.option_strings[-1])
-    for name, parser in build_parser().commands.items()
+    for name, parser in PARSER.commands.items()
     for action in parser.actions
     if action.option_strings and action.nargs != 0 and name in LINES and action.dest not in NAMES
 ]
@@ -115,7 +117,7 @@ VALUED = [
 
 @pytest.mark.parametrize(("name", "option"), VALUED, ids=[" ".join(case) for case in VALUED])
 def test_odd_values_end_in_one_line(name, option, command, monkeypatch) -> None:
-    monkeypatch.setattr(trial, "run_in_child", lambda place, look: None)  # the files are sound
+    monkeypatch.setattr(import_module("cqsa_arrays.cli.main"), "build_parser", lambda: PARSER)  # saves most of the time
     for value in ODD:
         done = command(name, *LINES[name], f"{option}={value}")
         if done.code == 2:

@@ -10,7 +10,7 @@ import subprocess
 import h5py
 import numpy as np
 import pytest
-from support.command_line import run_command
+from support.command_line import run_without_trial
 
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.texts import COMMANDS
@@ -25,7 +25,7 @@ def command(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     with h5py.File("in.h5", "w") as file:
         file["q"] = file["k"] = file["v"] = np.random.default_rng(0).standard_normal((2, 40, 8)).astype("f4")
-    return lambda line: run_command(capsys, *line.split())
+    return lambda line: run_without_trial(capsys, *line.split())
 
 
 # ---- amounts
@@ -49,6 +49,7 @@ def test_counts_are_read(text, number) -> None:
     ["", " ", "x", "nan", "inf", "1.5", "1e-3", "1e400", "1e1e1", "0x10", "1,000", "10_00", "_1", "k", "1kk", "1kB",
      "٣", "²",
      "9" * 5000, "1 k k", "--1", "1e", "1m5"],
+    ids=lambda text: text[:20],
 )  # fmt: skip
 def test_what_is_no_count_is_refused(text) -> None:
     with pytest.raises(ValueError, match="not a whole number"):
@@ -69,7 +70,7 @@ def test_the_command_takes_them(command) -> None:
     assert "/q        1 x 2 x 100 x 64" in command("info made.h5").out
     planned = command("plan made.h5 --memory 1G --host-memory 1Gi --threads 1 --json")
     assert json.loads(planned.out)["budget"]["memory_bytes"] == 1 << 30
-    assert command("attend made.h5 -o out.h5 --memory 64M --dtype half --offset 1k").code == 0
+    assert command("attend made.h5 -o out.h5 --memory 64M --threads 2 --dtype half --offset 1k").code == 0
     assert command("verify out.h5 --rows 0.01k --seed 1e2").code == 0
     with h5py.File("out.h5") as file:
         assert file["out"].dtype == np.float16

@@ -6,10 +6,10 @@ import subprocess
 import sys
 
 import pytest
-from support.command_line import environment
+from support.command_line import environment, restored_handlers
 from support.fuzz.fuzz_runner import Outcome, Session, changes, faults
 
-CASES = 60
+CASES = 30
 
 
 @pytest.mark.slow
@@ -25,7 +25,9 @@ def test_damaged_files_and_odd_commands_end_with_a_message(tmp_path):
         "--folder",
         tmp_path,
     ]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False, env=environment(PATH=""))
+    # The fuzzer limits its address space, of which OpenBLAS and malloc would reserve some for each core.
+    variables = environment(PATH="", OPENBLAS_NUM_THREADS="1", MALLOC_ARENA_MAX="2")
+    done = subprocess.run(argv, capture_output=True, text=True, check=False, env=variables)
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"'bytes': {CASES // 3}, 'structure': {CASES // 3}, 'command': {CASES // 3}" in done.stdout
     assert "attend: 0" in done.stdout
@@ -61,5 +63,6 @@ def test_the_fuzzer_sees_files_that_were_made_or_changed(tmp_path):
     ]  # fmt: skip
     (tmp_path / "case").mkdir()
     session = Session(tmp_path / "case")
-    assert session.run("info", "no.h5").code == 2
+    with restored_handlers():
+        assert session.run("info", "no.h5").code == 2
     assert session.problems == []

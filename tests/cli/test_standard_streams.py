@@ -13,7 +13,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support.command_line import environment, run_command
+from support.command_line import environment, run_without_trial
 
 import cqsa_arrays
 from cqsa_arrays import Options, attention
@@ -63,7 +63,7 @@ def run(capsys, monkeypatch, made):
             for name, stream in streams.items():
                 patch.setattr(sys, name, stream)
             try:
-                return run_command(capsys, *line.split())
+                return run_without_trial(capsys, *line.split())
             finally:
                 for name, stream in streams.items():
                     if stream is None:
@@ -156,6 +156,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no /dev/full here")
 @pytest.mark.parametrize("line", ENDS)
 def test_the_process_ends_as_it_should(line, made):
@@ -163,6 +164,7 @@ def test_the_process_ends_as_it_should(line, made):
     assert shell(redirected, *COMMAND, *line.split(), folder=made).returncode == code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "code"), [("--help", 0), ("info in.h5", 141)])
 def test_nobody_reads_the_output(line, code, made):
     reader, writer = os.pipe()

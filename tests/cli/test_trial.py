@@ -5,14 +5,14 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
-import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import h5py
 import numpy as np
 import pytest
-from support.command_line import environment, run_command
+from support.command_line import run_command
 
 from cqsa_arrays import StorageError
 from cqsa_arrays.cli import trial
@@ -49,26 +49,28 @@ def test_what_a_look_finds_is_left_to_the_caller(look, capfd):
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_a_slow_disk_is_waited_for(monkeypatch):
     monkeypatch.setattr(trial, "CPU_SECONDS", 1)
     trial.run_in_child("x.h5", lambda: time.sleep(1.5))
 
 
-def test_an_interruption_ends_the_child_too(tmp_path):
-    """Ctrl-C while HDF5 is in a loop: the child, which is in the same group, is gone as well."""
-    code = "from cqsa_arrays.cli import trial\n"
-    code += "def loop():\n open('begun', 'w').close()\n while True: pass\n"
-    code += "trial.run_in_child('x.h5', loop)"
-    process = subprocess.Popen(
-        [sys.executable, "-c", code], cwd=tmp_path, env=environment(), start_new_session=True, stderr=subprocess.PIPE
-    )
-    while not (tmp_path / "begun").exists():
-        assert process.poll() is None
-        time.sleep(0.01)
-    os.killpg(process.pid, signal.SIGINT)
-    assert b"KeyboardInterrupt" in process.communicate(timeout=30)[1]
+def test_an_interruption_ends_the_child_too(monkeypatch):
+    """Ctrl-C while HDF5 is in a loop, and the command waits for it."""
+    waitpid, children, codes = os.waitpid, [], []
+
+    def interrupted_once(child: int, options: int) -> None:
+        if not children:
+            children.append(child)
+            signal.raise_signal(signal.SIGINT)
+        codes.append(os.waitstatus_to_exitcode(waitpid(child, options)[1]))
+
+    monkeypatch.setattr(trial, "os", SimpleNamespace(**vars(os) | {"waitpid": interrupted_once}))
+    with pytest.raises(KeyboardInterrupt):
+        trial.run_in_child("x.h5", compute_for_ever)
+    assert codes == [-signal.SIGKILL]
     with pytest.raises(ProcessLookupError):
-        os.killpg(process.pid, 0)
+        os.kill(children[0], 0)
 
 
 @pytest.mark.slow
