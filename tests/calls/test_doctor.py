@@ -10,16 +10,24 @@ import pytest
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import calibration, doctor
+from cqsa_arrays.calls import arguments, calibration, doctor
+from cqsa_arrays.engine.pace import Pace
 
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     """An empty folder for what is measured."""
     monkeypatch.setattr(calibration, "FOLDER", str(tmp_path))
+    monkeypatch.setattr(arguments, "processors", lambda: 2)
     calibration.speeds.cache_clear()
     yield tmp_path
     calibration.speeds.cache_clear()
+
+
+def runs_take(monkeypatch, busy_s: float) -> None:
+    """Let every run report that it has computed for ``busy_s`` seconds."""
+    whole = Pace.whole.fget
+    monkeypatch.setattr(Pace, "whole", property(lambda pace: (whole(pace)[0], busy_s)))
 
 
 def test_a_quick_look_measures_nothing(home, capsys) -> None:
@@ -77,19 +85,20 @@ def test_a_damaged_file_counts_as_none(home) -> None:
 
 @pytest.mark.parametrize("durable", [False, True], ids=["call", "job"])
 def test_a_long_run_corrects_expected_times(home, monkeypatch, tmp_path, durable) -> None:
-    monkeypatch.setattr(calibration, "LEAST_BUSY_S", 0.0)
-    x = np.ones((2, 3000, 64), "f4")
-    cqsa.attention(x, x, x, device="cpu", out=tmp_path / "out.h5", options=cqsa.Options(durable=durable))
-    ((name, share),) = calibration.speeds().items()
-    assert name == calibration.name_of(None, "float32")
-    assert 0 < share < 10
-    calibration.remember({name: 1000 * share})
-    wrong = cqsa.plan(x, x, x, device="cpu").expected_s
-    cqsa.attention(x, x, x, device="cpu", out=tmp_path / "next.h5", options=cqsa.Options(durable=durable))
-    assert cqsa.plan(x, x, x, device="cpu").expected_s > 10 * wrong
+    x, shares = np.ones((2, 3000, 64), "f4"), []
+    for busy_s in (100.0, 10.0):
+        runs_take(monkeypatch, busy_s)
+        cqsa.attention(x, x, x, device="cpu", out=tmp_path / f"{busy_s}.h5", options=cqsa.Options(durable=durable))
+        ((name, share),) = calibration.speeds().items()
+        assert name == calibration.name_of(None, "float32")
+        assert cqsa.plan(x, x, x, device="cpu").expected_s == pytest.approx(busy_s, rel=0.2)
+        shares.append(share)
+    assert shares[1] == pytest.approx(10 * shares[0])
 
 
-def test_a_short_run_says_nothing(home) -> None:
-    x = np.ones((2, 100, 64), "f4")
-    cqsa.attention(x, x, x, device="cpu")
+@pytest.mark.parametrize(("rows", "busy_s"), [(1000, 2.9), (999, 100.0)])
+def test_a_short_run_says_nothing(home, monkeypatch, tmp_path, rows, busy_s) -> None:
+    runs_take(monkeypatch, busy_s)
+    x = np.ones((2, rows, 64), "f4")
+    cqsa.attention(x, x, x, device="cpu", out=tmp_path / "out.h5")
     assert calibration.speeds() == {}

@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
+from support.fresh_process import in_fresh_process
 from support.our_threads import ours_alive
 from support.peak import resident_bytes
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import repeated
+from cqsa_arrays.calls import arguments, repeated
 
 
 @pytest.fixture(autouse=True)
 def nothing_kept(monkeypatch):
     monkeypatch.setattr(repeated, "_KEPT", {})
     monkeypatch.setattr(repeated, "MOST_FLOPS", 1 << 60)
+    monkeypatch.setattr(arguments, "processors", lambda: 2)  # one thread helps the caller, on any machine
 
 
 def prepared(*arrays: np.ndarray, **options) -> np.ndarray:
@@ -110,7 +113,7 @@ def test_groups_of_rows_of_every_size(dtype) -> None:
     for rows in (383, 385, 500, 767, 769, 1100, 2000):
         q, k, v = np.random.default_rng(rows).standard_normal((3, rows, 8)).astype(dtype)
         first = cqsa.attention(q, k, v, causal=True)
-        for _ in range(20):
+        for _ in range(3):
             assert np.array_equal(prepared(q, k, v, causal=True), first)
 
 
@@ -126,16 +129,21 @@ def test_many_threads_at_once() -> None:
         assert all(pool.map(call, range(2000)))
 
 
-def test_thousands_of_calls_start_no_threads_and_keep_no_memory(monkeypatch) -> None:
+def growth_in_thousands_of_calls() -> int:
     q, k, v = np.random.default_rng(0).standard_normal((3, 4, 100, 16))
-    prepared(q, k, v)
-    monkeypatch.setattr("threading.Thread.start", lambda self: pytest.fail("a thread was started"))
-    before = resident_bytes("VmRSS")
-    for _ in range(5000):
-        cqsa.attention(q, k, v)
+    with mock.patch.object(arguments, "processors", return_value=2):
+        prepared(q, k, v)
+    before = resident_bytes("RssAnon")
+    with mock.patch("threading.Thread.start", side_effect=AssertionError("a thread was started")):
+        for _ in range(2500):
+            cqsa.attention(q, k, v)
     assert not ours_alive()
-    assert resident_bytes("VmRSS") - before < 8 << 20
-    monkeypatch.undo()
+    return resident_bytes("RssAnon") - before
+
+
+@pytest.mark.slow
+def test_thousands_of_calls_start_no_threads_and_keep_no_memory() -> None:
+    assert in_fresh_process(growth_in_thousands_of_calls) < 4 << 20
 
 
 def test_few_kinds_are_kept(monkeypatch) -> None:

@@ -7,16 +7,17 @@ import json
 import h5py
 import numpy as np
 import pytest
-from support.command_line import run_command
+from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import calibration, tuning
+from cqsa_arrays.calls import arguments, calibration, tuning
 
 
 @pytest.fixture
 def inputs(tmp_path, monkeypatch):
     monkeypatch.setattr(calibration, "FOLDER", str(tmp_path / "cache"))
     monkeypatch.setattr(calibration, "home_folder", lambda path: [tmp_path / "cache"])
+    monkeypatch.setattr(arguments, "processors", lambda: 2)  # the plans that fit depend on it
     monkeypatch.setattr(tuning, "ENOUGH_S", 0.0)
     calibration._tuned.cache_clear()
     path = tmp_path / "qkv.h5"
@@ -41,7 +42,9 @@ def fastest_is(monkeypatch, wanted: int) -> list:
 
 def test_the_plans_run_and_leave_nothing(inputs, tmp_path, capsys) -> None:
     before = sorted(tmp_path.iterdir())
-    report = json.loads(run_command(capsys, "tune", inputs, "-o", f"{tmp_path}/out.h5", "--memory", "2M", "--json").out)
+    report = json.loads(
+        run_without_trial(capsys, "tune", inputs, "-o", f"{tmp_path}/out.h5", "--memory", "2M", "--json").out
+    )
     assert len(report["tried"]) > 1
     assert all(one["seconds"] > 0 for one in report["tried"])
     assert sum(one["fastest"] for one in report["tried"]) == 1
@@ -51,19 +54,19 @@ def test_the_plans_run_and_leave_nothing(inputs, tmp_path, capsys) -> None:
 def test_later_calls_use_the_fastest(inputs, tmp_path, capsys, monkeypatch) -> None:
     tried = fastest_is(monkeypatch, 2)
     options = inputs, "-o", f"{tmp_path}/out.h5", "--causal", "--memory"
-    usual = json.loads(run_command(capsys, "plan", *options, "2M", "--json").out)
-    said = run_command(capsys, "tune", *options, "2M").out
+    usual = json.loads(run_without_trial(capsys, "plan", *options, "2M", "--json").out)
+    said = run_without_trial(capsys, "tune", *options, "2M").out
     assert "fastest" in said
     assert "kept for problems like this one" in said
-    plan = json.loads(run_command(capsys, "plan", *options, "2M", "--json").out)
+    plan = json.loads(run_without_trial(capsys, "plan", *options, "2M", "--json").out)
     assert "cqsa tune" in plan["reason"]
     chosen = tried[2]
     assert (plan["chosen"]["cover"], plan["chosen"]["query_parts"]) == (chosen.cover, chosen.query_parts)
     assert plan["chosen"] != usual["chosen"]
     others = (*options, "3M"), (*options[:3], "--memory", "2M"), (*options, "2M", "--cover", "cqs")
     for other in others:  # another budget, another mask, and a cover that is asked for
-        assert "cqsa tune" not in run_command(capsys, "plan", *other).out
-    run_command(capsys, "attend", *options, "2M", "--quiet")
+        assert "cqsa tune" not in run_without_trial(capsys, "plan", *other).out
+    run_without_trial(capsys, "attend", *options, "2M", "--quiet")
     q, k, v = (cqsa.open(inputs)[name][...] for name in "qkv")
     np.testing.assert_allclose(
         cqsa.open(f"{tmp_path}/out.h5")["out"][...], cqsa.attention(q, k, v, causal=True), atol=1e-6
@@ -72,21 +75,21 @@ def test_later_calls_use_the_fastest(inputs, tmp_path, capsys, monkeypatch) -> N
 
 def test_a_job_that_was_begun_keeps_its_plan(inputs, tmp_path, capsys, monkeypatch) -> None:
     options = inputs, "-o", f"{tmp_path}/out.h5", "--memory", "2M"
-    assert run_command(capsys, "attend", *options, "--lanes", "4", "--max-time", "0s").code == 3
+    assert run_without_trial(capsys, "attend", *options, "--lanes", "4", "--max-time", "0s").code == 3
     fastest_is(monkeypatch, 1)
-    run_command(capsys, "tune", *options)
-    assert "cqsa tune" not in run_command(capsys, "plan", *options).out
-    assert run_command(capsys, "attend", *options, "--lanes", "4").code == 0
+    run_without_trial(capsys, "tune", *options)
+    assert "cqsa tune" not in run_without_trial(capsys, "plan", *options).out
+    assert run_without_trial(capsys, "attend", *options, "--lanes", "4").code == 0
 
 
 def test_a_small_gain_changes_nothing(inputs, capsys, monkeypatch) -> None:
     monkeypatch.setattr(tuning, "seconds_of", lambda job, plans: [1.0, *[0.98] * (len(plans) - 1)])
-    said = run_command(capsys, "tune", inputs, "--memory", "2M").out
+    said = run_without_trial(capsys, "tune", inputs, "--memory", "2M").out
     assert "the usual plan stays" in said
 
 
 def test_damaged_or_unwritable_folders(inputs, tmp_path, capsys, monkeypatch) -> None:
     fastest_is(monkeypatch, 1)
     monkeypatch.setattr(calibration, "home_folder", lambda path: [])
-    assert "not kept" in run_command(capsys, "tune", inputs, "--memory", "2M").out
-    assert "cqsa tune" not in run_command(capsys, "plan", inputs, "--memory", "2M").out
+    assert "not kept" in run_without_trial(capsys, "tune", inputs, "--memory", "2M").out
+    assert "cqsa tune" not in run_without_trial(capsys, "plan", inputs, "--memory", "2M").out

@@ -75,6 +75,7 @@ def test_each_signature_is_kept_for_itself(process) -> None:
     assert process.call(REAL, 1.25) == (2.5, True)
 
 
+@pytest.mark.slow
 def test_a_slow_disk_is_no_compilation(process, caplog, monkeypatch) -> None:
     """On a busy machine loading takes longer than any time that could be named."""
     process.call()
@@ -183,6 +184,7 @@ def run_child(code: str, folder: Path, **environment: str) -> subprocess.Complet
     return subprocess.run(command, cwd=folder, env=everything, capture_output=True, text=True, timeout=120, check=False)
 
 
+@pytest.mark.slow
 def test_processes_that_begin_at_the_same_time_share_an_empty_cache(process) -> None:
     found = run_child(COLD, process.module.parent, NUMBA_CACHE_DIR=str(process.folder / "cache"))
     assert found.returncode == 0, found.stderr
@@ -223,6 +225,7 @@ sys.exit(code)
 """
 
 
+@pytest.mark.slow
 def test_numba_that_is_told_to_compile_nothing_is_named(tmp_path) -> None:
     found = run_child(UNCOMPILED, tmp_path, NUMBA_DISABLE_JIT="1")
     message = (

@@ -10,7 +10,7 @@ import pytest
 import cqsa_arrays
 
 BEGIN = """
-import faulthandler, os, sys, threading, time
+import faulthandler, os, queue, sys, threading, time
 import numpy as np
 import cqsa_arrays as cqsa
 
@@ -37,6 +37,30 @@ def with_held(*locks):
     threading.Thread(target=hold, daemon=True).start()
     assert held.wait(60)
 
+forking = threading.Event()
+
+def until_a_fork():
+    '''Return a function that waits until a fork begins. The handler that is registered last is called first.'''
+    os.register_at_fork(before=forking.set)
+    return forking.wait
+
+def paused(work, function, pause=threading.Event().wait):
+    '''Start ``work`` in another thread, and return when that enters ``function``. It calls ``pause`` there.'''
+    arrived = queue.SimpleQueue()
+    def watch(frame, event, argument):
+        if event == "call" and frame.f_code.co_qualname == function:
+            sys.setprofile(None)
+            arrived.put(True)
+            pause()
+    def watched():
+        sys.setprofile(watch)
+        try:
+            work()
+        finally:
+            arrived.put(False)
+    threading.Thread(target=watched, daemon=True).start()
+    assert arrived.get(), f"{function} was not called"
+
 x = np.random.default_rng(0).standard_normal((2, 300, 16)).astype("f4")
 """
 
@@ -51,9 +75,7 @@ def run(code: str, folder: Path) -> list[str]:
         f"{BEGIN}{code}\nsys.stdout.flush()\nos._exit(0)",
     ]
     environment = {**os.environ, "PYTHONPATH": str(Path(cqsa_arrays.__file__).parents[1])}
-    found = subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600, check=False
-    )
+    found = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert found.returncode == 0, found.stderr
     return found.stdout.splitlines()
 
@@ -81,7 +103,7 @@ print(codes)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_children_of_a_process_that_computes_compute(tmp_path) -> None:
     assert run(CALLS + COMPUTING, tmp_path) == ["{0}"]
 
@@ -107,7 +129,9 @@ def right():
         and cqsa.verify("out.h5", rows=10).passed
         and cqsa.compare(written[...], expected).passed
     )
+"""
 
+USING_FILES = """
 threading.Thread(target=lambda: [right() for _ in range(10**6)], daemon=True).start()
 codes = set()
 for number in range(12):
@@ -117,9 +141,21 @@ print(codes)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_children_read_write_verify_and_compare_files(tmp_path) -> None:
-    assert run(FILES, tmp_path) == ["{0}"]
+    assert run(FILES + USING_FILES, tmp_path) == ["{0}"]
+
+
+IN_FILES = """
+for function in ("Batch.wait", "RawFile.read_into", "opened_inputs"):
+    paused(right, function)
+print(in_child(right))
+"""
+
+
+@pytest.mark.slow
+def test_a_child_uses_files_that_other_threads_were_using(tmp_path) -> None:
+    assert run(FILES + IN_FILES, tmp_path) == ["0"]
 
 
 HELD = """
@@ -140,6 +176,7 @@ print(in_child(everything), everything())
 """
 
 
+@pytest.mark.slow
 def test_no_lock_of_numba_llvm_or_tqdm_is_taken_by_a_call(tmp_path) -> None:
     """Once the kernels are loaded."""
     assert run(CALLS + HELD, tmp_path) == ["0 True"]
@@ -158,6 +195,7 @@ print(in_child(lambda: right() and cqsa.attention(x, x, x, options=silent) is no
 """
 
 
+@pytest.mark.slow
 def test_locks_of_ours_are_new_in_the_child_or_there_are_none(tmp_path) -> None:
     assert run(CALLS + OURS, tmp_path) == ["0", "0"]
 
@@ -168,8 +206,6 @@ from cqsa_arrays.storage.rawfile import RawFile
 with h5py.File("in.h5", "w") as file:
     for name in "qkv":
         file[name] = x[None]
-opened = cqsa.open("in.h5")
-expected = cqsa.attention(opened.q, opened.k, opened.v)
 raw = RawFile("in.h5", "in.h5")
 with_held(raw._lock)
 found = np.empty(8, "u1")
@@ -184,11 +220,10 @@ def test_a_file_that_another_thread_reads_is_read_by_the_child(tmp_path) -> None
 IMPORTING = """
 import pathlib
 from cqsa_arrays.system.forks import preload
-pathlib.Path("tqdm.py").write_text("import time; time.sleep(1); value = 7")
+pathlib.Path("tqdm.py").write_text("def half_way(): return 7\\nvalue = half_way()")
 sys.path.insert(0, os.getcwd())
-threading.Thread(target=preload, args=("tqdm",)).start()
-while "tqdm" not in sys.modules:
-    time.sleep(0.001)
+sys.setswitchinterval(1000)  # the other thread goes on only if the fork waits
+paused(lambda: preload("tqdm"), "half_way", until_a_fork())
 print(in_child(lambda: __import__("tqdm").value == 7))
 """
 
@@ -204,7 +239,9 @@ y = np.zeros_like(x)
 
 def work():
     return np.allclose(cqsa.attention(y, y, x), expected, atol=1e-6)
+"""
 
+AT_ANY_MOMENT = """
 codes = []
 for delay_s in (0.0, 0.01, 0.03):
     threading.Thread(target=work).start()
@@ -214,18 +251,31 @@ print(codes)
 """
 
 
+@pytest.mark.campaign
 def test_a_process_may_fork_while_another_thread_makes_the_first_call(tmp_path) -> None:
-    assert run(FIRST, tmp_path) == ["[0, 0, 0]"]
+    assert run(FIRST + AT_ANY_MOMENT, tmp_path) == ["[0, 0, 0]"]
+
+
+IN_THE_LOADER = """
+paused(work, "entry_point", until_a_fork())
+print(in_child(work))
+"""
+
+
+@pytest.mark.slow
+def test_a_process_may_fork_while_the_first_call_loads_its_kernel(tmp_path) -> None:
+    assert run(FIRST + IN_THE_LOADER, tmp_path) == ["0"]
 
 
 LOADING = """
 from cqsa_arrays.system import forks
-begun, loaded = threading.Event(), []
+begun, loaded, pause = threading.Event(), [], until_a_fork()
+sys.setswitchinterval(1000)  # the other thread goes on only if the fork waits
 
 @forks.once
 def load(name):
     begun.set()
-    time.sleep(1)
+    pause()
     loaded.append(name)
     return name
 
@@ -245,7 +295,9 @@ def test_a_process_forks_when_what_another_thread_loads_is_loaded(tmp_path) -> N
 POOL = """
 import concurrent.futures, multiprocessing
 expected = cqsa.attention(x, x, x)
-threading.Thread(target=lambda: [cqsa.attention(x, x, x) for _ in range(10**6)], daemon=True).start()
+paused(lambda: cqsa.attention(x, x, x), "Batch.wait")  # a planned call
+cqsa.attention(x, x, x)
+paused(lambda: cqsa.attention(x, x, x), "give_back")  # a prepared one, which has the helping threads
 
 def work(number):
     return bool((cqsa.attention(x, x, x) == expected).all())
@@ -257,5 +309,6 @@ with concurrent.futures.ProcessPoolExecutor(2, multiprocessing.get_context("fork
 """
 
 
+@pytest.mark.slow
 def test_pools_of_processes_that_fork_compute(tmp_path) -> None:
     assert run(POOL, tmp_path) == ["True", "True"]

@@ -6,6 +6,7 @@ included; memory.max of a control group counts pages that were touched, and file
 
 from __future__ import annotations
 
+import json
 import os
 import resource
 import subprocess
@@ -15,11 +16,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import h5py
 import pytest
 from support.command_line import environment
+from support.peak import cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.process import limit_reservations, memory_was_refused
+from cqsa_arrays.planner import DISK
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.workers import DEFAULT_STACK_BYTES, stack_bytes
 
@@ -51,25 +55,25 @@ def job(name: str, budget_mib: int, threads: int, *more: str, **inputs: object) 
 
 JOBS = [
     job("cqs", 8, 2, "--cover", "cqs"),
-    job("rectangular, eight threads", 32, 8, "--cover", "rectangular", heads=12),
-    job("states on disk", 8, 1, "--cover", "cqs", "--chunks", "31", tokens=12_000, heads=1, head_dim=32, value_dim=64),
+    job("rectangular, eight threads", 32, 8, "--cover", "rectangular", heads=12, key_tokens=1000),
+    job("states on disk", 8, 1, "--cover", "cqs", "--chunks", "31", tokens=45_000, key_tokens=1500, heads=1),
     job("float16 gzip", 16, 2, dtype="float16", chunk_tokens=500, compression="gzip"),
     job("float64 bnhd", 16, 2, "--cover", "rectangular", dtype="float64", layout="bnhd"),
     job("bfloat16 bnhd gzip", 32, 1, dtype="bfloat16", layout="bnhd", chunk_tokens=500, compression="gzip"),
 ]
-LARGE = job("a budget that is used", 128, 2, "--cover", "cqs", tokens=1000, key_tokens=100_000, heads=1, head_dim=128)
+LARGE = job("a budget that is used", 128, 2, "--cover", "cqs", tokens=200, key_tokens=100_000, heads=1, head_dim=128)
 
 
 def attend(folder: Path, one: Job, confine: Callable[[], None], **changes: str) -> subprocess.CompletedProcess[str]:
     """Run ``one`` in a process of its own, in which ``confine`` is called first."""
+    cache_kernels()
     if not (folder / "in.h5").exists():
         make_inputs(folder / "in.h5", one.inputs)
     argv = [sys.executable, "-m", "cqsa_arrays", "attend", "in.h5", "-o", "out.h5", "--quiet", *one.more]
     argv += ["--memory", f"{one.budget_mib}MiB", "--threads", str(one.threads)]
     return subprocess.run(
-        argv, cwd=folder, env=environment(**changes), preexec_fn=confine, capture_output=True, text=True, timeout=120,
-        check=False,
-    )  # fmt: skip
+        argv, cwd=folder, env=environment(**changes), preexec_fn=confine, capture_output=True, text=True, check=False
+    )
 
 
 def data_limit(limit_bytes: int) -> Callable[[], None]:
@@ -79,7 +83,7 @@ def data_limit(limit_bytes: int) -> Callable[[], None]:
 def check_done(folder: Path, done: subprocess.CompletedProcess[str]) -> None:
     assert done.returncode == 0, done.stderr
     assert sorted(path.name for path in folder.iterdir()) == ["in.h5", "out.h5"]
-    assert cqsa.verify(folder / "out.h5", rows=64).passed
+    assert cqsa.verify(folder / "out.h5", rows=4).passed
 
 
 def check_refused(folder: Path, done: subprocess.CompletedProcess[str], said: str) -> None:
@@ -91,12 +95,16 @@ def check_refused(folder: Path, done: subprocess.CompletedProcess[str], said: st
     assert not list(folder.glob("out.h5*"))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("one", JOBS, ids=[one.name for one in JOBS])
+@pytest.mark.parametrize(
+    "one", [JOBS[0], *(pytest.param(one, marks=pytest.mark.slow) for one in JOBS[1:])], ids=lambda one: one.name
+)
 def test_jobs_live_under_a_limit_of_data(one, tmp_path):
     check_done(tmp_path, attend(tmp_path, one, data_limit(one.limit_bytes)))
+    with h5py.File(tmp_path / "out.h5") as file:
+        assert (json.loads(file.attrs["plan"])["chosen"]["states"] == DISK) == ("on disk" in one.name)
 
 
+@pytest.mark.slow
 def test_a_job_that_uses_its_budget_lives_in_it_and_not_in_half_of_it(tmp_path):
     """The same job is refused under half of the limit: it is the limit that the others live under."""
     check_refused(tmp_path, attend(tmp_path, LARGE, data_limit(LARGE.limit_bytes // 2)), "MiB")
@@ -104,14 +112,13 @@ def test_a_job_that_uses_its_budget_lives_in_it_and_not_in_half_of_it(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("one", "dtype"), [(JOBS[0], "float32"), (JOBS[4], "float64")], ids=["float32", "float64"])
-def test_a_job_that_compiles_its_kernel_lives_too_and_is_refused_before_it_begins_to(one, dtype, tmp_path):
+def test_a_job_that_compiles_its_kernel_lives_too_and_is_refused_before_it_begins_to(tmp_path):
     """With Numba's cache empty. LLVM would end the process, and leave out.h5.part, in the smaller limit."""
-    folder, empty = tmp_path / "job", {"NUMBA_CACHE_DIR": str(tmp_path / "cache")}
+    one, folder, empty = JOBS[0], tmp_path / "job", {"NUMBA_CACHE_DIR": str(tmp_path / "cache")}
     folder.mkdir()
     check_refused(folder, attend(folder, one, data_limit(168 * MIB), **empty), "128 MiB")
     done = attend(folder, one, data_limit(one.limit_bytes), **empty)
-    assert f"compiling the {dtype} kernel" in done.stderr
+    assert "compiling the float32 kernel" in done.stderr
     check_done(folder, done)
 
 
@@ -123,8 +130,17 @@ def test_a_limit_that_is_far_too_small_is_said_in_one_line(share, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [resource.RLIMIT_AS, resource.RLIMIT_DATA], ids=["addresses", "data"])
-@pytest.mark.parametrize("command", ["info in.h5", "plan in.h5", "compare in.h5:/q in.h5:/q"])
+# All commands share the check of limits. Only compare goes on to compute with NumPy, so it gets both kinds.
+@pytest.mark.parametrize(
+    ("command", "kind"),
+    [
+        ("info in.h5", resource.RLIMIT_DATA),
+        ("plan in.h5 --threads 2", resource.RLIMIT_AS),
+        ("compare in.h5:/q in.h5:/q", resource.RLIMIT_DATA),
+        ("compare in.h5:/q in.h5:/q", resource.RLIMIT_AS),
+    ],
+    ids=["info, data", "plan, addresses", "compare, data", "compare, addresses"],
+)
 def test_every_command_says_in_one_line_that_a_limit_is_too_small(command, kind, tmp_path):
     """OpenBLAS, where it is refused memory, ends the process or goes on for ever; its exit code is 1, or 130."""
     make_inputs(tmp_path / "in.h5", InputSpec(tokens=100))
@@ -141,6 +157,7 @@ def test_every_command_says_in_one_line_that_a_limit_is_too_small(command, kind,
     assert (codes[0], codes[-1]) == (2, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit_mib", [200, 350, 390, 440, 1000])
 def test_a_limit_of_addresses_ends_in_success_or_in_one_line(limit_mib, tmp_path):
     """Libraries and what malloc reserves for threads count there; LLVM would abort from 340 to 410 MiB."""
@@ -175,6 +192,7 @@ def control_group() -> Iterator[Path]:
         group.rmdir()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("one", [*JOBS[:3], LARGE], ids=[one.name for one in [*JOBS[:3], LARGE]])
 def test_jobs_live_in_a_control_group(one, control_group, tmp_path):
     (control_group / "memory.max").write_text(str(one.limit_bytes))

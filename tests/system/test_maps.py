@@ -1,15 +1,13 @@
 """Buffers: zeroed, in pages of their own, and gone when they are dropped."""
 
-import json
 import mmap
-import subprocess
-import sys
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
+from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.system.maps import allocate
 
@@ -59,33 +57,29 @@ def test_more_than_there_is_is_an_error() -> None:
         allocate(1 << 50, "float64")
 
 
-MEASURE = """
-import json
-import numpy as np
-from cqsa_arrays.system.maps import allocate
-
 def resident():
-    with open("/proc/self/status") as status:
-        return next(int(line.split()[1]) for line in status if line.startswith("VmRSS")) << 10
+    # Exact, unlike VmRSS, and without the pages of libraries, which the system may take back at any time.
+    with open("/proc/self/smaps_rollup") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("Anonymous")) << 10
 
-allocate(1000, "float32")[...] = 1
-start = resident()
-buffers = [allocate((3, 1 << 20), "float32") for _ in range(4)]
-untouched = resident() - start
-for buffer in buffers:
-    buffer[...] = 1
-full = resident() - start
-small = [bytearray(100) for _ in range(1000)]  # what would sit on top of them in a heap
-del buffers[1:], buffer
-left = resident() - start
-del buffers
-print(json.dumps({"untouched": untouched, "full": full, "left": left, "end": resident() - start}))
-"""
+
+def resident_at_each_step() -> dict[str, int]:
+    allocate(1000, "float32")[...] = 1
+    start = resident()
+    buffers = [allocate((3, 1 << 20), "float32") for _ in range(4)]
+    untouched = resident() - start
+    for buffer in buffers:
+        buffer[...] = 1
+    full = resident() - start
+    _small = [bytearray(100) for _ in range(1000)]  # what would sit on top of them in a heap
+    del buffers[1:], buffer
+    left = resident() - start
+    del buffers
+    return {"untouched": untouched, "full": full, "left": left, "end": resident() - start}
 
 
 def test_memory_is_taken_when_touched_and_goes_back_when_dropped() -> None:
-    command = [sys.executable, "-c", MEASURE]
-    found = json.loads(subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout)
+    found = in_fresh_process(resident_at_each_step)
     size, slack = 12 << 20, 1 << 20
     assert found["untouched"] <= slack
     assert 4 * size <= found["full"] <= 4 * size + slack

@@ -5,13 +5,12 @@ from __future__ import annotations
 import resource
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
 from support.command_line import environment
+from support.peak import cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.system import limits
@@ -124,27 +123,19 @@ def test_without_a_limit_it_is_the_memory_of_the_machine(case, pretend):
     assert limits.machine_bytes() == limits.os.sysconf("SC_PHYS_PAGES") * limits.os.sysconf("SC_PAGE_SIZE")
 
 
-@contextmanager
-def limited(kind: int, size_bytes: int) -> Iterator[None]:
-    before = resource.getrlimit(kind)
-    resource.setrlimit(kind, (size_bytes, before[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(kind, before)
-
-
 @pytest.mark.parametrize(("kind", "field"), [(resource.RLIMIT_AS, "VmSize"), (resource.RLIMIT_DATA, "VmData")])
-def test_what_ulimit_leaves_is_the_room(kind, field):
+def test_what_ulimit_leaves_is_the_room(kind, field, pretend, monkeypatch):
+    pretend("", [], {})
+    used_mib = {"VmSize": 900, "VmData": 300}
+    (limits.PROCESS / "status").write_text("".join(f"{name}:\t{mib << 10:8} kB\n" for name, mib in used_mib.items()))
+    ulimits = {}
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (ulimits.get(kind, resource.RLIM_INFINITY),) * 2)
     assert limits.room_bytes() is None
-    lines = Path("/proc/self/status").read_text().splitlines()
-    used = next(int(line.split()[1]) << 10 for line in lines if line.startswith(field))
-    limit = used + 800 * MIB
-    with limited(kind, limit):
-        room = limits.room_bytes()
-        x = np.zeros((1, 100, 8), "f4")
-        budget = cqsa.plan(x, x, x, device="cpu").budget
-    assert 800 * MIB - limit // 16 - MIB <= room <= 800 * MIB
+    limit = ulimits[kind] = (used_mib[field] + 800) * MIB
+    room = limits.room_bytes()
+    x = np.zeros((1, 100, 8), "f4")
+    budget = cqsa.plan(x, x, x, device="cpu").budget
+    assert 800 * MIB - limit // 16 < room <= 800 * MIB
     assert room % (limit // 16) == 0
     assert budget.memory_bytes == room // 2
     assert budget.origin.startswith("half of what ulimit leaves, ")
@@ -157,7 +148,7 @@ limit = int(sys.argv[1]) << 20
 resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 x = np.ones((1, 100, 8), "f4")
 try:
-    cqsa.attention(x, x, x, device="cpu", memory="8MiB")
+    cqsa.attention(x, x, x, device="cpu", memory="8MiB", options=cqsa.Options(threads=2))
 except (MemoryError, ImportError) as error:
     print(type(error).__name__, error)
 """
@@ -166,6 +157,7 @@ except (MemoryError, ImportError) as error:
 @pytest.mark.slow
 def test_a_call_under_a_limit_of_addresses_raises_an_error_and_does_not_end_the_process():
     """LLVM would abort: it is not begun where it might."""
+    cache_kernels()
     said = []
     for mib in range(300, 520, 50):
         argv = [sys.executable, "-c", CALL, str(mib)]

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import threading
+from concurrent.futures import FIRST_EXCEPTION, wait
 from contextlib import closing
 from pathlib import Path
 
@@ -16,11 +17,16 @@ import cqsa_arrays
 from cqsa_arrays.system import workers as workers_module
 from cqsa_arrays.system.workers import Pool, Workers, reusable_workers
 
-LONG_S = 30  # only ever waited for by a test that fails
+LONG_S = 120  # only ever waited for by a test that fails
 
 
 def alive(name: str) -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name.startswith(f"cqsa-{name}")]
+
+
+def set_when_waited_for(event: threading.Event, monkeypatch) -> None:
+    """Set ``event`` when a batch next waits for its threads."""
+    monkeypatch.setattr(workers_module, "wait", lambda futures: (event.set(), wait(futures))[1])
 
 
 @given(st.integers(1, 5), st.integers(0, 50))
@@ -75,16 +81,17 @@ def test_an_error_is_raised_and_no_further_item_is_begun(error, threads) -> None
         with lock:
             begun.append(item)
         if item == 0:
-            failed.set()
             raise error
         failed.wait(LONG_S)
 
     with closing(Workers(threads, "error")) as workers:
+        batch = workers.start(range(10_000), work)
+        wait(batch.futures, return_when=FIRST_EXCEPTION)
+        failed.set()
         with pytest.raises(type(error)) as raised:
-            workers.run(range(10_000), work)
+            batch.wait()
         assert raised.value is error
-        # Those that the other threads had in hand, and what they took before the list was emptied.
-        assert len(begun) < 10_000
+        assert len(begun) <= threads  # those that the threads had in hand
         assert threads > 1 or begun == [0]
         done = []
         workers.run(range(20), done.append)
@@ -124,41 +131,40 @@ def test_one_of_several_errors_is_raised() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_batch_that_is_dropped_begins_nothing_more_and_raises_nothing(fails) -> None:
-    begun, go_on = [], threading.Event()
+def test_a_batch_that_is_dropped_begins_nothing_more_and_raises_nothing(fails, monkeypatch) -> None:
+    begun, at_work, go_on = [], threading.Event(), threading.Event()
 
     def work(item: int) -> None:
         begun.append(item)
+        at_work.set()
         go_on.wait(LONG_S)
         if fails:
             raise ValueError
 
     with closing(Workers(1, "dropped")) as workers:
         batch = workers.start(range(100), work)
-        while not begun:
-            pass
-        threading.Timer(0.05, go_on.set).start()
+        assert at_work.wait(LONG_S)
+        set_when_waited_for(go_on, monkeypatch)
         batch.drop()
     assert begun == [0]
 
 
 def test_an_interruption_while_a_batch_is_dropped_leaves_no_thread_at_work(monkeypatch) -> None:
-    begun, ended, go_on = [], [], threading.Event()
+    begun, ended, at_work, go_on = [], [], threading.Event(), threading.Event()
 
     def work(item: int) -> None:
         begun.append(item)
+        at_work.set()
         go_on.wait(LONG_S)
         ended.append(item)
 
     def interrupted(futures):
-        monkeypatch.undo()
-        threading.Timer(0.05, go_on.set).start()
+        set_when_waited_for(go_on, monkeypatch)
         raise KeyboardInterrupt
 
     with closing(Workers(1, "dropped")) as workers:
         batch = workers.start(range(100), work)
-        while not begun:
-            pass
+        assert at_work.wait(LONG_S)
         monkeypatch.setattr("cqsa_arrays.system.workers.wait", interrupted)
         with pytest.raises(KeyboardInterrupt):
             batch.drop()
@@ -202,20 +208,20 @@ def test_nothing_follows_a_batch_that_fails() -> None:
 
 
 def test_batches_are_begun_in_the_order_of_their_calls() -> None:
-    begun, go_on = [], threading.Event()
+    begun, go_on, turns = [], threading.Event(), threading.Barrier(2)
+
+    def work(batch: int) -> None:
+        begun.append(batch)
+        go_on.wait(LONG_S)
+        turns.wait(LONG_S)  # neither thread overtakes the other
+
     with closing(Workers(2, "order")) as workers:
-        batches = [
-            workers.start([(batch, item) for item in range(20)], lambda item: (begun.append(item), go_on.wait(LONG_S)))
-            for batch in range(3)
-        ]
+        batches = [workers.start([batch] * 20, work) for batch in range(3)]
         assert not any(batch.over for batch in batches)
         go_on.set()
         for batch in batches:
             batch.wait()
-    firsts = [begun.index((batch, 0)) for batch in range(3)]
-    assert firsts == sorted(firsts)
-    assert firsts[1] >= 18
-    assert firsts[2] >= 38
+    assert begun == [0] * 20 + [1] * 20 + [2] * 20
 
 
 @pytest.fixture
@@ -248,15 +254,15 @@ def test_kept_threads_work_for_the_next_who_asks() -> None:
 
 
 FORKED = """
-import os, time
+import os, threading
 from cqsa_arrays.system.workers import reusable_workers
 
 def run():
+    both = threading.Barrier(2)
     with reusable_workers(2, "kept") as workers:
-        workers.run(range(4), lambda item: time.sleep(0.02))
+        workers.run(range(4), lambda item: both.wait())
 
 run()
-time.sleep(0.1)
 if (child := os.fork()) == 0:
     run()
     os._exit(0)
@@ -289,6 +295,8 @@ from cqsa_arrays.system.workers import Workers
 
 begun, ended, lock = [], [], threading.Lock()
 main = threading.main_thread().ident
+sys.setswitchinterval(1000)  # other threads see the main one only where it blocks
+batch = None
 
 def main_waits():
     frame = sys._current_frames()[main]
@@ -305,14 +313,16 @@ def work(item):
         while not main_waits():
             time.sleep(0.001)
         signal.pthread_kill(main, signal.SIGINT)
-    time.sleep(0.02)
+    while batch is None or batch.waiting:
+        time.sleep(0.001)
     ended.append(item)
 
 with closing(Workers({threads}, "interrupted")) as workers:
     try:
-        workers.run(range(1000), work)
+        batch = workers.start(range(1000), work)
+        batch.wait()
     except KeyboardInterrupt:
-        print("interrupted", len(begun) == len(ended), len(begun) < 500)
+        print("interrupted", len(begun) == len(ended), len(begun) <= {threads})
     done = []
     workers.run(range(10), done.append)
     print(sorted(done) == list(range(10)))
@@ -328,8 +338,9 @@ def test_an_interruption_of_the_main_thread_lets_items_in_hand_end_and_begins_no
     assert found.stdout.splitlines() == ["interrupted True True", "True", "['MainThread']"]
 
 
-def test_so_does_one_that_comes_while_the_threads_are_begun() -> None:
-    workers, begun = Workers(2, "begun"), []
+def test_so_does_one_that_comes_while_the_threads_are_begun(monkeypatch) -> None:
+    workers, begun, go_on = Workers(2, "begun"), [], threading.Event()
+    set_when_waited_for(go_on, monkeypatch)
     submit = workers._pool.submit
 
     def interrupted(*call) -> None:
@@ -338,12 +349,12 @@ def test_so_does_one_that_comes_while_the_threads_are_begun() -> None:
 
     def work(item: int) -> None:
         begun.append(item)
-        threading.Event().wait(0.005)
+        go_on.wait(LONG_S)
 
     workers._pool.submit = interrupted
     with closing(workers), pytest.raises(KeyboardInterrupt):
         workers.run(range(200), work)
-    assert len(begun) < 200
+    assert len(begun) <= 1
 
 
 RUN_INTERRUPTED = """
@@ -362,13 +373,14 @@ class Interrupting:
     def close(self): pass
 
 job.ProgressBar = Interrupting
+sys.setswitchinterval(1000)  # the interrupt arrives where the main thread blocks
 x = np.ones((1, 4, 3000, 16), "float32")
 folder = sys.argv[1]
 try:
     cqsa.attention(x, x, x, out=os.path.join(folder, "out.h5"), options=cqsa.Options(progress=True, threads=2))
 except KeyboardInterrupt:
     print("interrupted")
-until = time.monotonic() + 30  # a thread that was being begun ends on its own
+until = time.monotonic() + 60  # a thread that was being begun ends on its own
 while (left := [t.name for t in threading.enumerate() if t.name.startswith("cqsa")]) and time.monotonic() < until:
     time.sleep(0.01)
 print(left, os.listdir(folder))
@@ -378,7 +390,7 @@ print(left, os.listdir(folder))
 @pytest.mark.slow
 def test_an_interrupted_call_leaves_no_thread_and_no_file(tmp_path) -> None:
     command = [sys.executable, "-c", RUN_INTERRUPTED, str(tmp_path)]
-    found = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    found = subprocess.run(command, capture_output=True, text=True, check=False)
     assert found.stderr == ""
     assert found.stdout.splitlines() == ["interrupted", "[] []"]
 
@@ -421,9 +433,7 @@ def test_calls_are_answered_when_the_main_thread_has_ended(thread, tmp_path) -> 
     """An executor of the standard library takes nothing any more; Python 3.12 begins no thread in an exit handler."""
     command = [sys.executable, "-c", AT_THE_END, *thread]
     environment = {**os.environ, "PYTHONPATH": str(Path(cqsa_arrays.__file__).parents[1])}
-    found = subprocess.run(
-        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=240, check=False
-    )
+    found = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert found.stderr == ""
     assert found.stdout.splitlines() == [*(["behind True"] if thread else []), "at exit True"]
 
