@@ -39,8 +39,9 @@ def shown(folder: str) -> dict[str, object]:
     """Everything that the public functions give, by what a short text of it must have."""
     x = np.ones((2, 60, 8), "float32")
     opened = cqsa.open(f"{folder}/kv.h5")
+    plan = cqsa.plan(x, x, x, device="cpu", options=Options(threads=2))
     return {
-        "<Plan [0-9a-f]{16}: cqs on cpu, .*MiB of .*, about .* s>": cqsa.plan(x, x, x, device="cpu"),
+        "<Plan [0-9a-f]{16}: cqs on cpu, .*MiB of .*, about .* s>": plan,
         r"<BlockStatistics of numpy: rows \(2, 60\), Dv 8, float32>": cqsa.statistics(x, x, x, device="cpu"),
         r"<DiskArray .*kv.h5:/k hnd\(2, 60, 8\) float32, memory-mapped>": opened.k,
         r"<OpenedFile .*kv.h5: k hnd\(2, 60, 8\) float32, v hnd\(2, 60, 8\) float32>": opened,
