@@ -259,5 +259,6 @@ def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], bloc
             position = run.position + tokens.start * rows.row_bytes
             if contiguous:
                 file.write_from(stored, position)
-                continue
-            file.write_strided(stored, position + run.pick.start * stored[0, 0].nbytes, rows.row_bytes)
+            else:
+                file.write_strided(stored, position + run.pick.start * stored[0, 0].nbytes, rows.row_bytes)
+            del stored  # before the next slice is allocated: the plan counts one

@@ -5,13 +5,13 @@ import json
 import os
 import subprocess
 import sys
+import tracemalloc
 from itertools import product
 
 import h5py
 import numpy as np
 import pytest
-from support.cases.storage_files import AXES, BFLOAT16, DTYPES, normal, peak_bytes, qkv, reset_peak, resident_bytes
-from support.fresh_process import in_fresh_process
+from support.cases.storage_files import AXES, BFLOAT16, DTYPES, normal, qkv
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, ArraySink, Layout, OutputFile, dataset
@@ -317,19 +317,17 @@ def test_whole_token_rows_are_written_in_one_call(tmp_path, monkeypatch):
     assert calls == [50 * 2 * 8 * 4]
 
 
-def _memory_of_writing(tmp_path):
+def test_writing_holds_no_more_than_its_staging(tmp_path):
     out = np.ones((1, 1, 200_000, 64), "f4")  # 48.8 MiB, narrowed
     with _create(tmp_path / "out.h5", out.shape, "f2", lse=None) as sink:
         sink.write_out(Range(0, 1), Range(0, 1), Range(0, 100), out[:, :, :100])
-        reset_peak()
-        before = resident_bytes()
-        sink.write_out(Range(0, 1), Range(0, 1), Range(0, 200_000), out)
-        return peak_bytes() - before, sink.staging_bytes
-
-
-def test_writing_holds_no_more_than_its_staging(tmp_path):
-    peak, staging = in_fresh_process(_memory_of_writing, tmp_path)
-    assert peak <= staging + 1 * MIB
+        tracemalloc.start()
+        try:
+            sink.write_out(Range(0, 1), Range(0, 1), Range(0, 200_000), out)
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert peak <= sink.staging_bytes + MIB // 2  # room for Python's objects, not for a second slice
 
 
 @pytest.mark.parametrize("dtype", ["i4", ">f4", "c8"])
