@@ -86,7 +86,9 @@ def test_rows_are_finished_once_and_not_used_after(cover) -> None:
     assert (finished == 1).all()
 
 
-@pytest.mark.parametrize("c", [*range(1, 40), 57, 73, 100, 133, 200, 307])
+@pytest.mark.parametrize(
+    "c", [*range(1, 40), 57, 73, 100, 133, *(pytest.param(c, marks=pytest.mark.slow) for c in (200, 307))]
+)
 def test_cqs_work_is_even(c: int) -> None:
     tile = 3
     cut = Cut(c * tile, c, tile)
@@ -154,6 +156,7 @@ def test_a_million_tasks_are_computed_from_their_index() -> None:
     assert next(cover.finished_by(c - 2), None) is None
 
 
+@pytest.mark.slow
 def test_of_many_tasks_only_those_with_something_to_do_are_made() -> None:
     """A window of a few chunks has a few pairs in each task; where few rows see a key, few tasks have any."""
     c, size = 1009**2 + 1009 + 1, 1 << 30

@@ -114,6 +114,7 @@ def test_memory_is_what_was_planned(demo):
     assert 0 < memory.planned_bytes <= memory.budget_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux only")
 def test_memory_is_measured_and_within_the_plan(tmp_path):
     memory = in_fresh_process(partial(run_demo, samples=SAMPLES, memory="32MiB", plot=False), tmp_path).memory
@@ -132,6 +133,7 @@ def _peak_after_a_larger_one(size):
     return peak.increase_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux only")
 def test_peak_ignores_what_was_before():
     size = 32 << 20

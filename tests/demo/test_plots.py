@@ -37,6 +37,7 @@ def test_hidden_pairs_have_no_owner():
     np.testing.assert_array_equal(grid == -1, np.triu(np.ones((7, 7), bool), k=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("chunks", "mask", "task"), [(13, None, 4), (7, Causal(), 0), (7, Causal(-3), 6)])
 def test_cover_picture_is_not_blank(tmp_path, chunks, mask, task):
     draw_cover(path := tmp_path / "cover.png", chunks=chunks, mask=mask, task=task)
@@ -45,6 +46,7 @@ def test_cover_picture_is_not_blank(tmp_path, chunks, mask, task):
     assert pixels.std() > 0.1
 
 
+@pytest.mark.slow
 def test_mask_leaves_cells_white(tmp_path):
     white = []
     for name, mask in (("full.png", Full()), ("causal.png", Causal())):
@@ -64,6 +66,7 @@ def test_pictures_of_masks_show_what_each_query_sees(tmp_path):
     assert "<svg" in path.read_text()
 
 
+@pytest.mark.slow
 def test_svg_is_small_and_the_same_each_time(tmp_path):
     paths = [tmp_path / name for name in ("one.svg", "two.svg")]
     assert [main([str(path)]) for path in paths] == [0, 0]

@@ -103,6 +103,7 @@ def test_statistics_have_a_timeline_too(folder) -> None:
     assert ("compute", "MainThread") in timeline()[0]
 
 
+@pytest.mark.slow
 def test_a_plan_of_a_billion_keys_is_drawn_at_once(folder) -> None:
     plan = cqsa.plan("in.h5:/q", "in.h5:/k", "in.h5:/v", causal=True, device="cpu").to_dict()
     for name in "qkv":

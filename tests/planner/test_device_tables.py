@@ -328,6 +328,7 @@ BILLION = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BILLION)
 @pytest.mark.parametrize("cover", ["auto", "rectangular"])
 def test_planning_a_billion_tokens_takes_little_memory(name, cover) -> None:

@@ -36,6 +36,7 @@ def test_the_planner_knows_the_longest_lane(mask, parts) -> None:
             assert longest_lane(one, chosen, lanes) == pytest.approx(counted, rel=2e-3)
 
 
+@pytest.mark.slow
 @masks
 @pytest.mark.parametrize("heads", [1, 3, 5, 8, 12, 28])
 def test_the_work_of_eight_gpus_allows_7_8_times_the_speed_of_one(mask, heads) -> None:

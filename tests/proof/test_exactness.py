@@ -374,7 +374,14 @@ def scale_row(row, factor, dtype) -> None:
 
 
 @pytest.mark.parametrize(
-    ("dtype", "scale"), [("float16", 16), ("bfloat16", 1), ("float32", 5), ("float32", 16), ("float64", 16)]
+    ("dtype", "scale"),
+    [
+        ("float32", 16),
+        *(
+            pytest.param(*case, marks=pytest.mark.slow)
+            for case in [("float16", 16), ("bfloat16", 1), ("float32", 5), ("float64", 16)]
+        ),
+    ],
 )
 def test_verify_passes_large_scores_and_finds_one_percent(files, dtype, scale) -> None:
     files(dtype, scale)

@@ -115,6 +115,7 @@ LEAVES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @examples(100)
 @given(formula=st.recursive(LEAVES, _formulas, max_leaves=8), causal=st.booleans())
 def test_any_formula(formula, causal) -> None:
@@ -127,6 +128,7 @@ def test_any_formula(formula, causal) -> None:
     assert relative(cqsa.attention(q, k, v, score=tangled, causal=causal), softmax(scores, v)) <= 1e-12
 
 
+@pytest.mark.slow
 def test_a_job_goes_on_in_groups_of_heads_and_is_verified(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     x = np.random.default_rng(0).standard_normal((4, 900, 5)).astype("f4")
@@ -136,7 +138,7 @@ def test_a_job_goes_on_in_groups_of_heads_and_is_verified(tmp_path, monkeypatch,
     def score(product, query, key, head):
         return 3 * np.tanh(product / 3) - slopes[head] * abs(key - query) + places[query] * places[key]
 
-    options = {"durable": True, "chunks": 7, "lanes": 2}
+    options = {"durable": True, "chunks": 7, "lanes": 2, "threads": 2}  # more threads would not fit the budget
     whole = cqsa.attention(x, x, x, score=score)
     call = {"score": score, "out": "out.h5", "memory": "8MiB"}
     with pytest.raises(cqsa.JobStopped):

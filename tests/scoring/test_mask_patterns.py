@@ -8,6 +8,7 @@ from functools import partial
 from itertools import product
 
 import numpy as np
+import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 from support.effort import examples
@@ -106,6 +107,7 @@ def pairs_of(mask: Mask) -> np.ndarray:
     return found
 
 
+@pytest.mark.slow
 @given(masks)
 @examples(2000)
 def test_each_pair_is_shown_once_or_not_at_all(case: Shown) -> None:
@@ -124,6 +126,7 @@ def test_masks_of_later_rows_and_from_records(case: Shown, first: int) -> None:
     assert hash(mask_from_dict(stored)) == hash(mask)
 
 
+@pytest.mark.slow
 @given(masks, st.tuples(st.integers(0, QUERIES), st.integers(0, QUERIES)).map(sorted), st.integers(0, KEYS))
 @examples(500)
 def test_the_whole_mask_shows_what_any_head_sees(case: Shown, rows: list[int], key: int) -> None:
@@ -137,6 +140,7 @@ def test_the_whole_mask_shows_what_any_head_sees(case: Shown, rows: list[int], k
         assert seen >= set(np.flatnonzero(shown[b, h, queries.slice].any(0)).tolist())
 
 
+@pytest.mark.slow
 @given(masks, st.integers(1, 7), st.integers(1, 4))
 @examples(500)
 def test_covers_hold_each_pair_once(case: Shown, parts: int, tile: int) -> None:
@@ -167,6 +171,7 @@ def test_sparse_matrices_in_compressed_rows() -> None:
     assert cqsa.block_sparse(Csr(), 8) == cqsa.block_sparse(dense, 8)
 
 
+@pytest.mark.slow
 def test_a_million_segments_of_a_billion_tokens() -> None:
     tokens, starts = Range(0, 1 << 30), np.arange(1 << 20) << 10
     mask = Pieces(table_of(starts, starts, starts + 1000)) & cqsa.window(99, 0)

@@ -128,6 +128,7 @@ def test_sums_without_values_are_those_with_values() -> None:
     assert (cqsa.log_sum_exp(q, k, mask=cqsa.lengths([0, 200]))[0] == -np.inf).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("score", [{"score": cqsa.gaussian([0.5, 1, 1, 1, 2])}, {"softcap": 1.5}], ids=str)
 def test_a_job_goes_on_and_is_verified(score, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
@@ -220,6 +221,7 @@ def _peak_of_many_sums() -> int:
     return peak_bytes() - before
 
 
+@pytest.mark.slow
 def test_sums_of_many_rows_take_little_memory() -> None:
     assert in_fresh_process(_peak_of_many_sums) < 60 << 20
 

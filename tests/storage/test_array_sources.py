@@ -172,6 +172,7 @@ def _retained_by_prefetch(path, tmp_path):
     return retained
 
 
+@pytest.mark.slow
 def test_prefetch_leaves_resident_memory_flat(large_file, tmp_path):
     assert in_fresh_process(_retained_by_prefetch, large_file, tmp_path) < 2 * MIB
 

@@ -90,6 +90,7 @@ def _memory_of_reading(path):
         return peak_bytes() - before, source.staging_bytes(out.dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"chunks": (4000, 64), "compression": "gzip"}], ids=["contiguous", "gzip"])
 def test_reading_holds_no_more_than_its_staging(tmp_path, options):
     path = qkv(tmp_path / "x.h5", np.ones((120_000, 64), "f2"), **options)

@@ -61,7 +61,9 @@ INPUTS: dict[str, tuple[Callable, tuple[str, ...]]] = {
 }
 
 
-@pytest.mark.parametrize("kind", INPUTS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=pytest.mark.slow if kind == "zarr" else ()) for kind in INPUTS]
+)
 def test_inputs(kind, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     save, dtypes = INPUTS[kind]

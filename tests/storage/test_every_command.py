@@ -23,7 +23,9 @@ def _in_zarr(array) -> str:
     return path
 
 
-@pytest.mark.parametrize("form", [*NAMED, "zarr"])
+@pytest.mark.parametrize(
+    "form", [pytest.param(form, marks=() if form == "npy" else pytest.mark.slow) for form in [*NAMED, "zarr"]]
+)
 def test_every_command(form, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     save = _in_zarr if form == "zarr" else INPUTS[form][0]

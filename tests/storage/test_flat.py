@@ -52,6 +52,7 @@ def saved(request, tmp_path, monkeypatch):
     return save
 
 
+@pytest.mark.slow
 def test_a_job_goes_on_and_is_verified(saved) -> None:
     q, k = (saved(normal((2, 700, 16), seed=seed), name) for seed, name in enumerate(("q", "k")))
     file = Path(q.partition(":")[0])

@@ -93,10 +93,11 @@ KEYS = [
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("key", KEYS, ids=lambda key: repr(key)[:40].replace("\n", " "))
-def test_keys_of_every_kind(tmp_path, form, key):
+def test_keys_of_every_kind(tmp_path, form):
     array = normal(SHAPE)
-    assert outcome(stored(tmp_path, form, array), key) == outcome(array, key)
+    q = stored(tmp_path, form, array)
+    for key in KEYS:
+        assert outcome(q, key) == outcome(array, key), key
 
 
 @pytest.mark.parametrize("form", FORMS)

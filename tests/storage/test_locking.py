@@ -165,6 +165,7 @@ class StopSoon(Stop):
         return "enough" if self.polls > 2 else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("said_by", ["option", "array"])
 def test_an_unfinished_job_remembers(inputs, capsys, said_by):
     """Resume, status and verify open the inputs as attend did, whether the option or the array said it."""

@@ -47,6 +47,7 @@ def _peak_of_reading(warm_up: Path, path: Path) -> int:
     return peak_bytes() - before
 
 
+@pytest.mark.slow
 @needs_proc
 def test_a_read_of_many_chunks_takes_little_memory(one_token_a_chunk, tmp_path):
     """HDF5 takes 6 KiB for each chunk that one read touches, which would be 180 MiB here."""
