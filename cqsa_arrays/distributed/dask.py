@@ -6,12 +6,12 @@ import os
 import re
 import secrets
 import shutil
+import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
-from distributed import Client, Future, wait
+from distributed import Client, Future
 
 from ..calls.cluster import LOOK_S, Look, Run
 from ..calls.job import Request
@@ -47,11 +47,13 @@ def _run_all(
 
     A task that waited for another one in its process would count as running: nobody else could take it over.
     """
+    ended = threading.Event()  # distributed.wait uses the default client, which may be another one or none
     while (pending := [task for task in tasks if task.status == "pending"]) or len(tasks) < count:
         free = max(1, len(client.ncores())) - len(pending)
-        pending += [start() for _ in range(min(count - len(tasks), free))]
-        with suppress(TimeoutError):
-            wait(pending, timeout=LOOK_S, return_when="FIRST_COMPLETED")
+        for _ in range(min(count - len(tasks), free)):
+            start().add_done_callback(lambda _: ended.set())
+        ended.wait(LOOK_S)
+        ended.clear()
         for task in tasks:
             if task.status not in ("pending", "finished"):
                 task.result()
