@@ -9,27 +9,27 @@ import signal
 import time
 import zlib
 from glob import glob
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from support.campaigns.campaign import flipped_records
 from support.cases.durable_cases import (
+    CASES,
+    Fault,
     KilledAtCommit,
     command,
     digest,
-    kill_after,
     log,
     make,
     run,
     run_and_read,
-    slow,
-    start,
-    stuck,
     unbroken,
-    wait,
 )
-from support.cases.fault_cases import CASE, RECORD, TILES, goes_on, in_job, refused
+from support.cases.durable_steps import at_commit, held, serialize_commits
+from support.cases.fault_cases import CASE, RECORD, TILES, goes_on, in_job, killed_after, refused
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
@@ -68,6 +68,7 @@ def test_a_record_that_is_no_good_any_more(begun, what) -> None:
     assert digest() == begun
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["cut", "garbage", "empty", "no states", "no attempt", "another place"])
 def test_a_checkpoint_that_is_no_good_any_more(begun, what) -> None:
     path = in_job("lane-0.*.*")
@@ -131,7 +132,7 @@ def test_finished_rows_that_are_damaged(here) -> None:
 
 @pytest.mark.parametrize("what", ["gone", "another", "cut"])
 def test_an_unfinished_output_that_is_gone_or_another(begun, what, monkeypatch) -> None:
-    monkeypatch.setattr(opening, "NAME_CACHE_S", 0.2)
+    monkeypatch.setattr(opening, "NAME_CACHE_S", 0.0)
     path = in_job("output")
     if what == "gone":
         os.remove(path)
@@ -158,26 +159,18 @@ def test_a_job_is_not_written_over(begun) -> None:
 def test_two_processes_on_one_lane(here) -> None:
     make(CASE)
     expected = unbroken(CASE)
-
-    first = start(command(CASE), stuck)
-    try:
-        while not glob("out.h5.job/*/lane-0.claim-1"):
-            time.sleep(0.01)
-        time.sleep(0.1)  # until it is taken
+    with held(command(CASE), at_commit(0)) as first:
         said = run_and_read(command(CASE))
-        assert f"lane 0 is computed by process {first} on" in said
+        assert f"lane 0 is computed by process {first.pid} on" in said
         refused("restart: found True for out.h5, which process", *command(CASE), "--restart")
-    finally:
-        os.kill(first, signal.SIGKILL)
-        wait(first)
     goes_on(expected)  # the claim of a dead process is none
 
 
 def test_a_process_that_was_killed_leaves_nothing_in_the_way(begun) -> None:
-    for _ in range(3):
-        kill_after(start(command(CASE)), 0.03)
-    assert os.path.exists("out.h5") or run(command(CASE)) == 0, log()
-    assert digest() == begun
+    """With a worker's file that has no name yet, one that has, and a claim."""
+    for call in ("write", "rename", "link"):
+        assert run(command(CASE), Fault(call, 1, killed_after)) == -signal.SIGKILL, call
+    goes_on(begun)
 
 
 # ---- what a review found
@@ -234,16 +227,18 @@ def test_a_restart_that_is_refused_drops_nothing(begun) -> None:
 
 
 @pytest.mark.slow
-def test_a_commit_that_nobody_knows_of_leaves_the_slots_alone(here) -> None:
+@pytest.mark.parametrize("case", CASES[:2], ids=lambda case: case.name)
+def test_a_commit_that_nobody_knows_of_leaves_the_slots_alone(here, case) -> None:
     """It is on the disk, and an error is reported: what it names must stay."""
-    make(CASE)
-    argv = [word if word != "0" else "0.001" for word in command(CASE)]
+    make(case)
+    argv = command(case, "--checkpoint", "1")
     assert run(argv) == 0
     expected = digest()
     os.remove("out.h5")
 
     def reported() -> None:
-        slow()
+        serialize_commits()
+        checkpoint.time = SimpleNamespace(perf_counter=count(0.0).__next__, time=time.time)
         checkpoint.MAX_COMMIT_SHARE = 1e9  # as often as there is time
         usual, calls = Attempt.commit, []
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-import zarr
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
@@ -46,7 +45,7 @@ def test_copies_have_the_same_elements_with_heads_apart(out, arrays, capsys) -> 
 def test_single_arrays_and_other_types(arrays, capsys) -> None:
     assert run_command(capsys, "convert", "in.h5:/k", "-o", "k.npy", "--dtype", "float16").code == 0
     assert np.array_equal(np.load("k.npy"), arrays["k"].swapaxes(0, 1).astype("f2"))
-    made = zarr.create_array("x.zarr", shape=(90, 8), chunks=(20, 8), dtype="f8")
+    made = pytest.importorskip("zarr").create_array("x.zarr", shape=(90, 8), chunks=(20, 8), dtype="f8")
     made[:] = np.arange(720.0).reshape(90, 8)
     assert run_command(capsys, "convert", "x.zarr", "-o", "x.h5").code == 0
     assert np.array_equal(dataset("x.h5:/x"), made[:])
@@ -82,7 +81,7 @@ def test_a_record_is_of_one_unfinished_file_only(arrays, monkeypatch) -> None:
     """That file is removed, and its successor is interrupted before anything of it is committed."""
 
     sources = {name: dataset(f"in.h5:/{name}").source() for name in "qkv"}
-    for commit_s, share in ((0.0, 0.9), (100.0, 0.0)):
+    for commit_s, share in ((0.0, 0.9), (np.inf, 0.0)):
         monkeypatch.setattr(conversion, "COMMIT_S", commit_s)
 
         def stop(done: int, total: int, share: float = share) -> None:

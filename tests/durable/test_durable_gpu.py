@@ -32,10 +32,17 @@ PLANS = {
 }
 
 
-@pytest.fixture(params=[0, 1], ids=lambda seed: f"seed {seed}")
+@pytest.fixture
 def gpu(request):
-    with simulated_gpu(request.param) as simulator:
+    """The parameter is the seed for the order of the streams."""
+    with simulated_gpu(getattr(request, "param", 0)) as simulator:
         yield simulator
+
+
+def by_plan(seed: int, fast: str):
+    """Run a test with every plan. The two tests that do so have different seeds, so each plan meets both."""
+    cases = [pytest.param(seed, name, id=name, marks=() if name == fast else pytest.mark.slow) for name in PLANS]
+    return pytest.mark.parametrize(("gpu", "call"), cases, indirect=True)
 
 
 def keys_stay(problem, machine, budget_bytes, lanes):
@@ -43,10 +50,10 @@ def keys_stay(problem, machine, budget_bytes, lanes):
     yield rectangular_candidate(problem, machine, (1, 1), 340, 4, keys_stay=True)
 
 
-@pytest.fixture(params=PLANS, ids=str)
+@pytest.fixture
 def call(request, here, monkeypatch):
     """Arguments of a durable call that commits at every place, and of one that is not durable with the same plan."""
-    make_inputs("qkv.h5", InputSpec(tokens=1700, heads=3, head_dim=16, dtype="float16", seed=2))
+    make_inputs("qkv.h5", InputSpec(tokens=1700, heads=2, head_dim=16, dtype="float16", seed=2))
     options, files = PLANS[request.param], {name: f"qkv.h5:/{name}" for name in "qkv"}
     common = {**files, "causal": True, "device": "cuda", "out": "out.h5"}
     if request.param == "tiles":
@@ -84,7 +91,7 @@ def data(path: str = "out.h5") -> tuple[bytes, bytes]:
 
 
 def durable(options: Options, **changes) -> Options:
-    return replace(options, durable=True, checkpoint_s=0.0, **changes)
+    return replace(options, durable=True, threads=2, checkpoint_s=0.0, **changes)
 
 
 class StopAt(Stop):
@@ -104,6 +111,7 @@ def run(common: dict, options: Options, stop: object | None = None) -> None:
         run_job(job, Stop() if stop is None else stop)
 
 
+@by_plan(seed=0, fast="cqs")
 def test_stopped_at_any_place_the_bytes_are_the_same(gpu, call, monkeypatch) -> None:
     common, options = call
     monkeypatch.setattr("cqsa_arrays.planner.plan.Plan.part_rows", 128)
@@ -123,6 +131,7 @@ def test_stopped_at_any_place_the_bytes_are_the_same(gpu, call, monkeypatch) -> 
     assert data() == expected
 
 
+@by_plan(seed=1, fast="keys that stay")
 def test_an_error_of_the_device_stops_it_and_it_goes_on(gpu, call, monkeypatch) -> None:
     """On the device the same bytes; on the CPU, if asked, the rest is as exact: also of a tile that was half done."""
     common, options = call

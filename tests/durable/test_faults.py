@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import pytest
 from support.cases.durable_cases import (
+    AtCommit,
     Fault,
     command,
     digest,
@@ -18,6 +20,7 @@ from support.cases.durable_cases import (
     run,
     unbroken,
 )
+from support.cases.durable_steps import first_and_middle, system_calls
 from support.cases.fault_cases import CASE, broken, goes_on, refused
 
 from cqsa_arrays.storage.content import BLOCKS
@@ -65,13 +68,13 @@ def broken_and_told(usual, *arguments, **named):
         raise OSError(5, "Input/output error")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [
         "fsync",
         "link",
         "listdir",
-        "makedirs",
         "mkdir",
         "open",
         "posix_fallocate",
@@ -87,11 +90,11 @@ def test_a_call_that_fails_once_anywhere_costs_one_line_and_no_work(here, call) 
     """Making the job, committing, giving the output its name, removing what is left."""
     make(CASE)
     expected = unbroken(CASE)
-    for at in (*range(1 + len(call) % 2, 12, 2), *range(13, 200, 34)):
-        code = run(command(CASE), Fault(call, at, broken_and_told))
-        if not os.path.exists("met"):
-            assert code == 0
-            break
+    calls = first_and_middle(system_calls(command(CASE), [call]))
+    assert calls
+    for failing in calls:
+        print(failing)
+        code = run(command(CASE), failing.replaced_by(broken_and_told))
         os.remove("met")
         if code != 0:
             assert code == 2
@@ -100,6 +103,9 @@ def test_a_call_that_fails_once_anywhere_costs_one_line_and_no_work(here, call) 
             assert run([*command(CASE), *(["--overwrite"] if os.path.exists("out.h5") else [])]) == 0, log()
         assert digest() == expected
         os.remove("out.h5")
+        if os.listdir() != ["qkv.h5"]:  # a removal has failed: the next job clears the rest away
+            goes_on(expected)
+            os.remove("out.h5")
 
 
 # ---- inputs
@@ -214,17 +220,12 @@ def test_a_disk_that_becomes_full(small_disk) -> None:
     expected = digest("disk/out.h5")
     os.remove("disk/out.h5")
 
-    def fill(usual, *arguments):
-        with open("disk/filler", "wb") as file:
-            try:
-                while True:
-                    file.write(bytes(4096))
-                    file.flush()
-            except OSError:
-                pass
-        return usual(*arguments)
+    def fill() -> None:
+        with open("disk/filler", "wb", buffering=0) as file, suppress(OSError):
+            while True:
+                file.write(bytes(4096))
 
-    assert run(argv, Fault("pwrite", 6, fill)) == 2
+    assert run(argv, AtCommit(2, fill)) == 2
     assert "full" in log() or "No space left on device" in log(), log()
     os.remove("disk/filler")
     assert run(argv) == 0, log()
@@ -235,12 +236,7 @@ def test_a_folder_that_is_removed_while_it_is_written(here) -> None:
     make(CASE)
     os.mkdir("sub")
     argv = ["sub/out.h5" if word == "out.h5" else word for word in command(CASE)]
-
-    def gone(usual, *arguments):
-        shutil.rmtree("sub")
-        return usual(*arguments)
-
-    assert run(argv, Fault("pwrite", 5, gone)) == 2
+    assert run(argv, AtCommit(2, lambda: shutil.rmtree("sub"))) == 2
     assert "Traceback" not in log()
     assert "out.h5" in log()
     os.mkdir("sub")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,18 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support.cases.durable_cases import CASES, Fault, command, digest, log, make, run, run_and_read, unbroken
+from support.cases.durable_cases import (
+    CASES,
+    Fault,
+    await_next_file_time,
+    command,
+    digest,
+    log,
+    make,
+    run,
+    run_and_read,
+    unbroken,
+)
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import opening
@@ -30,7 +40,6 @@ EXISTS = "--out: found out.h5, which exists; expected a new file"
 def finished(here) -> tuple[str, int]:
     """The hash of an output, and when it was written."""
     make(CASE)
-    time.sleep(0.02)  # times of files go on in steps
     assert run(command(CASE)) == 0
     return digest(), os.stat("out.h5").st_mtime_ns
 
@@ -80,7 +89,7 @@ def of_another_version() -> None:
 @pytest.mark.parametrize("harm", [changed, lambda: os.utime("qkv.h5"), emptied, without_inputs, of_another_version])
 def test_another_file_or_input_is_not_it(finished, harm) -> None:
     """A touch is enough: a change between the sampled blocks would not be seen otherwise."""
-    time.sleep(0.02)
+    await_next_file_time()
     harm()
     there = digest()
     assert run(command(CASE)) == 2
@@ -107,7 +116,6 @@ def test_it_is_computed_again_where_that_is_asked_for(finished) -> None:
 def test_in_python_files_are_known_again_and_arrays_are_not(here) -> None:
     """Of an array nothing says when it was changed last."""
     make(CASE)
-    time.sleep(0.02)
     first = cqsa.attention(*QKV, out="out.h5", options=DURABLE)
     written = os.stat("out.h5").st_mtime_ns
     again = cqsa.attention(*QKV, out="out.h5", options=DURABLE)
@@ -128,14 +136,14 @@ def test_another_file_with_the_same_samples_is_not_it(here) -> None:
         make(CASE)
         os.chdir("..")
     change_between_samples("two/qkv.h5")
-    time.sleep(0.02)
+    await_next_file_time()
     argv = ["one/qkv.h5" if word == "qkv.h5" else word for word in command(CASE)]
     assert run(argv) == 0
     assert run(argv) == 0, log()
     assert run(["two/qkv.h5" if word == "qkv.h5" else word for word in command(CASE)]) == 2
     assert EXISTS in log()
     os.symlink("one", "now")
-    time.sleep(0.02)
+    await_next_file_time()
     argv = ["now/qkv.h5" if word == "qkv.h5" else word for word in command(CASE)]
     assert run([*argv, "--overwrite"]) == 0
     os.remove("now")
@@ -162,7 +170,7 @@ def change_between_samples(path: str) -> None:
 
 def test_a_map_whose_changes_are_not_in_its_file_is_an_array(here) -> None:
     np.full((2, 60, 8), 1, "f4").tofile("x.bin")
-    time.sleep(0.02)
+    await_next_file_time()
     x = np.memmap("x.bin", "f4", mode="c", shape=(2, 60, 8))
     cqsa.attention(x, x, x, out="out.h5", options=DURABLE)
     with pytest.raises(cqsa.ArgumentError, match=r"found out\.h5, which exists"):

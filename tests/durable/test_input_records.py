@@ -22,6 +22,7 @@ def attributes(path: str | Path = "out.h5") -> dict[str, object]:
         return dict(file.attrs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [(), ("--memory", "1300KiB", "--scratch", "tmp"), ("--check-inputs", "full")])
 def test_the_same_job_in_two_folders_gives_the_same_bytes(here, more) -> None:
     for name in ("one", "two"):
@@ -116,25 +117,25 @@ HOSTILE = [
     ("shape", 5), ("shape", []), ("shape", [1, 3, 2000, -1]), ("shape", [1, 3, 2000, True]), ("shape", [2**70] * 4),
     ("shape", ["1"] * 4), ("dtype", "int8"), ("dtype", None), ("layout", "dnhb"), ("layout", "bhnd"), ("size", -1),
     ("size", 1.5), ("size", True), ("sample", "x" * 64), ("sample", 5), ("sample", "ab"), ("full", 7), ("full", ""),
-    ("relative", 5), ("relative", ""), ("relative", "a\0b"), ("relative", "/etc/passwd"), ("relative", "\ud800"),
+    ("relative", 5), ("relative", ""), ("relative", "a\0b"), ("relative", "\ud800"),
     ("path", 3), ("path", ""), ("given", ["x"]), ("given", "\0"), ("dataset", 5), ("dataset", "a\0"),
     ("dataset", "\ud800"),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("field", "value"), HOSTILE, ids=str)
-def test_what_an_output_says_is_checked(here, field, value) -> None:
+def test_what_an_output_says_is_checked(here) -> None:
     x = [[1.0] * 8] * 20
     with h5py.File("in.h5", "w") as file:
         for name in "qkv":
             file.create_dataset(name, data=x, dtype="f4")
     cqsa.attention("in.h5:/q", "in.h5:/k", "in.h5:/v", out="out.h5", device="cpu")
-    with h5py.File("out.h5", "a") as file:
-        inputs = json.loads(file.attrs["inputs"])
-        inputs["k"][field] = value
-        file.attrs["inputs"] = json.dumps(inputs)
-    with pytest.raises(cqsa.ArgumentError, match=rf"^path: found out\.h5 without a record .* \(.*k: {field} is "):
-        cqsa.verify("out.h5", rows=4)
+    inputs = json.loads(attributes()["inputs"])
+    for field, value in [*HOSTILE, ("relative", str(here / "in.h5"))]:
+        print(field, ascii(value))
+        with h5py.File("out.h5", "a") as file:
+            file.attrs["inputs"] = json.dumps(inputs | {"k": inputs["k"] | {field: value}})
+        with pytest.raises(cqsa.ArgumentError, match=rf"^path: found out\.h5 without a record .* \(.*k: {field} is "):
+            cqsa.verify("out.h5", rows=4)
 
 
 @pytest.mark.parametrize("field", ["inode", "ctime_ns", "mtime_ns"])

@@ -11,7 +11,20 @@ import h5py
 import pytest
 from support.cases.durable_cases import command, digest, folder, log, make, run, unbroken
 from support.cases.fault_cases import goes_on, refused
-from support.cases.input_cases import CASE, NAMED, RESUME, SAME, VERIFY, change, finished, move_inputs, sampled, stopped
+from support.cases.input_cases import (
+    CASE,
+    NAMED,
+    RESUME,
+    SAME,
+    VERIFY,
+    change,
+    copy,
+    finished,
+    move_inputs,
+    sampled,
+    stopped,
+    touch,
+)
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.job import Request, prepared
@@ -31,9 +44,16 @@ def begun(here) -> str:
 
 # ---- nothing of the content has changed
 
+# A full check takes one path for the same inode, and another for a new one.
+by_harmless_change = pytest.mark.parametrize(
+    ("what", "full"),
+    [pytest.param(what, [], id=what.__name__) for what in SAME]
+    + [pytest.param(what, ["--check-inputs", "full"], id=f"{what.__name__}, full") for what in (touch, copy)],
+)
 
-@pytest.mark.parametrize("full", [[], ["--check-inputs", "full"]], ids=["sampled", "full"])
-@pytest.mark.parametrize("what", SAME, ids=lambda one: one.__name__)
+
+@pytest.mark.slow
+@by_harmless_change
 def test_a_file_with_the_same_content_is_the_same_input(here, what, full) -> None:
     make(CASE)
     expected = unbroken(CASE)
@@ -249,8 +269,7 @@ class Meanwhile:
         InputWatch.check = check  # type: ignore[method-assign]
 
 
-@pytest.mark.parametrize("full", [[], ["--check-inputs", "full"]], ids=["sampled", "full"])
-@pytest.mark.parametrize("what", SAME, ids=lambda one: one.__name__)
+@by_harmless_change
 def test_a_file_that_is_only_touched_while_it_is_read(here, what, full) -> None:
     make(CASE)
     finished(*full)

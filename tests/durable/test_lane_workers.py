@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import random
 import signal
 from dataclasses import replace
 from types import SimpleNamespace
@@ -13,19 +11,19 @@ import pytest
 from support.cases.durable_cases import (
     CASES,
     Case,
+    KilledAtCommit,
     _spec,
     command,
     digest,
-    kill_after,
     log,
     make,
     run,
     run_and_read,
     start,
-    stuck,
     unbroken,
     wait,
 )
+from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import lanes as lanes_module
@@ -63,7 +61,7 @@ def begin(case: Case) -> str:
     return expected
 
 
-@pytest.mark.parametrize("lanes", [1, 2, 3, 7, 16])
+@pytest.mark.parametrize("lanes", [2, *(pytest.param(lanes, marks=pytest.mark.slow) for lanes in (1, 3, 7, 16))])
 def test_any_workers_give_the_bits_of_one(here, lanes) -> None:
     expected = begin(lanes_case(lanes))
     workers = [worker() for _ in range(3)]
@@ -72,12 +70,14 @@ def test_any_workers_give_the_bits_of_one(here, lanes) -> None:
     assert digest() == expected
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_workers_that_are_killed(here, seed) -> None:
-    expected, rng = begin(CASES[4 + seed % 2]), random.Random(seed)
-    for _ in range(6):
-        workers = [worker() for _ in range(2)]
-        assert {kill_after(process, rng.uniform(0, 0.3)) for process in workers} <= {-signal.SIGKILL, NO_LANE}
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES[4:], ids=lambda case: case.name)
+def test_workers_that_are_killed(here, case) -> None:
+    expected = begin(case)
+    for first, second in ((0, 2), (2, 0), (1, 1)):
+        with held(LANE, at_commit(first)):
+            assert run(LANE, KilledAtCommit(second)) == -signal.SIGKILL, log()
+    assert all(lane.pairs and lane.left_by for lane in cqsa.status("out.h5").lanes[:2])
     while run(LANE) == 0:
         pass
     assert digest() == expected
@@ -109,17 +109,12 @@ def test_the_same_command_without_the_number_of_lanes_goes_on(here) -> None:
 
 def test_a_lane_that_another_process_computes(here) -> None:
     begin(lanes_case(2))
-    other = start([*LANE, "--lane", "0"], stuck, "other.log")
-    try:
-        while not any(one.running for one in cqsa.status("out.h5").lanes):
-            assert os.waitpid(other, os.WNOHANG) == (0, 0), "it has ended"
+    with held([*LANE, "--lane", "0"], at_commit(0)):
         with pytest.raises(cqsa.JobBusyError, match="lane 0 is computed by process"):
             cqsa.run_lane("out.h5", 0)
         assert run([*LANE, "--lane", "0"]) == NO_LANE
         assert cqsa.run_lane("out.h5") == 1
         assert cqsa.run_lane("out.h5") is None
-    finally:
-        kill_after(other, 0)
 
 
 def test_a_lane_without_memory_fails_alone(here, monkeypatch) -> None:

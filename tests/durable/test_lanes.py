@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import random
+import signal
 from dataclasses import replace
 
 import h5py
@@ -12,10 +12,10 @@ import pytest
 from support.cases.durable_cases import (
     CASES,
     Case,
+    KilledAtCommit,
     _spec,
     command,
     digest,
-    kill_after,
     log,
     make,
     run,
@@ -23,6 +23,7 @@ from support.cases.durable_cases import (
     unbroken,
     wait,
 )
+from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -168,17 +169,18 @@ def test_a_run_begins_at_the_beginning() -> None:
     assert Schedule(GROUPS, COVERS["cqs"]).end == Position(3)
 
 
-@pytest.mark.parametrize("rows", [1, 96, 500])
+@pytest.mark.parametrize("rows", [pytest.param(1, marks=pytest.mark.slow), 96, 500])
 @pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 def test_parts_of_steps_change_no_bit(rows, cover, monkeypatch) -> None:
     rng = np.random.default_rng(0)
     q, k, v = rng.standard_normal((3, 2, 1500, 16)).astype("f4")
-    call = {"causal": True, "device": "cpu", "options": Options(cover=cover), "memory": "2MiB"}
+    call = {"causal": True, "device": "cpu", "options": Options(cover=cover, threads=2), "memory": "2MiB"}
     expected = cqsa.attention(q, k, v, **call)
     monkeypatch.setattr("cqsa_arrays.planner.plan.Plan.part_rows", rows)
     assert cqsa.attention(q, k, v, **call).tobytes() == expected.tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [LANES[0], LANES[2], CASES[0], CASES[3]], ids=lambda case: case.name)
 def test_any_number_of_threads(here, case) -> None:
     """The plan in the file says how many there were; data are the same."""
@@ -192,6 +194,7 @@ def test_any_number_of_threads(here, case) -> None:
     assert len(found) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", LANES, ids=lambda case: case.name)
 def test_two_processes_of_one_job(here, case) -> None:
     """Each takes lanes that are free; whoever completes the last one finishes the file."""
@@ -210,24 +213,21 @@ def test_two_processes_of_one_job(here, case) -> None:
 @pytest.mark.parametrize("case", LANES[:2], ids=lambda case: case.name)
 def test_processes_that_are_killed_while_others_go_on(here, case) -> None:
     make(case)
-    expected, rng = unbroken(case), random.Random(case.name)
-    for _ in range(4):
-        one, other = start(command(case)), start(command(case))
-        kill_after(one, rng.uniform(0.02, 0.2))
-        kill_after(other, rng.uniform(0, 0.2))
-        if os.path.exists("out.h5"):
-            break
-    assert os.path.exists("out.h5") or run(command(case)) == 0, log()
+    expected = unbroken(case)
+    with held(command(case), at_commit(1)) as survivor:
+        for commits in (0, 2):
+            assert run(command(case), KilledAtCommit(commits)) == -signal.SIGKILL, log()
+        assert survivor.release() == 0
     assert digest() == expected
 
 
 @pytest.mark.parametrize("cover", ["cqs", "rectangular"])
-@pytest.mark.parametrize("lanes", [2, 3, 50])
+@pytest.mark.parametrize("lanes", [2, 3, pytest.param(50, marks=pytest.mark.slow)])
 def test_lanes_without_a_job_have_the_bits_of_one(here, cover, lanes) -> None:
     """Some groups of heads, of which some lanes have no task."""
     q, k, v = np.random.default_rng(0).standard_normal((3, 3, 700, 8)).astype("f4")
     call = {"causal": True, "device": "cpu", "memory": 2 << 20}
-    options = Options(cover=cover, lanes=lanes, chunks=7 if cover == "cqs" else None)
+    options = Options(cover=cover, threads=2, lanes=lanes, chunks=7 if cover == "cqs" else None)
     job = cqsa.attention(q, k, v, out="job.h5", **call, options=replace(options, durable=True))
     for out in ({}, {"out": np.empty_like(q)}, {"out": "out.h5"}):
         found = cqsa.attention(q, k, v, **out, **call, options=options)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 from support.cases.durable_cases import CASES, Fault, KilledAtCommit, command, digest, log, make, run, start, unbroken
+from support.cases.durable_steps import expire_claims
 
 from cqsa_arrays.calls import resumable
 from cqsa_arrays.durable import attempt, claims
@@ -28,7 +29,7 @@ CASE = CASES[0]
 def of_machine(name: str) -> None:
     """This process is one of a machine of which others know nothing; whose processes are soon taken for gone."""
     claims._machine = lambda: name
-    claims.STALE_S, claims.BEAT_S = 0.3, 0.05
+    expire_claims()
 
 
 @pytest.mark.slow
@@ -81,7 +82,6 @@ def test_a_lane_is_done_by_the_record_that_was_looked_at(here, case) -> None:
 @pytest.mark.parametrize("more", [["--overwrite"], ["--overwrite", "--restart"]])
 def test_an_error_is_not_hidden_by_the_output_that_was_to_be_written_over(here, more) -> None:
     make(CASE)
-    time.sleep(0.02)
     assert run(command(CASE)) == 0
 
     def full(usual, *arguments):
@@ -116,7 +116,6 @@ def test_resuming_what_is_finished_meanwhile_computes_nothing(here) -> None:
 def test_what_is_left_of_a_job_that_is_over_goes_with_the_next_run(here, again, machine) -> None:
     """States in a scratch directory, too; of a process of another machine only its own file stays."""
     make(CASE)
-    time.sleep(0.02)
     os.mkdir("scratch")
 
     def dies(usual, source, target, *more, **named):
@@ -141,11 +140,17 @@ def test_a_zombie_that_still_has_threads_is_not_dead_for_certain() -> None:
     """Its main thread is over, another one may be amid a write."""
     process = os.fork()
     if not process:
-        threading.Thread(target=time.sleep, args=(30,)).start()
-        ctypes.CDLL(None).pthread_exit(None)
+        try:
+            threading.Thread(target=threading.Event().wait).start()
+            os.kill(os.getpid(), signal.SIGSTOP)  # the start time of a zombie cannot be read
+            ctypes.CDLL(None).pthread_exit(None)
+        finally:
+            os._exit(1)
     try:
+        assert os.WIFSTOPPED(os.waitpid(process, os.WUNTRACED)[1])
         me = this_process()
         who = ProcessInfo(me.host, me.machine, process, _start_ticks(process), 0.0)
+        os.kill(process, signal.SIGCONT)
         while b") Z " not in Path(f"/proc/{process}/stat").read_bytes():
             time.sleep(0.01)
         assert not who.is_dead

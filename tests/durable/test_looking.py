@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import signal
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,22 +20,20 @@ from support.cases.durable_cases import (
     make,
     run,
     run_and_read,
-    slow,
-    start,
     unbroken,
-    wait,
 )
+from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import saved, status
 from cqsa_arrays.proof import partial
 from cqsa_arrays.proof.partial import verify_partial
 
-by_case = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+# Every kind of job with several commits; a single commit for both covers; a job that died halfway.
+DEAD = [*((case, 5) for case in CASES), (CASES[0], 1), (CASES[2], 1), (CASES[3], 3)]
 
 
-@by_case
-@pytest.mark.parametrize("commits", [1, 3, 5])
+@pytest.mark.parametrize(("case", "commits"), DEAD, ids=lambda value: getattr(value, "name", value))
 def test_a_dead_job_is_verified_as_far_as_it_is(here, case, commits) -> None:
     make(case)
     expected = unbroken(case)
@@ -54,6 +51,7 @@ def test_a_dead_job_is_verified_as_far_as_it_is(here, case, commits) -> None:
     assert digest() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
 def test_large_scores_and_rows_that_are_not_determined(here, monkeypatch, dtype) -> None:
     """What verify allows for large scores, verify --partial allows; rows that are not determined are no pass here."""
@@ -95,24 +93,20 @@ def test_a_wrong_state_fails(here, monkeypatch) -> None:
     assert not verify_partial("out.h5").passed
 
 
-@pytest.mark.slow
 def test_status_of_a_job_that_runs(here) -> None:
     case = CASES[0]
     make(case)
-
-    process = start(command(case), slow)
-    while not os.path.exists("out.h5.job/job") or status("out.h5").done_pairs == 0:
-        time.sleep(0.01)
-    found = status("out.h5")
-    assert found.running
-    assert found.lanes[0].running == f"process {process} on {os.uname().nodename}"
-    assert found.rate > 0
-    assert found.left_s > 0
-    text = str(found)
-    assert "running" in text
-    assert "left at this rate" in text
-    assert run(["verify", "out.h5", "--partial"]) == 0, log()
-    assert wait(process) == 0
+    with held(command(case), at_commit(3)) as worker:
+        found = status("out.h5")
+        assert found.running
+        assert found.lanes[0].running == f"process {worker.pid} on {os.uname().nodename}"
+        assert found.rate > 0
+        assert found.left_s > 0
+        text = str(found)
+        assert "running" in text
+        assert "left at this rate" in text
+        assert run(["verify", "out.h5", "--partial"]) == 0, log()
+        assert worker.release() == 0
     with pytest.raises(cqsa.ArgumentError, match="which has no unfinished job"):
         status("out.h5")
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from importlib import import_module
 from pathlib import Path
 
 import pytest
-from support.cases.durable_cases import CASES, command, digest, log, make, run, start, unbroken, wait
+from support.cases.durable_cases import CASES, command, digest, log, make, run, unbroken
+from support.cases.durable_steps import held
 
 CASE, PARTS = CASES[4], 3
 
@@ -28,8 +28,8 @@ def lanes_done(here) -> str:
     return expected
 
 
-def noted(seconds: float, killed: bool = False):
-    """Return what makes a worker note each part that it merges, which takes so long. ``killed``: it dies with it."""
+def noted(hold=lambda: None, killed: bool = False):
+    """Return what makes a worker note each part that it merges, and call ``hold``. ``killed``: it dies with it."""
 
     def patch() -> None:
         merge = import_module("cqsa_arrays.durable.merge")
@@ -38,7 +38,7 @@ def noted(seconds: float, killed: bool = False):
         def merge_part(opened, part, *rest) -> None:
             with open("parts", "a") as file:
                 file.write(f"{os.getpid()} {part}\n")
-            time.sleep(seconds)
+            hold()
             usual(opened, part, *rest)
             if killed:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -54,23 +54,27 @@ def merged() -> list[tuple[int, int]]:
 
 
 def test_each_worker_merges_other_rows(lanes_done) -> None:
-    workers = [start(command(CASE), noted(1.0)) for _ in range(PARTS)]
-    assert set(map(wait, workers)) == {0}, log()
+    def in_a_part(hold) -> None:
+        noted(hold)()
+
+    with held(command(CASE), in_a_part) as first, held(command(CASE), in_a_part) as second:
+        assert run(command(CASE), noted()) == 0, log()
+        assert (second.release(), first.release()) == (0, 0)
     assert sorted(part for _, part in merged()) == list(range(PARTS))
-    assert len({worker for worker, _ in merged()}) > 1
+    assert len({worker for worker, _ in merged()}) == PARTS
     assert digest() == lanes_done
 
 
 def test_merged_rows_are_not_merged_again(lanes_done) -> None:
-    assert run(command(CASE), noted(0, killed=True)) == -signal.SIGKILL
-    assert run(command(CASE), noted(0)) == 0, log()
+    assert run(command(CASE), noted(killed=True)) == -signal.SIGKILL
+    assert run(command(CASE), noted()) == 0, log()
     assert [part for _, part in merged()] == list(range(PARTS))
     assert digest() == lanes_done
     assert sorted(os.listdir()) == ["out.h5", "parts", "qkv.h5"]
 
 
 def test_a_damaged_state_is_noticed(lanes_done) -> None:
-    (states, *_) = Path("out.h5.job").glob("*/*.states")
+    (states, *_) = sorted(Path("out.h5.job").glob("*/*.states"))
     data = bytearray(states.read_bytes())
     data[: len(data)] = bytes(len(data))
     states.write_bytes(data)

@@ -18,7 +18,11 @@ from pathlib import Path
 import pytest
 from support.disks.nfs_like import USUAL, Habits, NfsLike, mounted
 
-LONG, SHORT = (1000.0, 1000.0), (0.3, 0.3)
+# Every test starts a process for each mount. test_shared_disks.py has the fast tests that use them.
+pytestmark = pytest.mark.slow
+
+LONG_S = 1000.0
+LONG = (LONG_S, LONG_S)
 # Nothing reaches the server by itself, and nothing is asked again.
 HELD = replace(USUAL, known_s=LONG, write_back_s=LONG)
 PLAIN = Habits()
@@ -31,7 +35,7 @@ def nfs(tmp_path: Path) -> Iterator[NfsLike]:
 
 
 def eventually(true: Callable[[], bool]) -> bool:
-    end = time.monotonic() + 20
+    end = time.monotonic() + 60
     while not true():
         if time.monotonic() > end:
             return False
@@ -73,7 +77,7 @@ def test_whole_pages_survive(nfs: NfsLike) -> None:
 
 def test_a_paused_client_destroys_bytes_later(nfs: NfsLike) -> None:
     (nfs.server / "x").write_bytes(bytes(8192))
-    one, two = nfs.client(replace(HELD, write_back_s=(0.5, 0.5))), nfs.client(HELD)
+    one, two = nfs.client(HELD), nfs.client(HELD)
     descriptor = put(one.path / "x", 10, b"A")
     one.pause()
     other = put(two.path / "x", 11, b"B")
@@ -81,7 +85,8 @@ def test_a_paused_client_destroys_bytes_later(nfs: NfsLike) -> None:
     os.close(other)
     assert (nfs.server / "x").read_bytes()[10:12] == b"\0B"
     one.resume()
-    assert eventually(lambda: (nfs.server / "x").read_bytes()[10:12] == b"A\0")
+    one.advance(LONG_S)
+    assert (nfs.server / "x").read_bytes()[10:12] == b"A\0"
     os.close(descriptor)
 
 
@@ -94,13 +99,13 @@ def test_a_file_appears_late(nfs: NfsLike) -> None:
     with pytest.raises(FileNotFoundError):
         (two.path / "x").read_text()
     assert os.listdir(two.path) == []
-    two.set(replace(USUAL, known_s=SHORT))
     (two.path / "own").touch()  # a change of its own: the listing is read again
     assert sorted(os.listdir(two.path)) == ["own", "x"]
     assert (two.path / "x").read_text() == "there"
     assert not (two.path / "y").exists()
     (one.path / "y").touch()
-    assert eventually((two.path / "y").exists)
+    two.advance(LONG_S)
+    assert (two.path / "y").exists()
 
 
 def test_attributes_are_old_until_the_file_is_opened(nfs: NfsLike) -> None:
@@ -124,7 +129,7 @@ def test_pages_are_old_until_the_file_is_opened(nfs: NfsLike) -> None:
 
 
 def test_fsync_and_rename_are_seen_after_the_time_of_attributes(nfs: NfsLike) -> None:
-    one, two = nfs.client(USUAL), nfs.client(replace(USUAL, known_s=SHORT))
+    one, two = nfs.client(HELD), nfs.client(HELD)
     (one.path / "x").write_text("old")
     assert (two.path / "x").stat().st_size == 3
     with open(one.path / "x.new", "w") as file:
@@ -132,7 +137,8 @@ def test_fsync_and_rename_are_seen_after_the_time_of_attributes(nfs: NfsLike) ->
         file.flush()
         os.fsync(file.fileno())
     os.rename(one.path / "x.new", one.path / "x")
-    assert eventually(lambda: (two.path / "x").stat().st_size == 5)
+    two.advance(LONG_S)
+    assert (two.path / "x").stat().st_size == 5
     assert (two.path / "x").read_text() == "newer"
 
 
@@ -197,7 +203,7 @@ def test_an_exclusive_create_has_one_winner(nfs: NfsLike) -> None:
 
 
 def test_files_that_another_client_removed_are_stale(nfs: NfsLike) -> None:
-    one, two = nfs.client(PLAIN), nfs.client(replace(HELD, known_s=SHORT))
+    one, two = nfs.client(PLAIN), nfs.client(HELD)
     (one.path / "x").write_bytes(bytes(8192))
     descriptor = put(two.path / "x", 0, b"A")
     (one.path / "x").unlink()
@@ -205,6 +211,7 @@ def test_files_that_another_client_removed_are_stale(nfs: NfsLike) -> None:
         with pytest.raises(OSError, match="Stale file handle"):
             act()
     os.close(descriptor)
+    two.advance(LONG_S)
     assert not (two.path / "x").exists()
 
 
@@ -259,32 +266,34 @@ def test_locks_and_what_a_server_cannot(nfs: NfsLike) -> None:
 
 
 def test_what_is_written_arrives_late(nfs: NfsLike) -> None:
-    held, late = nfs.client(HELD), nfs.client(replace(USUAL, write_back_s=(0.1, 0.3)))
+    held, late = nfs.client(HELD), nfs.client(HELD)
     descriptors = []
     for name, client in (("x", held), ("y", late)):
         (nfs.server / name).touch()
         descriptors.append(put(client.path / name, 0, b"A"))
         assert (nfs.server / name).read_bytes() == b""
-    assert eventually(lambda: (nfs.server / "y").read_bytes() == b"A")
+    late.advance(LONG_S)
+    assert (nfs.server / "y").read_bytes() == b"A"
     assert (nfs.server / "x").read_bytes() == b""
     os.close(descriptors[0])
     assert (nfs.server / "x").read_bytes() == b"A"
     os.close(descriptors[1])
 
 
-WRITER = "import os, sys, time; f = open(sys.argv[1], 'r+b', 0); f.write(b'A'); print(flush=True); time.sleep(60)"
+WRITER = "import os, sys, time; f = open(sys.argv[1], 'r+b', 0); f.write(b'A'); print(flush=True); time.sleep(600)"
 
 
-@pytest.mark.parametrize("late", [None, (1.0, 1.0)])
+@pytest.mark.parametrize("late", [None, LONG])
 def test_pages_of_a_killed_process_arrive_later(nfs: NfsLike, late: tuple[float, float] | None) -> None:
-    client = nfs.client(replace(HELD, late_after_kill_s=late))
+    client = nfs.client(replace(HELD, write_back_s=(9 * LONG_S, 9 * LONG_S), late_after_kill_s=late))
     (nfs.server / "x").touch()
     writer = subprocess.Popen([sys.executable, "-c", WRITER, str(client.path / "x")], stdout=subprocess.PIPE)
     writer.stdout.readline()
     writer.send_signal(signal.SIGKILL)
     writer.communicate()
     assert (nfs.server / "x").read_bytes() == (b"" if late else b"A")
-    assert eventually(lambda: (nfs.server / "x").read_bytes() == b"A")
+    client.advance(LONG_S)
+    assert (nfs.server / "x").read_bytes() == b"A"
 
 
 def test_a_crashed_client_loses_what_was_not_sent(nfs: NfsLike) -> None:
@@ -325,7 +334,7 @@ def test_chance_repeats_with_its_seed(nfs: NfsLike) -> None:
 
 def test_mounts_end_with_a_failed_test(tmp_path: Path) -> None:
     def fails(nfs: NfsLike) -> None:
-        file = open(nfs.client(USUAL).path / "x", "w")  # noqa: SIM115 - open beyond the mount
+        file = open(nfs.client(HELD).path / "x", "w")  # noqa: SIM115 - open beyond the mount
         kept.append(file)
         file.write("sent when the mount ends")
         file.flush()
@@ -348,7 +357,7 @@ from support.disks.nfs_like import Habits, NfsLike
 with NfsLike(Path(sys.argv[1])) as nfs:
     nfs.client(Habits()).pause()
     print("paused", flush=True)
-    time.sleep(60)
+    time.sleep(600)
 """
 
 

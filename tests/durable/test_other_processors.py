@@ -30,12 +30,13 @@ assert not {"numba", "llvmlite"} & set(sys.modules)
 from cqsa_arrays.kernels.cpu.intrinsics import host_tile
 print(json.dumps([found, host_tile("float32").name]))
 """
+    unpinned = {name: value for name, value in os.environ.items() if not name.startswith("NUMBA_CPU_")}
     for pinned, family in (
         ({"NUMBA_CPU_NAME": "generic"}, "sse2"),
         ({"NUMBA_ENABLE_AVX": "0"}, "sse2"),
         ({"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+avx,+avx2,+fma"}, "avx2"),
     ):
-        found = json.loads(subprocess.check_output([sys.executable, "-c", text], env=os.environ | pinned))
+        found = json.loads(subprocess.check_output([sys.executable, "-c", text], env=unpinned | pinned))
         assert found == [family, family]
 
 

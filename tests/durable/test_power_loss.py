@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from support.cases.durable_cases import CASES, Case, command, digest, log, make, run, unbroken
+from support.cases.durable_steps import serialize_commits
 from support.disks.power_loss import Recorder, Recording, ToFile, lay_out
 
 from cqsa_arrays.cli import main
@@ -71,9 +72,12 @@ def prepare(case: Case) -> str:
 
 
 def survives(recording: Recording, expected: str, cut: int, rng: random.Random, case: Case) -> bool:
-    lay_out(recording.at(cut, rng), {"qkv.h5"})
+    # A generator of its own: the number of pages of a record, which holds paths, must not change later draws.
+    lay_out(recording.at(cut, random.Random(rng.random())), {"qkv.h5"})
     os.makedirs("scratch", exist_ok=True)
-    return run(command(case)) == 0 and digest() == expected
+    code = run(command(case))
+    assert code in (0, 2), log()
+    return code == 0 and digest() == expected
 
 
 @pytest.mark.slow
@@ -135,12 +139,15 @@ HARMS = {
 }
 
 
-@pytest.mark.parametrize("missing", HARMS)
+@pytest.mark.parametrize(
+    "missing", [pytest.param(name, marks=() if name == "states" else pytest.mark.slow) for name in HARMS]
+)
 def test_a_missing_sync_would_be_seen(here, missing, monkeypatch) -> None:
     """The same with a run that commits what it has not synced."""
     case, harm = HARMS[missing]
     expected = prepare(case)
     with monkeypatch.context() as patched:
+        serialize_commits(patched.setattr)
         harm(patched)
         recording = record(case, monkeypatch)
     rng = random.Random(0)
@@ -153,6 +160,7 @@ def test_a_missing_sync_of_what_was_seen_would_be_seen(here, monkeypatch) -> Non
     """The next run writes over what a checkpoint before the one that it has seen names."""
     case = LONG
     expected = prepare(case)
+    serialize_commits(monkeypatch.setattr)
     before = killed(case, 2)
     with monkeypatch.context() as patched:
         patched.setattr(sys.modules["cqsa_arrays.durable.lanes"], "sync_directory", lambda path: None)

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 from support.protocol.model_mutations import MUTATIONS
+from support.protocol.model_worker import pending
 from support.protocol.protocol_model import STANDARD, Exploration, Setting
 
 
-@pytest.mark.parametrize("name", STANDARD)
-def test_every_order_of_steps_ends_well(name: str) -> None:
-    fault = Exploration(STANDARD[name]).explore()
+def explore(setting: Setting):
+    """Return the first fault. The states have no cycles, so the garbage collector would only scan them in vain."""
+    gc.disable()
+    try:
+        return Exploration(setting).explore()
+    finally:
+        pending.cache_clear()
+        gc.enable()
+
+
+def case(name: str, setting: Setting):
+    """One scenario and two mutations are the fast representatives."""
+    is_fast = name in ("lanes that meet", "CommitsTooEarly", "EndsBeforeNaming")
+    return pytest.param(setting, id=name, marks=() if is_fast else pytest.mark.slow)
+
+
+@pytest.mark.parametrize("setting", [case(name, setting) for name, setting in STANDARD.items()])
+def test_every_order_of_steps_ends_well(setting: Setting) -> None:
+    fault = explore(setting)
     assert fault is None, str(fault)
 
 
-@pytest.mark.parametrize("setting", MUTATIONS, ids=lambda setting: type(setting.protocol).__name__)
+@pytest.mark.parametrize("setting", [case(type(setting.protocol).__name__, setting) for setting in MUTATIONS])
 def test_a_wrong_order_is_found_out(setting: Setting) -> None:
-    fault = Exploration(setting).explore()
+    fault = explore(setting)
     assert fault is not None
     assert all(" -> " in step or " dies in " in step for step in fault.trace)
     print(fault)

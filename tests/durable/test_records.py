@@ -9,7 +9,9 @@ import shutil
 import signal
 import zlib
 from collections.abc import Iterator
+from functools import reduce
 from glob import glob
+from operator import getitem
 from pathlib import Path
 
 import pytest
@@ -18,10 +20,16 @@ from support.cases.durable_cases import CASES, KilledAtCommit, command, make, ru
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import attempt, claims, record_file
 
+ABSOLUTE = "stands for the absolute path of a file that is not the job's"
 ODD = [
-    None, True, -1, 0, 1, 1 << 63, 10**40, 1.5, 1e308, "", "x", "../../mine", "/etc/passwd", "a\0b", "\x1b[2J",
+    None, True, -1, 0, 1, 1 << 63, 10**40, 1.5, 1e308, "", "x", "../../mine", ABSOLUTE, "a\0b", "\x1b[2J",
     "9" * 30, [], [[]], [[1]], [["x", 2, 3, 4]], {}, {"a": {}}, {"00000000": [1, 2]},
 ]  # fmt: skip
+# By the type of a field: values that pass a check of the type, and then one that does not.
+ODD_BY_TYPE = {
+    int: [1 << 63, -1, "x"], float: [1e308, None], bool: ["x"], str: ["../../mine", "\x1b[2J\0", 1.5],
+    list: [[["x", 2, 3, 4]], [], None], dict: [{"a": {}}, [[]]], type(None): [ABSOLUTE, [[1]]],
+}  # fmt: skip
 
 
 def places(value: object, at: tuple = ()) -> Iterator[tuple]:
@@ -37,14 +45,16 @@ def changed(text: bytes, at: tuple, value: object) -> bytes:
     inner = facts
     for name in at[:-1]:
         inner = inner[name]
-    inner[at[-1]] = value
+    inner[at[-1]] = os.path.abspath("mine/keep.txt") if value is ABSOLUTE else value
     new = json.dumps(facts).encode()
     return b"%b\n%08x\n" % (new, zlib.crc32(new))
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "values", [pytest.param("by type", marks=pytest.mark.slow), pytest.param("all", marks=pytest.mark.campaign)]
+)
 @pytest.mark.parametrize("which", ["job", "checkpoint"])
-def test_any_field_may_be_anything(here, which, capfd) -> None:
+def test_any_field_may_be_anything(here, which, values, capfd) -> None:
     case = CASES[2]
     make(case)
     Path("mine").mkdir()
@@ -53,23 +63,24 @@ def test_any_field_may_be_anything(here, which, capfd) -> None:
     shutil.copytree("out.h5.job", "kept.job")
     path = Path("out.h5.job/job" if which == "job" else glob("out.h5.job/*/lane-0.*.*")[0])
     text = path.read_bytes()
-    every = list(places(json.loads(text.split(b"\n")[0])))
+    facts = json.loads(text.split(b"\n")[0])
+    every = list(places(facts))
     assert len(every) > 8
-    for number, at in enumerate(every):
-        for value in ODD[number % 13 :: 13]:
+    for at in every:
+        if values == "by type" and {"k", "v"} & set(at[:-1]):  # the same code reads the fields of q
+            continue
+        typed = ODD_BY_TYPE[type(reduce(getitem, at, facts))]
+        for value in ODD if values == "all" else typed:
             path.unlink()
             path.write_bytes(changed(text, at, value))
             for argv in (["status", "out.h5"], ["verify", "out.h5", "--partial", "--rows", "4"]):
                 assert _says_it(argv, capfd), (at, value, argv)
-            path.write_bytes(text)
-        if number % 4 == 0:
-            path.unlink()
-            path.write_bytes(changed(text, at, ODD[number % len(ODD)]))
-            assert _says_it(["resume", "out.h5", "--quiet"], capfd), at
-            shutil.rmtree("out.h5.job", ignore_errors=True)
-            shutil.copytree("kept.job", "out.h5.job")
-            for name in ("out.h5", "out.h5.part"):
-                Path(name).unlink(missing_ok=True)
+        path.write_bytes(changed(text, at, typed[0]))
+        assert _says_it(["resume", "out.h5", "--quiet"], capfd), at
+        shutil.rmtree("out.h5.job", ignore_errors=True)
+        shutil.copytree("kept.job", "out.h5.job")
+        for name in ("out.h5", "out.h5.part"):
+            Path(name).unlink(missing_ok=True)
     assert Path("mine/keep.txt").read_text() == "mine"
     assert os.path.exists("qkv.h5")
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import signal
 from glob import glob
+from itertools import takewhile
 
 import h5py
 import pytest
-from support.cases.durable_cases import CASES, Fault, Killed, KilledAtCommit, command, digest, log, make, run, unbroken
+from support.cases.durable_cases import CASES, Fault, KilledAtCommit, command, digest, log, make, run, unbroken
+from support.cases.durable_steps import system_calls
+from support.cases.fault_cases import killed_after
 
 CASE = CASES[0]
 
@@ -44,8 +47,11 @@ def test_a_run_that_is_killed_while_it_begins_leaves_nothing_in_the_scratch_dire
     assert run(argv) == 0
     expected = digest()
     os.remove("out.h5")
-    for at in range(1, 60, 3):
-        assert run(argv, Killed(at, "after")) == -signal.SIGKILL
+    calls = system_calls(argv, ["mkdir", "rename", "link", "posix_fallocate", "pwrite", "replace"])
+    # Every step before the second commit; one write stands for the others from its call site.
+    beginning = takewhile(lambda call: (call.name, call.number) != ("replace", 2), calls)
+    for at in [call for call in beginning if call.number == 1]:
+        assert run(argv, at.replaced_by(killed_after)) == -signal.SIGKILL
         left += bool(os.listdir("scratch"))
         assert run(argv) == 0, log()
         assert os.listdir("scratch") == [], at

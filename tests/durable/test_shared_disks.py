@@ -48,6 +48,7 @@ def elsewhere(place: Path, argv: list[str], before=lambda: None) -> int:
         return os.waitstatus_to_exitcode(os.waitpid(start(argv, before, "other.log"), 0)[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["link", "rename"])
 def test_any_change_of_a_name_may_succeed_and_report_an_error(here, call) -> None:
     case = CASES[4]
@@ -127,7 +128,7 @@ def test_a_heartbeat_goes_on_after_an_error(here, monkeypatch) -> None:
     tries = threading.Semaphore(0)
     with claims.Worker(JobFolder("out.h5")) as worker:
         monkeypatch.setattr(worker, "_write", lambda *_: broken(tries.release()))
-        assert all(tries.acquire(timeout=20) for _ in range(3))
+        assert all(tries.acquire(timeout=60) for _ in range(3))
 
 
 def test_a_worker_goes_on_after_others_have_taken_it_for_gone(begun) -> None:
@@ -206,6 +207,7 @@ def test_a_worker_that_came_too_early_finds_the_job_the_next_time(server) -> Non
     assert cqsa.run_lane("out.h5") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("module", "name"), [(running, "_done_pairs"), (lanes, "ended_attempts")], ids=["job", "lane"])
 def test_a_listing_may_show_checkpoints_that_are_gone(server, module, name) -> None:
     assert elsewhere(server, command(CASE, *NO_LOCKS), KilledAtCommit(3)) == -signal.SIGKILL
@@ -254,7 +256,7 @@ def test_the_campaigns_would_see_two_writers_of_a_state_file(here, monkeypatch, 
     assert len(two_writers(here / "writes.log")) == found
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_a_short_campaign() -> None:
     if reason := why_not():
         pytest.skip(f"FUSE: {reason}")

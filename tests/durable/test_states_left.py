@@ -64,6 +64,7 @@ def test_the_attempt_before_an_heir_is_not_its_heir(here) -> None:
     assert heirs_of(paths, 0, second, [first, second]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [CASES[1], CASES[4]], ids=lambda case: case.name)
 def test_states_that_were_closed_are_gone_on_with_on_any_machine(here, case) -> None:
     """Each run stops by itself, on a machine of which the next one knows nothing."""
@@ -77,7 +78,7 @@ def test_states_that_were_closed_are_gone_on_with_on_any_machine(here, case) -> 
         StateFile.copy_from = lambda *_: copied.touch()
 
     for stops in range(1, 4):
-        assert run([*command(case), "--max-time", "0.001s"], elsewhere) == 3, log()
+        assert run([*command(case), "--max-time", "0.000001s"], elsewhere) == 3, log()
         states = [os.path.basename(path).split("-")[1] for path in glob("out.h5.job/*/*.states")]
         assert len(states) == len(set(states)), stops  # one of each lane
         assert len(glob("out.h5.job/*/lane-*.*-*.*")) <= len(states)

@@ -191,7 +191,7 @@ def _interrupt_when_computing() -> None:
 
     def accumulate(*arguments, **named) -> None:
         usual(*arguments, **named)
-        os.kill(os.getpid(), signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
 
     CpuKernel.accumulate = accumulate
 
@@ -212,8 +212,7 @@ def test_a_signal_that_a_library_has_swallowed_is_heard_before_the_job_begins(he
 
         def look(_arguments) -> None:
             with contextlib.suppress(SystemExit):
-                os.kill(os.getpid(), signal.SIGTERM)
-                time.sleep(0.1)
+                signal.raise_signal(signal.SIGTERM)
 
         trial.try_inputs = look
 
@@ -233,7 +232,7 @@ def test_ctrl_c_is_left_to_those_who_handle_it(here) -> None:
 
     def accumulate(*arguments, **named) -> None:
         usual(*arguments, **named)
-        os.kill(os.getpid(), signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
 
     signal.signal(signal.SIGINT, own)
     try:
@@ -258,10 +257,10 @@ def test_the_second_signal_does_what_it_did_before() -> None:
     signal.signal(signal.SIGTERM, lambda *_: calls.append(1))
     try:
         with stopped_by({signal.SIGTERM: "terminated"}, stop):
-            os.kill(os.getpid(), signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
             assert stop.reason_within(0.0) == "terminated"
             assert not calls
-            os.kill(os.getpid(), signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
             assert calls
     finally:
         signal.signal(signal.SIGTERM, before)

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import time
+from types import SimpleNamespace
 
 import pytest
-from support.cases.durable_cases import CASES, command, kill_after, make, run, run_and_read, start, stuck
+from support.cases.durable_cases import (
+    CASES,
+    KilledAtCommit,
+    command,
+    make,
+    run,
+    run_and_read,
+    start,
+    wait,
+)
+from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cli import watching
 from cqsa_arrays.durable.status import JobStatus, LaneStatus
 
 CASE = CASES[4]
@@ -20,26 +31,18 @@ CASE = CASES[4]
 def test_who_computes_and_what_was_left(here) -> None:
     make(CASE)
     assert run(command(CASE, "--prepare")) == 0
-    busy = start(["lane", "out.h5", "--quiet", "--lane", "0"], stuck, "busy.log")
-    dead = start(["lane", "out.h5", "--quiet", "--lane", "1"], lambda: None, "dead.log")
-    try:
-        while cqsa.status("out.h5").lanes[1].pairs == 0:
-            assert os.waitpid(dead, os.WNOHANG) == (0, 0)
-        os.kill(dead, signal.SIGSTOP)
-        while not cqsa.status("out.h5").lanes[0].running:
-            time.sleep(0.01)
-        kill_after(dead, 0)
+    with held(["lane", "out.h5", "--quiet", "--lane", "0"], at_commit(0)) as busy:
+        dead = start(["lane", "out.h5", "--quiet", "--lane", "1"], KilledAtCommit(1))
+        assert wait(dead) == -signal.SIGKILL
         found = cqsa.status("out.h5")
         first, second, third = found.lanes
-        assert f"process {busy} on" in first.running
+        assert f"process {busy.pid} on" in first.running
         assert second.running is None
         assert f"process {dead} on" in second.left_by
         assert (third.running, third.left_by) == (None, None)
         said = str(found)
         assert "3 lanes: 0 done, 1 running, 1 left by processes that have ended" in said
         assert re.search(rf"lane 1: .* left by process {dead} on .*, which has ended", said)
-    finally:
-        kill_after(busy, 0)
 
 
 def lane(number: int, rate: float | None, running: str | None = "process 1 on a") -> LaneStatus:
@@ -59,16 +62,12 @@ def test_watching_ends_with_the_job(here, more) -> None:
     make(CASE)
     assert run(command(CASE, "--prepare")) == 0
 
-    def impatient() -> None:
-        from cqsa_arrays.cli import watching
+    def between_looks(hold) -> None:
+        watching.time = SimpleNamespace(sleep=lambda _: hold())
 
-        watching.EVERY_S = 0.05
-
-    watcher = start(["status", "out.h5", "--watch", *more], impatient, "watch.log")
-    time.sleep(0.3)
-    assert run(command(CASE)) == 0
-    _, status = os.waitpid(watcher, 0)
-    assert status == 0
+    with held(["status", "out.h5", "--watch", *more], between_looks, "watch.log") as watcher:
+        assert run(command(CASE)) == 0
+        assert watcher.release() == 0
     with open("watch.log") as file:
         said = file.read()
     if more:

@@ -9,7 +9,6 @@ import re
 import shutil
 import signal
 import time
-from contextlib import suppress
 from dataclasses import replace
 from glob import glob
 from importlib import import_module
@@ -18,27 +17,27 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from support.campaigns.campaign import together
+from support.campaigns.campaign import LOOKS, WRITES, together
+from support.campaigns.state_writers import log_writes, two_writers
 from support.cases.durable_cases import (
     CASES,
+    AtCommit,
     Fault,
     KilledAtCommit,
     command,
+    die,
     digest,
     log,
     make,
     run,
     run_and_read,
-    slow,
-    start,
-    stuck,
     unbroken,
-    wait,
 )
+from support.cases.durable_steps import at_commit, expire_claims, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.durable import claims, ending, opening
+from cqsa_arrays.durable import claims, ending, opening, running
 from cqsa_arrays.durable.claims import STALE_S, Claims, Observer, Worker, this_process
 from cqsa_arrays.durable.ending import require_idle
 from cqsa_arrays.durable.folder import JobFolder, look
@@ -117,17 +116,18 @@ def test_a_job_that_is_computed_elsewhere_is_not_dropped(folder, monkeypatch) ->
     def beat(seconds: float) -> None:
         path.write_text(path.read_text().replace('"host": "elsewhere"', f'"host": "elsewhere{next(beats)}"'))
 
-    monkeypatch.setattr("cqsa_arrays.durable.ending.time.sleep", beat)
+    monkeypatch.setattr(ending, "time", SimpleNamespace(sleep=beat, monotonic=lambda: 0.0))
     with pytest.raises(ArgumentError, match=r"restart: found True for out\.h5, which process 1 on elsewhere"):
         require_idle(folder, Stop(), "restart", "True")
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("case", LANES, ids=lambda case: case.name)
 @pytest.mark.parametrize("workers", [2, 3])
 def test_killed_and_paused_and_looked_at(here, case, workers, monkeypatch) -> None:
     """As ``campaign.py`` does, a few times."""
     monkeypatch.setattr(claims, "STALE_S", 0.5)
-    monkeypatch.setattr(claims, "BEAT_S", 0.05)
+    monkeypatch.setattr(running, "Observer", Observer)  # on the real clock
     make(case)
     expected = unbroken(case)
     done = together(case, expected, workers, random.Random(f"{case.name} {workers}"), jobs=2)
@@ -135,35 +135,69 @@ def test_killed_and_paused_and_looked_at(here, case, workers, monkeypatch) -> No
     assert done.kills + done.pauses > 0
 
 
-def slow_and_blind() -> None:
-    """Slow, and for a while it does not see that the output has its name, as a client of a network file system."""
-    slow()
+def pause_at_commit(number: int, hold) -> None:
+    """This worker has no heartbeat. When it wakes, its clock has advanced by the lifetime of a claim."""
+    now = [0.0]
+    Worker._beat = lambda worker: None
+    claims.time = SimpleNamespace(monotonic=lambda: now[0], time=time.time)
+
+    def pause() -> None:
+        hold()
+        now[0] += STALE_S
+
+    AtCommit(number, pause)()
+
+
+@pytest.mark.parametrize("case", LANES, ids=lambda case: case.name)
+@pytest.mark.parametrize("commit", [0, 2], ids=["before its first commit", "after a commit"])
+def test_a_paused_worker_wakes_while_another_computes_its_lane(here, case, commit) -> None:
+    """Between them, a third one has taken the lane and was killed."""
+    make(case)
+    expected = unbroken(case)
+
+    def pauses(hold) -> None:
+        log_writes(WRITES)
+        pause_at_commit(commit, hold)
+
+    def takes_over(action) -> None:
+        log_writes(WRITES)
+        expire_claims()
+        AtCommit(2, action)()
+
+    with held(command(case), pauses, "first.log") as first:
+        assert run(command(case), lambda: takes_over(die)) == -signal.SIGKILL, log()
+        with held(command(case), takes_over, "last.log") as last:
+            assert first.release() == 0, Path("first.log").read_text()
+            assert f"lane 0 is computed by process {last.pid} on" in Path("first.log").read_text()
+            for argv in LOOKS:
+                assert run(argv) == 0, log()
+            assert last.release() == 0, Path("last.log").read_text()
+    assert digest() == expected
+    assert two_writers(WRITES) == []
+    assert not os.path.exists("out.h5.job")
+
+
+def blind() -> None:
+    """For a while this worker does not see that the output has its name, as a client of a network file system."""
     usual, looks = ending.was_finished, iter(range(5))
     ending.was_finished = lambda *arguments: next(looks, None) is None and usual(*arguments)
-    import_module("cqsa_arrays.durable.running").is_result_of = lambda setup: False
+    running.is_result_of = lambda setup: False
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("how", [slow, slow_and_blind])
-def test_one_that_stands_still_loses_its_lane_and_does_no_harm_when_it_wakes(here, how, monkeypatch) -> None:
-    monkeypatch.setattr(claims, "STALE_S", 0.4)
-    monkeypatch.setattr(claims, "BEAT_S", 0.05)
+@pytest.mark.parametrize("how", [lambda: None, blind], ids=["seeing", "blind"])
+def test_one_that_stands_still_loses_its_lane_and_does_no_harm_when_it_wakes(here, how) -> None:
     case = CASES[0]
     make(case)
     expected = unbroken(case)
-    first = start(command(case), how, said="first.log")
-    try:
-        while not glob("out.h5.job/*/lane-0.*.*"):
-            time.sleep(0.005)
-        os.kill(first, signal.SIGSTOP)
-        assert run(command(case)) == 0, log()
+
+    def pauses(hold) -> None:
+        how()
+        pause_at_commit(1, hold)
+
+    with held(command(case), pauses, "first.log") as first:
+        assert run(command(case), expire_claims) == 0, log()
         assert digest() == expected
-        os.kill(first, signal.SIGCONT)
-        assert wait(first) == 0, Path("first.log").read_text()
-    finally:
-        with suppress(ProcessLookupError, ChildProcessError):
-            os.kill(first, signal.SIGKILL)
-            os.kill(first, signal.SIGCONT)
+        assert first.release() == 0, Path("first.log").read_text()
     assert digest() == expected
     assert sorted(set(os.listdir()) - {"run.log", "first.log"}) == ["out.h5", "qkv.h5"]
 
@@ -172,13 +206,8 @@ def test_one_with_nothing_to_do_says_who_computes_and_ends_well(here) -> None:
     case = CASES[0]
     make(case)
     expected = unbroken(case)
-    first = start(command(case), stuck)
-    while not glob("out.h5.job/*/lane-0.claim-1"):
-        time.sleep(0.005)
-    said = run_and_read(command(case))
-    assert f"lane 0 is computed by process {first} on" in said
-    os.kill(first, signal.SIGKILL)
-    wait(first)
+    with held(command(case), at_commit(0)) as first:
+        assert f"lane 0 is computed by process {first.pid} on" in run_and_read(command(case))
     assert run(command(case)) == 0, log()
     assert digest() == expected
 

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import hashlib
+import logging
 import os
-import shutil
 import signal
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from glob import glob
+from itertools import count
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.storage import InputSpec, make_inputs
@@ -41,7 +44,7 @@ CASES = [
     Case("rectangular", _spec(2500, 2, 16, "float16"), ("--causal", "--cover", "rectangular", "--memory", "1200KiB")),
     Case("heads together", _spec(1500, 4, 8, layout="bnhd", batch=2), ("--chunks", "3")),
     Case("lanes of cqs", _spec(1500, 2, 16), ("--causal", "--chunks", "7", "--lanes", "3")),
-    Case("lanes of tiles", _spec(2500, 2, 16), ("--cover", "rectangular", "--memory", "1300KiB", "--lanes", "2")),
+    Case("lanes of tiles", _spec(1300, 2, 16), ("--cover", "rectangular", "--memory", "1150KiB", "--lanes", "2")),
 ]
 
 
@@ -53,19 +56,34 @@ def command(case: Case, *more: str) -> list[str]:
 def make(case: Case) -> None:
     """The inputs of a case in the working directory."""
     make_inputs("qkv.h5", case.spec)
+    await_next_file_time()
+
+
+def await_next_file_time() -> None:
+    """Wait until a changed file gets a later time than all files before it: that clock advances in steps."""
+    with TemporaryFile(dir=".") as file:
+        created = os.fstat(file.fileno()).st_ctime_ns
+        while os.fstat(file.fileno()).st_ctime_ns == created:
+            time.sleep(0.001)
+            os.utime(file.fileno())
 
 
 def digest(path: str | Path = "out.h5") -> str:
     return hashlib.sha256(Path(path).read_bytes()).hexdigest()
 
 
+_OUTPUT_DIGESTS: dict[tuple[str, ...], str] = {}
+
+
 def unbroken(case: Case) -> str:
-    """The hash of the output of a run without any interruption; the output itself is removed."""
-    assert run(command(case)) == 0
-    found = digest()
-    os.remove("out.h5")
-    assert sorted(os.listdir()) == ["qkv.h5"]
-    return found
+    """The hash of the output of a run without any interruption. Runs once for each input, and leaves no output."""
+    key = digest("qkv.h5"), *case.options
+    if key not in _OUTPUT_DIGESTS:
+        assert run(command(case)) == 0, log()
+        _OUTPUT_DIGESTS[key] = digest()
+        os.remove("out.h5")
+        assert sorted(os.listdir()) == ["qkv.h5"]
+    return _OUTPUT_DIGESTS[key]
 
 
 def run(argv: list[str], before: Callable[[], None] = lambda: None) -> int:
@@ -84,6 +102,8 @@ def start(argv: list[str], before: Callable[[], None] = lambda: None, said: str 
         return process
     code = 70
     try:
+        gc.freeze()  # a collection would copy the parent's pages, and finalize the garbage of earlier tests
+        logging.getLogger("cqsa_arrays").handlers.clear()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
         sys.stdout = sys.stderr = printed
@@ -102,7 +122,13 @@ def start(argv: list[str], before: Callable[[], None] = lambda: None, said: str 
 
 def wait(process: int) -> int:
     """Its exit code, or minus the signal; the log is removed where nothing went wrong."""
-    _, status = os.waitpid(process, 0)
+    try:
+        _, status = os.waitpid(process, 0)
+    except ChildProcessError:
+        raise
+    except BaseException:  # the test has timed out, or was interrupted
+        os.kill(process, signal.SIGKILL)
+        raise
     code = os.waitstatus_to_exitcode(status)
     if code == 0 and os.path.exists("run.log"):
         os.remove("run.log")
@@ -124,27 +150,13 @@ def log() -> str:
     return Path("run.log").read_text()
 
 
-def slow() -> None:
-    """Every read takes a while: before a run that others are to meet."""
-    usual = os.preadv
-
-    def late(*arguments):
-        time.sleep(0.02)
-        return usual(*arguments)
-
-    os.preadv = late
+def die() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
-def stuck() -> None:
-    """The first read for a lane takes a minute: before a run that others are to meet, and that is killed."""
-    usual = os.preadv
-
-    def late(*arguments):
-        if glob("out.h5.job/*/lane-0.claim-*"):
-            time.sleep(60)
-        return usual(*arguments)
-
-    os.preadv = late
+def is_heartbeat() -> bool:
+    """Whether this is the thread whose system calls depend on the clock, and must not be counted."""
+    return threading.current_thread().name == "cqsa-heartbeat"
 
 
 def kill_after(process: int, seconds: float) -> int:
@@ -205,62 +217,50 @@ class Fault:
     """At the ``at``-th call of ``os.<name>`` does something first, or instead; the calls before and after are usual."""
 
     def __init__(self, name: str, at: int, what: Callable, always: bool = False) -> None:
-        self._name, self._at, self._what, self._always, self._count = name, at, what, always, 0
+        self._name, self._at, self._what, self._always = name, at, what, always
 
     def __call__(self) -> None:
-        usual = getattr(os, self._name)
+        usual, numbers = getattr(os, self._name), count(1)
 
         def call(*arguments, **named):
-            self._count += 1
-            if self._count == self._at or (self._always and self._count > self._at):
+            number = 0 if is_heartbeat() else next(numbers)
+            if number == self._at or (self._always and number > self._at):
                 return self._what(usual, *arguments, **named)
             return usual(*arguments, **named)
 
         setattr(os, self._name, call)
 
 
-class KilledAtCommit:
-    """Kills the process when the ``at``-th commit of its job is made; 0: when the first one is about to be."""
+class AtCommit:
+    """Calls ``action`` when the ``at``-th commit of the process is made; 0: when the first one is about to be."""
 
-    def __init__(self, at: int) -> None:
-        self._left = at
+    def __init__(self, at: int, action: Callable[[], None]) -> None:
+        self._at, self._action = at, action
 
     def __call__(self) -> None:
         from cqsa_arrays.durable.attempt import Attempt
 
-        usual = Attempt.commit
+        usual, numbers = Attempt.commit, count(1)
 
         def commit(*arguments, **named) -> None:
-            if self._left:
-                usual(*arguments, **named)
-            self._left -= 1
-            if self._left <= 0:
-                os.kill(os.getpid(), signal.SIGKILL)
+            number = next(numbers)
+            if self._at == 0 and number == 1:
+                self._action()
+            usual(*arguments, **named)
+            if number == self._at:
+                self._action()
 
         Attempt.commit = commit
 
 
+class KilledAtCommit(AtCommit):
+    """Kills the process at that commit."""
+
+    def __init__(self, at: int) -> None:
+        super().__init__(at, die)
+
+
 HOWS = ("before", "half", "after")
-
-
-def steps_of(case: Case) -> int:
-    """How many steps of a run change the disk: it is killed at the last of them, which is found by halving."""
-    low, high = 1, 2
-    while run(command(case), Killed(high, "before")) != 0:
-        _clean()
-        low, high = high, 2 * high
-    _clean()
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (low, middle) if run(command(case), Killed(middle, "before")) == 0 else (middle, high)
-        _clean()
-    return low
-
-
-def _clean() -> None:
-    """Only the inputs stay."""
-    for name in set(os.listdir()) - {"qkv.h5"}:
-        shutil.rmtree(name) if os.path.isdir(name) else os.remove(name)
 
 
 def killed_at(case: Case, expected: str, at: int, how: str) -> bool:

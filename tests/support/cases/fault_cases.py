@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from glob import glob
 
-from support.cases.durable_cases import CASES, command, digest, log, run
+from support.cases.durable_cases import CASES, command, die, digest, log, run
 
 CASE, TILES = CASES[0], CASES[2]
 RECORD = "out.h5.job/job"
@@ -19,6 +19,13 @@ def in_job(name: str) -> str:
 
 def broken(usual, *arguments):
     raise OSError(5, "Input/output error")
+
+
+def killed_after(usual, *arguments, **named):
+    try:
+        usual(*arguments, **named)
+    finally:
+        die()
 
 
 def refused(says: str, *argv: str) -> None:

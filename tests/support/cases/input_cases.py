@@ -18,7 +18,7 @@ RESUME, VERIFY = ["resume", "out.h5", "--quiet"], ["verify", "out.h5", "--rows",
 
 
 def stopped(*more: str) -> None:
-    assert run(command(CASE, "--max-time", "0.001", *more)) == 3, log()
+    assert run(command(CASE, "--max-time", "0.000001", *more)) == 3, log()
 
 
 def finished(*more: str) -> None:

@@ -46,7 +46,7 @@ class Client:
             due.append(self._pages.send_due(node))
             self._tidy(node)
         times = [time_ for time_ in due if time_ is not None]
-        return max(0.0, min(times) - time.monotonic()) if times else None
+        return max(0.0, min(times) - self._pages.now()) if times else None
 
     def end(self) -> None:
         """An orderly unmount sends what is left."""
@@ -64,7 +64,7 @@ class Client:
         self._may_fail("lookup")
         (name,) = request.names()
         number, until = self._names.get((request.node, name), (None, 0.0))
-        if time.monotonic() < until:
+        if self._pages.now() < until:
             if number is None:
                 raise FileNotFoundError(errno.ENOENT, name)
             if number in self._nodes:
@@ -269,7 +269,7 @@ class Client:
         return wire.directory_reply(self._listings[handle], start, room)
 
     def _list(self, directory: Node) -> list[tuple[str, int, int]]:
-        if directory.listing and time.monotonic() < directory.listing[0]:
+        if directory.listing and self._pages.now() < directory.listing[0]:
             return directory.listing[1]
         new = directory.change is None
         own, changed = self._pages.attributes(directory, fresh=True)

@@ -24,6 +24,7 @@ class Habits:
     ``stale``: files that another client removed give ESTALE, even open ones.
     ``failures``: operation ("write", "fsync", "close", "create", ...), name of the error, how often.
     ``locks``: files can be locked, by each client for itself. Taken when it is mounted.
+    ``clock_ahead_s``: added to the client's clock, so that a test need not wait for these times.
     """
 
     seed: int = 0
@@ -37,6 +38,7 @@ class Habits:
     stale: bool = False
     failures: tuple[tuple[str, str, float], ...] = ()
     locks: bool = False
+    clock_ahead_s: float = 0.0
 
     def __post_init__(self) -> None:
         for _, name, _ in self.failures:

@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -27,7 +28,7 @@ from support.disks.fuse_wire import CannotMount
 from support.disks.nfs_habits import USUAL, Habits
 
 __all__ = ["USUAL", "CannotMount", "Habits", "Mount", "NfsLike", "mounted", "why_not"]
-PATIENCE_S = 20.0
+PATIENCE_S = 60.0
 """What a mount may take to send its last pages, when it is told to stop."""
 
 
@@ -60,6 +61,10 @@ class Mount:
         answer = self._process.stdout.readline().strip()
         if answer != "ready":
             raise CannotMount(answer or "the program of the mount has died")
+
+    def advance(self, seconds: float) -> None:
+        """Advance the client's clock, and wait until it has sent the pages that are due."""
+        self.set(replace(self.habits, clock_ahead_s=self.habits.clock_ahead_s + seconds))
 
     def pause(self) -> None:
         """The client's machine stands still: nothing is answered and nothing sent."""
@@ -164,6 +169,7 @@ def main() -> None:
 
     def told(line: str) -> None:
         client.take(line)
+        client.work()
         print("ready", flush=True)
 
     try:

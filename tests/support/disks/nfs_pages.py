@@ -73,13 +73,16 @@ class Pages:
     def __init__(self, habits: Habits) -> None:
         self.habits, self.random = habits, random.Random(habits.seed)
 
+    def now(self) -> float:
+        return time.monotonic() + self.habits.clock_ahead_s
+
     def until(self) -> float:
         """When to ask the server again for what it says now."""
-        return time.monotonic() + self.random.uniform(*self.habits.known_s)
+        return self.now() + self.random.uniform(*self.habits.known_s)
 
     def attributes(self, node: Node, fresh: bool = False) -> tuple[os.stat_result, bool]:
         """What this client believes of a file, and whether it has just heard that someone else changed it."""
-        if node.known is not None and not fresh and time.monotonic() < node.until:
+        if node.known is not None and not fresh and self.now() < node.until:
             return node.known, False
         found = self.on_server(node)
         changed = node.change is not None and node.change != _change(found)
@@ -128,7 +131,7 @@ class Pages:
         if waiting:
             waiting.start, waiting.stop = min(start, waiting.start), max(stop, waiting.stop)
         else:
-            due = time.monotonic() + self.random.uniform(*(self.habits.write_back_s or (0.0, 0.0)))
+            due = self.now() + self.random.uniform(*(self.habits.write_back_s or (0.0, 0.0)))
             node.written[number] = Written(0, PAGE, due) if self.habits.whole_pages else Written(start, stop, due)
 
     def send(self, node: Node, number: int) -> None:
@@ -159,7 +162,7 @@ class Pages:
 
     def send_due(self, node: Node) -> float | None:
         """The pages whose time has come; when it is for the next."""
-        now = time.monotonic()
+        now = self.now()
         for number in [number for number, waiting in node.written.items() if waiting.due <= now]:
             try:
                 self.send(node, number)
@@ -171,7 +174,7 @@ class Pages:
     def delay(self, node: Node, span: tuple[float, float]) -> None:
         """Written pages shall reach the server at other times, from now on."""
         for waiting in node.written.values():
-            waiting.due = time.monotonic() + self.random.uniform(*span)
+            waiting.due = self.now() + self.random.uniform(*span)
 
     def truncate(self, node: Node, size: int) -> None:
         self.send_all(node)

@@ -16,6 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from support.cases.durable_cases import is_heartbeat
+
 PAGE = 4096
 ROOT = 0  # the number of the working directory
 _PATCHED = (
@@ -114,7 +116,7 @@ class Recorder:
 
     def _recorded(self, what, usual):
         def call(*arguments, **named):
-            if os.getpid() != self._process:
+            if os.getpid() != self._process or is_heartbeat():
                 return usual(*arguments, **named)
             with self._lock:
                 return what(usual, *arguments, **named)
