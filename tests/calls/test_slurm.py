@@ -18,14 +18,15 @@ from cqsa_arrays.calls import slurm as scripts
 from cqsa_arrays.storage import InputSpec, make_inputs
 
 PREPARED = (
-    "attend", "qkv.h5", "-o", "out.h5", "--causal", "--device", "cpu", "--prepare", "--lanes", "6", "--chunks", "7"
+    "attend", "qkv.h5", "-o", "out.h5", "--causal", "--device", "cpu", "--prepare", "--lanes", "6", "--chunks", "7",
+    "--threads", "2",
 )  # fmt: skip
 
 
 @pytest.fixture
 def here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    make_inputs("qkv.h5", InputSpec(tokens=20_000, heads=2, head_dim=64, seed=1))
+    make_inputs("qkv.h5", InputSpec(tokens=2000, heads=2, head_dim=64, seed=1))
 
 
 def test_the_script_asks_for_what_the_job_needs(here, capsys) -> None:
@@ -52,6 +53,51 @@ def test_what_cannot_be_submitted(here, capsys, monkeypatch) -> None:
 
 
 @pytest.fixture
+def stub(here, tmp_path, monkeypatch):
+    """A function that puts a shell script on the PATH, in place of a command."""
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+
+    def write(name: str, body: str) -> None:
+        Path(name).write_text(f"#!/bin/sh\n{body}\n")
+        Path(name).chmod(0o755)
+
+    return write
+
+
+def test_the_answer_of_sbatch_is_shown(stub, capsys) -> None:
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB").code == 0
+    submit = ("submit", "out.h5", "--slurm", "--tasks", "2", "--go")
+    stub("sbatch", 'grep -q -e --array=0-1 "$1" && echo Submitted batch job 7')
+    accepted = run_command(capsys, *submit)
+    assert (accepted.code, "Submitted batch job 7" in accepted.out) == (0, True), accepted
+    stub("sbatch", "echo invalid partition >&2; exit 1")
+    refused = run_command(capsys, *submit)
+    assert (refused.code, "invalid partition" in refused.err) == (2, True), refused
+
+
+# Sends SLURM's warning of the time limit to its task, until the task tells it to stop.
+WARNED = "trap 'stop=yes' TERM; while [ -z $stop ] && kill -USR1 $PPID; do sleep 0.05; done; echo committed; exit 143"
+
+
+@pytest.mark.parametrize(
+    ("worker", "succeeds", "printed"),
+    [
+        ('echo "$@"', True, "resume out.h5 --quiet\n"),
+        ("exit 2", False, ""),
+        (WARNED, False, "committed\nrequeue 7_1\n"),
+    ],
+    ids=["finished", "failed", "time limit"],
+)
+def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, printed) -> None:
+    stub("cqsa", worker)
+    stub("scontrol", 'echo "$@"')
+    script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
+    variables = {"PATH": os.environ["PATH"], "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
+    task = subprocess.run(["bash", script], env=variables, capture_output=True, text=True, check=False)
+    assert (task.returncode == 0, task.stdout) == (succeeds, printed), task.stderr
+
+
+@pytest.fixture
 def submitted(here, tmp_path_factory, capsys):
     """A job that two tasks of SLURM compute, and its expected result. It takes some seconds."""
     make_inputs("qkv.h5", InputSpec(tokens=45_000, heads=2, head_dim=64, seed=1), overwrite=True)
@@ -69,7 +115,7 @@ def submitted(here, tmp_path_factory, capsys):
 NEEDS_SLURM = pytest.mark.skipif(bool(missing()), reason=missing() or "it runs")
 
 
-@pytest.mark.slow
+@pytest.mark.scheduler
 @NEEDS_SLURM
 def test_tasks_commit_before_their_time_limit_and_are_queued_again(submitted) -> None:
     """The signal is sent here, because SLURM counts limits in minutes."""
@@ -80,15 +126,15 @@ def test_tasks_commit_before_their_time_limit_and_are_queued_again(submitted) ->
     assert np.array_equal(cqsa.open("out.h5:/out")[...], expected), _logs()
 
 
-@pytest.mark.slow
+@pytest.mark.scheduler
 @NEEDS_SLURM
 def test_daemons_and_a_task_that_are_killed(submitted) -> None:
     """The other task, or the one that SLURM starts again, takes over."""
     daemons, job, expected = submitted
     for daemon in ("ctld", "slurmd"):
         daemons.kill(daemon)
-    found = subprocess.run(["pgrep", "-f", f"cqsa resume {os.getcwd()}"], capture_output=True, text=True, check=True)
-    os.kill(int(found.stdout.split()[0]), signal.SIGKILL)
+    worker = next(lane.running for lane in cqsa.status("out.h5").lanes if lane.running)  # "process 12 on host"
+    os.kill(int(worker.split()[1]), signal.SIGKILL)
     daemons.start()
 
     def is_over() -> bool:

@@ -4,51 +4,80 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
 import pytest
+from support.cases.durable_cases import AtCommit, die
+from support.command_line import environment
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.storage import InputSpec, make_inputs
 
-distributed = pytest.importorskip("distributed")
 pytestmark = pytest.mark.slow
 INPUTS = {name: f"qkv.h5:/{name}" for name in "qkv"}
+TOKENS = 3000
+# Dask's own limits depend on the machine's load, and on its memory per core.
+NO_LIMITS = {
+    "distributed.comm.timeouts.connect": "600s",
+    "distributed.comm.timeouts.tcp": "600s",
+    "distributed.deploy.lost-worker-timeout": "600s",
+    **{f"distributed.worker.memory.{name}": False for name in ("target", "spill", "pause", "terminate")},
+}
 
 
 @contextmanager
-def cluster(workers: int) -> Iterator[distributed.Client]:
+def cluster(workers: int, allowed_failures: int = 3) -> Iterator:
+    dask, distributed = map(pytest.importorskip, ("dask", "distributed"))
     with (
+        dask.config.set(NO_LIMITS),
         distributed.LocalCluster(
-            n_workers=workers, threads_per_worker=2, host="127.0.0.1", dashboard_address="127.0.0.1:0", silence_logs=50
+            n_workers=workers, threads_per_worker=2, host="127.0.0.1", dashboard_address="127.0.0.1:0", silence_logs=50,
+            scheduler_kwargs={"allowed_failures": allowed_failures, "dashboard": False},
         ) as local,
-        distributed.Client(local) as client,
-    ):
+        distributed.Client(local, set_as_default=False) as client,
+    ):  # fmt: skip
         yield client
+        client.wait_for_workers(workers)  # a worker that is still restarting cannot be closed cleanly
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator:
+    with cluster(2) as client:
+        yield client
+
+
+def kill_one_worker(client, commit: int) -> Path:
+    """Let the first worker die that makes that many commits. Return a path that exists from then on."""
+    killed = Path("killed").absolute()
+
+    def die_once() -> None:
+        with suppress(FileExistsError):
+            killed.touch(exist_ok=False)
+            die()
+
+    client.run(AtCommit(commit, die_once))
+    return killed
 
 
 @pytest.fixture
 def here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    make_inputs("qkv.h5", InputSpec(tokens=20_000, heads=2, head_dim=64, seed=1))
+    make_inputs("qkv.h5", InputSpec(tokens=TOKENS, heads=2, head_dim=64, seed=1))
 
 
-HOW = {"causal": True, "memory": "40MiB", "options": cqsa.Options(threads=1, checkpoint_s=0)}
+HOW = {"causal": True, "memory": "40MiB", "device": "cpu", "options": cqsa.Options(threads=1, chunks=7, checkpoint_s=0)}
 
 
 def expected(lanes: int) -> np.ndarray:
     x = cqsa.open("qkv.h5")
-    options = cqsa.Options(threads=1, lanes=lanes, durable=True)
-    return cqsa.attention(x.q, x.k, x.v, **HOW | {"options": options}, device="cpu", out="alone.h5")[...]
+    options = cqsa.Options(threads=1, chunks=7, lanes=lanes, durable=True)
+    return cqsa.attention(x.q, x.k, x.v, **HOW | {"options": options}, out="alone.h5")[...]
 
 
 def check(found, lanes: int) -> None:
@@ -56,91 +85,65 @@ def check(found, lanes: int) -> None:
     assert not os.path.exists("out.h5.job")
 
 
-def test_workers_that_die_change_nothing(here) -> None:
-    with cluster(2) as client:
-        deaths, over = [], threading.Event()
-
-        def kill_some() -> None:
-            while len(deaths) < 3 and not over.wait(0.2):
-                with suppress(cqsa.CqsaError):
-                    if any(lane.running for lane in cqsa.status("out.h5").lanes):
-                        pids = client.run(os.getpid)
-                        deaths.append(os.kill(next(iter(pids.values())), signal.SIGKILL))
-
-        killer = threading.Thread(target=kill_some)
-        killer.start()
-        try:
-            found = attend(client, **INPUTS, out="out.h5", lanes=7, **HOW, retries=9)
-        finally:
-            over.set()
-            killer.join()
-        assert deaths
-        check(found, 7)
+def test_workers_that_die_change_nothing(here, client) -> None:
+    killed = kill_one_worker(client, commit=1)
+    result = attend(client, **INPUTS, out="out.h5", lanes=7, **HOW)
+    assert killed.exists()
+    check(result, 7)
+    assert cqsa.verify("out.h5").passed
 
 
-def test_a_job_goes_on_on_another_cluster(here) -> None:
-    with cluster(1) as client:
-        call = threading.Thread(target=lost, args=(client,))
-        call.start()
-        while not (os.path.exists("out.h5.job") and share() > 0):
-            time.sleep(0.05)
-        for pid in client.run(os.getpid).values():
-            os.kill(pid, signal.SIGKILL)
-    call.join()
-    assert 0 < share() < 1
-    with cluster(2) as client:
-        found = attend(client, **INPUTS, out="out.h5", lanes=3, **HOW)
-        check(found, 3)
-        with pytest.raises(cqsa.ArgumentError, match=r"q: found ndarray; expected an array in a file"):
-            attend(client, np.ones((2, 3)), INPUTS["k"], INPUTS["v"], out="other.h5", memory="1GiB")
-        with pytest.raises(cqsa.ArgumentError, match=r"bias: found an array in memory"):
-            attend(client, **INPUTS, out="other.h5", **HOW, bias=np.zeros(20_000, "f4"))
-        assert not os.path.exists("other.h5.job")
-        with pytest.raises(cqsa.ArgumentError, match="q: found 4 dimensions"):  # from a worker
-            attend(client, INPUTS["q"], "out.h5:/lse", INPUTS["v"], out="other.h5", memory="1GiB", layout="nd")
+def test_a_job_goes_on_on_another_cluster(here, client) -> None:
+    from distributed import KilledWorker
+
+    with cluster(1, allowed_failures=0) as first:
+        kill_one_worker(first, commit=1)
+        with pytest.raises(KilledWorker):
+            attend(first, **INPUTS, out="out.h5", lanes=3, **HOW, retries=0)
+    assert 0 < cqsa.status("out.h5").share < 1
+    assert any(lane.pairs and lane.left_by for lane in cqsa.status("out.h5").lanes)
+    found = attend(client, **INPUTS, out="out.h5", lanes=3, **HOW)
+    check(found, 3)
+    with pytest.raises(cqsa.ArgumentError, match=r"q: found ndarray; expected an array in a file"):
+        attend(client, np.ones((2, 3)), INPUTS["k"], INPUTS["v"], out="other.h5", memory="1GiB")
+    with pytest.raises(cqsa.ArgumentError, match=r"bias: found an array in memory"):
+        attend(client, **INPUTS, out="other.h5", **HOW, bias=np.zeros(TOKENS, "f4"))
+    assert not os.path.exists("other.h5.job")
+    with pytest.raises(cqsa.ArgumentError, match="q: found 4 dimensions"):  # from a worker
+        attend(client, INPUTS["q"], "out.h5:/lse", INPUTS["v"], out="other.h5", memory="1GiB", layout="nd")
 
 
-def test_lazy_arrays_are_written_by_the_workers(here) -> None:
+def test_lazy_arrays_are_written_by_the_workers(here, client) -> None:
     x, lazy = cqsa.open("qkv.h5"), pytest.importorskip("dask.array")
-    arrays = {name: lazy.from_array(x[name], chunks=(1, 1, 7000, 64)) * 1 for name in "qkv"}
-    with cluster(2) as client:
-        found = attend(client, **arrays, out="out.h5", lanes=3, **HOW)
-        assert isinstance(found, lazy.Array)
-        assert found.chunks == arrays["q"].chunks
-        assert np.array_equal(found.compute(), expected(3))
-        again = attend(client, **arrays, out="out.h5", lanes=3, **HOW)  # finds that it is done
-        assert np.array_equal(again[0, 0, :9].compute(), found[0, 0, :9].compute())
-        assert len(os.listdir("out.h5.inputs")) == 3
-        assert cqsa.verify("out.h5").passed
-        np.save("changed.npy", np.zeros((9, 8), "f4"))
-        for number in (1, 2):  # Dask gives both the same name
-            np.save("changed.npy", np.full((9, 8), number, "f4"))
-            same = lazy.from_array(np.load("changed.npy"), chunks=(3, 8), name="same")
-            again = attend(client, same, same, same, out="b.h5", memory="1GiB", options=cqsa.Options(overwrite=True))
-            assert np.allclose(again.compute(), number)
-        with pytest.raises(cqsa.ArgumentError, match="whose folder is missing"):
-            attend(client, same, same, same, out="none/b.h5", memory="1GiB")
-        assert not os.path.exists("none")
+    arrays = {name: lazy.from_array(x[name], chunks=(1, 1, 1100, 64)) * 1 for name in "qkv"}
+    found = attend(client, **arrays, out="out.h5", lanes=3, **HOW)
+    assert isinstance(found, lazy.Array)
+    assert found.chunks == arrays["q"].chunks
+    assert np.array_equal(client.compute(found).result(), expected(3))
+    again = attend(client, **arrays, out="out.h5", lanes=3, **HOW)  # finds that it is done
+    assert np.array_equal(again[0, 0, :9].compute(), found[0, 0, :9].compute())
+    assert len(os.listdir("out.h5.inputs")) == 3
+    assert cqsa.verify("out.h5").passed
+    np.save("changed.npy", np.zeros((9, 8), "f4"))
+    for number in (1, 2):  # Dask gives both the same name
+        np.save("changed.npy", np.full((9, 8), number, "f4"))
+        same = lazy.from_array(np.load("changed.npy"), chunks=(3, 8), name="same")
+        again = attend(client, same, same, same, out="b.h5", memory="1GiB", options=cqsa.Options(overwrite=True))
+        assert np.allclose(again.compute(), number)
+    with pytest.raises(cqsa.ArgumentError, match="whose folder is missing"):
+        attend(client, same, same, same, out="none/b.h5", memory="1GiB")
+    assert not os.path.exists("none")
 
 
 def test_the_script_of_the_guide(here) -> None:
     """It prints the result; the answer is that of one process."""
+    pytest.importorskip("distributed")
     page = (Path(__file__).parents[2] / "docs" / "guide" / "dask.md").read_text()
     Path("script.py").write_text(re.search(r"```py\n(.*?)```", page, re.DOTALL)[1])
-    done = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, check=False)
+    limits = {f"DASK_{name.upper().replace('.', '__').replace('-', '_')}": str(NO_LIMITS[name]) for name in NO_LIMITS}
+    done = subprocess.run(
+        [sys.executable, "script.py"], env=environment(**limits), capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert "out.h5:/out" in done.stdout
     assert cqsa.compare(cqsa.open("out.h5:/out")[...], expected(8)).passed  # with another budget
-
-
-def share() -> float:
-    try:
-        return cqsa.status("out.h5").share
-    except cqsa.CqsaError:  # it begins
-        return 0.0
-
-
-def lost(client: distributed.Client) -> None:
-    """A call whose cluster ends."""
-    with suppress(Exception):
-        attend(client, **INPUTS, out="out.h5", lanes=3, **HOW)

@@ -43,7 +43,7 @@ def read_by(plan, workers: int, worker: int) -> int:
 @pytest.mark.parametrize("causal", [False, True])
 @pytest.mark.parametrize("workers", [1, 2, 5])
 def test_the_bytes_that_a_worker_reads_are_counted(arrays, cover, chunks, causal, workers) -> None:
-    options = Options(cover=cover, chunks=chunks, lanes=20)
+    options = Options(cover=cover, chunks=chunks, lanes=20, threads=2)
     plan = cqsa.plan(*arrays, causal=causal, device="cpu", out="out.h5", memory="3MiB", options=options)
     found = forecast(plan, workers)
     assert found.read_bytes == read_by(plan, workers, min(workers, plan.lanes) // 2)
@@ -51,7 +51,7 @@ def test_the_bytes_that_a_worker_reads_are_counted(arrays, cover, chunks, causal
 
 
 def test_one_disk_limits_many_workers(arrays) -> None:
-    plan = cqsa.plan(*arrays, device="cpu", out="out.h5", options=Options(lanes=64))
+    plan = cqsa.plan(*arrays, device="cpu", out="out.h5", options=Options(lanes=64, threads=2))
     fast, slow = (forecast(plan, 16, disk_rate=rate) for rate in (1e15, 1e3))
     assert 10 < fast.speedup <= 16
     assert slow.speedup < 1

@@ -64,11 +64,13 @@ def why_not() -> str | None:
     return None if done.returncode == 0 else f"no network of its own: {done.stderr.strip()}"
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif((reason := why_not()) is not None, reason=str(reason))]
+pytestmark = pytest.mark.scheduler
 
 
 @pytest.fixture
 def here(tmp_path, monkeypatch):
+    if reason := why_not():
+        pytest.skip(reason)
     monkeypatch.chdir(tmp_path)
     make_inputs("qkv.h5", InputSpec(tokens=20_000, heads=2, head_dim=64, seed=1))
 

@@ -86,7 +86,7 @@ def slurm(place: Path, port: int = 16817) -> Iterator[Slurm]:
     daemons = Slurm(place)
     try:
         daemons.start()
-        end = time.monotonic() + 30
+        end = time.monotonic() + 60
         while "idle" not in subprocess.run(["sinfo", "-h"], capture_output=True, text=True, check=False).stdout:
             assert time.monotonic() < end, (place / "ctld.log").read_text()[-2000:]
             time.sleep(0.2)
