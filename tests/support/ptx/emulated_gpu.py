@@ -64,7 +64,10 @@ class Nvrtc:
 
     @staticmethod
     def getVersion() -> tuple[int, int]:
-        return 13, 0
+        """The real version: it is part of the key under which PTX is cached between runs."""
+        major, minor = ctypes.c_int(), ctypes.c_int()
+        nvrtc.check(nvrtc.library().nvrtcVersion(ctypes.byref(major), ctypes.byref(minor)))
+        return major.value, minor.value
 
     @staticmethod
     def getSupportedArchs() -> tuple[int, ...]:

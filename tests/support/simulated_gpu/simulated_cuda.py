@@ -47,13 +47,14 @@ class Memory:
     """Device memory, full of bytes that make NaN of any float."""
 
     def __init__(self, size_bytes: int) -> None:
-        self.device = current_device()
-        simulator().take(size_bytes, self.device)
+        # The garbage collector may free it when another simulator is at work.
+        self.device, self._simulator = current_device(), simulator()
+        self._simulator.take(size_bytes, self.device)
         self.bytes = np.full(size_bytes, 0xFF, np.uint8)
 
     def __del__(self) -> None:
         if hasattr(self, "bytes"):
-            simulator().give_back(len(self.bytes), self.device)
+            self._simulator.give_back(len(self.bytes), self.device)
 
 
 class Array(np.ndarray):
@@ -302,13 +303,15 @@ class Function:
             differences = q[..., :, None, :] - k[..., None, :, :]
             products = np.square(differences * at.factors(dim)).sum(-1)
         else:
-            products = float(call["scale"]) * (q @ k.swapaxes(2, 3))
-        products = scores_of(products, self._macros, at) + self._bias_of_pairs(call, rows, key)
-        scores = np.where(seen, products, -np.inf)
+            products = q @ k.swapaxes(2, 3)
+            products *= float(call["scale"])
+        scores = scores_of(products, self._macros, at) + self._bias_of_pairs(call, rows, key)
+        np.copyto(scores, -np.inf, where=~seen)
         m, normalizer, acc = before
         new = np.maximum(m, scores.max(3))
         base = np.where(new == -np.inf, 0.0, new)
-        weights, alpha = exp(scores - base[..., None]), exp(m - base)
+        scores -= base[..., None]
+        weights, alpha = exp(scores), exp(m - base)
         return new, normalizer * alpha + weights.sum(3), acc * alpha[..., None] + weights @ v.astype("f8")
 
     def _bias_of_pairs(self, call, rows, key):
@@ -330,12 +333,11 @@ class Function:
 
 
 class Nvrtc:
-    """Machine code is the options, one a line."""
+    """Machine code is the options, one a line. A program is the list of its options: threads compile side by side."""
 
     NVRTCError = type("NVRTCError", (RuntimeError,), {})
 
     def __init__(self) -> None:
-        self.options: list[str] = []
         self.compiled = 0
 
     @staticmethod
@@ -346,23 +348,24 @@ class Nvrtc:
     def getSupportedArchs() -> tuple[int, ...]:
         return 75, 80, 90, 100
 
-    def createProgram(self, text: str, name: str, headers: tuple[str, ...], includes: tuple[str, ...]) -> int:
+    def createProgram(self, text: str, name: str, headers: tuple[str, ...], includes: tuple[str, ...]) -> list[str]:
         assert "attend" in text
-        return 0
+        return []
 
-    def compileProgram(self, program: int, options: tuple[str, ...]) -> None:
-        self.options, self.compiled = list(options), self.compiled + 1
-        if not set(self.options) & {"-arch=sm_90", "-arch=sm_90a"}:
+    def compileProgram(self, program: list[str], options: tuple[str, ...]) -> None:
+        program[:] = options
+        self.compiled += 1
+        if not set(program) & {"-arch=sm_90", "-arch=sm_90a"}:
             raise self.NVRTCError("compilation failed")
 
-    def getProgramLog(self, program: int) -> str:
-        return f"no such architecture: {' '.join(self.options)}"
+    def getProgramLog(self, program: list[str]) -> str:
+        return f"no such architecture: {' '.join(program)}"
 
-    def getCUBIN(self, program: int) -> bytes:
-        return "\n".join(self.options).encode()
+    def getCUBIN(self, program: list[str]) -> bytes:
+        return "\n".join(program).encode()
 
-    def destroyProgram(self, program: int) -> None:
-        self.options = []
+    def destroyProgram(self, program: list[str]) -> None:
+        program.clear()
 
 
 class Module:
@@ -437,13 +440,18 @@ def simulated_gpu(seed: int):
     before = {name: sys.modules.pop(name) for name in concerned()}
     begin(seed)
     sys.modules.update(modules())
+    from cqsa_arrays.calls import repeated
     from cqsa_arrays.engine.cuda import transfer
     from cqsa_arrays.system import devices
 
     transfer._driver = lambda names: driver()
     devices._describe.cache_clear()
     try:
-        with TemporaryDirectory() as cache, patch.dict(os.environ, CUPY_CACHE_DIR=cache):
+        with (
+            TemporaryDirectory() as cache,
+            patch.dict(os.environ, CUPY_CACHE_DIR=cache),
+            patch.dict(repeated._KEPT, clear=True),  # prepared calls hold kernels and memory of their device
+        ):
             yield simulator()
     finally:
         for name in concerned():
