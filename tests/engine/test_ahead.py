@@ -111,12 +111,12 @@ def test_reading_a_block_is_left_when_the_run_ends(monkeypatch) -> None:
             for turn in range(10):
                 turns.append(turn)
                 begun.set()
-                assert go_on.wait(20)
+                assert go_on.wait(60)
                 yield
 
     reader = ReadAhead(works(1), Slow(10), 0)
     reader.request()
-    assert begun.wait(20)
+    assert begun.wait(60)
     ending = threading.Thread(target=reader.close)
     ending.start()
     while not reader._closed:

@@ -45,6 +45,7 @@ def problems(draw):
     return arrays, shape
 
 
+@pytest.mark.slow
 @given(
     problem=problems(),
     stored=st.sampled_from(["f8", "f4", "f2", "bool"]),
@@ -77,6 +78,7 @@ def test_fewer_axes_count_for_all() -> None:
     close(expected, exact(q, k, v, of_keys.astype("f8")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argument", ["bias", "mask"])
 def test_a_stopped_job_goes_on_and_is_verified(argument, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -138,6 +140,7 @@ def files(tmp_path: Path, monkeypatch) -> list[str]:
 BIASES = [None, "in.h5:/pairs", "in.h5:/keys", cqsa.alibi(1.0), cqsa.relative_bias(np.arange(999.0))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped", [True, False])
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0), (1, 2), (0, 3), (3, 0), (3, 4), (4, 1)])
 def test_a_job_with_another_bias_is_another_job(files, first, second, stopped) -> None:
@@ -157,10 +160,14 @@ def test_a_job_with_another_bias_is_another_job(files, first, second, stopped) -
 
 
 def test_rows_longer_than_a_piece_of_staging(files) -> None:
-    """The row of a bias has as many elements as there are keys."""
+    """The row of a bias has as many elements as there are keys.
+
+    It hides most keys: the rounding of a sum over all of them would depend on the threads and the kernels of BLAS.
+    """
     rng, keys = np.random.default_rng(0), 600_000
     q, k, v = (rng.standard_normal((1, 1, n, 1)) for n in (3, keys, keys))
     for bias in (rng.standard_normal((3, keys)), rng.standard_normal(keys)):
+        bias[rng.random(bias.shape) > 1e-4] = -np.inf
         with simulated_gpu(1), h5py.File("long.h5", "w") as file:
             file["bias"] = bias
             out = cqsa.attention(q, k, v, bias=file["bias"], device="cuda")

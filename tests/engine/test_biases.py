@@ -54,6 +54,7 @@ def exact(q: np.ndarray, k: np.ndarray, v: np.ndarray, added, offset: int | None
     return weights @ v / weights.sum(3, keepdims=True)
 
 
+@pytest.mark.slow
 @by_device
 @given(
     make=st.sampled_from([alibi, relative]),
@@ -88,6 +89,7 @@ def test_statistics_of_parts_of_the_keys(device) -> None:
     close(cqsa.merge(*parts).output(), exact(*arrays, lambda distance: -slopes[:, None, None] * np.abs(distance)))
 
 
+@pytest.mark.slow
 @by_device
 def test_a_stopped_job_goes_on_and_is_verified(device, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)

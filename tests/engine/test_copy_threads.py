@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import threading
 import time
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
@@ -47,6 +48,7 @@ def running_copy_threads(size: int, monkeypatch):
 
 
 def request_of(block: np.ndarray, there: np.ndarray):
+    """A request holds only addresses: the caller keeps both arrays alive."""
     transfer = importlib.import_module("cqsa_arrays.engine.cuda.transfer")
     arrived = simulated_cuda.Event()
     blocks = [transfer.BlockCopy(block, there.ctypes.data)]
@@ -115,44 +117,51 @@ def test_a_driver_error_in_one_thread_is_raised_where_the_request_is_waited_for(
 
 def test_the_error_of_a_thread_that_failed_is_raised(gpu, monkeypatch) -> None:
     monkeypatch.setattr(importlib.import_module("cqsa_arrays.engine.cuda.copy_threads"), "_RING_SLOTS", 2)
-    blocks = np.ones((4, 1, 50, 4))
+    blocks, there = np.ones((2, 3, 1, 50, 4))
     with running_copy_threads(1, monkeypatch) as (threads, _):
         failed = Future()
         failed.set_exception(TypeError("of another type"))
         threads._threads.append(failed)
-        for block in blocks[:2]:
-            threads.send(request_of(block, np.zeros_like(block))[0])
+        for pair in zip(blocks[:2], there[:2], strict=True):
+            threads.send(request_of(*pair)[0])
         with pytest.raises(TypeError, match="of another type"):
-            threads.send(request_of(blocks[2], np.zeros_like(block))[0])
+            threads.send(request_of(blocks[2], there[2])[0])
 
 
 def test_threads_end_if_their_context_is_dropped(gpu, monkeypatch) -> None:
     """An interruption may do so before an ``ExitStack`` has taken the context."""
-    monkeypatch.setattr("cqsa_arrays.system.workers._KEPT", {})  # no threads of earlier runs
-    before = running(("cqsa-copy",))
     threads, _ = new_copy_threads(2, monkeypatch)
     context = importlib.import_module("cqsa_arrays.engine.cuda.copy_threads").started(threads)
     context.__enter__()
-    assert len(running(("cqsa-copy",))) == len(before) + 2
+    assert len(running(("cqsa-copy",))) == 2
     del context
     gc.collect()
-    assert running(("cqsa-copy",)) == before
+    assert running(("cqsa-copy",)) == []
 
 
 def test_closing_stops_requests_in_flight(gpu, monkeypatch) -> None:
-    class Slow(simulated_cuda.Event):
-        def synchronize(self) -> None:
-            time.sleep(0.01)
+    """Each of two threads is held in its first slice until it is told to end, and copies no other."""
+    copying, ended = threading.Barrier(3), threading.Event()
+
+    class Held(simulated_cuda.Event):
+        def synchronize(self) -> None:  # before each slice
+            if not ended.is_set():
+                copying.wait(60)
+                assert ended.wait(60)
             super().synchronize()
 
-    monkeypatch.setattr(importlib.import_module("cupy").cuda, "Event", Slow)
-    with running_copy_threads(2, monkeypatch) as (threads, _):
-        request, _ = request_of(np.ones((1, 10000, 4)), np.zeros((1, 10000, 4)))
+    monkeypatch.setattr(importlib.import_module("cupy").cuda, "Event", Held)
+    block, there = np.ones((1, 1000, 4)), np.zeros((1, 1000, 4))
+    with running_copy_threads(2, monkeypatch) as (threads, stream):
+        end = threads.end
+        monkeypatch.setattr(threads, "end", lambda: (end(), ended.set()))
+        request, _ = request_of(block, there)
         threads.send(request)
-        start = time.perf_counter()
+        copying.wait(60)
         threads.close()
         threads.close()
         with pytest.raises(AssertionError, match="have ended"):
             threads.wait(request)
-    assert time.perf_counter() - start < 5  # all of it would take six seconds
+    stream.synchronize()
+    assert there[there == 1].nbytes == 2 * SLOT_BYTES
     assert not request.enqueued

@@ -211,7 +211,8 @@ def replay(plan) -> list[tuple[set, list]]:
     return steps
 
 
-@by_mask
+# Reads follow the steps, whichever mask has chosen them: all steps, and a triangle with rows that have none.
+@pytest.mark.parametrize("mask", [MASKS["full"], MASKS["shifted left"]], ids=str)
 @by_plan
 def test_blocks_that_are_resident_are_not_read_again(make, mask, tmp_path) -> None:
     one = case(queries=700, keys=750, batch=2, heads=2, mask=mask)
@@ -316,7 +317,7 @@ def test_what_is_resident_is_not_read_ahead(monkeypatch) -> None:
 
 def test_reading_ahead_is_never_waited_for() -> None:
     one = case(queries=7 * TILE, heads=1)
-    plan, finished = one.cqs(7), threading.Event()
+    plan, begun, finished = one.cqs(7), threading.Event(), threading.Event()
     steps = sum(work.step is not None for work in Schedule(plan.groups, plan.build_cover()).works())
     waited = []
 
@@ -324,10 +325,12 @@ def test_reading_ahead_is_never_waited_for() -> None:
         def advance(self, pairs: int) -> None:
             super().advance(pairs)
             if self.pairs == plan.problem.pairs:
+                assert begun.wait(60)
                 finished.set()
 
     def slow(batch, heads, tokens):
-        waited.append(finished.wait(timeout=30))
+        begun.set()
+        waited.append(finished.wait(60))
         return iter(())
 
     one.sources["q"].prefetch = slow

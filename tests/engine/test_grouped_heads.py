@@ -65,10 +65,14 @@ def least(*operands, **call) -> int:
 
 
 @by_device
-@pytest.mark.parametrize("heads", [(6, 2), (6, 1), (4, 4)], ids=str)
-@pytest.mark.parametrize("layout", ["bhnd", "bnhd", "hnd", "nhd"])
+# One and several key heads, outside and inside the tokens; and heads that share nothing.
+@pytest.mark.parametrize(
+    ("layout", "heads"),
+    [("bhnd", (6, 2)), ("bnhd", (6, 2)), ("bnhd", (6, 1)), ("hnd", (6, 1)), ("nhd", (6, 2)), ("nhd", (4, 4))],
+    ids=str,
+)
 def test_layouts(device, layout, heads) -> None:
-    arrays = qkv(*heads, batch=2 if "b" in layout else 1)
+    arrays = qkv(*heads, batch=2 if "b" in layout else 1, queries=200, keys=260)
     physical = [np.ascontiguousarray(Layout(layout).physical(array)) for array in arrays]
     out = cqsa.attention(*physical, causal=True, layout=layout, device=device)
     close(out, Layout(layout).physical(exact(*arrays, 0)))
@@ -77,14 +81,16 @@ def test_layouts(device, layout, heads) -> None:
 @by_device
 @pytest.mark.parametrize("dtype", ["f2", ml_dtypes.bfloat16, "f4", "f8"], ids=lambda dtype: np.dtype(dtype).name)
 def test_element_types(device, dtype) -> None:
-    arrays = qkv(8, 2, dtype=dtype)
+    arrays = qkv(8, 2, queries=150, keys=200, dtype=dtype)
     close(cqsa.attention(*arrays, device=device), exact(*arrays))
 
 
 @by_device
-@by_cover
-@pytest.mark.parametrize("offset", [None, 100])
-@pytest.mark.parametrize("room", [1.0, 50])
+# Every pair of values of two axes.
+@pytest.mark.parametrize(
+    ("cover", "offset", "room"),
+    [("cqs", None, 1.0), ("cqs", 100, 50), ("rectangular", 100, 1.0), ("rectangular", None, 50)],
+)
 def test_one_key_head_at_a_time_or_all(gpu, device, cover, offset, room) -> None:
     """What a GPU takes is what its plan says."""
     arrays = qkv(6, 3)
@@ -97,6 +103,7 @@ def test_one_key_head_at_a_time_or_all(gpu, device, cover, offset, room) -> None
     assert gpu.peak_bytes == (plan.memory_bytes if device == "cuda" else 0)
 
 
+@pytest.mark.slow
 @by_device
 @given(
     heads=st.tuples(st.integers(1, 4), st.integers(1, 5)),
@@ -128,7 +135,7 @@ def test_statistics_of_parts_of_the_keys_are_merged(device) -> None:
 @pytest.mark.parametrize("heads", [(6, 2), (6, 1)], ids=str)
 def test_arrays_on_the_device_are_used_in_place(gpu, layout, heads) -> None:
     """By one launch, or where strides do not allow that by one for each batch entry."""
-    arrays = qkv(*heads, batch=3)
+    arrays = qkv(*heads, batch=3, queries=200, keys=260)
     physical = [np.ascontiguousarray(Layout(layout).physical(x)).view(simulated_cuda.Array) for x in arrays]
     out = cqsa.attention(*physical, layout=layout)
     assert isinstance(out, simulated_cuda.Array)
@@ -158,6 +165,7 @@ def test_keys_are_read_once_for_all_heads_that_use_them(device, cover, tmp_path:
     close(out, exact(*arrays))
 
 
+@pytest.mark.slow
 @by_device
 @by_cover
 def test_a_stopped_job_goes_on_and_is_verified(device, cover, tmp_path: Path, monkeypatch) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -136,8 +137,11 @@ def arrays(dtype: str = "f4") -> list[np.ndarray]:
     return [rng.standard_normal((2, 2, tokens, 8)).astype(dtype) for tokens in (QUERIES, KEYS, KEYS)]
 
 
-def expected(mask: Mask, q, k, v) -> np.ndarray:
+@cache
+def expected(mask: Mask, key_heads: int = 2) -> np.ndarray:
     """The formula in float64."""
+    q, k, v = arrays()
+    k, v = k[:, :key_heads], v[:, :key_heads]
     scores = np.where(MASKS[mask], q.astype("f8") @ k.astype("f8").swapaxes(2, 3) / np.sqrt(8), -np.inf)
     weights = np.exp(scores - scores.max(3, initial=-1e9, keepdims=True))
     total = weights.sum(3, keepdims=True)
@@ -159,14 +163,23 @@ def test_covers_hold_each_pair_once(mask) -> None:
 
 
 @by_mask
-@by_cover
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
-@pytest.mark.parametrize("room", [1.0, 100.0])
+# The covers differ where chunks are many, alike on both devices. With much room, heads of different masks could share
+# a step.
+@pytest.mark.parametrize(
+    ("device", "cover", "room"),
+    [
+        ("cpu", "cqs", 1.0),
+        ("cpu", "rectangular", 1.0),
+        ("cpu", "cqs", 100.0),
+        pytest.param("cuda", "cqs", 1.0, marks=pytest.mark.slow),
+        pytest.param("cuda", "rectangular", 100.0, marks=pytest.mark.slow),
+    ],
+)
 def test_both_devices_compute_it(mask, cover, device, room) -> None:
     call = {"device": device, "options": Options(cover=cover)}
-    with simulated_gpu(1):
+    with simulated_gpu(1) if device == "cuda" else nullcontext():
         out = cqsa.attention(*arrays(), mask=mask, memory=int(room * least(mask, **call)), **call)
-    report = cqsa.compare(np.asarray(out), expected(mask, *arrays()), tolerance=1e-6)
+    report = cqsa.compare(np.asarray(out), expected(mask), tolerance=1e-6)
     assert report.passed, report
 
 
@@ -176,12 +189,17 @@ def test_heads_that_share_keys_may_see_different_ones(cover, device) -> None:
     mask, (q, k, v) = OfEachHead(1200, 500, 350), arrays()
     with simulated_gpu(1):
         out = cqsa.attention(q, k[:, :1], v[:, :1], mask=mask, device=device, options=Options(cover=cover))
-    report = cqsa.compare(np.asarray(out), expected(mask, q, k[:, :1], v[:, :1]), tolerance=1e-6)
+    report = cqsa.compare(np.asarray(out), expected(mask, key_heads=1), tolerance=1e-6)
     assert report.passed, report
 
 
-@by_mask
-@by_cover
+@pytest.mark.slow
+# Each kind of mask is stored and restored. Each cover resumes with one mask for all heads, and with several.
+@pytest.mark.parametrize(
+    ("mask", "cover"),
+    list(zip(MASKS, ("rectangular", "cqs", "cqs", "rectangular", "cqs"), strict=True)),
+    ids=lambda value: getattr(value, "kind", value),
+)
 def test_a_job_goes_on_with_the_same_bits_and_is_verified(mask, cover, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     with h5py.File("qkv.h5", "w") as file:
@@ -205,7 +223,7 @@ def test_a_job_goes_on_with_the_same_bits_and_is_verified(mask, cover, tmp_path:
     one_run = {**where, "out": "one_run.h5", "options": replace(options, max_time_s=None)}
     cqsa.attention(*inputs, mask=mask, memory=int(1.2 * least(mask, **where)), **one_run)
     assert np.array_equal(cqsa.open("out.h5").out, cqsa.open("one_run.h5").out)
-    report = cqsa.compare(cqsa.open("out.h5").out, expected(mask, *arrays()), tolerance=1e-6)
+    report = cqsa.compare(cqsa.open("out.h5").out, expected(mask), tolerance=1e-6)
     assert report.passed, report
     report = cqsa.verify("out.h5")
     assert report.passed, report

@@ -57,10 +57,11 @@ def job_for(one: Problem, size_bytes: int) -> Plan:
 SIZES = [(64, "float32"), (64, "float64"), (256, "float16"), (8, "float32"), (1024, "bfloat16"), (1, "float64")]
 
 
-@pytest.mark.parametrize("heads", [1, 8])
-@pytest.mark.parametrize("mask", [Full(), Causal()], ids=["full", "causal"])
 @pytest.mark.parametrize(("dim", "dtype"), SIZES, ids=str)
-@pytest.mark.parametrize("share", [1.5, 0.5, 0.1])
+# A slow machine is the hard case, most of all with many heads (the shortest part is long) or rows that grow (causal).
+@pytest.mark.parametrize(
+    ("share", "mask", "heads"), [(1.5, Causal(), 8), (0.5, Full(), 1), (0.1, Causal(), 1), (0.1, Full(), 8)], ids=str
+)
 def test_parts_take_their_time_on_machines_of_any_speed(dim, dtype, share, mask, heads) -> None:
     """``share`` of the planned rate: slow machines, and those that others use, too."""
     plan = job_for(problem(heads=heads, queries=600_000, dim=dim, dtype=dtype, mask=mask), 1 << 30)
@@ -163,8 +164,10 @@ PLANS = {
 
 
 @pytest.mark.parametrize("make", PLANS.values(), ids=PLANS)
-@pytest.mark.parametrize("mask", [Full(), Causal(), Causal(-300)], ids=str)
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
+# The type sets the rows of a panel, which matters where its rows see different keys.
+@pytest.mark.parametrize(
+    ("mask", "dtype"), [(Full(), "float32"), (Causal(), "float64"), (Causal(-300), "float32")], ids=str
+)
 def test_no_cut_changes_a_bit(make, mask, dtype, monkeypatch) -> None:
     """By any number of threads, too: parts and threads are those of the moment, the plan is the same."""
     one = case(queries=900, keys=1100, dtype=dtype, dim=16, value_dim=9, mask=mask)
@@ -179,6 +182,7 @@ def test_no_cut_changes_a_bit(make, mask, dtype, monkeypatch) -> None:
         assert counted.pairs == one.problem.pairs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 def test_any_cut_on_a_simulated_gpu(cover, monkeypatch) -> None:
     rng = np.random.default_rng(0)

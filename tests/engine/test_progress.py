@@ -4,6 +4,8 @@ import io
 import re
 import sys
 import threading
+from itertools import product
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -14,13 +16,14 @@ from support.effort import examples
 from cqsa_arrays.engine import ProgressBar, Silent, progress
 from cqsa_arrays.scoring.masks import Causal, Full
 
+# Every plan with all pairs and with rows that have none; diagonals at the borders of tiles on one plan of each cover.
+COVERS_AND_MASKS = [
+    *product(["cqs 1", "cqs 7", "cqs 13", "rectangular 3", "rectangular 1"], [Full(), Causal(-333)]),
+    *product(["cqs 7", "rectangular 3"], map(Causal, [0, 1, 95, 96, -1, 400, -9999])),
+]
 
-@pytest.mark.parametrize(
-    "mask",
-    [Full(), Causal(), Causal(1), Causal(95), Causal(96), Causal(-1), Causal(-333), Causal(400), Causal(-9999)],
-    ids=str,
-)
-@pytest.mark.parametrize("cover", ["cqs 1", "cqs 7", "cqs 13", "rectangular 3", "rectangular 1"])
+
+@pytest.mark.parametrize(("cover", "mask"), COVERS_AND_MASKS, ids=str)
 def test_pairs_add_up_to_those_of_the_problem(cover, mask, tmp_path) -> None:
     name, count = cover.split()
     one = case(queries=700, keys=610, batch=2, heads=2, mask=mask)
@@ -123,7 +126,7 @@ def test_a_log_gets_a_line_now_and_then(monkeypatch) -> None:
     """As often as ``LINE_S`` says, each with the share done, the rate and the time left."""
     stream, now = Pipe(), [100.0]
     monkeypatch.setattr(sys, "stderr", stream)
-    monkeypatch.setattr(progress.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now[0]))
     bar = ProgressBar(1000, int(128e12), done_pairs=200)
     for _ in range(8):  # 100 pairs in 25 seconds each: lines after 75, 150 and so on
         now[0] += 25
@@ -136,7 +139,7 @@ def test_a_log_gets_a_line_now_and_then(monkeypatch) -> None:
 def test_a_run_of_less_than_a_minute_writes_nothing_to_a_log(monkeypatch) -> None:
     stream, now = Pipe(), [0.0]
     monkeypatch.setattr(sys, "stderr", stream)
-    monkeypatch.setattr(progress.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: now[0]))
     bar = ProgressBar(10, 100)
     now[0] = 59.0
     bar.advance(10)

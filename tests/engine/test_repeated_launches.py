@@ -16,11 +16,6 @@ OPTIONS = (
 )  # fmt: skip
 
 
-@pytest.fixture(autouse=True)
-def nothing_kept(monkeypatch):
-    monkeypatch.setattr(repeated, "_KEPT", {})
-
-
 def arrays(shape, seed: int, layout: str | None = None):
     import cupy
 
@@ -34,16 +29,19 @@ def on_host(array) -> np.ndarray:
     return array.get()
 
 
-@pytest.mark.parametrize("options", OPTIONS, ids=str)
-@pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
-@pytest.mark.parametrize("into", [False, True], ids=["new array", "array given"])
+# Shape and options together decide the launches. A given array only changes where the last one writes, and its strides.
+CASES = [(shape, options, False) for shape in SHAPES for options in OPTIONS]
+CASES += [(shape, options, True) for shape in SHAPES for options in ({}, {"layout": "bnhd"})]
+
+
+@pytest.mark.parametrize(("shape", "options", "into"), CASES, ids=str)
 def test_other_arrays_of_the_same_kind(shape, options, into) -> None:
     with simulated_gpu(1) as simulator:
-        first, second = (arrays(shape, seed, options.get("layout")) for seed in (1, 2))
+        first, second = (arrays(SHAPES[shape], seed, options.get("layout")) for seed in (1, 2))
         expected = on_host(cqsa.attention(*second, **options))
         repeated._KEPT.clear()
         if into:
-            options = {**options, "out": arrays(shape, 3, options.get("layout"))[0]}
+            options = {**options, "out": arrays(SHAPES[shape], 3, options.get("layout"))[0]}
         cqsa.attention(*first, **options)
         ((compute, _),) = repeated._KEPT.values()
         assert compute is not None

@@ -6,36 +6,78 @@ import os
 import re
 import sys
 import threading
-import time
+import zlib
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 import pytest
+from support.cases.engine_cases import open_files_below
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls import job as jobs
 from cqsa_arrays.calls.resumable import run_job
-from cqsa_arrays.durable import lanes
+from cqsa_arrays.durable import claims, lanes, together
 from cqsa_arrays.engine import lanes as in_memory
 from cqsa_arrays.planner import lanes_read_bytes
 
 TWO = ["cuda:0", "cuda:1"]
+# Several orders of the streams' work, for tests of the order between devices.
+by_seed = pytest.mark.parametrize("gpus", range(3), indirect=True)
 
 
-@pytest.fixture(params=range(3))
+@pytest.fixture
 def gpus(request):
-    with simulated_gpu(request.param) as simulator:
+    """Three GPUs, whose work comes in another order in every case."""
+    with simulated_gpu(getattr(request, "param", zlib.crc32(request.node.name.encode()))) as simulator:
         simulator.devices = 3
         yield simulator
+
+
+def start_together(monkeypatch, count: int, then: Callable[[str], None] = lambda device: None) -> None:
+    """Hold the workers of a job until each of ``count`` has claimed a lane; else a fast one might take all lanes.
+
+    Each worker calls ``then`` with its device before it computes that lane.
+    """
+    barrier, started, usual = threading.Barrier(count), set(), lanes.run
+
+    def run(plan, *arguments):
+        if plan.device not in started:
+            started.add(plan.device)
+            barrier.wait(60)
+            then(plan.device)
+        return usual(plan, *arguments)
+
+    monkeypatch.setattr(lanes, "run", run)
+
+
+class WorkerWatch:
+    """Gives the ``stop`` of a job on two GPUs, and for each an event that is set when its worker has ``ended``."""
+
+    def __init__(self, monkeypatch) -> None:
+        self.ended, self._usual = {device: threading.Event() for device in TWO}, together.run_durable
+        monkeypatch.setattr(together, "run_durable", self._run)
+
+    def _run(self, setup, stop):
+        self.stop = stop
+        try:
+            return self._usual(setup, stop)
+        finally:
+            if setup.share.has_siblings:
+                self.ended[setup.plan.device].set()
 
 
 def qkv(heads: int = 3, tokens: int = 900) -> np.ndarray:
     return np.random.default_rng(0).standard_normal((3, heads, tokens, 8)).astype("f4")
 
 
-@pytest.mark.parametrize("cover", ["cqs", "rectangular"])
-@pytest.mark.parametrize("lanes", [2, 3, 7, 16])
+# A lane for each GPU, for each head or chunk, and more lanes than either.
+@pytest.mark.parametrize(
+    ("cover", "lanes"),
+    [("cqs", 2), ("cqs", 7), ("cqs", 16), ("rectangular", 2), ("rectangular", 3), ("rectangular", 16)],
+)
 def test_the_bits_of_one_gpu(gpus, cover, lanes) -> None:
     chunks = 7 if cover == "cqs" else None
     call = {"causal": True, "options": Options(cover=cover, chunks=chunks, lanes=lanes)}
@@ -55,9 +97,9 @@ def test_a_job_of_files(gpus, device, used, tmp_path, monkeypatch) -> None:
     for name, array in zip("qkv", qkv(), strict=True):
         np.save(name, array)
     files, options = [f"{name}.npy" for name in "qkv"], Options(durable=True, checkpoint_s=0)
+    start_together(monkeypatch, len(used))
     found = cqsa.attention(*files, out="out.h5", device=device, options=options)
-    assert len(gpus.peak_of) > 1  # the first may take a second lane before the last begins
-    assert set(gpus.peak_of) <= used
+    assert set(gpus.peak_of) == used
     alone = cqsa.attention(*files, out="alone.h5", device="cuda:0", options=Options(lanes=len(used)))
     assert np.array_equal(found[...], alone[...])
     assert not os.path.exists("out.h5.job")
@@ -107,6 +149,7 @@ def cupy():
     return sys.modules["cupy"]
 
 
+@by_seed
 @pytest.mark.parametrize("layout", ["hnd", "nhd"])
 def test_arrays_on_other_gpus_stay_there(gpus, layout) -> None:
     """They are copied block by block to the GPU of the query, which has the result."""
@@ -121,6 +164,7 @@ def test_arrays_on_other_gpus_stay_there(gpus, layout) -> None:
     assert np.array_equal(found.get(), alone.get())
 
 
+@by_seed
 def test_several_gpus_copy_from_arrays_on_them(gpus) -> None:
     arrays, out = qkv(), np.empty_like(qkv()[0])
     spread = [on(device, x) for device, x in zip((0, 1, 2), arrays, strict=True)]
@@ -149,8 +193,9 @@ def begun(files: list[str], device: object, lanes: int) -> np.ndarray:
     return cqsa.attention(*files, out="alone.h5", device="cuda:0", options=Options(lanes=lanes))[...]
 
 
-def test_a_job_moves_to_several_gpus(gpus, files) -> None:
+def test_a_job_moves_to_several_gpus(gpus, files, monkeypatch) -> None:
     begun(files, "cpu", 4)
+    start_together(monkeypatch, 2)
     gpus.peak_of.clear()
     found = cqsa.resume("out.h5", device=TWO)
     assert set(gpus.peak_of) == {0, 1}
@@ -178,67 +223,68 @@ def test_the_bytes_read_are_counted_once_as_the_plan_does(gpus, files, durable) 
 
 def test_one_takes_over_what_another_has_failed_with(gpus, files, monkeypatch, caplog) -> None:
     """Also if it has waited for it in vain."""
-    expected, usual, failed = begun(files, TWO, 2), lanes.run, threading.Event()
+    expected, workers = begun(files, TWO, 2), WorkerWatch(monkeypatch)
 
-    def run(plan, *arguments):
-        if plan.device == "cuda:1" and not failed.is_set():
-            while not any(lane.done for lane in cqsa.status("out.h5").lanes):
-                time.sleep(0.05)
-            time.sleep(3)
-            failed.set()
+    def fail_late(device: str) -> None:
+        if device == "cuda:1":
+            assert workers.ended["cuda:0"].wait(60)
             raise cqsa.DeviceError("cuda:1 has failed")
-        return usual(plan, *arguments)
 
-    monkeypatch.setattr(lanes, "run", run)
+    monkeypatch.setattr(claims, "BEAT_S", 0.05)  # the first worker ends when it has seen a heartbeat of the second
+    start_together(monkeypatch, 2, fail_late)
     assert np.array_equal(cqsa.resume("out.h5")[...], expected)
     assert "cuda:1 has left the job to the others: cuda:1 has failed" in caplog.text
 
 
-def test_a_stop_is_no_failure(gpus, files, monkeypatch, caplog) -> None:
-    begun(files, TWO, 16)
-    usual = lanes.run
+@pytest.mark.parametrize("first", TWO, ids=["the stop comes first", "the failure comes first"])
+def test_a_stop_is_no_failure(gpus, files, first, monkeypatch, caplog) -> None:
+    begun(files, TWO, 2)
+    workers = WorkerWatch(monkeypatch)
 
-    def run(plan, *arguments):
-        if plan.device == "cuda:1":
+    def stop_or_fail(device: str) -> None:
+        assert device == first or workers.ended[first].wait(60)
+        if device == "cuda:1":
             raise cqsa.DeviceError("cuda:1 has failed")
-        time.sleep(0.3)
-        return usual(plan, *arguments)
+        workers.stop.ask("asked to stop")
 
-    monkeypatch.setattr(lanes, "run", run)
-    with pytest.raises(cqsa.JobStopped):
-        cqsa.resume("out.h5", max_time=1.0)
+    start_together(monkeypatch, 2, stop_or_fail)
+    with pytest.raises(cqsa.JobStopped, match="asked to stop"):
+        cqsa.resume("out.h5")
     assert "cuda:0 has left" not in caplog.text
 
 
 def test_a_job_begins_anew_with_less_where_memory_is_taken(gpus, files) -> None:
-    taken = []
     for device in (0, 1):
-        with cupy().cuda.Device(device):
-            taken.append(cupy().cuda.Memory((1 << 30) - (1 << 20)))
+        gpus.take((1 << 30) - (1 << 20), device)
     found = cqsa.attention(*files, out="out.h5", device=TWO, options=Options(durable=True, lanes=2), memory="900MiB")
     assert cqsa.compare(found[...], cqsa.attention(*qkv(), device="cpu")).passed
 
 
-def test_an_error_leaves_no_file_open(gpus, monkeypatch) -> None:
+def test_an_error_leaves_no_file_open(gpus, monkeypatch, tmp_path) -> None:
     """Lanes that share rows leave their states in files without names."""
-    before, usual, calls = set(os.listdir("/proc/self/fd")), in_memory._merge_lane, []
+    usual, submitted, open_files = in_memory._merge_lane, [], []
+
+    class Recording(ThreadPoolExecutor):
+        def submit(self, *arguments):
+            submitted.append(super().submit(*arguments))
+            return submitted[-1]
 
     def merge(*arguments) -> None:
-        calls.append(0)
-        time.sleep(0.2)
-        open_files.append(len(set(os.listdir("/proc/self/fd")) - before))
-        if len(calls) == 3:
+        wait(submitted)  # the devices get as far ahead as they may
+        open_files.append(len(open_files_below(tmp_path)))
+        if len(open_files) == 3:
             raise MemoryError
         usual(*arguments)
 
-    open_files: list[int] = []
+    monkeypatch.setattr(in_memory, "ThreadPoolExecutor", Recording)
     monkeypatch.setattr(in_memory, "_merge_lane", merge)
     with pytest.raises(MemoryError):
-        cqsa.attention(*qkv(), device=TWO, options=Options(lanes=31, chunks=31))
-    assert max(open_files) <= 5, "that of all, and three of lanes"
-    assert len(set(os.listdir("/proc/self/fd")) - before) <= 1
+        cqsa.attention(*qkv(), device=TWO, options=Options(lanes=31, chunks=31, scratch=tmp_path))
+    assert open_files == [4, 4, 4], "that of all, and three of lanes"
+    assert open_files_below(tmp_path) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 def test_a_gpu_and_a_processor_share_a_job(gpus, files, cover) -> None:
     """Each computes its own lanes, in any order with the same bits."""

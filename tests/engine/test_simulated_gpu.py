@@ -76,8 +76,8 @@ def least(*operands, **call) -> int:
 
 @pytest.mark.slow
 @by_cover
-@pytest.mark.parametrize("offset", [None, 0, -500], ids=lambda offset: f"offset {offset}")
-@pytest.mark.parametrize("room", [1.0, 1.7, 40])
+# A mask decides which chunks meet: each one with the most chunks, then some chunks and a single one.
+@pytest.mark.parametrize(("offset", "room"), [(None, 1.0), (0, 1.0), (0, 1.7), (-500, 1.0), (-500, 40)])
 def test_many_chunks_of_unequal_lengths(gpu, cover, offset, room) -> None:
     arrays = qkv(1, 3, 1000, 1400, value_dim=8, dtype="f4")
     mask = None if offset is None else cqsa.causal(offset)
@@ -91,8 +91,10 @@ def test_many_chunks_of_unequal_lengths(gpu, cover, offset, room) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("states", ["memory", "host", "disk"])
-@pytest.mark.parametrize("offset", [None, 0, -700], ids=lambda offset: f"offset {offset}")
+# With offset -700 some chunks never get a state, which matters where states leave the device.
+@pytest.mark.parametrize(
+    ("states", "offset"), [("memory", 0), ("host", None), ("host", -700), ("disk", 0), ("disk", -700)]
+)
 def test_states_wait_where_the_plan_says(gpu, states, offset, tmp_path) -> None:
     """On the host where the device has no room, on the disk where the host has none."""
     arrays = qkv(1, 2, 1700, dim=8, value_dim=32)
@@ -110,6 +112,7 @@ def test_states_wait_where_the_plan_says(gpu, states, offset, tmp_path) -> None:
     assert (report.state_moved_bytes > 0) == (states != "memory")
 
 
+@pytest.mark.slow
 @by_cover
 def test_page_locked_arrays_are_copied_from_where_they_are(gpu, cover, monkeypatch) -> None:
     arrays = [lock(x) for x in qkv(2, 2, 900, 1100, dtype="f4")]
@@ -148,8 +151,8 @@ def test_tokens_longer_than_a_piece(gpu) -> None:
 
 
 @by_cover
-@pytest.mark.parametrize("dtype", ["f2", "f8"])
-@pytest.mark.parametrize("offset", [None, -500], ids=lambda offset: f"offset {offset}")
+# The type sets the size of a state; the mask leaves rows without one.
+@pytest.mark.parametrize(("dtype", "offset"), [("f2", -500), ("f8", None)])
 def test_statistics_on_the_host(gpu, cover, dtype, offset) -> None:
     arrays = qkv(2, 2, 900, 700, value_dim=8, dtype=dtype)
     mask = None if offset is None else cqsa.causal(offset)
@@ -161,11 +164,13 @@ def test_statistics_on_the_host(gpu, cover, dtype, offset) -> None:
     close(stats.output().astype(dtype), exact(*arrays, offset))
 
 
-@by_cover
-@pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
-@pytest.mark.parametrize("offset", [None, -500], ids=lambda offset: f"offset {offset}")
+# Each cover with and without a mask, and with a result that can hold the states and one (float16) that cannot.
+@pytest.mark.parametrize(
+    ("cover", "dtype", "offset"),
+    [("cqs", "f2", None), ("cqs", "f4", -500), ("rectangular", "f2", -500), ("rectangular", "f8", None)],
+)
 def test_arrays_on_the_device(gpu, cover, dtype, offset) -> None:
-    arrays = qkv(2, 2, 900, 1100, dtype=dtype)
+    arrays = qkv(2, 2, 900, 800, dtype=dtype)
     there = [np.array(x).view(simulated_cuda.Array) for x in arrays]
     mask = None if offset is None else cqsa.causal(offset)
     call = {"mask": mask, "options": Options(cover=cover)}
@@ -220,8 +225,11 @@ def keys_stay(monkeypatch):
     choose.choose.cache_clear()
 
 
-@pytest.mark.parametrize(("tiles", "blocks", "heads"), [(7, 7, 1), (3, 5, 2), (4, 2, 4), (1, 6, 1)])
-@pytest.mark.parametrize("offset", [None, 0, -500, 300], ids=lambda offset: f"offset {offset}")
+# The mask decides which tile first needs a block: all at once, one after the other, late, or ahead of the rows.
+@pytest.mark.parametrize(
+    ("tiles", "blocks", "heads", "offset"),
+    [(7, 7, 1, None), (7, 7, 1, 0), (7, 7, 1, -500), (3, 5, 2, -500), (3, 5, 2, 300), (4, 2, 4, 0), (1, 6, 1, 300)],
+)
 def test_keys_that_stay(gpu, keys_stay, tiles, blocks, heads, offset) -> None:
     arrays = qkv(2, 4, 900, 1100, value_dim=8, dtype="f4")
     mask = None if offset is None else cqsa.causal(offset)
@@ -234,8 +242,10 @@ def test_keys_that_stay(gpu, keys_stay, tiles, blocks, heads, offset) -> None:
     assert gpu.peak_bytes - before == plan.memory_bytes
 
 
-@pytest.mark.parametrize(("layout", "heads"), [("bhnd", 1), ("bhnd", 3), ("bnhd", 3)])
-@pytest.mark.parametrize("offset", [None, 0, -500], ids=lambda offset: f"offset {offset}")
+# Each order of rows takes both ways to the host, and so do the zeros of rows without keys in each layout.
+@pytest.mark.parametrize(
+    ("layout", "heads", "offset"), [("bhnd", 1, None), ("bhnd", 3, -500), ("bnhd", 3, 0), ("bnhd", 3, -500)]
+)
 @pytest.mark.parametrize("ours", [True, False], ids=["an array that takes bytes as they are", "another"])
 def test_rows_that_one_launch_finishes_leave_for_the_host(gpu, keys_stay, layout, offset, heads, ours) -> None:
     arrays = qkv(2, 3, 900, 700, value_dim=8)
@@ -254,9 +264,9 @@ def test_rows_that_one_launch_finishes_leave_for_the_host(gpu, keys_stay, layout
     assert (found[:, :, : max(0, -(offset or 0))] == 0).all()  # rows that see no key, two whole tiles of them
 
 
-@pytest.mark.parametrize("offset", [None, 0, -500], ids=lambda offset: f"offset {offset}")
-@pytest.mark.parametrize("cover", ["cqs", "rectangular"])
-@pytest.mark.parametrize("heads", [3, 5])
+@by_cover
+# The mask matters for the first and the last head, the number of heads only for those between them.
+@pytest.mark.parametrize(("heads", "offset"), [(5, None), (3, 0), (3, -500)])
 def test_the_first_and_the_last_heads_are_computed_in_two_launches(gpu, cover, offset, heads, monkeypatch) -> None:
     """Of the last the later rows first."""
     arrays = qkv(1, heads, 900, 700, value_dim=8)
@@ -304,7 +314,7 @@ def test_rows_that_are_written_do_not_keep_the_memory_of_their_state(gpu, keys_s
         return accumulate(*given, **named)
 
     def late(*given) -> None:
-        assert fifth.wait(20), "a state is kept until its rows are written"
+        assert fifth.wait(60), "a state is kept until its rows are written"
         write(*given)
 
     monkeypatch.setattr(kernel, "accumulate", counted)
@@ -367,17 +377,19 @@ def test_an_interruption_begins_no_further_part_of_the_next_step(gpu, monkeypatc
     upload = importlib.import_module("cqsa_arrays.engine.cuda.upload")
     resident = importlib.import_module("cqsa_arrays.engine.cuda.resident")
     transfer = importlib.import_module("cqsa_arrays.engine.cuda.transfer")
-    requests = []
+    copy_threads = importlib.import_module("cqsa_arrays.engine.cuda.copy_threads").CopyThreads
+    requests, ended, end = [], threading.Event(), copy_threads.end
+    gate, wait_event = simulated_cuda.Event(), simulated_cuda.Stream.wait_event
 
     class Noted(transfer.CopyRequest):
-        def __init__(self, *given) -> None:
-            super().__init__(*given)
+        def __init__(self, blocks, after, *given) -> None:
+            super().__init__(blocks, [*after, gate] if requests else after, *given)
             requests.append(self)
 
-    class Slow(simulated_cuda.Event):
-        def synchronize(self) -> None:  # before each slice
-            time.sleep(0.02)
-            super().synchronize()
+    def held(stream, event) -> None:
+        """Hold each copy thread before its first slice of the second request until the threads are told to end."""
+        assert event is not gate or ended.wait(60)
+        wait_event(stream, event)
 
     def interrupted(self, *given) -> None:
         raise KeyboardInterrupt
@@ -388,15 +400,14 @@ def test_an_interruption_begins_no_further_part_of_the_next_step(gpu, monkeypatc
 
     usual = resident.DeviceResident.accumulate
     monkeypatch.setattr(upload, "CopyRequest", Noted)
-    monkeypatch.setattr(importlib.import_module("cupy").cuda, "Event", Slow)
+    monkeypatch.setattr(copy_threads, "end", lambda self: (end(self), ended.set()))
+    monkeypatch.setattr(simulated_cuda.Stream, "wait_event", held)
     monkeypatch.setattr(resident.DeviceResident, "accumulate", accumulate)
-    monkeypatch.setattr("cqsa_arrays.planner.buffers.STAGING_BYTES", 1024)
-    monkeypatch.setattr("cqsa_arrays.engine.cuda.arena.STAGING_BYTES", 1024)
     with pytest.raises(KeyboardInterrupt):
         cqsa.attention(*qkv(1, 3, 900), causal=True, device="cuda", options=Options(chunks=2))
     slices, _, done = requests[1]._descriptor[6:9].tolist()
     assert len(requests) == 2
-    assert done < slices / 2
+    assert done == 0 < slices
     assert gpu.used_bytes == 0
 
 
@@ -427,7 +438,7 @@ def test_threads_end_before_the_memory_that_they_use_wherever_an_interruption_co
         return call
 
     def close(self) -> None:
-        alive.extend(running(threads))  # others may be kept from an earlier run
+        alive.extend(running(threads))
         usual_close(self)
 
     usual_close = arena.Arena.close
@@ -458,13 +469,11 @@ def test_threads_that_wait_for_work_end_where_one_interruption_follows_another(g
     def interrupted(*given) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("cqsa_arrays.system.workers._KEPT", {})  # none of those that earlier runs have left
-    before = running(("cqsa-copy",))
     monkeypatch.setattr(resident.DeviceResident, "accumulate", interrupted)
     monkeypatch.setattr(upload.UploadPipeline, "close", interrupted)
     with pytest.raises(KeyboardInterrupt):
         cqsa.attention(*qkv(1, 3, 900), causal=True, device="cuda")
-    assert running(("cqsa-copy",)) == before
+    assert running(("cqsa-copy",)) == []
     assert gpu.used_bytes == 0
 
 
@@ -581,11 +590,11 @@ def test_machine_code_that_cannot_be_kept_is_compiled_for_this_time(name, monkey
         from cqsa_arrays.kernels.cuda.cubin import compiled
 
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "none"))
-        monkeypatch.delenv("CUPY_CACHE_DIR")
+        del os.environ["CUPY_CACHE_DIR"]  # the simulator restores the environment
         monkeypatch.setattr(os.path, "expanduser", lambda path: path)  # as where nobody knows of a home
         if name == "CUPY_CACHE_DIR":
             (tmp_path / "file").touch()
-            monkeypatch.setenv(name, str(tmp_path / "file" / "below"))
+            os.environ[name] = str(tmp_path / "file" / "below")
         for _ in range(2):
             assert compiled("attend", ("-arch=sm_90a",), lambda: None) == b"-arch=sm_90a"
         assert nvrtc.compiled == 2

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
@@ -76,6 +77,7 @@ def least_or_any(request: dict, as_statistics: bool) -> int:
         return int(re.search(r"Pass memory=(\d+)", str(error))[1])
 
 
+@pytest.mark.slow
 @given(drawn())
 @RANDOM
 def test_any_problem_is_exact_and_within_its_plan(one) -> None:

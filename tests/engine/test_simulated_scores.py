@@ -32,8 +32,8 @@ SCORES = {
 }
 
 
-@pytest.mark.parametrize("name", SCORES)
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "name"), list(enumerate(SCORES)), ids=list(SCORES))
 def test_jobs_in_small_chunks_find_what_the_cpu_does(name, seed) -> None:
     shapes = (2, HEADS, QUERIES, 5), (2, 2, KEYS, 5), (2, 2, KEYS, 3)
     q, k, v = (np.random.default_rng(i).standard_normal(shape) for i, shape in enumerate(shapes))

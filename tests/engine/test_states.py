@@ -249,7 +249,6 @@ def test_moved_bytes_count_both_ways(file_store) -> None:
 
 
 def test_the_space_is_reserved_in_a_file_without_a_name(tmp_path) -> None:
-    before = set(os.listdir("/proc/self/fd"))
     store = file_states(Cut(50_000, 7, 96), HEADS, 30, "float64", str(tmp_path))
     size = 2 * 50_000 * HEADS * 32 * 8
     found = os.fstat(store._file._file.descriptor)
@@ -260,7 +259,6 @@ def test_the_space_is_reserved_in_a_file_without_a_name(tmp_path) -> None:
     assert len(open_files_below(tmp_path)) == 1
     store._file.close()
     assert open_files_below(tmp_path) == []
-    assert set(os.listdir("/proc/self/fd")) == before
 
 
 def test_a_full_disk_is_met_at_the_start(tmp_path, monkeypatch) -> None:

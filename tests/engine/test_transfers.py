@@ -14,6 +14,8 @@ from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 DTYPES = ("u1", "f2", "f4", "f8")
+# Ends a wait in compiled code, which no signal interrupts, after a minute or more.
+MAX_POLLS = 3 * 10**11
 
 
 @pytest.fixture(params=range(2), ids=lambda seed: f"seed {seed}")
@@ -88,7 +90,7 @@ def test_several_threads_send_every_byte_once(blocks: list, size: int, threads: 
         ]
         for other in others:
             other.start()
-        request.send(loops, buffers[0], copy_stream.ptr, 10**8)
+        request.send(loops, buffers[0], copy_stream.ptr, MAX_POLLS)
         assert request.enqueued
         assert arrived.recorded == 1
         arrived.synchronize()
@@ -171,8 +173,8 @@ def test_a_request_whose_arrival_cannot_be_recorded_is_not_enqueued(gpu) -> None
 
     from cqsa_arrays.engine.cuda.transfer import BlockCopy, CopyRequest
 
-    there, arrived = np.zeros(1600, "u1"), simulated_cuda.Event()
-    request = CopyRequest([BlockCopy(np.ones((1, 100, 4), "f4"), there.ctypes.data)], [], [arrived], 32)
+    block, there, arrived = np.ones((1, 100, 4), "f4"), np.zeros(1600, "u1"), simulated_cuda.Event()
+    request = CopyRequest([BlockCopy(block, there.ctypes.data)], [], [arrived], 32)
     request._arrived[0] = 10**6  # no such event
     with pytest.raises(CUDADriverError, match="719"):
         request.send(transfers(), staging_of(64), simulated_cuda.Stream().ptr)

@@ -6,6 +6,7 @@ import os
 import threading
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 import numpy as np
 
@@ -126,6 +127,12 @@ class Counter:
 
 def reference(q, k, v, mask, scale) -> tuple[np.ndarray, np.ndarray]:
     """Output and log-sum-exp in float64 by the formula; a row that sees no key is 0 and -inf."""
+    return _reference(mask, scale, *((x.tobytes(), x.dtype, x.shape) for x in (q, k, v)))
+
+
+@lru_cache(maxsize=8)  # many plans compute the same problem
+def _reference(mask, scale, *arrays) -> tuple[np.ndarray, np.ndarray]:
+    q, k, v = (np.frombuffer(content, dtype).reshape(shape) for content, dtype, shape in arrays)
     k, v = (np.repeat(array, q.shape[1] // array.shape[1], axis=1) for array in (k, v))
     q, k, v = (array.astype("float64") for array in (q, k, v))
     scores = scale * (q @ k.swapaxes(2, 3))
