@@ -1,6 +1,6 @@
 """One small case of each dtype on the processor that the environment names; prints what was compiled, as JSON.
 
-Run by test_kernel_targets.py: ``python target_child.py ASSEMBLY_FOLDER``.
+Run by test_kernel_targets.py: ``python target_child.py ASSEMBLY_FOLDER DTYPE...``.
 """
 
 import json
@@ -14,9 +14,9 @@ from cqsa_arrays.kernels.cpu.attend import attend_group, signature
 from cqsa_arrays.kernels.cpu.intrinsics import host_tile
 
 
-def main(folder: Path) -> None:
+def main(folder: Path, dtypes: list[str]) -> None:
     tiles = {}
-    for dtype in ("float32", "float64"):
+    for dtype in dtypes:
         rng = np.random.default_rng(1)
         for head_dim, value_dim in ((7, 10), (64, 33)):
             shapes = ((130, head_dim), (210, head_dim), (210, value_dim))
@@ -35,4 +35,4 @@ def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2:])

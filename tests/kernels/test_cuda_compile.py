@@ -1,8 +1,6 @@
 """Every CUDA kernel compiles for every architecture and fits into shared memory, fast ones into registers; no GPU."""
 
-import os
 import shutil
-from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 from pathlib import Path
 
@@ -17,6 +15,7 @@ from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.variant import SIMPLE
 from cqsa_arrays.kernels.cuda.variants import (
     choose_variant,
+    rows_variant,
     shared_limit_bytes,
     simple_variant,
     variant_for,
@@ -48,8 +47,47 @@ def capability(arch):
     return int(arch[3:-1]), int(arch[-1])
 
 
-def cases():
-    """Variant and architecture, each pair once: every kernel on every architecture, each time with other dimensions.
+def every_kernel_on_every_architecture():
+    """Variant and architecture. Each table has one column for each of ``ARCHITECTURES``."""
+    # sm_80 and sm_90 have the largest tiles; sm_86, sm_89 and sm_120 have little shared memory, and so other tiles.
+    tiled = (
+        ("float16", False, ((64, 64), (192, 192), (32, 32), (256, 32), (128, 128), (128, 128))),
+        ("float32", True, ((128, 128), (64, 64), (128, 128), (64, 64), (32, 32), (96, 96))),
+        ("float32", True, ((192, 32), (256, 96), (192, 32), (192, 192), (192, 32), (192, 32))),
+        ("float32", False, ((64, 64), (32, 32), (32, 32), (128, 128), (32, 32), (32, 32))),
+        ("float64", False, ((64, 64), (256, 256), (32, 32), (128, 128), (64, 64), (128, 128))),
+    )
+    for dtype, split, row in tiled:
+        for dims, arch in zip(row, ARCHITECTURES, strict=True):
+            yield choose_variant(dtype, *dims, capability(arch), split=split), arch
+    yield choose_variant("float16", 64, 64, (9, 0), split=False, aligned=True), "sm_90"
+    # Head dimension, value dimension and rows.
+    few_half = ((64, 64, 1), (40, 0, 9), (32, 32, 1), (64, 64, 32), (64, 64, 1), (128, 128, 16))
+    few_plain = ((64, 64, 1), (64, 64, 1), (256, 8, 2), (64, 64, 16), (4, 0, 8), (64, 2, 8))
+    short = ((3, 0), (2, 5), (8, 1), (3, 3), (1, 1), (2, 1))
+    halves, reals = ("bfloat16", "float16") * 3, ("float32", "float64") * 3
+    dtypes = ("float16", "bfloat16", "float32", "float64", "float32", "float64")
+    for i, arch in enumerate(ARCHITECTURES):
+        yield few_variant(halves[i], *few_half[i]), arch
+        yield few_variant(reals[i], *few_plain[i]), arch
+        yield rows_variant(dtypes[i], *short[i]), arch
+        yield simple_variant(dtypes[i]), arch
+        yield merge_variant(dtypes[i]), arch
+
+
+def common_cases():
+    """Those, and hooks: every operation of a formula in both precisions, and a fast kernel.
+
+    test_emulated_kernels.py compiles and runs every kernel with a hook, but does not count its registers.
+    """
+    formula = Attention(Full(), Formula(trace(everything, VARIABLES), PRODUCT, 0.1))
+    hooked = [variant_for(dtype, 2000, 64, (9, 0), formula, pairs="bfloat16") for dtype in ("float32", "float64")]
+    hooked.append(variant_for("float32", 64, 64, (9, 0), Attention(Full(), DotProduct(0.1, 5.0), cqsa.alibi(0.1))))
+    return [*every_kernel_on_every_architecture(), *((variant, "sm_90") for variant in hooked)]
+
+
+def sweep():
+    """Variant and architecture, each pair once: the other dimensions, element types and hooks.
 
     Architectures of one generation, where registers are handed out alike, are next to each other: both of the common
     dimensions come there. The longest vectors also come where shared memory is least, for they have other tiles there.
@@ -67,7 +105,8 @@ def cases():
         (choose_variant(dtype, *dims, capability(arch), split=split, aligned=words), arch)
         for (dtype, split, words), dims, arch in wanted
     )
-    return list(dict.fromkeys([*chosen, *few(), *scored()]))
+    common = common_cases()
+    return [case for case in dict.fromkeys([*chosen, *few(), *scored()]) if case not in common]
 
 
 def few():
@@ -136,19 +175,26 @@ def compile_variant(variant, arch, *options, text=None):
     return compile_cubin(text, arch, [*variant.options, *options])
 
 
-@pytest.fixture(scope="module")
-def compiled(request):
-    """Futures of all selected cases, compiled on every core while the tests look at them in turn."""
-    selected = [item.callspec.params["case"] for item in request.session.items if "compiled" in item.fixturenames]
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        yield {case: pool.submit(compile_variant, *case) for case in selected}
-        pool.shutdown(cancel_futures=True)
+def test_the_common_cases_have_every_kernel_on_every_architecture():
+    expected = {
+        (path.name, arch)
+        for path in source.HERE.glob("*.cu")
+        for arch in (("sm_90",) if path.name == "hopper.cu" else ARCHITECTURES)
+    }
+    assert {(variant.source, arch) for variant, arch in common_cases()} == expected
 
 
-@pytest.mark.parametrize("case", cases(), ids=case_id)
-def test_a_kernel_compiles_and_keeps_to_registers(case, compiled):
+@pytest.mark.parametrize(
+    "case",
+    [
+        *(pytest.param(case, marks=pytest.mark.slow) for case in common_cases()),
+        *(pytest.param(case, marks=pytest.mark.campaign) for case in sweep()),
+    ],
+    ids=case_id,
+)
+def test_a_kernel_compiles_and_keeps_to_registers(case):
     variant, arch = case
-    result = compiled[case].result()
+    result = compile_variant(variant, arch)
     assert result.cubin.startswith(b"\x7fELF")
     assert "warning" not in result.log, result.log
     assert "Performance Loss" not in result.log, result.log  # products that wait for each other

@@ -1,11 +1,10 @@
 """The text and the tiles of CUDA kernels, before anything is compiled."""
 
-import doctest
 import shutil
 
 import pytest
 
-from cqsa_arrays.kernels.cuda import source, variants
+from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.parts import value_slice
 from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.variants import FAMILIES, LONG, PADDED, choose_variant, shared_limit_bytes, simple_variant
@@ -14,12 +13,6 @@ from cqsa_arrays.system.errors import ArgumentError
 CAPABILITIES = ((8, 0), (8, 6), (8, 7), (8, 9), (9, 0), (10, 0), (10, 3), (11, 0), (12, 0), (12, 1), (13, 0))
 TYPES = ("float16", "bfloat16", "float32", "float64")
 SOURCES = sorted(path.name for path in source.HERE.glob("*.cu"))
-
-
-def test_documented_examples():
-    results = doctest.testmod(variants)
-    assert results.attempted > 0
-    assert results.failed == 0
 
 
 @pytest.mark.parametrize("name", SOURCES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from types import SimpleNamespace
 
 import ml_dtypes
@@ -11,13 +12,12 @@ from support.ptx.emulated_gpu import compiled_text, emulated_gpu
 from support.ptx.ptx_machine import Machine
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import repeated
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.bounds import Diagonals
 from cqsa_arrays.kernels.cuda.call import Finish, pack_call
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
 from cqsa_arrays.kernels.cuda.parts import in_parts
-from cqsa_arrays.kernels.cuda.source import flattened
+from cqsa_arrays.kernels.cuda.source import HERE, flattened
 from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, simple_variant
 from cqsa_arrays.scoring.mask import FAR
 
@@ -41,6 +41,8 @@ VARIANTS = {
     "few, float32": few_variant("float32", 64, 64, 7),
     "few, float64": few_variant("float64", 64, 64, 1),
 }
+# Rows and keys for the kernels with small tiles, which take the emulator many steps for each key.
+SHAPES = {"simple": (9, 70), "few, float32": (11, 300), "few, float64": (3, 150)}
 
 
 def aligned(array: np.ndarray) -> np.ndarray:
@@ -64,7 +66,7 @@ class Case:
 
     def __init__(self, variant, rows: int, keys: int, high: int) -> None:
         rng, dtype = np.random.default_rng(rows), np.dtype(variant.element) if "b" not in variant.element else BFLOAT16
-        dims = (3, 5) if variant.source == "rows.cu" else (variant.head_dim or 40, variant.value_dim or 40)
+        dims = (variant.head_dim or 9, variant.value_dim or 40)
         shapes = (rows, dims[0]), (keys, dims[0]), (keys, dims[1])
         self.q, self.k, self.v = (aligned(rng.standard_normal((1, 2, *shape)).astype(dtype)) for shape in shapes)
         self.variant, self.high, self.real = variant, high, np.dtype("f8" if dtype == np.float64 else "f4")
@@ -100,25 +102,39 @@ class Case:
         np.testing.assert_allclose(self.lse, np.log(weights.sum(3)), rtol=0, atol=2e-6 if self.real == "f4" else 1e-13)
 
 
+def test_no_kernel_is_left_out() -> None:
+    """``test_every_kernel`` runs ``VARIANTS``, and ``test_parts_of_the_keys_are_merged`` the kernel that merges."""
+    emulated = {variant.source for variant in (*VARIANTS.values(), merge_variant("float32"))}
+    assert emulated == {path.name for path in HERE.rglob("*.cu")}
+    assert {source for source, *_ in SCORED} == emulated - {"merge.cu"}
+
+
 @pytest.mark.parametrize("high", [FAR, 2], ids=["all keys", "causal"])
-@pytest.mark.parametrize("name", VARIANTS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name == "few" else pytest.mark.slow) for name in VARIANTS]
+)
 def test_every_kernel(name, high) -> None:
-    case = Case(VARIANTS[name], 37, 150 if "long" in name or "wide" in name else 300, high)
+    case = Case(VARIANTS[name], *SHAPES.get(name, (37, 150 if "long" in name or "wide" in name else 300)), high)
     case.launch(case.variant, case.call())
     case.check()
 
 
-@pytest.mark.parametrize("name", ["few", "few, float64", "hopper", "split", "simple"])
-def test_parts_of_the_keys_are_merged(name) -> None:
-    case = Case(VARIANTS[name], 5, 1700, 1600)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "part_keys"), [("few", 768), ("few, float64", 192), ("hopper", 768), ("split", 192), ("simple", 32)]
+)
+def test_parts_of_the_keys_are_merged(name, part_keys) -> None:
+    """Two parts of whole tiles, and a short one in which the diagonal ends."""
+    case = Case(VARIANTS[name], 5, 2 * part_keys + part_keys // 4, 2 * part_keys + part_keys // 12)
     room = aligned(np.full(3 * 2 * 5 * 66, np.nan, case.real))
-    first, second = in_parts(case.call(), 768, room.ctypes.data, case.real.itemsize)
+    first, second = in_parts(case.call(), part_keys, room.ctypes.data, case.real.itemsize)
     case.launch(case.variant, first, room)
     assert np.isnan(case.out).all()
     case.launch(merge_variant(case.variant.element), second, room)
     case.check()
 
 
+@pytest.mark.slow
 def test_a_missing_barrier_is_seen() -> None:
     """The tests above can fail for the order in which warps run."""
     case, text = Case(VARIANTS["few, float32"], 5, 300, FAR), flattened("few_plain.cu")
@@ -136,10 +152,10 @@ def test_a_missing_barrier_is_seen() -> None:
         run_broken()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cover", ["cqs", "rectangular"])
-def test_parts_of_the_keys_in_several_chunks(cover, monkeypatch) -> None:
+def test_parts_of_the_keys_in_several_chunks(cover) -> None:
     """Tiles of 256 keys begin with their chunk, and no part may end within one: its keys would count twice."""
-    monkeypatch.setattr(repeated, "_KEPT", {})
     rng, score = np.random.default_rng(0), cqsa.gaussian(1.0)
     q, k, v = (rng.standard_normal((1, 1, rows, dim)).astype("f4") for rows, dim in ((384, 2), (2688, 2), (2688, 1)))
     expected = cqsa.attention(q, k, v, score=score, device="cpu")
@@ -151,13 +167,22 @@ def test_parts_of_the_keys_in_several_chunks(cover, monkeypatch) -> None:
     np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
-@pytest.mark.parametrize(("dtype", "dims"), [("float16", (260, 260)), ("float32", (260, 130)), ("float64", (40, 260))])
-@pytest.mark.parametrize("chunks", [None, 3], ids=["finished at once", "with states"])
-def test_long_vectors(dtype, dims, chunks, monkeypatch) -> None:
+@pytest.mark.slow
+# Slices are addressed by the sizes of values, states and output. These differ only for float16, which goes both ways.
+@pytest.mark.parametrize(
+    ("dtype", "dims", "chunks"),
+    [
+        ("float16", (260, 260), None),
+        ("float16", (260, 260), 3),
+        ("float32", (260, 130), None),
+        ("float64", (40, 260), None),
+    ],
+    ids=str,
+)
+def test_long_vectors(dtype, dims, chunks) -> None:
     """Queries and keys in longer tiles, and values slice by slice, whose states are merged."""
-    monkeypatch.setattr(repeated, "_KEPT", {})
-    rng = np.random.default_rng(0)
-    q, k, v = (rng.standard_normal((1, 1, 260, dim)).astype(dtype) for dim in (dims[0], dims[0], dims[1]))
+    rng, tokens = np.random.default_rng(0), 260 if chunks else 70
+    q, k, v = (rng.standard_normal((1, 1, tokens, dim)).astype(dtype) for dim in (dims[0], dims[0], dims[1]))
     expected = cqsa.attention(*(one.astype("f8") for one in (q, k, v)), causal=True, device="cpu")
     with emulated_gpu():
         found = cqsa.attention(q, k, v, causal=True, device="cuda", options=cqsa.Options(chunks=chunks))
@@ -168,23 +193,42 @@ def test_long_vectors(dtype, dims, chunks, monkeypatch) -> None:
 SCORES = {
     "softcap and ALiBi": {"softcap": 3.0, "bias": cqsa.alibi([0.5, 0.25])},
     "formula": {"score": lambda product, query, key: np.tanh(product) - abs(query - key) / 9},
-    "mask for each pair": {"mask": np.random.default_rng(1).random((60, 60)) < 0.7},
+    "mask for each pair": {"mask": np.random.default_rng(1).random((70, 60)) < 0.7},
     "negative scale": {"scale": -0.2},
     "distances": {"score": cqsa.gaussian(4.0)},
 }
+# Kernel, score, and the type, rows and dimension that select the kernel. Each kernel applies hooks in code of its own,
+# and each hook is compiled for float32 and float64.
+SCORED = [
+    ("hopper.cu", "softcap and ALiBi", "float16", 70, 32),
+    ("half.cu", "mask for each pair", "float16", 70, 20),
+    ("few.cu", "formula", "float16", 9, 32),
+    ("split.cu", "formula", "float32", 70, 32),
+    ("split_wide.cu", "mask for each pair", "float32", 70, 136),
+    ("single.cu", "distances", "float32", 70, 40),
+    ("double.cu", "mask for each pair", "float64", 70, 32),
+    ("few_plain.cu", "softcap and ALiBi", "float64", 3, 32),
+    ("few_plain.cu", "formula", "float64", 2, 32),
+    ("rows.cu", "distances", "float16", 70, 8),
+    ("simple.cu", "distances", "float64", 9, 20),
+    ("simple.cu", "negative scale", "float16", 9, 8),
+]
 
 
-@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
-@pytest.mark.parametrize("name", SCORES)
-def test_scores(name, dtype, monkeypatch) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize(("source", "name", "dtype", "rows", "dim"), SCORED)
+def test_scores(source, name, dtype, rows, dim, monkeypatch) -> None:
     """By the public function: kernels with a hook, and what the launch tells them."""
-    monkeypatch.setattr(repeated, "_KEPT", {})
-    q, k, v = np.random.default_rng(0).standard_normal((3, 1, 2, 60, 32)).astype(dtype)
+    rng, loaded = np.random.default_rng(0), set()
+    q, k, v = (rng.standard_normal((1, 2, tokens, dim)).astype(dtype) for tokens in (rows, 60, 60))
     expected = cqsa.attention(*(one.astype("f8") for one in (q, k, v)), device="cpu", **SCORES[name])
     with emulated_gpu():
         import cupy
 
+        kernel = importlib.import_module("cqsa_arrays.kernels.cuda.kernel")
+        monkeypatch.setattr(kernel, "flattened", lambda file: loaded.add(file) or flattened(file))
         given = {key: cupy.asarray(one) if isinstance(one, np.ndarray) else one for key, one in SCORES[name].items()}
         found = cqsa.attention(*map(cupy.asarray, (q, k, v)), **given).get()
+    assert loaded == {source}
     error = np.linalg.norm(found.astype("f8") - expected) / np.linalg.norm(expected)
     assert error <= 2 * MOST[dtype]

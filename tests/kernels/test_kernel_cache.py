@@ -36,14 +36,13 @@ print(json.dumps({"imported": len(before), "hits": hits, "misses": misses, "mess
 
 
 def start_child(cache, code, *arguments):
+    """Without a ``cache`` folder, the child uses that of this process."""
     environment = {
         **os.environ,
-        "NUMBA_CACHE_DIR": str(cache),
+        **({"NUMBA_CACHE_DIR": str(cache)} if cache else {}),
         "PYTHONPATH": str(Path(cqsa_arrays.__file__).parents[1]),
     }
-    child = subprocess.run(
-        [sys.executable, "-c", code, *arguments], env=environment, capture_output=True, text=True, timeout=300
-    )
+    child = subprocess.run([sys.executable, "-c", code, *arguments], env=environment, capture_output=True, text=True)
     assert child.returncode == 0, child.stderr
     return child.stdout
 
@@ -52,19 +51,13 @@ def run_child(cache, *dtypes):
     return json.loads(start_child(cache, CHILD, *dtypes))
 
 
-@pytest.fixture(scope="module")
-def cache(tmp_path_factory):
-    """A folder for what is compiled here: a kernel takes ten seconds."""
-    return tmp_path_factory.mktemp("cache")
-
-
 @pytest.mark.slow
-def test_the_first_process_compiles_and_says_so_the_second_loads(cache):
-    first = run_child(cache, "float32")
+def test_the_first_process_compiles_and_says_so_the_second_loads(tmp_path):
+    first = run_child(tmp_path, "float32")
     assert (first["imported"], first["hits"], first["misses"]) == (0, 0, 1)
     assert [level for level, _ in first["messages"]] == ["INFO"]
     assert "compiling the float32 kernel" in first["messages"][0][1]
-    second = run_child(cache, "float32", "float32")
+    second = run_child(tmp_path, "float32", "float32")
     assert second == {"imported": 0, "hits": 1, "misses": 0, "messages": []}
 
 
@@ -87,19 +80,29 @@ from cqsa_arrays.system.maps import allocate
 
 x, attention = np.ones((1, 2, 500, 8), "float32"), Attention(Causal(), DotProduct(1.0))
 kernel = CpuKernel("float32", rows=500, head_dim=8, value_dim=8, scratch=[allocate(1 << 20, "float32")])
+loading, computed, load_overload = threading.Event(), threading.Event(), attend_group._cache.load_overload
+
+def held(*arguments):  # Numba calls this with the compiler's lock
+    loading.set()
+    assert computed.wait(60), "the call waits for the other kernel"
+    return load_overload(*arguments)
+
+attend_group._cache.load_overload = held
 other = threading.Thread(target=load, args=("float64",))
 other.start()
-while other.is_alive():
-    state = BlockStatistics.empty((1, 2, 500), 8, "float32")
-    kernel.accumulate(x, 0, [KeyBlock(0, x, x)], state, attention=attention, done=lambda part: None)
+assert loading.wait(60)
+state = BlockStatistics.empty((1, 2, 500), 8, "float32")
+kernel.accumulate(x, 0, [KeyBlock(0, x, x)], state, attention=attention, done=lambda part: None)
+computed.set()
+other.join()
 kernel.close()
 assert len(attend_group.signatures) == 2, attend_group.signatures
 """
 
 
 @pytest.mark.slow
-def test_a_kernel_runs_while_another_is_loaded(cache):
-    start_child(cache, CALLS_WHILE_LOADING)
+def test_a_kernel_runs_while_another_is_loaded():
+    start_child(None, CALLS_WHILE_LOADING)
 
 
 def test_code_is_never_loaded_by_the_main_thread(monkeypatch) -> None:

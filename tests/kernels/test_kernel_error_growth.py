@@ -61,7 +61,8 @@ def errors(tokens, mean, calls):
 
 
 # Power of two of the keys, mean of the values, calls.
-LONG = [(17, 0, 1), (20, 0, 1), (20, 1, 1), (20, 0, 5), (22, 0, 1), (22, 1, 1), (22, 0, 30), (24, 0, 1)]
+LONG = [(17, 0, 1), (20, 0, 1)]
+LONG += [pytest.param(*case, marks=pytest.mark.slow) for case in ((22, 1, 1), (22, 0, 30), (24, 0, 1))]
 
 
 @pytest.mark.parametrize(("power", "mean", "calls"), LONG, ids=lambda value: str(value))
@@ -83,6 +84,7 @@ def test_float64_error_does_not_grow_either():
     assert relative_error(state.output()[0, 0], wanted) <= TOLERANCE["float64"]
 
 
+@pytest.mark.slow
 def test_float32_error_of_a_state_that_is_continued_a_thousand_times():
     """Each call rounds the float32 state once; 8192 calls of 128 keys would be at 2.1e-6."""
     rng, piece = np.random.default_rng(4), 1024

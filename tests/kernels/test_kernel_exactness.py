@@ -92,8 +92,11 @@ def test_long_dot_products(run_name):
         )  # fmt: skip
 
 
-@pytest.mark.parametrize("tokens", LENGTHS, ids=lambda n: f"Nk{n}")
-@pytest.mark.parametrize("rows", LENGTHS, ids=lambda n: f"Nq{n}")
+# Rows fill panels and keys fill blocks. They interact on the diagonal: each length meets itself and both extremes.
+ROWS_AND_TOKENS = sorted({pair for n in LENGTHS for other in (1, n, 700) for pair in ((n, other), (other, n))})
+
+
+@pytest.mark.parametrize(("rows", "tokens"), ROWS_AND_TOKENS)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_lengths(rng, dtype, rows, tokens):
     for diagonal in (FULL, 0, tokens - rows):
@@ -152,9 +155,9 @@ PIECES = {
 }
 
 
-@pytest.mark.parametrize("mask", ["full", "causal", "behind"])
 @pytest.mark.parametrize("pieces", PIECES)
-@pytest.mark.parametrize("dtype", DTYPES)
+# The mask decides which pieces a row sees; the type only where panels end, so each type has one mask with a diagonal.
+@pytest.mark.parametrize(("mask", "dtype"), [("full", "float32"), ("causal", "float64"), ("behind", "float32")])
 def test_pieces_of_keys_in_any_order(rng, dtype, pieces, mask):
     ends, order = PIECES[pieces]
     queries, keys, values = (normal(rng, 2, 2, n, width, dtype=dtype) for n, width in ((130, 9), (500, 9), (500, 12)))

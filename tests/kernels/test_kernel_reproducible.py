@@ -2,6 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 
 import numpy as np
 import pytest
@@ -114,21 +115,22 @@ class DoneError(Exception):
     pass
 
 
-@pytest.mark.parametrize("threads", THREADS)
-@pytest.mark.parametrize("failing", [0, 5, None], ids=["first", "sixth", "every"])
+# The first, the sixth or every (None) item fails, alone and while other threads compute.
+@pytest.mark.parametrize(
+    ("dtype", "threads", "failing"),
+    [("float32", 1, 0), ("float64", 1, 5), ("float32", 2, 0), ("float32", 3, 5), ("float64", 5, None)],
+)
 def test_an_error_in_a_worker_reaches_the_caller_and_the_kernel_works_on(dtype, threads, failing):
     queries, blocks = problem(dtype)
     wanted = run_fast(queries, 0, blocks, **ARGUMENTS)
     kernel = PoisonedKernel(dtype, rows=900, head_dim=24, value_dim=24, threads=threads)
-    calls = []
 
     def done(part):
-        calls.append(part)
-        if failing is None or len(calls) == failing + 1:
+        if failing is None or next(calls) == failing:  # atomic: several threads count
             raise DoneError(part)
 
     for _ in range(3):
-        calls.clear()
+        calls = count()
         state = BlockStatistics.empty(queries.shape[:3], 24, dtype)
         with pytest.raises(DoneError):
             kernel.accumulate(queries, 0, blocks, state, attention=attention_of(**ARGUMENTS), done=done)
@@ -140,11 +142,13 @@ def test_an_error_in_a_worker_reaches_the_caller_and_the_kernel_works_on(dtype, 
 
 
 def test_no_thread_is_left_after_close(dtype):
-    before = threading.active_count()
+    before = set(threading.enumerate())
     kernel = PoisonedKernel(dtype, rows=900, head_dim=24, value_dim=24, threads=5)
     repeatedly(kernel, *problem(dtype), times=1)
+    own = [thread for thread in set(threading.enumerate()) - before if thread.name.startswith("cqsa-")]
+    assert own
     kernel.close()
-    assert threading.active_count() == before
+    assert not any(thread.is_alive() for thread in own)
 
 
 def test_inputs_are_not_changed(dtype):

@@ -25,11 +25,15 @@ def inputs(rows: int, dtype: str, dims: tuple[int, int] = DIMS[0], heads: int = 
 def expected(q: np.ndarray, k: np.ndarray, v: np.ndarray, seen: object = True) -> np.ndarray:
     scores = np.where(seen, q.astype("f8") @ k.astype("f8").swapaxes(1, 2) / q.shape[2] ** 0.5, -np.inf)
     weights = np.exp(scores - scores.max(2, keepdims=True))
-    return weights @ v.astype("f8") / weights.sum(2, keepdims=True)
+    # In short blocks: the rounding of a long sum depends on the threads and the kernels of BLAS.
+    blocks = [weights[..., at : at + 512] @ v[:, at : at + 512].astype("f8") for at in range(0, k.shape[1], 512)]
+    return np.stack(blocks, -1).sum(-1) / weights.sum(2, keepdims=True)
 
 
-@by_dims
-@pytest.mark.parametrize("rows", [1, 2, 3, 40])
+# One row, a pair and an odd number where single rows have a kernel; a part of a panel and several panels elsewhere.
+@pytest.mark.parametrize(
+    ("rows", "dims"), [(1, DIMS[1]), (2, DIMS[1]), (3, DIMS[1]), (1, DIMS[0]), (40, DIMS[0])], ids=str
+)
 @pytest.mark.parametrize(("dtype", "error"), [("f4", 1e-6), ("f8", 1e-14)])
 def test_it_is_right_and_the_same_with_any_number_of_threads(rows, dtype, error, dims) -> None:
     q, k, v = inputs(rows, dtype, dims)

@@ -6,11 +6,11 @@ import os
 import subprocess
 import sys
 import threading
+import time
 
 import numba as nb
 import numpy as np
 import pytest
-from support.our_threads import running
 
 from cqsa_arrays.kernels.cpu import board, small, team
 from cqsa_arrays.kernels.cpu.small import SmallKernel
@@ -19,6 +19,7 @@ from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.score import DotProduct
 
 ROWS, KEYS, DIM = 150, 170, 16
+HANG_S = 120
 
 
 def kernel_of(heads: int, shared: int, threads: int, dtype: str = "float64") -> SmallKernel:
@@ -38,8 +39,11 @@ def result(kernel: SmallKernel, inputs: list[np.ndarray]) -> np.ndarray:
     return out
 
 
-@pytest.mark.parametrize(("heads", "shared"), [(1, 1), (8, 1), (6, 3), (5, 5), (7, 1)])
-@pytest.mark.parametrize("threads", [2, 3, 20])
+# Threads that divide the heads take whole heads, others take groups of rows; 20 are more than the parts of a board.
+@pytest.mark.parametrize(
+    ("heads", "shared", "threads"),
+    [(1, 1, 2), (1, 1, 20), (8, 1, 2), (8, 1, 20), (6, 3, 3), (6, 3, 20), (5, 5, 2), (7, 1, 3)],
+)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_any_number_of_threads(heads, shared, threads, dtype) -> None:
     inputs = inputs_of(heads, shared, dtype)
@@ -50,24 +54,28 @@ def test_any_number_of_threads(heads, shared, threads, dtype) -> None:
         assert np.array_equal(result(kernel, inputs), alone)
 
 
-def test_helpers_take_a_part(monkeypatch) -> None:
-    """Each of them writes its own working memory."""
-    kernel, inputs = kernel_of(8, 1, 2), inputs_of(8, 1)
+@pytest.fixture
+def desk(monkeypatch):
+    """The only desk, which no earlier call has used."""
     desk = team.Desk(helped=True)
     monkeypatch.setattr(team, "_FREE", team.deque([desk]))
-    desk.rooms(2 * kernel._room_bytes)
-    for _ in range(1000):
-        desk._rooms[:] = 0
-        result(kernel, inputs)
-        if desk._rooms[kernel._room_bytes :].any():
-            break
-    else:
-        pytest.fail("no other thread has computed anything in 1000 calls")
+    yield desk
     desk.end()
     assert not any(thread.is_alive() for thread in desk._threads)
 
 
-def test_calls_at_the_same_time() -> None:
+def test_helpers_take_a_part(desk) -> None:
+    """Each of them writes its own working memory. No call waits for a helper, so calls go on until one is scheduled."""
+    kernel, inputs = kernel_of(8, 1, 2), inputs_of(8, 1)
+    desk.rooms(2 * kernel._room_bytes)
+    desk._rooms[:] = 0
+    deadline = time.monotonic() + HANG_S
+    while not desk._rooms[kernel._room_bytes + small.ALIGNMENT :].any():  # it writes the header even without an item
+        assert time.monotonic() < deadline, "no other thread has computed anything"
+        result(kernel, inputs)
+
+
+def test_calls_at_the_same_time(desk) -> None:
     kernels = [kernel_of(heads, 1, 2) for heads in (1, 4, 7)]
     inputs = [inputs_of(heads, 1) for heads in (1, 4, 7)]
     expected, wrong = [result(*each) for each in zip(kernels, inputs, strict=True)], []
@@ -84,7 +92,7 @@ def test_calls_at_the_same_time() -> None:
         caller.join()
     assert not wrong
     assert len(team._FREE) <= team.MOST_DESKS
-    assert sum(desk.helped for desk in team._FREE) == 1
+    assert [free for free in team._FREE if free.helped] == [desk]
 
 
 def test_without_new_threads_the_caller_computes_alone(monkeypatch) -> None:
@@ -141,6 +149,7 @@ assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="the system has no fork")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "said"),
     [
@@ -154,19 +163,17 @@ needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="the system has 
 )
 def test_a_process_ends_and_forks(last, said) -> None:
     program = [sys.executable, "-W", "ignore", "-c", PROGRAM.format(last)]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=300, check=False)
+    done = subprocess.run(program, capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == said, done.stderr
     assert done.returncode == 0
     assert not done.stderr
 
 
-def test_threads_sleep_when_no_call_comes() -> None:
-    kernel, inputs = kernel_of(8, 1, 2), inputs_of(8, 1)
-    result(kernel, inputs)
-    desk = next(desk for desk in team._FREE if desk.helped)
-    assert running(("cqsa-small",))
-    for _ in range(1000):
-        if desk.board[board.SLEEPERS + 2]:
-            return
-        threading.Event().wait(0.01)
-    pytest.fail("a thread still looks for calls after 10 s")
+def test_threads_sleep_when_no_call_comes(desk) -> None:
+    result(kernel_of(8, 1, 2), inputs_of(8, 1))
+    (helper,) = desk._threads
+    deadline = time.monotonic() + HANG_S
+    while not desk.board[board.SLEEPERS + 2]:
+        assert helper.is_alive()
+        assert time.monotonic() < deadline, "the thread still looks for calls"
+        time.sleep(0.001)

@@ -25,9 +25,19 @@ ROWS, TOKENS, HEAD_DIM, VALUE_DIM = 200, 200, 6, 11
 PLACES = (0, 1, 47, 48, 60, 95, 96, 130, 191, 192, 199)
 # Cuts of the 200 keys, and the order in which the pieces come.
 CUTS = {"one": ((), (0,)), "two": ((96,), (0, 1)), "four-backwards": ((1, 60, 131), (3, 2, 1, 0))}
+# The fast kernel gets every place in one piece, and the places at the borders of the other cuts. The plain kernel has
+# no panels or blocks: it gets the first key, the last key and a border.
+PLACES_BY_CUT = {
+    "fast": {"one": PLACES, "two": (0, 95, 96, 191, 192), "four-backwards": (0, 1, 60, 130, 199)},
+    "simple": {"one": (199,), "two": (96,), "four-backwards": (0, 60)},
+}
 by_place_and_cut = pytest.mark.parametrize(
-    ("place", "cut"),
-    [(place, cut) for i, place in enumerate(PLACES) for cut in ("one", ("two", "four-backwards")[i % 2])],
+    ("run", "place", "cut"),
+    [(run, place, cut) for run, cuts in PLACES_BY_CUT.items() for cut, places in cuts.items() for place in places],
+    indirect=["run"],
+)
+by_place = pytest.mark.parametrize(
+    ("run", "place"), [*(("fast", place) for place in PLACES), ("simple", 0), ("simple", 130)], indirect=["run"]
 )
 
 
@@ -98,17 +108,17 @@ def test_infinite_value_reaches_its_column_in_the_rows_that_see_it(run, arrays, 
     assert (out[~seeing] == clean[~seeing]).all()
 
 
-@pytest.mark.parametrize("row", PLACES)
-def test_nan_in_a_query_stays_in_its_row(run, arrays, row):
+@by_place
+def test_nan_in_a_query_stays_in_its_row(run, arrays, place):
     queries, keys, values = arrays
     clean = attend(run, *arrays, "two")
-    queries[0, 1, row, 0] = NAN
-    spoilt = np.broadcast_to((np.arange(ROWS) == row)[:, None], (ROWS, VALUE_DIM))
+    queries[0, 1, place, 0] = NAN
+    spoilt = np.broadcast_to((np.arange(ROWS) == place)[:, None], (ROWS, VALUE_DIM))
     check_only(attend(run, queries, keys, values, "two"), clean, spoilt)
 
 
 @pytest.mark.parametrize("diagonal", [0, 100, FULL], ids=["causal", "ahead", "full"])
-@pytest.mark.parametrize("place", PLACES)
+@by_place
 def test_plus_infinite_score_makes_nan_rows_and_minus_infinite_none(run, arrays, place, diagonal):
     """An infinite key: +inf for queries on its side, -inf, which is as if it were not there, for the others."""
     queries, keys, values = arrays

@@ -49,6 +49,7 @@ def test_constants_are_their_own_mean(run, dtype, keys, blocks):
         assert error(column, constant) <= TOLERANCE[dtype]
 
 
+@pytest.mark.slow
 @by_dtype
 def test_constants_over_16_million_keys(dtype):
     columns = np.array(AWKWARD[:2], dtype)

@@ -7,7 +7,6 @@ import platform
 import re
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -48,6 +47,9 @@ FOREIGN = {
     ),
     "generic": ("generic", "", set(), "sse2"),
 }
+# A kernel takes ten seconds to compile. Only this file runs AVX-512; tests/bits runs both types with SSE2, and all
+# other tests with AVX2. All share float32, so that a cache that mixed up processors would be hit.
+FOREIGN_DTYPES = {"haswell": ("float32",), "skylake-avx512": DTYPES, "generic": ("float32",)}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -73,14 +75,15 @@ def compile_function(kind, tile, triple, processor):
     return machine.emit_assembly(parsed)
 
 
-@pytest.mark.parametrize("kind", FUNCTIONS)
-@pytest.mark.parametrize("processor", PROCESSORS)
+@pytest.mark.slow
+# Calls depend on the instruction set, not on the tuning for a model: the oldest processor of each family.
+@pytest.mark.parametrize("processor", ["skylake-avx512", "haswell", "generic"])
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_function_compiles_to_code_without_calls(kind, dtype, processor):
+def test_every_function_compiles_to_code_without_calls(dtype, processor):
     """A fused multiply-add that the processor lacked would become a call."""
     family, triple = PROCESSORS[processor]
-    assembly = compile_function(kind, tile_for(family, dtype), triple, processor)
-    assert not calls(assembly)
+    for kind in FUNCTIONS:
+        assert not calls(compile_function(kind, tile_for(family, dtype), triple, processor)), kind
 
 
 @pytest.mark.parametrize("kind", ["scores", "values"])
@@ -165,7 +168,7 @@ def cache(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def children(cache, tmp_path_factory):
-    """The kernels compiled for each foreign processor and tried, all at the same time: a folder and what came of it."""
+    """The kernels compiled for each foreign processor and tried: a folder and what came of it."""
 
     def compile_and_try(processor):
         name, features, *_ = FOREIGN[processor]
@@ -177,12 +180,10 @@ def children(cache, tmp_path_factory):
             "NUMBA_CACHE_DIR": str(cache),
             "PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parent}",
         }
-        argv = [sys.executable, HERE / "target_child.py", folder]
-        return folder, subprocess.run(argv, env=environment, capture_output=True, text=True, timeout=600, check=False)
+        argv = [sys.executable, HERE / "target_child.py", folder, *FOREIGN_DTYPES[processor]]
+        return folder, subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
 
-    able = [processor for processor in FOREIGN if not missing_here(processor)]
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        return dict(zip(able, pool.map(compile_and_try, able), strict=True))
+    return {processor: compile_and_try(processor) for processor in FOREIGN if not missing_here(processor)}
 
 
 @pytest.mark.slow
@@ -195,8 +196,8 @@ def test_other_processors_compute_right(processor, children):
     folder, child = children[processor]
     assert child.returncode == 0, child.stderr
     report = json.loads(child.stdout)
-    assert report == {"tiles": dict.fromkeys(DTYPES, family), "hits": 0}
-    for dtype in DTYPES:
+    assert report == {"tiles": dict.fromkeys(FOREIGN_DTYPES[processor], family), "hits": 0}
+    for dtype in FOREIGN_DTYPES[processor]:
         assembly = (folder / f"{dtype}.s").read_text()
         width = {"avx512": "zmm", "avx2": "ymm", "sse2": "xmm"}[family]
         assert re.search(rf"%{width}\d", assembly)
@@ -212,4 +213,4 @@ def test_other_processors_compute_right(processor, children):
 
 @pytest.mark.slow
 def test_each_processor_has_code_of_its_own(children, cache):
-    assert len(list(cache.rglob("*.nbc"))) == len(DTYPES) * len(children)
+    assert len(list(cache.rglob("*.nbc"))) == sum(len(FOREIGN_DTYPES[processor]) for processor in children)

@@ -128,17 +128,17 @@ def test_scratch_for_more_rows_serves_fewer(dtype, family):
         assert all(largest_scratch_bytes(dtype, rows, head_dim, value_dim) >= sizes[rows // 7] for rows in (1, 1401))
 
 
-@pytest.mark.parametrize("shape", SHAPES, ids=shape_id)
 @pytest.mark.parametrize("family", SETS)
-def test_groups_of_panels_depend_on_the_shapes_alone(dtype, family, shape):
+def test_groups_of_panels_depend_on_the_shapes_alone(dtype, family):
     assert list(inspect.signature(group_panels).parameters) == ["tile", "rows", "head_dim", "value_dim"]
     tile = tile_for(family, dtype)
-    panels = group_panels(tile, *shape)
-    assert 1 <= panels <= GROUP_PANELS
-    panel_bytes = tile.rows * (shape[1] + tile.columns(shape[2])) * tile.itemsize
-    assert panels == 1 or panels * panel_bytes <= GROUP_BYTES
-    total = -(-shape[0] // tile.rows)
-    assert -(-total // panels) >= min(total, 8) // 2  # enough work items for several threads
+    for shape in SHAPES:
+        panels = group_panels(tile, *shape)
+        assert 1 <= panels <= GROUP_PANELS, shape
+        panel_bytes = tile.rows * (shape[1] + tile.columns(shape[2])) * tile.itemsize
+        assert panels == 1 or panels * panel_bytes <= GROUP_BYTES, shape
+        total = -(-shape[0] // tile.rows)
+        assert -(-total // panels) >= min(total, 8) // 2, shape  # enough work items for several threads
 
 
 @pytest.mark.parametrize("family", SETS)

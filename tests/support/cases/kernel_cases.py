@@ -45,6 +45,10 @@ def blocks_of(keys, values, ends=(), start=0):
     return [KeyBlock(start + a, keys[:, :, a:b], values[:, :, a:b]) for a, b in pairwise(borders)]
 
 
+def joined(arrays):
+    return arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
+
+
 def exact(queries, query_start, blocks, *, diagonal, scale):
     """Output (batch, heads, rows, Dv) and log-sum-exp in float64, row by row; a row that sees no key is 0 and -inf."""
     wide = [KeyBlock(b.start, b.keys.astype(np.float64), b.values.astype(np.float64)) for b in blocks]
@@ -52,8 +56,8 @@ def exact(queries, query_start, blocks, *, diagonal, scale):
     out, lse = np.zeros((batches, heads, rows, blocks[0].values.shape[3])), np.full((batches, heads, rows), -np.inf)
     for b, h, row in np.ndindex(batches, heads, rows):
         query, last = queries[b, h, row].astype(np.float64), query_start + row + diagonal
-        keys = np.concatenate([block.keys[b, h, : max(0, last + 1 - block.start)] for block in wide])
-        values = np.concatenate([block.values[b, h, : max(0, last + 1 - block.start)] for block in wide])
+        keys = joined([block.keys[b, h, : max(0, last + 1 - block.start)] for block in wide])
+        values = joined([block.values[b, h, : max(0, last + 1 - block.start)] for block in wide])
         if len(keys):
             scores = scale * (keys @ query)
             weights = np.exp(scores - scores.max())
