@@ -1,5 +1,10 @@
 """Results keep their bits while the code around them changes: hashes of some hundred plans, stored beside this file.
 
+The "cpu" hashes guard the planner, the engine and the CPU kernel, compiled for SSE2. The "cuda" hashes come from the
+simulated GPU, whose kernel is the formula in float64. They guard only the host's side of a run on a GPU: the plan, the
+order of launches, and where states are rounded and merged. No CUDA code runs here, and no stored hash guards its bits;
+``kernels/test_emulated_kernels.py`` and ``gpu/`` check its accuracy.
+
 Where a change of bits is wanted, its commit says why, and ``python tests/bits/test_bits.py`` stores the new ones.
 """
 
@@ -32,13 +37,20 @@ def computed() -> dict[str, str]:
     return json.loads(child.stdout)
 
 
+@pytest.fixture(scope="module")
+def hashes() -> dict[str, str]:
+    return computed()
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the stored hashes are those of x86-64")
-def test_every_plan_gives_the_bits_that_it_gave() -> None:
-    stored, found = json.loads(STORED.read_text()), computed()
-    assert found.keys() == stored.keys()
-    changed = [name for name in stored if found[name] != stored[name]]
-    assert not changed, f"{len(changed)} of {len(stored)} plans give other bits, such as {changed[:5]}"
+@pytest.mark.parametrize("device", ["cpu", "cuda"], ids=["CPU engine and kernel", "GPU engine without CUDA kernels"])
+def test_every_plan_gives_the_bits_that_it_gave(hashes, device) -> None:
+    stored = json.loads(STORED.read_text())
+    assert hashes.keys() == stored.keys()
+    names = [name for name in stored if name.startswith(device)]
+    changed = [name for name in names if hashes[name] != stored[name]]
+    assert not changed, f"{len(changed)} of {len(names)} plans give other bits, such as {changed[:5]}"
 
 
 if __name__ == "__main__":
