@@ -11,12 +11,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from .scoring import masks
 from .scoring.head_masks import head_masks
 from .scoring.mask import FAR, Mask
 from .scoring.masks import MAX_REACH, Causal, Window
 from .scoring.patterns import common_segments, first_tokens, visible_blocks
 from .scoring.ranges import Range
 from .storage import as_integers, as_whole
+from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 
 _COUNTS = Range(0, MAX_REACH + 1)
@@ -288,3 +290,10 @@ def _batch(**arrays: NDArray[Any]) -> int:
         found = " and ".join(map(str, sizes.values()))
         raise ArgumentError(", ".join(sizes), f"{found} batch entries", "as many of each", "Pass one per batch entry.")
     return max(sizes.values())
+
+
+def __getattr__(name: str) -> Any:
+    if name != "Full":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    warn_deprecated("cqsa_arrays.masks.Full", "mask=None")
+    return masks.Full

@@ -20,9 +20,9 @@ LAYERS = (
     ("calls",),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),
-    ("testing",),
+    ("reference", "testing"),
     ("demo",),
-    ("cli",),
+    ("cli", "plots"),
     ("__main__",),
 )
 HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}

@@ -1,0 +1,28 @@
+"""Deprecated: the float64 reference for a mask and a scale. ``cqsa_arrays.verify`` checks outputs against it."""
+
+import numpy as np
+
+from .proof import reference
+from .proof.reference import ReferenceRows, TokenBlocks, sample_rows
+from .scoring.attention import Attention
+from .scoring.mask import Mask
+from .system.deprecation import warn_deprecated
+
+__all__ = ["ReferenceRows", "TokenBlocks", "reference_rows", "sample_rows"]
+
+warn_deprecated("cqsa_arrays.reference", "cqsa_arrays.verify, or attention of float64 arrays")
+
+
+def reference_rows(
+    q: TokenBlocks,
+    k: TokenBlocks,
+    v: TokenBlocks,
+    rows: np.ndarray,
+    *,
+    mask: Mask,
+    scale: float,
+    block_tokens: int = 4096,
+) -> ReferenceRows:
+    """Return the attention of ``rows`` in float64; see ``proof.reference.reference_rows``."""
+    attention = Attention.from_dict({"mask": mask.to_dict(), "scale": float(scale)})
+    return reference.reference_rows(q, k, v, rows, attention=attention, block_tokens=block_tokens)
