@@ -105,7 +105,7 @@ def _begin(request: Request) -> tuple[int, int] | CqsaError:
 def _merge_parts(out: str, job: Job) -> int:
     """Return how many workers can merge the lanes of the job at the same time, at least 1."""
     try:
-        saved = SavedJob.of(out, lambda record: plan_of(job, record.chosen, record.lanes))
+        saved = SavedJob.of(out, lambda record: plan_of(job, record))
     except (ArgumentError, StorageError):  # it is finished
         return 1
     return max(1, saved.plan.merge_parts)

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ..durable import JobFolder, require_job
 from ..engine import (
     Inputs,
     OutputResults,
@@ -51,14 +52,14 @@ from ..storage import (
     with_dimensions,
 )
 from ..system.devices import Gpu
-from ..system.errors import ArgumentError, DeviceMemoryError
+from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.maps import allocate
 from ..system.trace import recorded
 from . import arguments, scores
 from .calibration import learn
 from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
-from .plans import plan_for, smaller_plan, with_lanes
+from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has as many heads.
@@ -161,8 +162,14 @@ def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu
     if len(gpus) > 1:
         problem = arguments.shared_problem(inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
-    plan = plan_for(problem, budget, options, gpu, lanes, begun=_is_begun(request))
-    plan = with_lanes(plan, options, gpu, lanes)
+    begun = _is_begun(request)
+    try:
+        plan = with_lanes(plan_for(problem, budget, options, gpu, lanes, begun=begun), options, gpu, lanes)
+    except BudgetError:  # the budget may have been enough for the release that began the job
+        record = require_job(JobFolder(request.out)) if begun and not options.restart else None
+        if record is None or not record.is_of_another_release:
+            raise
+        plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
     return Job(request, inputs, gpus, plan, began)
@@ -172,8 +179,6 @@ def _is_begun(request: Request) -> bool:
     """Whether a durable job of this output is unfinished."""
     if not request.options.durable:
         return False
-    from ..durable import JobFolder  # slow to import
-
     return JobFolder(os.path.realpath(request.out)).exists
 
 

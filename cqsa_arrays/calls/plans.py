@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
+from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..kernels.cuda.variants import variant_for
 from ..planner import Budget, Plan, Problem, adopt_plan, choose, durability, lanes_of
@@ -19,6 +20,9 @@ from .options import Options
 logger = logging.getLogger("cqsa_arrays")
 # Share of a device's free memory that a smaller plan may use. The driver needs the rest.
 FREE_SHARE = 0.9
+# Plans fill their budgets, and the scratch of kernels differs between releases. The job of another release may exceed
+# its budget by this much, with a warning, because its blocks cannot be made smaller.
+UPGRADE_BYTES_PER_THREAD = 1 << 20
 
 
 def plan_for(
@@ -57,7 +61,20 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
 
 def with_lanes(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
     """Return ``plan`` divided into ``lanes``, and with commits if it is durable."""
-    lanes = lanes_of(plan.problem, plan.chosen, int(lanes))
+    return _divided(plan, options, gpu, lanes_of(plan.problem, plan.chosen, int(lanes)))
+
+
+def adopted_plan(
+    problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord
+) -> Plan:
+    """Return the plan with the cover, lanes and deal of the unfinished ``job``. Raises BudgetError."""
+    machine = arguments.machine(options, gpu)
+    allowance = machine.threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
+    plan = adopt_plan(problem, budget, machine, device, job.chosen, allowance_bytes=allowance)
+    return _divided(with_kernel(replace(plan, deal=job.deal), gpu), options, gpu, job.lanes)
+
+
+def _divided(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
     if lanes == 1 and not options.durable:
         return plan
     # Only some devices cut the first and the last group of heads: all workers of a job must divide it alike.

@@ -15,7 +15,7 @@ import numpy as np
 from .. import durable
 from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
 from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
-from ..planner import Plan, adopt_plan
+from ..planner import Plan
 from ..scoring.attention import Attention
 from ..storage import dataset_in, target_of
 from ..system.devices import Gpu, gpus
@@ -35,7 +35,7 @@ from .calibration import learn
 from .job import Job, Request, compute
 from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
-from .plans import smaller_plan, with_kernel, with_lanes
+from .plans import adopted_plan, smaller_plan, with_lanes
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
 JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")
@@ -113,11 +113,9 @@ def processes(ended: Ended) -> str:
     return " and ".join(ended.others[:MOST_PROCESSES_NAMED])
 
 
-def plan_of(job: Job, chosen: Mapping[str, Any], lanes: int) -> Plan:
+def plan_of(job: Job, record: durable.JobRecord) -> Plan:
     """Return the plan that continues a job: the choices of its first run, with this job's device and budget."""
-    problem, options = job.plan.problem, job.request.options
-    plan = adopt_plan(problem, job.plan.budget, arguments.machine(options, job.gpu), job.plan.device, chosen)
-    return with_lanes(with_kernel(plan, job.gpu), options, job.gpu, lanes)
+    return adopted_plan(job.plan.problem, job.plan.budget, job.request.options, job.gpu, job.plan.device, record)
 
 
 def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
@@ -210,9 +208,10 @@ def resumed(
         locking = stored["options"].get("locking") if options.locking is None else options.locking
         finder = Finder(out, "resume", locking, depth)
         arrays = {name: finder.find(name, one, named.get(name)) for name, one in known.items()}
+        kept = {"cpu_lanes": 0, **stored["options"]}  # formats 1 and 3 have no lanes for processors
         chosen = replace(
             options, durable=True, overwrite=overwrite, restart=False, locking=locking,
-            **{name: stored["options"][name] for name in (*JOB_OPTIONS, "scratch")},
+            **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
         )  # fmt: skip
         return Request(
             q=arrays["q"], k=arrays["k"], v=arrays["v"], pairs=arrays.get("bias"),

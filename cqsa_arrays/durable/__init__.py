@@ -8,8 +8,9 @@ from .finding import Depth, Finder
 from .finished import require_finished
 from .folder import JobFolder, Listing
 from .inputs import KnownInput, describe_inputs, read_inputs
+from .job_record import JobRecord
 from .lanes import Ended
-from .opening import stored_request
+from .opening import require_job, stored_request
 from .running import run_durable
 from .saved import Place, SavedJob, SavedLane
 from .setup import OutputSpec, Setup, Share
@@ -24,6 +25,7 @@ __all__ = [
     "Finder",
     "InputWatch",
     "JobFolder",
+    "JobRecord",
     "JobStatus",
     "KnownInput",
     "Listing",
@@ -39,6 +41,7 @@ __all__ = [
     "read_inputs",
     "remove_remains",
     "require_finished",
+    "require_job",
     "run_durable",
     "run_together",
     "status",

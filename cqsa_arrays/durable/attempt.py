@@ -169,12 +169,12 @@ def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, picture: Li
     """
     if lane in picture.done:
         record = _read_checkpoint(paths.done(lane), paths, lane)
-        return record if plan is None else _validated(record, plan, paths.done(lane))
+        return record if plan is None else validated(record, plan, paths.done(lane))
     found = []
     for attempt, number in picture.checkpoints.get(lane, ()):
         path = paths.checkpoint(lane, attempt, number)
         record = _read_checkpoint(path, paths, lane)
-        found.append(record if plan is None else _validated(record, plan, path))
+        found.append(record if plan is None else validated(record, plan, path))
     return max(found, key=lambda record: (record.position, record.attempt), default=LaneRecord(paths.key, lane))
 
 
@@ -203,7 +203,7 @@ def _read_checkpoint(path: str, paths: JobPaths, lane: int) -> LaneRecord:
     return parse_lane_record(read_record(path), paths.key, lane)
 
 
-def _validated(record: LaneRecord, plan: Plan, path: str) -> LaneRecord:
+def validated(record: LaneRecord, plan: Plan, path: str) -> LaneRecord:
     """Return ``record`` if its position and states are valid for the plan; else raise StorageError."""
     rows = plan.problem.query_tokens
     for (group, start), version in record.versions.items():

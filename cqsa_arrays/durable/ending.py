@@ -13,8 +13,9 @@ from typing import Never
 from ..storage import PART_SUFFIX, OutputFile, describe
 from ..system.errors import ArgumentError, StorageError
 from .claims import BEAT_S, STALE_S, Observer, read_worker
-from .folder import JOB_FILE, KEY, LEFTOVER_FILE, OLD_FILE, WORKER, JobFolder, JobPaths, remove_files
+from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
+from .migration import discard
 from .record_file import exists_now, link_once, read_record, sync_directory
 from .state_files import remove_states
 from .stop import Stop
@@ -168,7 +169,10 @@ def remove_unused_folder(folder: JobFolder, observer: Observer) -> None:
         if (found := WORKER.fullmatch(name)) and observer.is_gone(found[1]):
             with suppress(FileNotFoundError):
                 os.remove(os.path.join(folder.path, name))
-    if not any(name == "job" or WORKER.fullmatch(name) for name in _names(folder)) and not folder.directories():
+    if (
+        not any(name in ("job", LEDGER) or WORKER.fullmatch(name) for name in _names(folder))
+        and not folder.directories()
+    ):
         remove_files(folder.path, LEFTOVER_FILE)
 
 
@@ -226,8 +230,7 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
         return
     folder.make()  # raises an error if the folder holds other files
     if folder.is_old:
-        _drop_old_format(folder)
-        return
+        discard(folder, stop)
     require_idle(folder, stop, "restart", "True")
     try:
         job = read_job_record(folder)
@@ -267,16 +270,6 @@ def _remove_record(folder: JobFolder, key: str) -> None:
             link_once(aside, folder.record)
         with suppress(FileNotFoundError):
             os.remove(aside)
-
-
-def _drop_old_format(folder: JobFolder) -> None:
-    for name in sorted(_names(folder)):
-        if OLD_FILE.fullmatch(name):
-            with suppress(FileNotFoundError):
-                os.remove(os.path.join(folder.path, name))
-    with suppress(FileNotFoundError):
-        os.remove(folder.out + PART_SUFFIX)
-    remove_unused_folder(folder, Observer(folder.path))
 
 
 def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: str = "") -> None:

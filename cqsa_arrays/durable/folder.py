@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
-from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..system.errors import ArgumentError, StorageError
 from ..system.wording import Call, Phrase
 from .record_file import refresh_names
 
@@ -30,12 +30,13 @@ _TEMPORARY = rf"(\.new-{NAME})?"
 # Names that jobs create in their folder. Names in a job's own directory are JOB_FILE.
 FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.pattern}|{KEY}(\.new|\.gone)?")
 # Names that may remain without a job, and are removed with the folder.
-LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}")
+LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}|setup\.lock")
 JOB_FILE = re.compile(
-    rf"(job|void|ended|output|finished|dropped|moved-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
+    rf"(job|void|ended|output|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
     rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}"
 )
-# Names that jobs of older versions created.
+# Names that jobs of format 1 created.
+LEDGER = "ledger.sqlite"
 OLD_FILE = re.compile(
     r"ledger\.(sqlite|new)(-journal)?|(setup|finish)\.lock(-journal)?|[0-9a-f]+-states-\d+(\.lock(-journal)?)?"
 )
@@ -72,12 +73,16 @@ class JobFolder:
     @property
     def exists(self) -> bool:
         """Whether there is a job that was neither finished nor dropped."""
-        return os.path.isfile(self.record) or self.is_old
+        return self.is_old or os.path.isfile(self.record)  # in this order: a migration replaces one by the other
 
     @property
     def is_old(self) -> bool:
-        """Whether the job is one of an older version of this package."""
-        return os.path.isfile(os.path.join(self.path, "ledger.sqlite"))
+        """Whether the ledger of a job of format 1 is there; see ``migration``."""
+        return os.path.isfile(self.ledger)
+
+    @property
+    def ledger(self) -> str:
+        return os.path.join(self.path, LEDGER)
 
     def refresh(self) -> None:
         """Make this machine see a job or an output that another one has just created."""
@@ -89,12 +94,7 @@ class JobFolder:
         return os.path.join(self.path, key)
 
     def require(self) -> None:
-        """Raise ArgumentError if there is no unfinished job, StorageError if this version cannot read it."""
-        if self.is_old:
-            raise StorageError(
-                f"{self.path}: the job was begun with an older version of cqsa_arrays, whose format this version cannot"
-                " read. Finish it with that version. ", START_OVER,
-            )  # fmt: skip
+        """Raise ArgumentError if there is no unfinished job."""
         if not self.exists:
             found, remedy = f"{self.out}, which has no unfinished job", Phrase.of("Name the output of a job.")
             if os.path.exists(self.out):
@@ -173,6 +173,9 @@ class JobPaths:
 
     def moved(self, number: int) -> str:
         return os.path.join(self.directory, f"moved-{number}")
+
+    def version(self, number: int) -> str:
+        return os.path.join(self.directory, f"version-{number}")
 
     def checkpoint(self, lane: int, attempt: str, number: int) -> str:
         return os.path.join(self.directory, f"lane-{lane}.{attempt}.{number}")

@@ -8,10 +8,13 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from ..planner import DISK, HOST, MAX_LANES, MEMORY, Plan
+from ..planner.deal import BALANCED, CYCLIC
 from ..storage import Locking
 from ..system.errors import START_OVER, StorageError
+from ..version import __version__
 from .folder import KEY, JobFolder, JobPaths
 from .record_file import Fields, read_record
+from .versions import VERSION
 
 # The fields of a plan's choice that another machine must adopt to use the same cover, chunks and states.
 _COUNTS = ("query_parts", "key_parts", "batches", "heads", "tile_tokens")
@@ -25,8 +28,8 @@ class JobRecord:
 
     ``mark`` identifies the job in its output. ``key`` is the name of the job's directory, and part of the names of its
     state files, which are in the directory ``states`` ("": the job's own). ``moves`` counts the moves to another
-    device. ``arithmetic`` is that of the plan. The last ``cpu_lanes`` of the lanes are for processors with the
-    instruction set ``cpu_arithmetic``, beside a GPU.
+    device. ``arithmetic`` and ``deal`` are those of the plan. The last ``cpu_lanes`` of the lanes are for processors
+    with the instruction set ``cpu_arithmetic``, beside a GPU.
     """
 
     mark: str
@@ -48,6 +51,12 @@ class JobRecord:
     moves: int = 0
     cpu_lanes: int = 0
     cpu_arithmetic: str = ""
+    deal: str = BALANCED
+
+    @property
+    def is_of_another_release(self) -> bool:
+        """Whether another release began the job. Those with the cyclic deal may have the same version number."""
+        return self.package != __version__ or self.deal == CYCLIC
 
     @property
     def locking(self) -> Locking:
@@ -101,11 +110,8 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
     Raises StorageError if the record is invalid.
     """
     try:
-        job = _parse_job(read_record(folder.record))
+        job = parse_job(read_record(folder.record))
     except (FileNotFoundError, NotADirectoryError):
-        folder_is_old = folder.is_old
-        if folder_is_old:
-            folder.require()
         return None
     paths = job.paths(folder)
     while os.path.exists(moved := paths.moved(job.moves + 1)):
@@ -116,7 +122,10 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
     return job
 
 
-def _parse_job(fields: Fields) -> JobRecord:
+def parse_job(fields: Fields) -> JobRecord:
+    """Read the record of a job of any released format. Raises StorageError if it is invalid."""
+    if fields.whole("format") < 4:
+        fields = Fields({**fields.found, "deal": CYCLIC, "cpu_lanes": 0, "cpu_arithmetic": ""}, fields.path)
     states = fields.text("states")
     try:
         possible = not states or os.path.isabs(os.fsdecode(os.fsencode(states)))
@@ -125,14 +134,14 @@ def _parse_job(fields: Fields) -> JobRecord:
     if not possible:
         raise fields.wrong("states")
     return JobRecord(
-        mark=fields.text("mark", KEY), key=fields.text("key", KEY), package=fields.text("package", r"[\w.+!-]{1,64}"),
+        mark=fields.text("mark", KEY), key=fields.text("key", KEY), package=fields.text("package", VERSION),
         identity=fields.text("identity", r"[0-9a-f]{1,64}"), device=fields.text("device", _DEVICE),
         arithmetic=fields.text("arithmetic", _ARITHMETIC),
         lanes=fields.whole("lanes", 1, MAX_LANES), chosen=_chosen(fields.within("chosen")),
         problem=fields.mapping("problem"), inputs=fields.mapping("inputs"), request=fields.mapping("request"),
         states=states, overwrite=fields.flag("overwrite"), pairs=fields.whole("pairs"), flops=fields.whole("flops"),
         begun=fields.number("begun"), cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
-        cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC),
+        cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC), deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
     )  # fmt: skip
 
 

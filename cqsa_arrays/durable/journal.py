@@ -111,9 +111,12 @@ def _create(path: str) -> RawFile:
 
 
 class PagedFile:
-    """Writes whole pages to ``file``, and the bytes before and after them to ``journal``."""
+    """Writes whole pages to ``file``, and the bytes before and after them to ``journal``.
 
-    def __init__(self, file: RawFile, journal: Journal) -> None:
+    Without a ``file``, the pages are in place already.
+    """
+
+    def __init__(self, file: RawFile | None, journal: Journal) -> None:
         self._file, self._journal = file, journal
 
     def write_from(self, array: np.ndarray, position: int) -> None:
@@ -124,7 +127,8 @@ class PagedFile:
             self._journal.add_bytes(position, source[None])
             return
         pages = source[first - position : last - position]
-        self._file.write_from(pages, first)
+        if self._file is not None:
+            self._file.write_from(pages, first)
         self._journal.add_pages(first, pages.data)
         self._journal.add_bytes(position, source[None, : first - position])
         self._journal.add_bytes(last, source[None, last - position :])

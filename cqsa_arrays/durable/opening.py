@@ -7,11 +7,13 @@ import os
 import secrets
 import time
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Any
 
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
 from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
 from .claims import Claims
@@ -29,11 +31,13 @@ from .ending import (
 from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
+from .migration import VERSION_SUFFIX, locked, migrate, unmigrated
 from .open_job import OpenJob
 from .record_file import damaged, exists_now, link_once, sync_directory, write_record, write_record_once
 from .setup import Setup, mark_of, problem_fields
 from .state_files import require_space
 from .stop import Stop
+from .versions import record_version
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -45,15 +49,18 @@ class DirectoryRemoved(Exception):
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
     """The stored request and inputs of the unfinished job of ``out``, and whether it may overwrite a file."""
     folder = JobFolder(out)
-    job = require_job(folder)
+    ledger = unmigrated(folder)
+    job = ledger.job if ledger else require_job(folder)
     job.require_scratch(folder)
-    return job.request, read_known_inputs(job.inputs, out), job.overwrite
+    return job.request, ledger.inputs() if ledger else read_known_inputs(job.inputs, out), job.overwrite
 
 
 def require_job(folder: JobFolder) -> JobRecord:
     """Read the job of the folder. Raises ArgumentError if there is none, StorageError if its record is invalid."""
     for _ in range(MAX_RETRIES):
         folder.require()
+        if (ledger := unmigrated(folder)) is not None:
+            return ledger.job
         if (job := read_job_record(folder)) is not None:  # else it has just ended, and another may begin
             return job
     raise StorageError(f"{folder.record} keeps changing while it is read. Check the disk.")
@@ -64,6 +71,8 @@ def open_job(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop, stack:
 
     Raises JobEnded if another process has finished it.
     """
+    if folder.is_old:
+        _migrate(setup, folder, stop)
     while True:
         stop.check()
         job = read_job_record(folder)
@@ -84,6 +93,23 @@ def open_job(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop, stack:
             check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
             continue
         return _open_output(setup, folder, job, claims.within(paths.directory), stack, stop)
+
+
+def _migrate(setup: Setup, folder: JobFolder, stop: Stop) -> None:
+    """Migrate a job of format 1, if this call can continue it. Raises JobEnded if its output was published."""
+    with locked(folder, stop) as ledger:
+        if ledger is None:
+            return
+        # Format 1 has recorded neither the instruction set nor today's hashes of the inputs.
+        same_kind = (ledger.job.device == "cpu") == (setup.plan.device == "cpu")
+        inputs = {name: replace(one, full=None).record for name, one in setup.watch.known.items()}
+        job = replace(ledger.job, arithmetic=setup.plan.arithmetic if same_kind else "", inputs=inputs)
+        _check_same(setup, job)
+        if os.path.exists(ledger.output) or not was_finished(setup.out, job):
+            job.require_scratch(folder)
+            migrate(ledger, setup, job, setup.adopt_plan(job), stop)
+            return
+    raise JobEnded
 
 
 def _has_output(paths: JobPaths) -> bool:
@@ -118,8 +144,13 @@ def _open_output(
     check_target(setup.out, setup.output.inputs, overwrite=overwrite, of_job=True)
     _check_same(setup, job)
     paths, plan = job.paths(folder), _plan_to_resume(setup, folder, job)
+    if (excess := plan.memory_bytes - plan.budget.memory_bytes) > 0:
+        logger.warning("in this version, the plan of the job takes %s more than its budget", format_bytes(excess))
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
         job = _move(setup, folder, job, plan, claims, stop)
+    # Outputs of format 1 name their inputs by absolute paths and times.
+    is_migrated = job.package.endswith(VERSION_SUFFIX)
+    record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
     output = _reopen_output(setup, job, paths, paths.output)
     stack.callback(output.keep)
     _link_part(folder, paths)
@@ -129,10 +160,7 @@ def _open_output(
 def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> OutputFile:
     """Open the output at ``path``, or follow it if another process renames it. Raises JobEnded once it is published."""
     try:
-        return OutputFile.reopen(
-            setup.out, shape=setup.output.shape, dtype=setup.output.dtype, layout=setup.output.layout,
-            lse_dtype=setup.output.lse_dtype, marks={"job": job.mark}, part=path,
-        )  # fmt: skip
+        return setup.output.reopen(setup.out, job.mark, path)
     except StorageError:
         if path == paths.output and exists_now(paths.finished):
             return _reopen_output(setup, job, paths, paths.finished)
@@ -226,7 +254,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         inputs={name: one.record for name, one in known.items()}, request=dict(setup.request),
         states=os.path.abspath(setup.scratch) if setup.scratch else "", overwrite=setup.overwrite,
         pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(), cpu_lanes=plan.cpu_lanes,
-        cpu_arithmetic=plan.cpu_arithmetic,
+        cpu_arithmetic=plan.cpu_arithmetic, deal=plan.deal,
     )  # fmt: skip
 
 
@@ -247,11 +275,6 @@ def _is_same(setup: Setup, job: JobRecord) -> bool:
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
-    if job.package != __version__:
-        raise StorageError(
-            f"{setup.out}: the unfinished job was begun with cqsa_arrays {job.package}; this is {__version__}, whose"
-            " results may differ in the last bits. Resume it with that version. ", START_OVER,
-        )  # fmt: skip
     asked = problem_fields(setup.plan.problem, setup.output.layout)
     for name in {**asked, **job.problem}:
         now, before = asked.get(name), job.problem.get(name)
@@ -288,7 +311,7 @@ def _plan_to_resume(setup: Setup, folder: JobFolder, job: JobRecord) -> Plan:
     if setup.plan.identity == job.identity and setup.plan.chosen.states == job.chosen["states"]:
         return setup.plan
     try:
-        plan = setup.adopt_plan(job.chosen, job.lanes)
+        plan = setup.adopt_plan(job)
     except (KeyError, TypeError, ValueError, ZeroDivisionError) as error:
         if isinstance(error, ArgumentError):
             raise

@@ -19,6 +19,8 @@ from typing import Any
 from ..system.errors import START_OVER, StorageError
 
 FORMAT = 4
+# Format 3 lacks some fields of the job's record. Format 1 has no records: see ``migration``.
+READABLE_FORMATS = (3, FORMAT)
 # The largest number that a record may contain.
 MOST = 1 << 100
 # Errors of systems and disks that do not support hard links.
@@ -100,7 +102,7 @@ def read_record(path: str) -> Fields:
         raise damaged(path, f"it is not a record ({type(error).__name__})") from error
     if not isinstance(found, dict):
         raise damaged(path, "it is not a record")
-    if found.get("format") != FORMAT:
+    if found.get("format") not in READABLE_FORMATS:
         raise StorageError(
             f"{path}: the record has format {found.get('format')!r}; this version reads {FORMAT}. Resume the job with"
             " the version that began it. ", START_OVER,

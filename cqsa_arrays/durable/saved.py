@@ -11,11 +11,13 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 
 import numpy as np
 
 from ..engine.schedule import Position, Schedule
+from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
@@ -29,6 +31,7 @@ from .ending import live_workers, was_finished
 from .folder import JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord
+from .migration import Ledger, unmigrated
 from .opening import require_job
 from .setup import OutputSpec
 from .state_files import open_states
@@ -66,7 +69,7 @@ class SavedRows:
 class SavedLane:
     """The last commit of a lane."""
 
-    paths: JobPaths
+    open_states: Callable[[], StateFile]
     plan: Plan
     record: LaneRecord
     places: tuple[Place, ...]
@@ -75,8 +78,7 @@ class SavedLane:
         """The saved state of ``rows``, (batch, heads, R). Raises StorageError if it has been overwritten since."""
         layout, shape = self.plan.problem.state, place.group.rows_shape(place.chunk)
         flat = np.empty(math.prod(shape) * layout.row_elements, layout.dtype)
-        path = self.paths.states(self.record.lane, self.record.attempt)
-        with closing(open_states(path, self.plan, self.record.lane)) as states:
+        with closing(self.open_states()) as states:
             states.restore(self.record.versions)
             states.begin(place.group.index)
             states.read(place.chunk, flat)
@@ -86,38 +88,46 @@ class SavedLane:
 
 @dataclass(frozen=True, slots=True)
 class SavedJob:
-    """An unfinished job."""
+    """An unfinished job; with a ``ledger`` if it has format 1."""
 
     folder: JobFolder
     fact: JobRecord
     plan: Plan
+    ledger: Ledger | None = None
 
     @classmethod
     def of(cls, out: str, plan_of: Callable[[JobRecord], Plan]) -> SavedJob:
         """The job of ``out``; ``plan_of(record)`` returns its plan. Raises as ``require_job`` does."""
         folder = JobFolder(out)
-        fact = require_job(folder)
-        return cls(folder, fact, plan_of(fact))
+        ledger = unmigrated(folder)
+        fact = ledger.job if ledger else require_job(folder)
+        return cls(folder, fact, plan_of(fact), ledger)
 
     @property
     def paths(self) -> JobPaths:
         return self.fact.paths(self.folder)
+
+    def look(self) -> Listing:
+        """List the commits of the job. Raises FileNotFoundError if it has ended."""
+        return self.ledger.listing() if self.ledger else self.paths.look()
 
     def lane(self, number: int, picture: Listing | None = None) -> SavedLane:
         """The last commit of a lane, by the listing ``picture`` or a new one.
 
         Raises FileNotFoundError if the lane has a newer commit, or the job has ended.
         """
-        record = newest_checkpoint(self.paths, self.plan, number, self.paths.look() if picture is None else picture)
+        if self.ledger:
+            record = self.ledger.checkpoint(number, self.plan)
+            states = partial(self.ledger.open_states, self.plan, number)
+        else:
+            record = newest_checkpoint(self.paths, self.plan, number, picture or self.look())
+            states = partial(open_states, self.paths.states(number, record.attempt), self.plan, number)
         places = (*_finished_places(self.plan, record), *_unfinished_places(self.plan, record, number))
-        return SavedLane(self.paths, self.plan, record, places)
+        return SavedLane(states, self.plan, record, places)
 
     def rows(self, record: LaneRecord, spec: OutputSpec) -> tuple[OutputFile, list[SavedRows]]:
         """The rows of /out and /lse that a lane has written. Close the returned file with ``keep``."""
-        output = OutputFile.reopen(
-            self.folder.out, shape=spec.shape, dtype=spec.dtype, layout=spec.layout, lse_dtype=spec.lse_dtype,
-            marks={"job": self.fact.mark}, part=self._output(), write=False,
-        )  # fmt: skip
+        output = spec.reopen(self.folder.out, self.fact.mark, self._output(), write=False)
         with ExitStack() as undo:
             undo.callback(output.keep)
             pages = CommittedOutput(record.journals, self.paths.journal, output.place)
@@ -126,7 +136,7 @@ class SavedJob:
 
     def _output(self) -> str:
         """The current path of the unfinished output. Raises FileNotFoundError if it is published already."""
-        for path in (self.paths.output, self.paths.finished):
+        for path in (self._unfinished_output, self.paths.finished):
             if os.path.exists(path):
                 return path
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.paths.output)
@@ -134,7 +144,11 @@ class SavedJob:
     @property
     def is_ending(self) -> bool:
         """Whether the output is complete and about to be published."""
-        return not os.path.exists(self.paths.output)
+        return not os.path.exists(self._unfinished_output)
+
+    @property
+    def _unfinished_output(self) -> str:
+        return self.ledger.output if self.ledger else self.paths.output
 
     def require_unnamed(self) -> None:
         """Raise ArgumentError if the output is published, and only the job's folder is left."""

@@ -6,15 +6,15 @@ import hashlib
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from ..engine import Inputs, Progress
 from ..planner import Plan, Problem
-from ..storage import Layout, Shape4
+from ..storage import Layout, OutputFile, Shape4
 from ..system.errors import DeviceMemoryError
 from .inputs import KnownInput
+from .job_record import JobRecord
 from .watch import InputWatch
 
 
@@ -32,6 +32,13 @@ class OutputSpec:
     attributes: Mapping[str, object]
     inputs: tuple[str, ...]
     dimensions: tuple[str, ...]
+
+    def reopen(self, out: str, mark: str, part: str, *, write: bool = True) -> OutputFile:
+        """Open ``part``, the unfinished output of the job with this ``mark``. Raises StorageError for another file."""
+        return OutputFile.reopen(
+            out, shape=self.shape, dtype=self.dtype, layout=self.layout, lse_dtype=self.lse_dtype, marks={"job": mark},
+            part=part, write=write,
+        )  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +59,7 @@ class Share:
 class Setup:
     """A job to begin or resume.
 
-    ``plan`` is for a new job; ``adopt_plan(chosen, lanes)`` returns one that adopts the choices of an existing job.
+    ``plan`` is for a new job; ``adopt_plan(record)`` returns one that adopts the choices of an existing job.
     ``smaller(plan, error)`` returns a plan for the memory that a device has left. ``request`` holds the arguments, as
     JSON, from which ``resume`` makes this setup again. ``moves``: the job may move to another device. ``resumes``: do
     not begin a new job. ``progress(pairs)`` returns a progress display. ``watch`` checks the inputs for changes.
@@ -71,7 +78,7 @@ class Setup:
     moves: bool
     resumes: bool
     scratch: str | None
-    adopt_plan: Callable[[Mapping[str, Any], int], Plan]
+    adopt_plan: Callable[[JobRecord], Plan]
     smaller: Callable[[Plan, DeviceMemoryError], Plan]
     progress: Callable[[int], Progress]
     lanes: int | None = None

@@ -20,6 +20,7 @@ from .ending import POLL_S, was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
+from .migration import Ledger, unmigrated
 from .opening import require_job
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
@@ -177,25 +178,26 @@ def status(out: str) -> JobStatus:
     folder = JobFolder(out := target_of(out))
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):  # the job has committed or ended meanwhile: look again
-            job = require_job(folder)
+            ledger = unmigrated(folder)
+            job = ledger.job if ledger else require_job(folder)
             paths = job.paths(folder)
-            begun = any(map(os.path.exists, (paths.output, paths.finished)))
+            begun = any(map(os.path.exists, (ledger.output if ledger else paths.output, paths.finished)))
             if not begun and was_finished(out, job):  # its run was killed before it removed the folder
                 return finished_status(out)
-            return _status(out, folder, job)
+            return _status(out, folder, job, ledger)
     raise StorageError(f"{folder.path}: files of the job keep changing while they are read. Check the disk.")
 
 
-def _status(out: str, folder: JobFolder, job: JobRecord) -> JobStatus:
+def _status(out: str, folder: JobFolder, job: JobRecord, ledger: Ledger | None) -> JobStatus:
     paths = job.paths(folder)
-    picture = paths.look()
+    picture = ledger.listing() if ledger else paths.look()
 
     def look_later() -> Listing:
         time.sleep(POLL_S)  # a cached listing must expire: refreshing it would be a write
         return paths.look()
 
     records = [
-        newest_checkpoint_now(paths, None, lane, picture, look_later)
+        (ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, picture, look_later))
         if lane in picture.done or lane in picture.checkpoints
         else None
         for lane in range(job.lanes)

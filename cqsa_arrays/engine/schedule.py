@@ -9,7 +9,7 @@ from typing import Self
 
 from ..cover import Cover, Step, Task
 from ..planner import Group, Plan
-from ..planner.deal import Deal, Dealt
+from ..planner.deal import BALANCED, CYCLIC, CyclicDeal, Deal, Dealt
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 
@@ -81,11 +81,12 @@ class Schedule:
     lanes: int = 1
     lane: int = 0
     edges: tuple[Cover, Cover] | None = None
+    deal: str = BALANCED
 
     @classmethod
     def of(cls, plan: Plan, lane: int = 0) -> Self:
         """The schedule of one lane of ``plan``."""
-        return cls(plan.groups, plan.build_cover(), plan.lanes, lane, plan.build_edge_covers())
+        return cls(plan.groups, plan.build_cover(), plan.lanes, lane, plan.build_edge_covers(), plan.deal)
 
     def cover_of(self, group: int) -> Cover:
         """The cover of group number ``group``."""
@@ -119,25 +120,24 @@ class Schedule:
 
     def tasks(self, group: int) -> Dealt:
         """The tasks of group number ``group`` that belong to this lane. Some may have no work."""
-        return Dealt(self.cover_of(group).task_count, self.lanes, self._first(group))
+        return Dealt(self.cover_of(group).task_count, self.lanes, self._first(group), cyclic=self.deal == CYCLIC)
 
     def own_groups(self, start: int = 0) -> Iterator[int]:
         """The groups from ``start`` on in which this lane may have tasks: few of them if there are many lanes."""
-        usual, cycle = self.cover.task_count, self._deal.cycle
         most = max(cover.task_count for cover in (self.cover, *(self.edges or ())))
         while start < len(self.groups):
             first = self._first(start)
             if first < most:
                 yield start
-            start += max(1, min(-(-(first - most + 1) // usual), cycle - start % cycle))
+            start += max(1, self._deal.groups_until(start, first - most + 1))
 
     def _first(self, group: int) -> int:
         """The first task of group number ``group`` that is dealt to this lane, whether the group has as many or not."""
         return (self.lane - self._deal.first_lane(group)) % self.lanes
 
     @property
-    def _deal(self) -> Deal:
-        return Deal(self.cover.task_count, self.lanes)
+    def _deal(self) -> Deal | CyclicDeal:
+        return CyclicDeal(self.lanes) if self.deal == CYCLIC else Deal(self.cover.task_count, self.lanes)
 
     def _works_of_task(self, start: Position, task: Task, last: bool) -> Iterator[Work]:
         group, step = self.groups[start.group], None

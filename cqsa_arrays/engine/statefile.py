@@ -82,12 +82,12 @@ class StateFile:
         return {(group, start): self._offset(group, start, v.slot) for (group, start), v in versions.items()}
 
     def copy_from(self, other: StateFile, versions: Versions) -> None:
-        """Copy ``versions`` from another file with the same places. Raises StorageError if a checksum differs."""
+        """Copy ``versions`` from another file. Raises StorageError if a checksum differs."""
         for (group, start), version in versions.items():
             position, checksum = self._offset(group, start, version.slot), 0
             for offset in range(0, version.size_bytes, COPY_BYTES):
                 piece = np.empty(min(COPY_BYTES, version.size_bytes - offset), np.uint8)
-                other._file.read_into(piece, position + offset)
+                other._file.read_into(piece, other._offset(group, start, version.slot) + offset)
                 self._file.write_from(piece, position + offset)
                 checksum = zlib.crc32(piece.data, checksum)
             if checksum != version.checksum:

@@ -140,14 +140,14 @@ def rivals(problem: Problem, budget: Budget, machine: Machine, most: int) -> lis
 
 def adopt_plan(
     problem: Problem, budget: Budget, machine: Machine, device: str, stored: Mapping[str, Any],
-    reason: str = "as the job was begun",
+    reason: str = "as the job was begun", *, allowance_bytes: int = 0,
 ) -> Plan:  # fmt: skip
     """Adopt the plan of an unfinished job, maybe of another machine: ``stored`` has the fields of its candidate.
 
-    Raises BudgetError if the plan does not fit ``budget``.
+    Raises BudgetError if the plan exceeds ``budget`` by more than ``allowance_bytes``.
     """
     chosen = _candidate_like(problem, machine, stored)
-    if chosen.memory_bytes > budget.memory_bytes or not _fits_host(chosen, budget):
+    if chosen.memory_bytes > budget.memory_bytes + allowance_bytes or not _fits_host(chosen, budget):
         raise BudgetError(
             Choice("memory"), f": to resume, this job needs {chosen.memory_bytes} bytes"
             f" ({format_bytes(chosen.memory_bytes)}) on {device}, the budget is {format_bytes(budget.memory_bytes)} (",

@@ -10,6 +10,8 @@ from typing import TypeVar, overload
 import numpy as np
 
 Numbers = TypeVar("Numbers", int, np.ndarray)
+# New plans have the balanced deal. Jobs of formats 1 and 3 keep the cyclic one: task t of group g goes to lane t + g.
+BALANCED, CYCLIC = "balanced", "cyclic"
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +19,7 @@ class Dealt(Sequence[int]):
     """The numbers below ``total`` that one of ``lanes`` gets, ascending, if they are dealt forth and back.
 
     Forth and back, because the later query tiles of a group see more keys under a causal mask. ``skipped`` numbers of
-    the lane are left out.
+    the lane are left out. A ``cyclic`` deal only goes forth.
 
     >>> [list(Dealt(10, 4, place)) for place in range(4)]
     [[0, 7, 8], [1, 6, 9], [2, 5], [3, 4]]
@@ -27,9 +29,10 @@ class Dealt(Sequence[int]):
     lanes: int
     place: int
     skipped: int = 0
+    cyclic: bool = False
 
     def _number(self, turn: int) -> int:
-        return turn * self.lanes + (self.lanes - 1 - self.place if turn % 2 else self.place)
+        return turn * self.lanes + (self.lanes - 1 - self.place if turn % 2 and not self.cyclic else self.place)
 
     def __len__(self) -> int:
         turns = self.total // self.lanes  # whole ones; there may be another
@@ -72,6 +75,10 @@ class Deal:
         """Return the lane that gets the first task of group number ``group``."""
         return (group * self.tasks + group // self.cycle) % self.lanes
 
+    def groups_until(self, group: int, shift: int) -> int:
+        """Return at most the number of groups after ``group`` until the first lane has moved on by ``shift``."""
+        return min(-(-shift // self.tasks), self.cycle - group % self.cycle)
+
     def work_of_lanes(self, task_work: np.ndarray, group_heads: np.ndarray) -> np.ndarray:
         """Return the work of each lane, from that of each task for one head and the number of heads in each group.
 
@@ -84,3 +91,16 @@ class Deal:
         # A cyclic convolution. Plain sums round alike on all machines, which must choose the same plan.
         sparse, dense = sorted((by_place, by_first), key=np.count_nonzero)
         return sum((sparse[shift] * np.roll(dense, shift) for shift in np.flatnonzero(sparse)), np.zeros(self.lanes))
+
+
+@dataclass(frozen=True, slots=True)
+class CyclicDeal:
+    """Like ``Deal``, but each group begins one lane after the previous group."""
+
+    lanes: int
+
+    def first_lane(self, group: int) -> int:
+        return group % self.lanes
+
+    def groups_until(self, group: int, shift: int) -> int:
+        return shift

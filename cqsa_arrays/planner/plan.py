@@ -7,6 +7,7 @@ import json
 from dataclasses import asdict, dataclass
 
 from ..cover import Cover, set_size
+from ..system.deprecation import warn_deprecated
 from ..system.errors import one_line
 from ..system.gpu_models import DEFAULT_MODEL, MODELS
 from ..system.tables import html_of_text
@@ -14,6 +15,7 @@ from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice
 from .buffers import DISK, HOST, MEMORY, Buffer
 from .candidates import Candidate
+from .deal import BALANCED, CYCLIC
 from .durability import Durability
 from .edges import edge_covers
 from .groups import Groups
@@ -66,10 +68,12 @@ class Plan:
     arithmetic: str = ""
     lanes: int = 1
     durability: Durability | None = None
-    cpu_lanes: int = 0
-    cpu_arithmetic: str = ""
     # Seconds of ``chosen`` and of ``alternative`` by measured rates of this machine, if any. No choice depends on them.
     measured_s: tuple[float, ...] = ()
+    cpu_lanes: int = 0
+    cpu_arithmetic: str = ""
+    # How tasks are dealt to lanes; see ``planner.deal``.
+    deal: str = BALANCED
 
     @property
     def expected_s(self) -> float:
@@ -80,6 +84,12 @@ class Plan:
     def lanes_share_rows(self) -> bool:
         """Whether several lanes compute parts of the same rows, whose states are merged at the end."""
         return self.lanes > 1 and self.cover_name == "cqs" and self.chosen.query_parts > 1
+
+    @property
+    def lanes_meet(self) -> bool:
+        """Deprecated name of ``lanes_share_rows``."""
+        warn_deprecated("Plan.lanes_meet", "Plan.lanes_share_rows")
+        return self.lanes_share_rows
 
     @property
     def merge_parts(self) -> int:
@@ -147,6 +157,8 @@ class Plan:
             "finished at once": self.no_states,  # from registers, not from a state, which has fewer digits
             "arithmetic": self.arithmetic,
         }
+        if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic deal keep their identity
+            facts["deal"] = self.deal
         if self.cpu_lanes:
             facts["lanes for processors"] = [self.cpu_lanes, self.cpu_arithmetic]
         return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:16]

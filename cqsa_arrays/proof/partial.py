@@ -130,7 +130,7 @@ def verify_partial(
     depth: Depth = "full" if check_inputs == "full" else "sampled"
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
     with prepared(request) as job:
-        saved = SavedJob.of(path, lambda fact: plan_of(job, fact.chosen, fact.lanes))
+        saved = SavedJob.of(path, lambda fact: plan_of(job, fact))
         rng = np.random.default_rng(seed)
         lanes, places = _Check(job, saved, rows or 256, tolerance).check_lanes(rng)
     if not places:
@@ -151,7 +151,7 @@ class _Check:
     def check_lanes(self, rng: np.random.Generator) -> tuple[int, list[PlaceReport]]:
         """Return the number of lanes with a commit, and reports on places of at most ``MAX_LANES`` of them."""
         try:
-            picture = self.saved.paths.look()
+            picture = self.saved.look()
         except FileNotFoundError as error:
             require_unfinished(self.saved)
             raise StorageError(f"{error.filename}: removed while the job was checked. Try again.") from None

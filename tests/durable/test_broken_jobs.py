@@ -48,7 +48,7 @@ def rewrite(path: str, change) -> None:
     write_record(path, facts)
 
 
-@pytest.mark.parametrize("what", ["cut", "garbage", "empty", "another format", "another version", "no key"])
+@pytest.mark.parametrize("what", ["cut", "garbage", "empty", "another format", "no key"])
 def test_a_record_that_is_no_good_any_more(begun, what) -> None:
     says = "damaged"
     if what in ("cut", "garbage", "empty"):
@@ -58,9 +58,6 @@ def test_a_record_that_is_no_good_any_more(begun, what) -> None:
         text = Path(RECORD).read_bytes().split(b"\n")[0].replace(b'"format":4', b'"format":7')
         Path(RECORD).write_bytes(b"%b\n%08x\n" % (text, zlib.crc32(text)))
         says = "the record has format 7; this version reads 4"
-    elif what == "another version":
-        rewrite(RECORD, lambda facts: facts.update(package="9.9"))
-        says = "begun with cqsa_arrays 9.9"
     else:
         rewrite(RECORD, lambda facts: facts.pop("key"))
     refused(says)
@@ -91,13 +88,13 @@ def test_every_flipped_byte_of_a_record_is_noticed_or_does_no_harm(here) -> None
     assert 0 < int(re.search(r"(\d+) times noticed", done["what"])[1]) <= 40
 
 
-def test_a_job_of_an_older_version_is_refused_by_name(here) -> None:
+def test_an_unreadable_ledger_is_refused_by_name(here) -> None:
     make(CASE)
     os.mkdir("out.h5.job")
     for name in ("out.h5.job/ledger.sqlite", "out.h5.job/0a1b-states-0", "out.h5.part"):
         Path(name).write_text("of another form")
     for argv in (command(CASE), ["resume", "out.h5"], ["status", "out.h5"], ["verify", "out.h5", "--partial"]):
-        refused("begun with an older version of cqsa_arrays", *argv)
+        refused("ledger.sqlite: damaged", *argv)
     assert run([*command(CASE), "--restart"]) == 0, log()
     assert sorted(os.listdir()) == ["out.h5", "qkv.h5"]
 

@@ -97,14 +97,14 @@ def _check_places(arrays: dict[str, FlatArray], header: dict[str, Any], data: in
     raise ValueError("its arrays overlap, leave gaps, or do not end with the file")
 
 
-def new_file(arrays: Sequence[NewArray], record: str) -> NewFile:
-    """Place ``arrays`` one behind the other, with the ``record`` in the metadata."""
+def new_file(arrays: Sequence[NewArray], record: str, min_offset: int = 0) -> NewFile:
+    """Place ``arrays`` one behind the other, not before byte ``min_offset``, with the ``record`` in the metadata."""
     header: dict[str, Any] = {"__metadata__": {_RECORD: record}}
     names, ends = {dtype: name for name, dtype in _DTYPES.items()}, [0]
     for name, shape, dtype in arrays:
         ends.append(ends[-1] + int(np.prod(shape)) * dtype.itemsize)
         header[name] = {"dtype": names[dtype], "shape": list(shape), "data_offsets": ends[-2:]}
-    text = json.dumps(header).encode()
+    text = json.dumps(header).encode().ljust(min_offset - _LENGTH_BYTES)
     text += b" " * (-(_LENGTH_BYTES + len(text)) % ALIGNMENT)
     data = _LENGTH_BYTES + len(text)
     return NewFile([data + end for end in ends[:-1]], [(0, len(text).to_bytes(_LENGTH_BYTES, "little") + text)])

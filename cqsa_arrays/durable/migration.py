@@ -1,0 +1,324 @@
+"""Jobs of format 1, whose record is an SQLite ledger: read them, and migrate them to the current format.
+
+Such a job is ``out.h5.job/ledger.sqlite``, the unfinished ``out.h5.part``, and a file ``<key>-states-<lane>`` for each
+lane. A migration builds a job directory beside these, and changes none of them until one link makes that directory the
+job. If it is killed before the link it starts again; after the link, only old files remain to be removed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import re
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from ..engine.schedule import Schedule
+from ..engine.statefile import StateFile
+from ..planner import Group, Plan
+from ..scoring.ranges import Range
+from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
+from ..system.errors import ArgumentError, JobBusyError, StorageError
+from .attempt import validated
+from .claims import claim_path, this_process
+from .folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
+from .inputs import KnownInput, read_inputs
+from .job_record import JobRecord, parse_job
+from .journal import Journal, PagedFile
+from .lane_record import LaneRecord, parse_lane_record
+from .record_file import Fields, damaged, exists_now, link_once, sync_directory, write_record
+from .setup import Setup
+from .state_files import make_states, open_states, remove_states
+from .stop import Stop
+from .watch import other_input_error
+
+logger = logging.getLogger("cqsa_arrays")
+# Later releases with other kernels have the same version number.
+VERSION_SUFFIX = "+format1"
+# The attempt that stands for all runs under format 1. Its claim makes the next worker look for checkpoints.
+CLAIM, WORKER = 1, "00000000"
+ATTEMPT = f"{CLAIM}-{WORKER}"
+SAMPLED_TOKENS = 32
+# The checksum of rows in the last commit of a lane.
+NO_CHECKSUM = -1
+# How long to wait for a lock that another process holds only to look at the job.
+LOCK_WAIT_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Ledger:
+    """A job of format 1, with its entries in today's terms. Methods raise StorageError if an entry is invalid."""
+
+    folder: JobFolder
+    entries: Fields
+    job: JobRecord
+
+    def inputs(self) -> dict[str, KnownInput]:
+        """The inputs, without hashes. A file that has left its absolute path is looked for beside the output."""
+        inputs = {}
+        try:
+            for name, stored in self.job.inputs.items():
+                source = self.job.request["sources"].get(name)
+                layout = source[2] if source else "bhnd"[-len(stored["shape"]) :]
+                inputs[name] = {key: value for key, value in stored.items() if key != "sample"} | {"layout": layout}
+                if source and not os.path.exists(source[0]):
+                    beside = os.path.join(os.path.dirname(self.folder.out), os.path.basename(source[0]))
+                    inputs[name]["path"] = beside if os.path.exists(beside) else source[0]
+            return read_inputs(inputs)
+        except (LookupError, TypeError, ValueError, AttributeError) as error:
+            raise damaged(self.entries.path, f"its inputs are invalid ({error})") from error
+
+    def listing(self) -> Listing:
+        """The lanes that have a commit, and those that are done."""
+        [[batch, heads, _, _]] = Fields({"q": self.job.problem.get("q", [])[:1]}, self.entries.path).wholes("q", 4)
+        groups = -(-batch // self.job.chosen["batches"]) * -(-heads // self.job.chosen["heads"])
+        lanes = [lane for lane in range(self.job.lanes) if f"lane/{lane}" in self.entries.found]
+        done = frozenset(lane for lane in lanes if self.checkpoint(lane).position.group == groups)
+        return Listing(done, {lane: [(ATTEMPT, 1)] for lane in lanes})
+
+    def checkpoint(self, lane: int, plan: Plan | None = None) -> LaneRecord:
+        """The last commit of a lane that has one; with its states if the ``plan`` is given."""
+        entry, path = self.entries.within(f"lane/{lane}"), self.entries.path
+        if not isinstance(groups := entry.found.get("groups"), list):
+            raise entry.wrong("groups")
+        states = [[group, *state] for group in groups for state in self.entries.wholes(f"states/{lane}/{group}", 5)]
+        fields = {
+            **entry.found, "key": self.job.key, "lane": lane, "attempt": ATTEMPT, "by": asdict(this_process()),
+            "position": [entry.found.get("position")], "states": states if plan else [], "journals": {},
+        }  # fmt: skip
+        record = parse_lane_record(Fields(fields, path), self.job.key, lane)
+        if plan is None or not validated(record, plan, path).versions or plan.cover_name == "cqs":
+            return record
+        # The ledger also lists the states of finished query tiles, which later tiles have overwritten.
+        current = [(record.position.group, rows.start) for rows in plan.build_cover().finished_by(record.position.task)]
+        return replace(record, versions={key: record.versions[key] for key in current if key in record.versions})
+
+    def finished_rows(self, lane: int, plan: Plan) -> Iterator[tuple[int, Range, int]]:
+        """Yield the group, tokens and CRC-32 of each block of rows that a lane has written to the output."""
+        names = [name for name in self.entries.found if name.startswith(f"rows/{lane}/")]
+        self.entries.within(f"lane/{lane}").whole("finished", len(names), len(names))
+        for name in names:
+            match self.entries.found[name]:
+                case [int(group), int(start), int(stop), int(checksum)] if (
+                    0 <= group < len(plan.groups) and 0 <= start < stop <= plan.problem.query_tokens
+                ):
+                    yield group, Range(start, stop), checksum
+                case _:
+                    raise self.entries.wrong(name)
+
+    def states_path(self, lane: int) -> str:
+        return os.path.join(self.job.states or self.folder.path, f"{self.job.key}-states-{lane}")
+
+    def open_states(self, plan: Plan, lane: int) -> StateFile:
+        """Open the states of a lane. A lane that shares rows has a place for every row of every group."""
+        if not plan.lanes_share_rows:
+            return open_states(self.states_path(lane), plan, lane)
+        file, tokens = RawFile(self.states_path(lane), "states"), plan.problem.query_tokens
+        rows, row_bytes = len(plan.groups) * tokens, plan.chosen.residency.state_row_bytes
+        return StateFile(file, rows, row_bytes, lambda group, start: group * tokens + start, all_groups=True)
+
+    @property
+    def output(self) -> str:
+        """The unfinished output. On a disk without hard links, a killed migration may have moved it."""
+        moved = self.job.paths(self.folder).output
+        return moved if os.path.exists(moved) else self.folder.out + PART_SUFFIX
+
+
+def unmigrated(folder: JobFolder) -> Ledger | None:
+    """Return the job of ``folder`` if it still has format 1. Raises StorageError if its ledger cannot be read."""
+    return None if os.path.exists(folder.record) else _read_ledger(folder)
+
+
+def _read_ledger(folder: JobFolder) -> Ledger | None:
+    if not folder.is_old:
+        return None
+    import sqlite3  # some builds of Python lack it, and no other job needs it
+
+    path = folder.ledger
+    try:
+        # Not read-only: SQLite must roll back a commit that was killed.
+        with closing(sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=rw", uri=True, timeout=30)) as database:
+            rows = database.execute("SELECT name, value, checksum FROM facts").fetchall()
+        if any(checksum != zlib.crc32(f"{name}\0{text}".encode()) for name, text, checksum in rows):
+            raise ValueError("a checksum does not match its entry")
+        entries = Fields({str(name): json.loads(text) for name, text, _ in rows}, path)
+    except (sqlite3.Error, ValueError, TypeError, RecursionError) as error:
+        if not exists_now(path):  # another process has just migrated the job
+            return None
+        if isinstance(error, sqlite3.OperationalError) and error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+            raise StorageError(f"{path}: {error}. The committed work is kept.") from error
+        raise damaged(path, str(error)) from error
+    job = entries.within("job")
+    changes = {"format": 1, "arithmetic": "", "package": job.text("package") + VERSION_SUFFIX}
+    return Ledger(folder, entries, parse_job(Fields({**job.found, **changes}, path)))
+
+
+@contextmanager
+def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
+    """Hold the locks of format 1, and yield the job; None if it is migrated. Remove its old files after the block.
+
+    Waits for another migration. Raises JobBusyError if a process of that release computes the job.
+    """
+    with ExitStack() as locks:
+        while not _lock(os.path.join(folder.path, "setup.lock"), locks):
+            stop.check()
+        ledger = _read_ledger(folder)
+        states = [ledger.states_path(lane) for lane in range(ledger.job.lanes)] if ledger else []
+        lane_locks = [f"{path}.lock" for path in states]
+        for path in (os.path.join(folder.path, "finish.lock"), *lane_locks):
+            with ExitStack() as probe:  # without the setup lock no process can join the job later
+                if os.path.exists(path) and not _lock(path, probe):
+                    raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
+        yield None if exists_now(folder.record) else ledger
+        sync_directory(folder.path)  # the new record must be on the disk before the old files go
+        _remove(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
+        _remove_old_files(folder)
+
+
+def _lock(path: str, locks: ExitStack) -> bool:
+    """Take a lock as format 1 does, until ``locks`` is closed. Return False if another process holds it."""
+    import sqlite3
+
+    with ExitStack() as stack:
+        try:
+            database = stack.enter_context(closing(sqlite3.connect(path, timeout=LOCK_WAIT_S, isolation_level=None)))
+            database.execute("PRAGMA journal_mode = OFF")
+            database.execute("BEGIN EXCLUSIVE")
+        except sqlite3.Error as error:
+            if error.sqlite_errorcode in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+                return False
+            raise StorageError(f"{path}: cannot be locked: {error}.") from error
+        locks.enter_context(stack.pop_all())
+    return True
+
+
+def discard(folder: JobFolder, stop: Stop) -> None:
+    """Remove what there is of a job of format 1. Raises ArgumentError while a process computes it."""
+    try:
+        with locked(folder, stop) as ledger:
+            if ledger is not None:
+                _clear(ledger.job.paths(folder))
+    except JobBusyError:
+        what = f"True for {folder.out}, which another process computes"
+        raise ArgumentError("restart", what, "a job that is not running", "Stop that process first.") from None
+    except StorageError as error:
+        logger.info("dropping a job whose record cannot be read: %s", error)
+        _remove_old_files(folder)
+    _remove(folder.out + PART_SUFFIX)
+
+
+def migrate(ledger: Ledger, setup: Setup, job: JobRecord, plan: Plan, stop: Stop) -> None:
+    """Give the ``locked`` job the record ``job``, with all of its committed work, whose checksums are verified.
+
+    Raises StorageError if an input has changed, a file is damaged or the disk is full. The job then stays as it was.
+    """
+    _check_inputs(ledger, setup)
+    folder, paths = ledger.folder, job.paths(ledger.folder)
+    with ExitStack() as undo:
+        undo.callback(_clear, paths)
+        output = setup.output.reopen(setup.out, job.mark, ledger.output, write=False)
+        with closing(output.file):
+            _clear(paths)
+            os.makedirs(paths.directory, exist_ok=True)
+            for lane in ledger.listing().checkpoints:
+                _migrate_lane(ledger, lane, plan, output, stop)
+        write_record(paths.record, job.to_dict())
+        undo.pop_all()
+    if not os.path.exists(paths.output):
+        link_once(ledger.output, paths.output)
+    for directory in (paths.scratch, paths.directory, folder.path):
+        sync_directory(directory)
+    link_once(paths.record, folder.record)
+
+
+def _check_inputs(ledger: Ledger, setup: Setup) -> None:
+    """Compare the inputs with what format 1 has recorded: file size, modification time and a hash of some tokens."""
+    touched = []
+    for name, source in setup.inputs.named.items():
+        stored = Fields(ledger.job.inputs, ledger.entries.path).mapping(name)
+        now = {**source.identity, "sample": _sampled_hash(source)}
+        if different := [key for key in now if key in ("size", "sample") and stored.get(key, now[key]) != now[key]]:
+            place = str(now.get("path", "the array"))
+            raise other_input_error(name, place, setup.out, different, of_file="dataset" in stored)
+        if stored.get("mtime_ns") != now.get("mtime_ns"):
+            touched.append(name)
+    if touched:
+        logger.warning(
+            "%s: copied or written since the job began. The %d tokens of each that its record lets us compare are"
+            " unchanged; verify the output", ", ".join(touched), SAMPLED_TOKENS,
+        )  # fmt: skip
+
+
+def _sampled_hash(source: TokenSource) -> str:
+    batch, heads, tokens, dim = source.shape
+    digest, block = hashlib.sha256(), np.empty((1, 1, 1, dim))
+    for i, token in enumerate(np.linspace(0, tokens - 1, SAMPLED_TOKENS).astype(int).tolist()):
+        source.read(Range(i % batch, i % batch + 1), Range(i % heads, i % heads + 1), Range(token, token + 1), block)
+        digest.update(block.tobytes())
+    return digest.hexdigest()
+
+
+def _migrate_lane(ledger: Ledger, lane: int, plan: Plan, output: OutputFile, stop: Stop) -> None:
+    """Write the files that an attempt would have left, had it stopped at the lane's last commit."""
+    paths, record = ledger.job.paths(ledger.folder), ledger.checkpoint(lane, plan)
+    if record.versions:
+        path = paths.states(lane, ATTEMPT)
+        with closing(ledger.open_states(plan, lane)) as old, closing(make_states(path, plan, lane)) as new:
+            new.copy_from(old, record.versions)
+            new.sync()
+        Path(f"{path}.over").touch()
+    name = f"{CLAIM}-{lane:08x}"
+    with closing(Journal(paths.journal(name), name)) as journal:
+        for group, tokens, checksum in ledger.finished_rows(lane, plan):
+            if _journal_rows(output, plan.groups[group], tokens, journal, stop) != checksum != NO_CHECKSUM:
+                raise damaged(ledger.output, f"rows {tokens.start} to {tokens.stop - 1} differ from what was committed")
+        extent = journal.seal()
+        journal.sync()
+    record = replace(record, journals=(extent,) if extent.size_bytes else ())
+    Path(claim_path(paths.directory, f"lane-{lane}", CLAIM)).write_text(json.dumps({"name": WORKER}))
+    is_done = record.position == Schedule.of(plan).end
+    write_record(paths.done(lane) if is_done else paths.checkpoint(lane, ATTEMPT, 1), record.to_dict())
+
+
+def _journal_rows(output: OutputFile, group: Group, tokens: Range, journal: Journal, stop: Stop) -> int:
+    """Add rows that are in the output to ``journal``, and return their CRC-32 as format 1 computes it."""
+    pages, checksum = PagedFile(None, journal), 0
+    for rows in output.data_sets:
+        for run in rows.runs(group.batch, group.query_heads, tokens):
+            for part in Range(0, len(tokens)).split(rows.slice_tokens):
+                stop.check()
+                block = np.empty((len(part), *rows.row_shape), rows.dtype).view(np.uint8)
+                output.file.read_into(block, position := run.position + part.start * rows.row_bytes)
+                checksum = zlib.crc32(block.data, checksum)
+                if rows.is_whole_row(run):
+                    pages.write_from(block, position)
+                else:
+                    position += run.pick.start * block.shape[2]
+                    pages.write_strided(block[:, run.pick].copy(), position, rows.row_bytes)
+    return checksum
+
+
+def _clear(paths: JobPaths) -> None:
+    """Remove the files of an unfinished migration, except for the output, which may have no other name."""
+    remove_states(paths.scratch, paths.key)
+    remove_files(paths.directory, re.compile(rf"(?!output)(?:{JOB_FILE.pattern})"))
+
+
+def _remove_old_files(folder: JobFolder) -> None:
+    """Remove the files of format 1 from the folder: the ledger after its states, and the setup lock last."""
+    names = sorted(filter(OLD_FILE.fullmatch, os.listdir(folder.path)))
+    _remove(*(os.path.join(folder.path, name) for name in names))
+    sync_directory(folder.path)
+
+
+def _remove(*paths: str) -> None:
+    for path in paths:
+        with suppress(FileNotFoundError):
+            os.remove(path)

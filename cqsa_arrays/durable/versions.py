@@ -1,0 +1,76 @@
+"""Note in its output that a job continues under another version of the package, whose last bits may differ.
+
+The change of the output's header is first written to a record, once. Every process then makes it before it opens the
+output, so a header that a crash has left half written is repaired.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ..version import __version__
+from .folder import JobPaths
+from .record_file import Fields, damaged, exists_now, read_record, sync_directory, write_record_once
+
+logger = logging.getLogger("cqsa_arrays")
+VERSION = r"[\w.+!-]{1,64}"
+
+
+def record_version(paths: JobPaths, begun_with: str, attributes: Mapping[str, object]) -> None:
+    """Make the output name this version and all others that have worked on it. The first process to do so warns.
+
+    Any other ``attributes`` are set on the same occasion. Raises OSError.
+    """
+    with suppress(FileNotFoundError):  # the output is finished
+        while True:
+            records = list[Fields]()
+            while os.path.exists(path := paths.version(len(records) + 1)):
+                records.append(read_record(path))
+            if records:
+                _apply(records[-1], paths)
+            versions = [begun_with, *(record.text("package", VERSION) for record in records)]
+            if __version__ in versions:
+                return
+            _propose(paths, versions, attributes)
+
+
+def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, object]) -> None:
+    """Write the record of this version, unless another process is first."""
+    from ..storage.amend import attribute_patch
+
+    path = paths.version(len(versions))
+    changes = {**attributes, "creator": f"cqsa_arrays {__version__}", "versions": [*versions, __version__]}
+    try:
+        patch = attribute_patch(paths.output, changes)
+    except (OSError, RuntimeError, LookupError, ValueError) as error:
+        if exists_now(path):  # the other process has changed the header while it was read
+            return
+        if getattr(error, "errno", None):
+            raise
+        raise damaged(paths.output, f"its header cannot be read ({error})") from error
+    if write_record_once(path, {"package": __version__, "patch": {str(at): data.hex() for at, data in patch}}):
+        logger.warning(
+            "this job was begun with cqsa_arrays %s and continues with %s: the last bits may differ from those of an"
+            " uninterrupted run", versions[0], __version__,
+        )  # fmt: skip
+
+
+def _apply(record: Fields, paths: JobPaths) -> None:
+    """Make those writes of ``record`` that the output lacks."""
+    try:
+        patch = [(int(at), bytes.fromhex(data)) for at, data in record.mapping("patch").items()]
+    except (TypeError, ValueError):
+        raise record.wrong("patch") from None
+    sync_directory(paths.directory)  # the record must outlast a power loss in the middle of its writes
+    with open(paths.output, "r+b") as output:
+        end = output.seek(0, os.SEEK_END) + sum(len(data) for _, data in patch)
+        if not all(0 <= position <= 2 * end for position, _ in patch):
+            raise record.wrong("patch")
+        for position, data in patch:
+            while data and os.pread(output.fileno(), len(data), position) != data:
+                written = os.pwrite(output.fileno(), data, position)
+                position, data = position + written, data[written:]
+        os.fsync(output.fileno())

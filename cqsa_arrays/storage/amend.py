@@ -1,0 +1,83 @@
+"""Work out the writes that set attributes of an unfinished output, without making them.
+
+HDF5 is not safe against a crash while it changes a file. A caller can record these writes first, and repeat them.
+This module imports h5py, so it is imported only when it is used.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+from collections.abc import Mapping
+from typing import Any, BinaryIO
+
+import h5py
+
+from .create import write_attributes
+from .flat import flat_file, npy, safetensors
+from .flat.array import FlatFile, record_text
+
+Patch = list[tuple[int, bytes]]
+"""Bytes to write, in this order, each at its position in the file."""
+
+
+def attribute_patch(path: str, attributes: Mapping[str, object]) -> Patch:
+    """Return the writes that give the output at ``path`` these ``attributes``. No array moves. Raises OSError."""
+    if (flat := flat_file(path)) is not None:
+        return _flat_patch(flat, {**flat.attributes, **attributes})
+    with open(path, "rb") as file, _Overlay(file) as overlay:
+        with h5py.File(overlay, "r+", libver=("v108", "v110")) as root:
+            write_attributes(root, attributes)
+        return overlay.patch
+
+
+def _flat_patch(flat: FlatFile, attributes: dict[str, object]) -> Patch:
+    arrays = [(name, array.shape, array.dtype) for name, array in flat.arrays.items()]
+    layouts = {name: str(array.layout) for name, array in flat.arrays.items()}
+    if flat.kind == npy.KIND:
+        return npy.new_file(arrays, record_text(attributes, layouts)).pieces[-1:]
+    # This header lies before the arrays and cannot grow. The spaces in the plan, several hundred, make room.
+    attributes["plan"] = json.dumps(json.loads(str(attributes["plan"])), separators=(",", ":"))
+    offsets = [array.offset for array in flat.arrays.values()]
+    amended = safetensors.new_file(arrays, record_text(attributes, layouts), offsets[0])
+    return amended.pieces if amended.offsets == offsets else []
+
+
+class _Overlay(io.RawIOBase):
+    """A view of ``file`` that keeps all writes in ``patch``."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file, self._position, self._size = file, 0, file.seek(0, os.SEEK_END)
+        self.patch: Patch = []
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        self._position = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._size}[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        view, start = memoryview(buffer).cast("B"), self._position
+        self._file.seek(start)
+        view[:] = self._file.read(len(view)).ljust(len(view), b"\0")
+        for position, data in self.patch:
+            first, stop = max(start, position), min(start + len(view), position + len(data))
+            if first < stop:
+                view[first - start : stop - start] = data[first - position : stop - position]
+        self._position += len(view)
+        return len(view)
+
+    def write(self, buffer: Any) -> int:
+        data = bytes(buffer)
+        # HDF5 writes its superblock several times. Only the last version may reach the file, which others read.
+        self.patch = [(at, old) for at, old in self.patch if at != self._position or len(old) > len(data)]
+        self.patch.append((self._position, data))
+        self._position += len(data)
+        self._size = max(self._size, self._position)
+        return len(data)
+
+    def truncate(self, size: int | None = None) -> int:
+        """Only grow: HDF5 refuses a file that is shorter than it expects, but not one that is longer."""
+        if size is not None and size > self._size:
+            self.patch.append((self._size, bytes(size - self._size)))
+            self._size = size
+        return self._size

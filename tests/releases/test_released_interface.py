@@ -1,0 +1,61 @@
+"""Programs that were written against a release keep working."""
+
+import json
+import runpy
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from store_release import RELEASES, STORED, interface
+from support.command_line import environment
+
+import cqsa_arrays as cqsa
+
+pytestmark = pytest.mark.filterwarnings("ignore:cqsa_arrays.* is deprecated:DeprecationWarning")
+# The two first releases disagree on the order of later fields. The number of leading ones on which they agree:
+COMMON_POSITIONS = {("dc534db", "Plan"): 7, ("dc534db", "storage.InputSpec"): 5}
+
+
+def positional(parameters):
+    return [name.rstrip("=") for name in parameters if not name.startswith("*")]
+
+
+def required(parameters):
+    return {name.lstrip("*") for name in parameters if not name.endswith("=")}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_names_arguments_and_flags_are_still_offered(release):
+    released, today = json.loads((STORED / f"{release}.json").read_text()), interface()
+    assert released.keys() - today.keys() == set()
+    for name, parameters in released.items():
+        assert {one.strip("*=") for one in parameters} <= {one.strip("*=") for one in today[name]}, name
+        if not name.startswith("cqsa "):
+            leading = positional(parameters)[: COMMON_POSITIONS.get((release, name))]
+            assert positional(today[name])[: len(leading)] == leading, name
+            assert required(today[name]) <= required(parameters), name
+
+
+@pytest.mark.slow
+def test_the_example_of_the_old_reference_runs(unpack, capsys):
+    unpack("dc534db", "examples")
+    runpy.run_path("compare.py", run_name="__main__")
+    printed = capsys.readouterr().out
+    assert (printed.count("PASSED"), printed.count("FAILED")) == (3, 1)
+
+
+@pytest.mark.parametrize("lanes", [1, 3])
+def test_lanes_meet(lanes):
+    x = np.ones((2000, 8), "float32")
+    plan = cqsa.plan(x, x, x, options=cqsa.Options(chunks=7, lanes=lanes))
+    with pytest.deprecated_call(match="use Plan.lanes_share_rows"):
+        assert plan.lanes_meet == (lanes > 1)
+
+
+@pytest.mark.slow
+def test_the_old_module_draws_the_cover(tmp_path):
+    command = [sys.executable, "-W", "default", "-m", "cqsa_arrays.plots", tmp_path / "cover.svg"]
+    child = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
+    assert "use cqsa_arrays.demo.plots" in child.stderr
+    assert "<svg" in (tmp_path / "cover.svg").read_text()
