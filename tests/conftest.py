@@ -4,6 +4,7 @@ import ctypes
 import gc
 import os
 import signal
+import site
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -45,11 +46,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def nothing_measured():
-    """Times of plans are those of the shipped rates, whatever ``cqsa doctor`` has measured on this machine."""
-    from cqsa_arrays.calls import calibration
-
-    calibration.FOLDER = "~nobody at all/cache"
+def nothing_measured(tmp_path_factory):
+    """Plans use the shipped rates, in child processes too: none reads or stores what was measured on this machine."""
+    home = tmp_path_factory.mktemp("home")
+    (home / ".cache").mkdir()
+    (home / ".cache" / "cqsa_arrays").touch()  # a file, so that nothing can be stored in it
+    os.environ.update(PYTHONUSERBASE=site.getuserbase(), HOME=str(home))
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -8,8 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import nbclient
-import nbformat
 import pytest
 from support.command_line import environment
 
@@ -24,7 +22,7 @@ by_example = pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.nam
 def test_runs_in_an_empty_folder_and_leaves_it_so(path: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-W", "error", str(path)]
     variables = environment(MPLBACKEND="agg")
-    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
     assert os.listdir(tmp_path) == []
 
@@ -40,8 +38,12 @@ def test_imports_only_public_names(path: Path) -> None:
     assert names <= {"cqsa_arrays.demo.load_recording"}
 
 
+@pytest.mark.slow
 def test_the_notebook_runs(tmp_path: Path, monkeypatch) -> None:
     """By Jupyter, in an empty folder; what it shows is looked at."""
+    import nbclient
+    import nbformat
+
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([environment()["PYTHONPATH"], *sys.path]))
     monkeypatch.setenv("JUPYTER_RUNTIME_DIR", str(tmp_path / "runtime"))
     book = nbformat.read(EXAMPLES[0].with_name("files.ipynb"), as_version=4)

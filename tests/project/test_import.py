@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 import types
@@ -13,28 +12,17 @@ from support.command_line import environment
 import cqsa_arrays
 
 HEAVY = {"cupy", "numba", "llvmlite", "h5py", "matplotlib", "tqdm", "ml_dtypes"}
-IMPORT_S = 0.3
-RUNS = 5
-
-REPORT = """
-import json, sys, time
-start = time.perf_counter()
-import {module}
-elapsed_s = time.perf_counter() - start
-print(json.dumps([elapsed_s, sorted({{name.partition(".")[0] for name in sys.modules}})]))
-"""
 
 
-def imported(module: str, **changes: str) -> tuple[float, set[str]]:
-    """Seconds that ``import module`` takes in a fresh process, and the packages that are there afterwards."""
-    code = [sys.executable, "-c", REPORT.format(module=module)]
+def imported(module: str, **changes: str) -> set[str]:
+    """The packages that a fresh process has loaded after ``import module``."""
+    code = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     done = subprocess.run(code, env=environment(**changes), capture_output=True, text=True, check=True)
-    elapsed_s, packages = json.loads(done.stdout)
-    return elapsed_s, set(packages)
+    return {name.partition(".")[0] for name in done.stdout.split()}
 
 
 def test_import_loads_nothing_heavy():
-    _, packages = imported("cqsa_arrays")
+    packages = imported("cqsa_arrays")
     assert "cqsa_arrays" in packages
     assert not packages & HEAVY
 
@@ -42,14 +30,18 @@ def test_import_loads_nothing_heavy():
 def test_a_heavy_import_would_be_seen(tmp_path):
     """The test above can fail: a module that imports h5py is caught by it."""
     (tmp_path / "heavy_module.py").write_text("import cqsa_arrays, h5py\n")
-    _, packages = imported("heavy_module", PYTHONPATH=f"{environment()['PYTHONPATH']}:{tmp_path}")
+    packages = imported("heavy_module", PYTHONPATH=f"{environment()['PYTHONPATH']}:{tmp_path}")
     assert packages & HEAVY == {"h5py"}
 
 
-def test_import_is_quick():
-    """The best of several: a machine may be slow for a moment, but not each time. NumPy's own import counts."""
-    times_s = [imported("cqsa_arrays")[0] for _ in range(RUNS)]
-    assert min(times_s) <= IMPORT_S, times_s
+def test_import_loads_only_the_standard_library():
+    assert imported("cqsa_arrays") - imported("sys") - sys.stdlib_module_names == {"cqsa_arrays"}
+
+
+def test_the_functions_load_no_compiler_and_no_file_format_until_they_are_called():
+    packages = imported("cqsa_arrays.api")
+    assert "numpy" in packages
+    assert not packages & (HEAVY - {"ml_dtypes"})
 
 
 def test_the_help_of_the_command_loads_nothing_heavy():

@@ -27,7 +27,7 @@ def benchmarks(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
 
 
-@pytest.mark.slow
+@pytest.mark.campaign  # the benchmark kills its long job by the clock
 def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, monkeypatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(SIMULATION)
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{ROOT / 'tests'}", "TMPDIR": str(tmp_path)}
