@@ -137,8 +137,7 @@ def check_options(options: object) -> None:
         raise ArgumentError("cover", shown(options.cover), f"one of {', '.join(COVERS)}", remedy)
     check_locking(options.locking)
     check_depth(options.check_inputs)
-    if options.lanes is not None:
-        whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
+    whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
     whole_number(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
     for name in ("checkpoint_s", "max_time_s"):
         if getattr(options, name) is not None:

@@ -58,6 +58,12 @@ def attend_on(run: Run, request: Request, write: Write = lambda array, request: 
     return dataset_in(path, "/out", locking=request.locking, argument="out")
 
 
+def default_lanes(out: str | os.PathLike[str], options: Options) -> int:
+    """Return the lanes of a call that names none: those of ``options``, or enough for a cluster if the job is new."""
+    is_new = options.restart or not JobFolder(output_path(out)).exists
+    return LANES if is_new and options.lanes == 1 else options.lanes
+
+
 def _for_workers(request: Request, write: Write) -> Request:
     """Return ``request`` with arrays of files as inputs, and paths that are the same for every process."""
     options = request.options
@@ -66,8 +72,6 @@ def _for_workers(request: Request, write: Write) -> Request:
             raise ArgumentError(name, given, "nothing, on a cluster", "Leave it out. To stop, interrupt the call.")
     out = os.path.abspath(output_path(request.out))
     check_target(out, (), overwrite=True, of_job=True)
-    if options.lanes is None and (options.restart or not JobFolder(out).exists):
-        options = replace(options, lanes=LANES)
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     request = replace(request, out=out, options=replace(options, scratch=scratch))
     arrays = {name: write(getattr(request, name), request) for name in ("q", "k", "v", "mask", "bias")}

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ..durable import JobFolder, require_job
+from ..durable import JobFolder, require_hdf5_name, require_job
 from ..engine import (
     Inputs,
     OutputResults,
@@ -130,6 +130,8 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
     if isinstance(request.out, (str, os.PathLike)):
         arguments.check_out_path(request.out)
         request = replace(request, out=target_of(os.fspath(request.out)))
+        if not request.options.restart:
+            require_hdf5_name(request.out)
         check_name(request.out)
     with ExitStack() as stack:
         inputs, attention = _opened(request, stack)
@@ -141,7 +143,7 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
         gpu = gpus[0] if gpus else None
         result = _statistics_result(inputs) if as_statistics else _result(inputs, request)
         result = _locate(result, gpu, _stays_on_device(request))
-        if (request.options.lanes or 1) > 1:
+        if request.options.lanes > 1:
             result = arguments.result_of_lanes(result)
         problem = arguments.build_problem(inputs, result, attention, gpu)
         if not as_statistics:  # those of a part of the keys may be empty
@@ -158,7 +160,7 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
 def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu, ...], began: float) -> Job:
     """Return the job with its plan. Several GPUs share its lanes, of which each has at least one."""
     gpu, options = gpus[0] if gpus else None, request.options
-    lanes = max(options.lanes or 1, len(gpus))
+    lanes = max(options.lanes, len(gpus))
     if len(gpus) > 1:
         problem = arguments.shared_problem(inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)

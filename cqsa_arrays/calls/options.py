@@ -41,10 +41,10 @@ class Options:
         Whether to run a job that can be resumed; ``out`` must be a path. The job commits its progress to the folder
         ``out + ".job"``. After an interruption, the same call continues from the last commit. Ctrl-C commits first; a
         second Ctrl-C stops at once.
-    lanes : int, optional
+    lanes : int, default 1
         Number of independent shares of the work. Several processes may compute the lanes of one durable job at the same
-        time. The bits of the result depend on this number. The default is one for each GPU, or that of the job that is
-        continued. There may be fewer than asked for, if the work of a lane would be too small.
+        time. The bits of the result depend on this number. Each GPU gets at least one, and with 1 an unfinished job
+        keeps its own. There may be fewer than asked for, if the work of a lane would be too small.
     cpu_lanes : int, default 0
         How many of the lanes of a durable job on a GPU are for processors: the last ones. Workers compute them with
         ``run_lane(out, device="cpu")``, and nobody else does.
@@ -79,7 +79,7 @@ class Options:
     locking: bool | str | None = None
     progress: bool = False
     durable: bool = False
-    lanes: int | None = None
+    lanes: int = 1
     cpu_lanes: int = 0
     checkpoint_s: float | str | None = None
     max_time_s: float | str | None = None

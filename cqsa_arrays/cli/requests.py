@@ -36,11 +36,11 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
     )  # fmt: skip
 
 
-def _lanes(arguments: Namespace) -> int | None:
-    """Return the number of lanes: as given, or as it suits the number of workers; None if neither was given."""
+def _lanes(arguments: Namespace) -> int:
+    """Return the number of lanes: as given, or as it suits the number of workers; else 1."""
     given: int | None = arguments.lanes
     if given is not None or arguments.workers is None:
-        return given
+        return 1 if given is None else given
     most, remedy = MAX_LANES // LANES_OF_WORKER, "Leave it out for one."
     return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, remedy, most)
 

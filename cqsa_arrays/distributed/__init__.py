@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from ..calls.cluster import attend_on
+from ..calls.cluster import attend_on, default_lanes
 from ..calls.job import Request
 from ..calls.options import Options
 from ..system.errors import ArgumentError
@@ -104,6 +104,7 @@ def attend(
     ...         client, "qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v", out="out.h5", causal=True, memory="16GiB"
     ...     )
     """
+    lanes = default_lanes(out, options) if lanes is None else lanes
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias, layout=layout,
         memory=memory, device=device, dtype=dtype, out=out, options=replace(options, durable=True, lanes=lanes),

@@ -10,6 +10,7 @@ from .folder import JobFolder, Listing
 from .inputs import KnownInput, describe_inputs, read_inputs
 from .job_record import JobRecord
 from .lanes import Ended
+from .migration import require_hdf5_name
 from .opening import require_job, stored_request
 from .running import run_durable
 from .saved import Place, SavedJob, SavedLane
@@ -41,6 +42,7 @@ __all__ = [
     "read_inputs",
     "remove_remains",
     "require_finished",
+    "require_hdf5_name",
     "require_job",
     "run_durable",
     "run_together",

@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import re
+import shlex
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -25,9 +26,10 @@ from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
+from ..storage.partfile import names_other_format
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from .attempt import validated
-from .claims import claim_path, this_process
+from .claims import ProcessInfo, claim_path
 from .folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
 from .inputs import KnownInput, read_inputs
 from .job_record import JobRecord, parse_job
@@ -45,6 +47,7 @@ VERSION_SUFFIX = "+format1"
 # The attempt that stands for all runs under format 1. Its claim makes the next worker look for checkpoints.
 CLAIM, WORKER = 1, "00000000"
 ATTEMPT = f"{CLAIM}-{WORKER}"
+UNKNOWN_PROCESS = ProcessInfo("", "", 0, 0, 0.0)
 SAMPLED_TOKENS = 32
 # The checksum of rows in the last commit of a lane.
 NO_CHECKSUM = -1
@@ -90,7 +93,7 @@ class Ledger:
             raise entry.wrong("groups")
         states = [[group, *state] for group in groups for state in self.entries.wholes(f"states/{lane}/{group}", 5)]
         fields = {
-            **entry.found, "key": self.job.key, "lane": lane, "attempt": ATTEMPT, "by": asdict(this_process()),
+            **entry.found, "key": self.job.key, "lane": lane, "attempt": ATTEMPT, "by": asdict(UNKNOWN_PROCESS),
             "position": [entry.found.get("position")], "states": states if plan else [], "journals": {},
         }  # fmt: skip
         record = parse_lane_record(Fields(fields, path), self.job.key, lane)
@@ -136,6 +139,13 @@ def unmigrated(folder: JobFolder) -> Ledger | None:
     return None if os.path.exists(folder.record) else _read_ledger(folder)
 
 
+def require_hdf5_name(out: str) -> None:
+    """Raise ArgumentError if a job of format 1, which wrote HDF5 under any name, has the name of another format."""
+    if JobFolder(out).is_old and names_other_format(out):
+        remedy = f"Rename {out}.part to {out}.h5.part and {out}.job to {out}.h5.job, and resume {out}.h5."
+        raise ArgumentError("out", f"{out}, whose unfinished output is an HDF5 file", "the name of one", remedy)
+
+
 def _read_ledger(folder: JobFolder) -> Ledger | None:
     if not folder.is_old:
         return None
@@ -172,11 +182,10 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
         ledger = _read_ledger(folder)
         states = [ledger.states_path(lane) for lane in range(ledger.job.lanes)] if ledger else []
         lane_locks = [f"{path}.lock" for path in states]
-        for path in (os.path.join(folder.path, "finish.lock"), *lane_locks):
-            with ExitStack() as probe:  # without the setup lock no process can join the job later
-                if os.path.exists(path) and not _lock(path, probe):
-                    raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
-        yield None if exists_now(folder.record) else ledger
+        for path in (*lane_locks, os.path.join(folder.path, "finish.lock")) if ledger else ():
+            if os.path.isdir(os.path.dirname(path)) and not _lock(path, locks):
+                raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
+        yield None if exists_now(folder.record) else _read_ledger(folder)  # the last holder may have committed since
         sync_directory(folder.path)  # the new record must be on the disk before the old files go
         _remove(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
         _remove_old_files(folder)
@@ -240,19 +249,26 @@ def migrate(ledger: Ledger, setup: Setup, job: JobRecord, plan: Plan, stop: Stop
 
 def _check_inputs(ledger: Ledger, setup: Setup) -> None:
     """Compare the inputs with what format 1 has recorded: file size, modification time and a hash of some tokens."""
-    touched = []
+    copied = []
     for name, source in setup.inputs.named.items():
         stored = Fields(ledger.job.inputs, ledger.entries.path).mapping(name)
         now = {**source.identity, "sample": _sampled_hash(source)}
         if different := [key for key in now if key in ("size", "sample") and stored.get(key, now[key]) != now[key]]:
             place = str(now.get("path", "the array"))
             raise other_input_error(name, place, setup.out, different, of_file="dataset" in stored)
-        if stored.get("mtime_ns") != now.get("mtime_ns"):
-            touched.append(name)
-    if touched:
+        if (begun_ns := stored.get("mtime_ns")) == now.get("mtime_ns"):
+            continue
+        if stored.get("path") == now.get("path") and isinstance(begun_ns, int):
+            raise StorageError(
+                f"{name}: {now['path']} was written since the job of {setup.out} began, and its record has too few"
+                " samples to notice a change. If the data are the same, set the time back: touch -d"
+                f" @{begun_ns // 10**9}.{begun_ns % 10**9:09} {shlex.quote(str(now['path']))}"
+            )
+        copied.append(name)
+    if copied:
         logger.warning(
-            "%s: copied or written since the job began. The %d tokens of each that its record lets us compare are"
-            " unchanged; verify the output", ", ".join(touched), SAMPLED_TOKENS,
+            "%s: not the files that the job began with. They are taken for copies: their sizes and the %d tokens that"
+            " its record has sampled agree", ", ".join(copied), SAMPLED_TOKENS,
         )  # fmt: skip
 
 

@@ -144,7 +144,8 @@ def _open_output(
     check_target(setup.out, setup.output.inputs, overwrite=overwrite, of_job=True)
     _check_same(setup, job)
     paths, plan = job.paths(folder), _plan_to_resume(setup, folder, job)
-    if (excess := plan.memory_bytes - plan.budget.memory_bytes) > 0:
+    host_excess = 0 if plan.budget.host_bytes is None else plan.chosen.host_bytes - plan.budget.host_bytes
+    if (excess := max(host_excess, plan.memory_bytes - plan.budget.memory_bytes)) > 0:
         logger.warning("in this version, the plan of the job takes %s more than its budget", format_bytes(excess))
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
         job = _move(setup, folder, job, plan, claims, stop)
@@ -291,7 +292,7 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
         found, expected = (" with ".join(one) if same_kind else one[0] for one in (here, there))
         raise ArgumentError("device", found, f"{expected}, as in the unfinished job", remedy)
     # Fewer lanes than asked for, by another budget perhaps, are no other job.
-    same_lanes = setup.lanes in (None, job.request.get("options", {}).get("lanes")) or setup.plan.lanes == job.lanes
+    same_lanes = setup.lanes in (1, job.request.get("options", {}).get("lanes")) or setup.plan.lanes == job.lanes
     if not (same_lanes or setup.resumes):
         remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
         raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)

@@ -136,7 +136,9 @@ class SavedJob:
 
     def _output(self) -> str:
         """The current path of the unfinished output. Raises FileNotFoundError if it is published already."""
-        for path in (self._unfinished_output, self.paths.finished):
+        if self.ledger:
+            return self.ledger.output
+        for path in (self.paths.output, self.paths.finished):
             if os.path.exists(path):
                 return path
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.paths.output)
@@ -144,11 +146,7 @@ class SavedJob:
     @property
     def is_ending(self) -> bool:
         """Whether the output is complete and about to be published."""
-        return not os.path.exists(self._unfinished_output)
-
-    @property
-    def _unfinished_output(self) -> str:
-        return self.ledger.output if self.ledger else self.paths.output
+        return was_finished(self.folder.out, self.fact) if self.ledger else not os.path.exists(self.paths.output)
 
     def require_unnamed(self) -> None:
         """Raise ArgumentError if the output is published, and only the job's folder is left."""

@@ -63,7 +63,7 @@ class Setup:
     ``smaller(plan, error)`` returns a plan for the memory that a device has left. ``request`` holds the arguments, as
     JSON, from which ``resume`` makes this setup again. ``moves``: the job may move to another device. ``resumes``: do
     not begin a new job. ``progress(pairs)`` returns a progress display. ``watch`` checks the inputs for changes.
-    ``lanes`` is the number that the caller has named; without one, an existing job may have any. ``share`` is what this
+    ``lanes`` is the number that the caller has named; with 1, an existing job may have any. ``share`` is what this
     process computes.
     """
 
@@ -81,7 +81,7 @@ class Setup:
     adopt_plan: Callable[[JobRecord], Plan]
     smaller: Callable[[Plan, DeviceMemoryError], Plan]
     progress: Callable[[int], Progress]
-    lanes: int | None = None
+    lanes: int = 1
     share: Share = Share()
 
     def check_inputs(self) -> None:

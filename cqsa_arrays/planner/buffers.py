@@ -74,6 +74,7 @@ class Residency:
     threads: int
     query_slots: int = 1
     state_slots: int = 1
+    lean_scratch: bool = False
 
     @property
     def rows_per_key_head(self) -> int:
@@ -98,7 +99,7 @@ def needs_no_state(problem: Problem, key_parts: int) -> bool:
 def cpu_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
     """Return the buffers of a run on the CPU."""
     r, dtype = residency, problem.compute_dtype
-    scratch_bytes = largest_scratch_bytes(dtype, r.query_chunk, problem.head_dim, problem.value_dim)
+    scratch_bytes = largest_scratch_bytes(dtype, r.query_chunk, problem.head_dim, problem.value_dim, r.lean_scratch)
     return (
         *_chunks(problem, r, _HOST_TERMS, dtype),
         *_state_rows("states", "states", MEMORY, r, r.state_rows),

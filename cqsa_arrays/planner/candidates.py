@@ -143,7 +143,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots,
         queries.longest if on_disk else problem.query_tokens, state, chunks * CHUNK_TABLE_BYTES, machine.threads,
-        query_slots, state_slots,
+        query_slots, state_slots, machine.lean_scratch,
     )  # fmt: skip
 
 
@@ -186,7 +186,7 @@ def rectangular_residency(
         query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups)) if machine.gpu else 1
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots, queries.longest,
-        state, 0, machine.threads, query_slots, query_slots,
+        state, 0, machine.threads, query_slots, query_slots, machine.lean_scratch,
     )  # fmt: skip
 
 

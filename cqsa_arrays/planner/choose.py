@@ -85,6 +85,11 @@ def choose(
         too_large = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
         if too_large:
             raise _host_budget_error(too_large, budget)
+        if not (machine.gpu or machine.lean_scratch):
+            lean = replace(machine, lean_scratch=True)
+            return choose(
+                problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes
+            )
         raise _budget_error(problem, budget, machine, cover, chunks)
     alternative = found["rectangular" if chosen.cover == "cqs" else "cqs"]
     return Plan(problem, device, budget, chosen, alternative, reason)
@@ -147,7 +152,11 @@ def adopt_plan(
     Raises BudgetError if the plan exceeds ``budget`` by more than ``allowance_bytes``.
     """
     chosen = _candidate_like(problem, machine, stored)
-    if chosen.memory_bytes > budget.memory_bytes + allowance_bytes or not _fits_host(chosen, budget):
+    if chosen.memory_bytes > budget.memory_bytes and not machine.gpu:
+        chosen = _candidate_like(problem, replace(machine, lean_scratch=True), stored)
+    if budget.host_bytes is not None and _host_bytes(chosen, budget) > budget.host_bytes + allowance_bytes:
+        raise _host_budget_error([chosen], budget)
+    if chosen.memory_bytes > budget.memory_bytes + allowance_bytes:
         raise BudgetError(
             Choice("memory"), f": to resume, this job needs {chosen.memory_bytes} bytes"
             f" ({format_bytes(chosen.memory_bytes)}) on {device}, the budget is {format_bytes(budget.memory_bytes)} (",

@@ -74,7 +74,8 @@ class Rates:
 class Machine:
     """The computing machine. ``gpu``: a GPU computes and the host supplies its data.
 
-    ``cache_bytes`` is the size of the page cache; ``tile`` replaces the usual ``tile_tokens``.
+    ``cache_bytes`` is the size of the page cache; ``tile`` replaces the usual ``tile_tokens``. With
+    ``lean_scratch`` the CPU kernel gets the least memory that it works with; it is then slower for few rows.
     """
 
     threads: int
@@ -82,6 +83,7 @@ class Machine:
     rates: Rates
     gpu: bool = False
     tile: int | None = None
+    lean_scratch: bool = False
 
     @property
     def tile_tokens(self) -> int:

@@ -175,10 +175,10 @@ class Plan:
             "memory_bytes": self.memory_bytes,
             "flops": self.problem.flops,
             "reason": self.reason,
-            "chosen": asdict(self.chosen),
-            "alternative": asdict(self.alternative) if self.alternative else None,
+            "chosen": _candidate_dict(self.chosen),
+            "alternative": _candidate_dict(self.alternative) if self.alternative else None,
             "lanes": self.lanes,
-            "durability": asdict(self.durability) if self.durability else None,
+            "durability": {**asdict(self.durability), "lanes": self.lanes} if self.durability else None,
         }
 
     def to_json(self) -> str:
@@ -298,6 +298,13 @@ class Plan:
             f"{format_bytes(t.output_written_bytes):>12}", f"{format_bytes(disk):>12}",
         )  # fmt: skip
         return f"    {c.cover:<14}{''.join(cells)}  {remark}"
+
+
+def _candidate_dict(candidate: Candidate) -> dict[str, object]:
+    """Return the fields of ``candidate``, with two keys that scripts for the first release may read."""
+    sizes = candidate.residency
+    released = {"heads": sizes.query_heads, "state_row_bytes": sizes.state_row_bytes}
+    return {**asdict(candidate), "residency": asdict(sizes) | released}
 
 
 def _term_line(term: MemoryTerm) -> str:

@@ -12,6 +12,7 @@ from ..scoring.attention import Attention
 from ..scoring.mask import Mask
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
+from ..system.deprecation import warn_deprecated
 
 # The token axis of each input: blocks of an input are chunks of these tokens. Not every problem has a bias.
 QUERIES, KEYS = "queries", "keys"
@@ -97,6 +98,24 @@ class Problem:
     @property
     def batch(self) -> int:
         return self.q.shape[0]
+
+    @property
+    def heads(self) -> int:
+        """Deprecated name of ``query_heads``."""
+        warn_deprecated("Problem.heads", "Problem.query_heads")
+        return self.query_heads
+
+    @property
+    def mask(self) -> Mask:
+        """Deprecated name of ``attention.mask``."""
+        warn_deprecated("Problem.mask", "Problem.attention.mask")
+        return self.attention.mask
+
+    @property
+    def scale(self) -> float:
+        """Deprecated name of ``attention.score.scale``."""
+        warn_deprecated("Problem.scale", "Problem.attention.score.scale")
+        return self.attention.to_dict()["scale"]
 
     @property
     def query_heads(self) -> int:

@@ -152,6 +152,11 @@ def flat_extension(path: str) -> str | None:
     return extension if extension in _FLAT_EXTENSIONS else None
 
 
+def names_other_format(path: str) -> bool:
+    """Whether the extension of ``path`` is that of a format other than HDF5."""
+    return os.path.splitext(path)[1].lower() in (*_FLAT_EXTENSIONS, *_OTHER_FORMATS)
+
+
 def target_of(path: str) -> str:
     """The file that is created or replaced by writing to ``path``: the target of ``path`` if it is a symbolic link.
 

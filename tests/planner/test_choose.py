@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.planner_cases import (
     BRIEF,
+    LEAN,
     MACHINE,
     THOROUGH,
     budget,
@@ -83,13 +84,13 @@ def test_so_does_the_one_for_a_number_of_chunks(one, chunks) -> None:
 @given(problems())
 @BRIEF
 def test_no_rectangle_needs_less_than_the_named_budget(one) -> None:
-    assert named_budget(one, "rectangular") == min(c.memory_bytes for c in every_candidate(one, "rectangular"))
+    assert named_budget(one, "rectangular") == min(c.memory_bytes for c in every_candidate(one, "rectangular", LEAN))
 
 
 @pytest.mark.parametrize("count", [14, 22, 32, 58], ids=lambda n: f"{n} tiles")
 def test_no_number_of_chunks_needs_less_than_the_named_budget(count) -> None:
     one = problem(queries=count * 96)
-    assert named_budget(one, "cqs") == min(c.memory_bytes for c in every_candidate(one, "cqs"))
+    assert named_budget(one, "cqs") == min(c.memory_bytes for c in every_candidate(one, "cqs", LEAN))
 
 
 def test_a_refusal_names_the_smallest_plan_and_its_largest_term() -> None:

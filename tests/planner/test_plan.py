@@ -140,7 +140,10 @@ def test_json_keeps_every_number(one, cover) -> None:
     for name, candidate in (("chosen", plan.chosen), ("alternative", plan.alternative)):
         assert found[name]["estimated_s"] == candidate.estimated_s
         assert found[name]["traffic"] == asdict(candidate.traffic)
-        assert found[name]["residency"] == asdict(candidate.residency)
+        assert found[name]["residency"] == asdict(candidate.residency) | {
+            "heads": candidate.residency.query_heads,
+            "state_row_bytes": candidate.residency.state_row_bytes,
+        }
 
 
 @given(st.one_of(st.just(Full()), st.builds(Causal, st.integers(-(1 << 62), 1 << 62))))

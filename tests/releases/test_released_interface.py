@@ -7,10 +7,11 @@ import sys
 
 import numpy as np
 import pytest
-from store_release import RELEASES, STORED, interface
+from store_release import INPUTS, JOBS, RELEASES, STORED, interface
 from support.command_line import environment
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.storage import describe
 
 pytestmark = pytest.mark.filterwarnings("ignore:cqsa_arrays.* is deprecated:DeprecationWarning")
 # The two first releases disagree on the order of later fields. The number of leading ones on which they agree:
@@ -59,3 +60,32 @@ def test_the_old_module_draws_the_cover(tmp_path):
     child = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
     assert "use cqsa_arrays.demo.plots" in child.stderr
     assert "<svg" in (tmp_path / "cover.svg").read_text()
+
+
+def key_paths(tree, prefix=""):
+    children = tree.items() if isinstance(tree, dict) else ()
+    return {prefix}.union(*(key_paths(child, f"{prefix}/{key}") for key, child in children))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_plans_keep_their_json_keys(unpack, release):
+    unpack(release, "cqs-3")
+    plan = cqsa.plan(*INPUTS, causal=True, device="cpu", out="new.h5", options=cqsa.Options(durable=True))
+    assert key_paths(json.loads(describe("finished.h5").attributes["plan"])) - key_paths(plan.to_dict()) == set()
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_the_smallest_budgets_of_the_last_release_are_still_enough(unpack, name):
+    unpack("2f2028e", name)
+    memory = json.loads(describe("finished.h5").attributes["plan"])["budget"]["memory_bytes"]
+    options = cqsa.Options(threads=1, **JOBS[name])
+    cqsa.attention(*INPUTS, causal=True, device="cpu", memory=memory, out="new.h5", options=options)
+    assert cqsa.verify("new.h5").passed
+
+
+def test_attributes_of_options_and_problems():
+    x = np.ones((3, 10, 4), "float32")
+    problem = cqsa.plan(x, x, x, causal=True).problem
+    assert cqsa.Options().lanes == 1
+    with pytest.deprecated_call():
+        assert (problem.heads, problem.mask, problem.scale) == (3, cqsa.causal(), 0.5)

@@ -5,6 +5,8 @@ import json
 import os
 import signal
 import sqlite3
+import subprocess
+import zlib
 from contextlib import closing
 from itertools import count
 from pathlib import Path
@@ -17,7 +19,7 @@ from support.cases.durable_cases import Killed, log, run, start, wait
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import JobFolder, require_job
+from cqsa_arrays.durable import JobFolder, migration, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.proof.partial import verify_partial
 
@@ -27,7 +29,7 @@ every_job = pytest.mark.parametrize(("release", "name"), [(release, name) for re
 
 
 def files():
-    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file() and path.suffix != ".lock"}
 
 
 def repeat_call():
@@ -78,12 +80,13 @@ def test_jobs_continue_from_their_last_commit(unpack, capsys, release, name):
 @pytest.mark.parametrize("name", JOBS)
 def test_the_call_that_began_a_job_migrates_it_and_then_finds_it_finished(unpack, caplog, name):
     unpack(FORMAT_1, name)
+    os.utime("qkv.h5", (1, 1))
     for _ in range(2):
         repeat_call()
         assert_finished()
         os.utime("out.h5", ns=(0, os.stat("qkv.h5").st_ctime_ns + 10**9))  # whatever the resolution of the disk's times
     assert caplog.text.count("the last bits may differ") == 1
-    assert caplog.text.count("q, k, v: copied or written since") == 1
+    assert caplog.text.count("q, k, v: not the files that the job began with") == 1
 
 
 @pytest.mark.slow
@@ -157,7 +160,7 @@ def test_another_problem_does_not_take_the_job(unpack):
 
 def test_a_job_that_its_release_still_computes_is_left_alone(unpack, monkeypatch):
     unpack(FORMAT_1, "cqs-1")
-    monkeypatch.setattr("cqsa_arrays.durable.migration.LOCK_WAIT_S", 0)
+    monkeypatch.setattr(migration, "LOCK_WAIT_S", 0)
     before = files()
     with closing(sqlite3.connect(*Path().glob("out.h5.job/*-0.lock"), isolation_level=None)) as lock:
         lock.execute("BEGIN EXCLUSIVE")
@@ -175,3 +178,57 @@ def test_a_job_that_was_killed_after_it_named_its_output(unpack):
     assert cqsa.status("out.h5").finished
     cqsa.resume("out.h5")
     assert_finished()
+
+
+def test_a_commit_that_is_made_while_the_migration_waits_is_kept(unpack, monkeypatch, capsys):
+    unpack(FORMAT_1, "cqs-1")
+    path, status, lock = Path("out.h5.job/ledger.sqlite"), cqsa.status("out.h5"), migration._lock
+    committed = path.read_bytes()
+    with closing(sqlite3.connect(path, isolation_level=None)) as ledger:
+        ledger.execute("DELETE FROM facts WHERE name != 'job'")
+
+    def commit_and_release(name, locks):
+        if name.endswith("-0.lock"):
+            path.write_bytes(committed)
+        return lock(name, locks)
+
+    monkeypatch.setattr(migration, "_lock", commit_and_release)
+    assert json.loads(run_command(capsys, *RESUME, "--json").out)["computed_pairs"] == status.pairs - status.done_pairs
+
+
+def test_an_input_that_was_written_in_its_place_is_refused_until_its_time_is_set_back(unpack):
+    unpack(FORMAT_1, "cqs-1")
+    old_path = require_job(JobFolder("out.h5")).inputs["q"]["path"]
+    with closing(sqlite3.connect("out.h5.job/ledger.sqlite", isolation_level=None)) as ledger:
+        [text] = ledger.execute("SELECT value FROM facts WHERE name = 'job'").fetchone()
+        text = text.replace(old_path, os.path.abspath("qkv.h5"))
+        checksum = zlib.crc32(f"job\0{text}".encode())
+        ledger.execute("UPDATE facts SET value = ?, checksum = ? WHERE name = 'job'", (text, checksum))
+    os.utime("qkv.h5", (1, 1))
+    with pytest.raises(cqsa.StorageError, match="was written since") as refusal:
+        cqsa.resume("out.h5")
+    subprocess.run(str(refusal.value).rpartition(": ")[2], shell=True, check=True)
+    cqsa.resume("out.h5")
+    assert_finished()
+
+
+@pytest.mark.parametrize("name", ["out.npy", "out.nc"])
+def test_a_job_with_the_extension_of_another_format_continues_under_a_new_name(unpack, name):
+    unpack(FORMAT_1, "cqs-1")
+    for suffix in (".part", ".job"):
+        os.rename(f"out.h5{suffix}", name + suffix)
+    with pytest.raises(cqsa.ArgumentError, match=f"Rename {name}.part to {name}.h5.part"):
+        cqsa.resume(name)
+    for suffix in (".part", ".job"):
+        os.rename(name + suffix, f"{name}.h5{suffix}")
+    cqsa.resume(f"{name}.h5")
+    os.rename(f"{name}.h5", "out.h5")
+    assert_finished()
+
+
+def test_a_lost_output_is_named(unpack):
+    unpack(FORMAT_1, "rectangular-1")
+    os.remove("out.h5.part")
+    for function in (verify_partial, cqsa.resume):
+        with pytest.raises(cqsa.StorageError, match=r"out\.h5\.part"):
+            function("out.h5")

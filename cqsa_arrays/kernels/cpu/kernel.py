@@ -63,8 +63,9 @@ class CpuKernel:
         self._tile = host_tile(dtype)
         self._shape = (head_dim, value_dim)
         self._max_rows, self._enough_items, self._key_tokens = rows, enough_items, key_tokens
-        self._max_panels = room_panels(self._tile, rows, head_dim, value_dim)
         self._scratch = deque(scratch)
+        is_lean = self._scratch[0].nbytes < self._tile.scratch_bytes(rows, head_dim, value_dim)
+        self._max_panels = (group_panels if is_lean else room_panels)(self._tile, rows, head_dim, value_dim)
         self._workers = Workers(len(self._scratch), "kernel")
 
     def accumulate(

@@ -56,9 +56,13 @@ class Tile:
         """Value columns of the transposed accumulator, padded to whole register tiles."""
         return -(-value_dim // self.keys) * self.keys
 
-    def scratch_bytes(self, rows: int, head_dim: int, value_dim: int) -> int:
-        """Scratch of one thread in bytes: the panels of a work item, one block of scores, one block of values."""
-        return self.panel_bytes(room_panels(self, rows, head_dim, value_dim), head_dim, value_dim)
+    def scratch_bytes(self, rows: int, head_dim: int, value_dim: int, lean: bool = False) -> int:
+        """Scratch of one thread in bytes: the panels of a work item, one block of scores, one block of values.
+
+        A ``lean`` scratch has no room for further panels that share a pass over the keys.
+        """
+        panels = (group_panels if lean else room_panels)(self, rows, head_dim, value_dim)
+        return self.panel_bytes(panels, head_dim, value_dim)
 
     def panel_bytes(self, panels: int, head_dim: int, value_dim: int) -> int:
         """The same for a work item of so many panels."""
@@ -122,6 +126,6 @@ def most_panels(tile: Tile, head_dim: int, value_dim: int) -> int:
 
 
 @lru_cache(maxsize=256)  # the planner needs it for every memory table
-def largest_scratch_bytes(dtype: str, rows: int, head_dim: int, value_dim: int) -> int:
+def largest_scratch_bytes(dtype: str, rows: int, head_dim: int, value_dim: int, lean: bool = False) -> int:
     """Upper bound on the scratch of one thread over all instruction sets: a plan does not depend on the processor."""
-    return max(t.scratch_bytes(rows, head_dim, value_dim) for (_, name), t in _TILES.items() if name == dtype)
+    return max(t.scratch_bytes(rows, head_dim, value_dim, lean) for (_, name), t in _TILES.items() if name == dtype)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 
 from hypothesis import strategies as st
 
@@ -18,6 +19,7 @@ from support.effort import examples
 
 THOROUGH, BRIEF = examples(300), examples(100)
 MACHINE = Machine(2, 16 << 30, Rates())
+LEAN = replace(MACHINE, lean_scratch=True)
 ITEMSIZE = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 
 
