@@ -34,6 +34,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # Each core gets a thread, whose memory counts against small budgets. So every process that runs tests has two.
+    if not config.getoption("numprocesses"):
+        cores, worker = sorted(os.sched_getaffinity(0)), int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
+        os.sched_setaffinity(0, {cores[(2 * worker + i) % len(cores)] for i in range(2)})
     # Tiles, plans and bits depend on the instruction set. Numba reads these variables when it is imported.
     if not (config.getoption("--native") or "NUMBA_CPU_NAME" in os.environ) and get_host_cpu_features().get("avx2"):
         os.environ.update(NUMBA_CPU_NAME="haswell", NUMBA_CPU_FEATURES="+avx,+avx2,+fma")
