@@ -5,6 +5,7 @@ import gc
 import os
 import signal
 import site
+import sys
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -19,6 +20,12 @@ UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], 
 settings.register_profile("campaign", UNTIMED, max_examples=ALL, derandomize=False)
 settings.register_profile("seeded", UNTIMED, max_examples=2 * ALL // 5, derandomize=True)
 settings.load_profile("seeded")
+# Hypothesis also draws constants from the source of loaded modules, which depend on the tests that ran before.
+if hasattr(providers := sys.modules.get("hypothesis.internal.conjecture.providers"), "_local_constants"):
+    providers._get_local_constants = lambda: providers._local_constants
+
+# The threads of BLAS spin between the small products of the references, and take the core of another test.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 # Each process holds up to a gigabyte, and compiles the kernels that it needs.
 MAX_PROCESSES = 4
