@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -39,9 +40,14 @@ class TaskArray:
     directives: tuple[str, ...] = ()
 
     def script(self) -> str:
-        """Return the text of the script."""
+        """Return the text of the script. Raises ArgumentError for a directive of several lines."""
+        # Directives are comments: the shell would run whatever follows a line break in one, quoted or not.
+        for directive in self.directives:
+            if not directive.isprintable():
+                raise ArgumentError("sbatch", ascii(directive), "an option on one line", "Pass each one separately.")
+        name = re.sub(r"[^\w.+-]", "_", os.path.basename(self.out))
         asked = [
-            f"--job-name={shlex.quote(f'cqsa-{os.path.basename(self.out)}')}", f"--array=0-{self.tasks - 1}",
+            f"--job-name=cqsa-{name}", f"--array=0-{self.tasks - 1}",
             f"--cpus-per-task={self.cpus}", f"--mem={-(-self.memory_bytes >> 20)}M", "--requeue", "--open-mode=append",
             f"--signal=B:USR1@{WARNING_S}",
         ]  # fmt: skip
@@ -56,6 +62,7 @@ _BODY = """\
 trap 'again=yes; [ -z "$worker" ] || kill -TERM $worker' USR1
 cqsa resume {out} --quiet &
 worker=$!
+[ -z "$again" ] || kill -TERM $worker  # the signal came before the worker
 wait $worker; code=$?
 while kill -0 $worker 2>/dev/null; do wait $worker; code=$?; done  # the signal has ended the first wait
 if [ -n "$again" ] && [ $code -ne 0 ]; then

@@ -97,6 +97,18 @@ def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, p
     assert (task.returncode == 0, task.stdout) == (succeeds, printed), task.stderr
 
 
+@pytest.mark.parametrize("out", ["a b.h5", "it's $(echo x).h5", "a\necho wrong\n#.h5"])
+def test_the_name_of_the_output_stays_text(stub, out) -> None:
+    stub("cqsa", 'printf %s "$2"')
+    script = scripts.TaskArray(out, tasks=1, cpus=1, memory_bytes=1 << 30).script()
+    assert subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True).stdout == out
+
+
+def test_a_directive_is_one_line() -> None:
+    with pytest.raises(cqsa.ArgumentError, match="on one line"):
+        scripts.TaskArray("out.h5", 1, 1, 1 << 30, directives=("--partition=a\n--qos=b",)).script()
+
+
 @pytest.fixture
 def submitted(here, tmp_path_factory, capsys):
     """A job that two tasks of SLURM compute, and its expected result. It takes some seconds."""
