@@ -295,5 +295,5 @@ def _batch(**arrays: NDArray[Any]) -> int:
 def __getattr__(name: str) -> Any:
     if name != "Full":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    warn_deprecated("cqsa_arrays.masks.Full", "mask=None")
+    warn_deprecated("cqsa_arrays.masks.Full", "None for a mask that hides nothing")
     return masks.Full

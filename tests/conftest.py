@@ -26,6 +26,8 @@ if hasattr(providers := sys.modules.get("hypothesis.internal.conjecture.provider
 
 # The threads of BLAS spin between the small products of the references, and take the core of another test.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# A folder without plugins. Else netCDF4 names its own when it is imported, and HDF5 keeps filters that tests must miss.
+os.environ["HDF5_PLUGIN_PATH"] = os.path.dirname(__file__)
 
 # Each process holds up to a gigabyte, and compiles the kernels that it needs.
 MAX_PROCESSES = 4

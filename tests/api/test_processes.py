@@ -6,6 +6,7 @@ import copy
 import inspect
 import os
 import pickle
+import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
@@ -148,7 +149,8 @@ def all_error_classes() -> set[type]:
     """Those that any module of the package defines, wherever it is."""
     for module in walk_packages(cqsa.__path__, "cqsa_arrays."):
         if "cuda" not in module.name and not module.name.endswith("__main__"):  # those want CuPy
-            import_module(module.name)
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                import_module(module.name)
     found, waiting = set(), [errors.CqsaError]
     while waiting:
         found.add(one := waiting.pop())

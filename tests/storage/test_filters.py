@@ -10,7 +10,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from h5py import h5d, h5p, h5pl, h5s, h5t, h5z
+from h5py import h5d, h5p, h5s, h5t, h5z
 from support.cases.storage_files import normal
 from support.command_line import environment, run_command
 
@@ -37,18 +37,8 @@ def filtered(path: Path, *filters: int, mask: int = 0) -> Path:
 
 @pytest.fixture(autouse=True)
 def without_hdf5plugin(monkeypatch):
-    """As if no plugin were installed. Importing netCDF4 puts its own, zstd among them, on HDF5's search path."""
+    """As if it were not installed. The top conftest.py hides other plugins."""
     monkeypatch.setitem(sys.modules, "hdf5plugin", None)
-    folders = [h5pl.get(index) for index in range(h5pl.size())]
-    monkeypatch.delenv("HDF5_PLUGIN_PATH", raising=False)
-    for _ in folders:
-        h5pl.remove(0)
-    try:
-        assert not h5z.filter_avail(ZSTD), "an earlier test has loaded the filter into this process"
-        yield
-    finally:
-        for folder in folders:
-            h5pl.append(folder)
 
 
 @pytest.mark.parametrize(
