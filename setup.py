@@ -54,7 +54,7 @@ setup(
         "ray": RAY,
         "test": TEST,
         "docs": DOCS,
-        "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT],
+        "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT, *ZARR, *DASK],
         "bench": ["scipy>=1.13", "torch>=2.6", *PLOT],
     },
     project_urls={"Method": "https://arxiv.org/abs/2604.20819"},
