@@ -65,7 +65,7 @@ def a_key(rng: random.Random) -> object:
 def outcome(array: object, key: object) -> tuple[object, ...]:
     try:
         found = array[key]
-    except IndexError:
+    except (IndexError, DeprecationWarning):  # older NumPy only warns of a bad index if the result is empty
         return ("IndexError",)
     return type(found), found.dtype, found.shape, found.tobytes()
 
