@@ -10,6 +10,7 @@ import sys
 import pytest
 from hypothesis import HealthCheck, settings
 from llvmlite.binding import get_host_cpu_features
+from support import mock_cuda
 from support.effort import ALL
 
 # A shell starts background jobs with SIGINT ignored. Python then installs no handler and an interrupt would do nothing.
@@ -38,7 +39,7 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--emulate", action="store_true", help="run the tests of the GPU on the CPU, kernels too: slowly")
+    parser.addoption("--mock-gpus", metavar="90,90", help="run CuPy on mock GPUs of these compute capabilities")
     parser.addoption("--native", action="store_true", help="compile for this processor's model, not for plain AVX2")
 
 
@@ -50,12 +51,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # Tiles, plans and bits depend on the instruction set. Numba reads these variables when it is imported.
     if not (config.getoption("--native") or "NUMBA_CPU_NAME" in os.environ) and get_host_cpu_features().get("avx2"):
         os.environ.update(NUMBA_CPU_NAME="haswell", NUMBA_CPU_FEATURES="+avx,+avx2,+fma")
-    if config.getoption("--emulate"):
-        from support.ptx.emulated_gpu import emulated_gpu
-
-        emulation = emulated_gpu()
-        emulation.__enter__()
-        config.add_cleanup(lambda: emulation.__exit__(None, None, None))
+    if architectures := config.getoption("--mock-gpus"):
+        mock_cuda.enable(architectures)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -212,6 +212,10 @@ class Writer:
         to, *rest = operands
         return [self._set(to, f"permuted({', '.join(self._get(one, 'u4') for one in rest)})", "u4", mask)]
 
+    def _popc(self, parts, operands, mask):
+        value = self._get(operands[1], dtype_of(parts[0]))
+        return [self._set(operands[0], f"np.bitwise_count({value}).astype('u4')", "u4", mask)]
+
     def _bfi(self, parts, operands, mask):
         to, a, b, *rest = operands
         kind = dtype_of(parts[0])

@@ -16,13 +16,15 @@ from typing import Any
 import numpy as np
 
 from support.ptx.ptx_code import Writer
-from support.ptx.ptx_memory import LOCAL_BYTES, Memory
+from support.ptx.ptx_memory import Memory
 from support.ptx.ptx_text import Function, Program, parse
 
 # Where arrays may be, if that is not known.
 ANYWHERE = ((1 << 16, 1 << 47),)
 # Steps without any progress but asking for a barrier: a deadlock.
 PATIENCE = 20_000
+# Lanes that go through a kernel together: more would need much memory.
+MAX_LANES = 8192
 
 
 @functools.lru_cache(maxsize=64)
@@ -35,6 +37,7 @@ class Code:
 
     def __init__(self, program: Program) -> None:
         self.program = program
+        self.local_bytes = sum(-(-size // 16) * 16 for one in program.functions.values() for size in one.local.values())
         self._writers = {name: Writer(program, function) for name, function in program.functions.items()}
         self._blocks: dict[tuple[str, int], Any] = {}
 
@@ -67,36 +70,51 @@ class Barriers:
     votes: dict[int, Any] = field(default_factory=dict)
 
 
+def launch(text: str, blocks: int, threads: int, shared_bytes: int, *arguments: bytes, **options: Any) -> None:
+    """Run a grid of any size, in parts of at most ``MAX_LANES`` lanes. The arguments are those of ``Machine``."""
+    step = MAX_LANES // max(32, threads)
+    for first in range(0, blocks, step):
+        count = min(step, blocks - first)
+        Machine(text, count, threads, shared_bytes, *arguments, first_block=first, grid=blocks, **options).run()
+
+
 class Machine:
-    """Runs ``text``'s kernel "attend" for ``blocks`` thread blocks of ``threads`` threads."""
+    """Runs ``text``'s kernel ``entry`` for ``blocks`` thread blocks of ``threads`` threads."""
 
     def __init__(
-        self, text: str, blocks: int, threads: int, shared_bytes: int, argument: bytes, *, first_block: int = 0,
-        arrays: Sequence[tuple[int, int]] = ANYWHERE, random: np.random.Generator | None = None,
+        self, text: str, blocks: int, threads: int, shared_bytes: int, *arguments: bytes, entry: str = "attend",
+        first_block: int = 0, grid: int | None = None, arrays: Sequence[tuple[int, int]] = ANYWHERE,
+        backing_offset: int = 0, random: np.random.Generator | None = None,
     ) -> None:  # fmt: skip
-        """``first_block`` is the number of the first thread block. Global addresses must lie in one of ``arrays``, each
-        given by its first address and the one behind its last.
+        """``first_block`` is the number of the first thread block, of ``grid`` in all. Global addresses must lie in one
+        of ``arrays``, each given by its start and end. The bytes of an address are ``backing_offset`` further on.
         """
         self.code = program_of(text)
         program = self.code.program
+        self.entry = program.functions[entry]
+        active_threads, threads = threads, -(-threads // 32) * 32
         self.lanes, self.threads, self.random = blocks * threads, threads, random
         constants, self.constant_at = b"", {}
         for name, value in program.constants.items():
             self.constant_at[name] = len(constants)
             constants += value + b"\0" * (-len(value) % 16)
-        self.argument = argument
-        self.memory = Memory(self.lanes, blocks, program.shared["memory"] + shared_bytes, argument, constants, arrays)
+        self.argument, self.argument_at = b"", {}
+        for (name, _), value in zip(self.entry.parameters, arguments, strict=True):
+            self.argument_at[name] = len(self.argument)
+            self.argument += value + b"\0" * (-len(value) % 16)
+        sizes = program.static_shared_bytes + shared_bytes, self.code.local_bytes
+        self.memory = Memory(self.lanes, blocks, *sizes, self.argument, constants, arrays, backing_offset)
         lane = np.arange(self.lanes, dtype="u4")
         self.special = {
             "%tid.x": lane % threads,
             "%ctaid.x": lane // threads + np.uint32(first_block),
             "%laneid": lane % 32,
-            "%ntid.x": np.full(self.lanes, threads, "u4"),
-            "%nctaid.x": np.full(self.lanes, blocks, "u4"),
+            "%ntid.x": np.full(self.lanes, active_threads, "u4"),
+            "%nctaid.x": np.full(self.lanes, grid or blocks, "u4"),
         }
         self.every = np.ones(self.lanes, bool)
         self.block_of = lane // threads
-        self.gone = np.zeros(self.lanes, bool)
+        self.gone = lane % threads >= active_threads
         self.named = Barriers(np.zeros((blocks, 16), int), np.full(self.lanes, -1))
         self.asking = np.zeros(self.lanes, bool)  # for a barrier that was not passed
         self._sleep = np.zeros(self.lanes // 32, int)  # steps that a warp pauses
@@ -117,7 +135,7 @@ class Machine:
 
     def run(self) -> None:
         with np.errstate(all="ignore"):
-            Frame(self, self.code.program.functions["attend"], {}, 0).run(self.every)
+            Frame(self, self.entry, {}, 0).run(~self.gone)
         assert not self._uncommitted, "copies that nobody waits for"
 
     # ---- asynchronous copies
@@ -220,7 +238,7 @@ class Frame:
         for name, size in function.local.items():
             self._end = -(-self._end // 16) * 16
             self._local[name], self._end = self._end, self._end + size
-        assert self._end <= LOCAL_BYTES, "more local memory"
+        assert self._end <= machine.code.local_bytes, "a recursive call"
         garbage = {kind: _garbage(kind, self.lanes) for kind in set(function.registers.values())}
         self.registers = [garbage[kind] for kind in function.registers.values()]
 
@@ -237,12 +255,12 @@ class Frame:
             return self.machine.constant_at[name]
         names = [each for each, _ in self.function.parameters]
         assert name in names, name
-        return 0 if self.function.name == "attend" else 1 << 40 | names.index(name) << 10
+        return self.machine.argument_at.get(name, 1 << 40 | names.index(name) << 10)
 
     def parameter(self, name: str, offset: int, kind: str, count: int) -> list[Any]:
         """Numbers of a parameter, or of what a call returned."""
-        if self.function.name == "attend" and name not in self._out:
-            return list(np.frombuffer(self.machine.argument, kind, count, offset))
+        if name in self.machine.argument_at:
+            return list(np.frombuffer(self.machine.argument, kind, count, self.machine.argument_at[name] + offset))
         data = self._out[name] if name in self._out else self._given[name]
         size = np.dtype(kind).itemsize
         return [
@@ -334,7 +352,7 @@ class Frame:
             gone = mask if last.guard is None else mask & found
             place[mask] = number + 1
             place[gone] = -1
-            if self.function.name == "attend":
+            if self.function is self.machine.entry:
                 self.machine.gone |= gone
         else:
             place[mask] = number + 1

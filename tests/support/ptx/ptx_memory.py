@@ -14,7 +14,6 @@ import numpy as np
 _FIRST = 16
 _EVERYTHING = np.frombuffer((ctypes.c_ubyte * ((1 << 47) - 4096)).from_address(_FIRST), np.uint8)
 TAGS = {"shared": 1 << 60, "local": 1 << 61, "param": 1 << 62}
-LOCAL_BYTES = 1 << 14  # of a lane
 
 
 class Memory:
@@ -25,19 +24,21 @@ class Memory:
         lanes: int,
         blocks: int,
         shared_bytes: int,
+        local_bytes: int,
         argument: bytes,
         constants: bytes,
         arrays: Sequence[tuple[int, int]],
+        backing_offset: int,
     ) -> None:
         random = np.random.default_rng(0)
         shared_bytes = -(-shared_bytes // 16) * 16
         lane = np.arange(lanes, dtype="i8")
         self._spaces = {
             "shared": (random.integers(0, 256, blocks * shared_bytes, "u1"), lane // (lanes // blocks) * shared_bytes),
-            "local": (random.integers(0, 256, lanes * LOCAL_BYTES, "u1"), lane * LOCAL_BYTES),
+            "local": (random.integers(0, 256, lanes * local_bytes, "u1"), lane * local_bytes),
             "param": (np.frombuffer(argument + b"\0" * (-len(argument) % 16), "u1"), 0),
             "const": (np.frombuffer(constants + b"\0" * (-len(constants) % 16), "u1"), 0),
-            "global": (_EVERYTHING, -_FIRST),
+            "global": (_EVERYTHING[backing_offset:], -_FIRST),
         }
         self._views: dict[tuple[str, str], np.ndarray] = {}
         self._shared_bytes = shared_bytes
@@ -113,5 +114,5 @@ class Memory:
         rows, columns = np.nonzero(wanted)
         if len(rows):
             assert not ((index[rows] + _FIRST) % size).any(), "misaligned"
-            found[rows, columns] = _EVERYTHING[index[rows] + columns]
+            found[rows, columns] = self._spaces["global"][0][index[rows] + columns]
         self._spaces["shared"][0][to_index[:, None] + inside] = found

@@ -1,4 +1,4 @@
-"""Reads PTX, the text that NVRTC makes of a CUDA kernel, as far as our kernels use it."""
+"""Reads PTX, the text that NVRTC makes of a CUDA kernel, as far as our kernels and CuPy's use it."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ class Function:
     name: str
     parameters: list[tuple[str, int]]
     returns: list[tuple[str, int]]
+    max_threads: int
     registers: dict[str, str] = field(default_factory=dict)  # dtype by name
     blocks: list[Block] = field(default_factory=list)
     labels: dict[str, int] = field(default_factory=dict)
@@ -48,8 +49,9 @@ class Function:
 @dataclass(slots=True)
 class Program:
     functions: dict[str, Function]
-    shared: dict[str, int]  # offsets; "memory" is the dynamic part
+    shared: dict[str, int]  # offsets
     constants: dict[str, bytes]
+    static_shared_bytes: int  # the dynamic part begins here
 
 
 def size_of(kind: str, count: str | None) -> int:
@@ -58,7 +60,7 @@ def size_of(kind: str, count: str | None) -> int:
 
 def parse(text: str) -> Program:
     """The functions and variables of a module."""
-    text = re.sub(r"//[^\n]*", "", text)
+    text = re.sub(r"//[^\n]*", "", text).replace(".volatile.", ".")
     shared, constants, offset = {}, {}, 0
     functions = {}
     for head, body in _functions(text):
@@ -72,8 +74,9 @@ def parse(text: str) -> Program:
             continue
         offset = -(-offset // int(align)) * int(align)
         shared[name], offset = offset, offset + size_of(kind, count)
-    shared["memory"] = -(-offset // 1024) * 1024
-    return Program(functions, shared, constants)
+    for align, name in re.findall(r"\.extern \.shared \.align (\d+) \.\w+ ([\w$]+)", text):
+        shared[name] = offset = -(-offset // int(align)) * int(align)
+    return Program(functions, shared, constants, offset)
 
 
 def _functions(text: str):
@@ -93,10 +96,12 @@ def _signature(head: str) -> Function:
     found = re.match(r"(?:\.visible\s+)?\.(?:entry|func)\s+(?:\((.*?)\)\s*)?([\w$]+)\s*(?:\((.*?)\))?", head, re.S)
 
     def parameters(text: str | None) -> list[tuple[str, int]]:
-        each = re.findall(r"\.param\s+(?:\.align\s+\d+\s+)?\.(\w+)\s+([\w$]+)(?:\[(\d+)\])?", text or "")
+        text = re.sub(r"\.align\s+\d+|\.ptr|\.global", "", text or "")
+        each = re.findall(r"\.param\s+\.(\w+)\s+([\w$]+)(?:\[(\d+)\])?", text)
         return [(name, size_of(kind, count)) for kind, name, count in each]
 
-    return Function(found[2], parameters(found[3]), parameters(found[1]))
+    bound = re.search(r"\.maxntid (\d+)", head)
+    return Function(found[2], parameters(found[3]), parameters(found[1]), int(bound[1]) if bound else 1024)
 
 
 def _read_body(function: Function, body: str) -> None:
@@ -122,7 +127,7 @@ def _read_body(function: Function, body: str) -> None:
 
 
 def _declare(function: Function, scopes: list[dict[str, str]], statement: str, number: int) -> None:
-    if register := re.fullmatch(r"\.reg \.(\w+) (.+)", statement):
+    if register := re.fullmatch(r"\.reg ?\.(\w+) (.+)", statement):
         kind = KINDS[re.sub(r"^[us](?=\d)", "b", register[1])]
         for name in register[2].replace(" ", "").split(","):
             if counted := re.fullmatch(r"(%\w+)<(\d+)>", name):

@@ -1,0 +1,40 @@
+"""A mock of CUDA's driver and runtime under the real CuPy. NVRTC compiles all kernels and ``support.ptx`` runs them.
+
+    pytest --mock-gpus=90,90 tests/gpu
+    PYTHONPATH=tests python -m support.mock_cuda --gpus=80,86 script.py
+
+The mock is as strict as CUDA's documentation allows. Queued work runs as late as possible, so a missing wait gives a
+wrong result. The host cannot read device addresses. Streams, events, modules and memory belong to one device.
+It cannot show speed, faults of machine code, work that truly overlaps, or quirks of a driver.
+
+It needs Linux on x86-64, gcc, nm, and the wheel cupy-cuda13x.
+"""
+
+import os
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+# Tests may read and clear these counts.
+calls = Counter()  # by the name of the CUDA function
+launches = Counter()  # by (device, name of the kernel)
+
+
+def enabled():
+    """Whether this process has mock GPUs."""
+    return bool(os.environ.get("MOCK_GPUS"))
+
+
+def enable(architectures):
+    """Give this process and its children a GPU for each of ``architectures``, such as "80,90". Call it before CuPy."""
+    from support.mock_cuda.linking import install
+
+    if not enabled():
+        # Compiled kernels carry their PTX here, so they must not mix with those for a real GPU.
+        cache = Path(os.environ.get("CUPY_CACHE_DIR") or tempfile.gettempdir(), f"mock-cuda-{os.getuid()}")
+        cache.mkdir(parents=True, exist_ok=True)
+        paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])])  # for sitecustomize.py
+        # CUB, the default accelerator, is machine code with a runtime of its own.
+        os.environ.update(CUPY_CACHE_DIR=str(cache), CUPY_ACCELERATORS="", PYTHONPATH=os.pathsep.join(paths))
+    os.environ["MOCK_GPUS"] = architectures
+    install()

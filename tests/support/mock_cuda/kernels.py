@@ -1,0 +1,102 @@
+"""Modules, functions and launches, for this library's kernels and CuPy's own."""
+
+import ctypes
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from support.mock_cuda import launches
+from support.mock_cuda.abi import Handles, Int, Status, Word, put, require
+from support.mock_cuda.compiler import image_at, ptx_of
+from support.mock_cuda.devices import DEFAULT_SHARED_BYTES, current, device_at
+from support.mock_cuda.memory import BACKING_OFFSET, ranges_of
+from support.mock_cuda.streams import enqueue, stream_of
+from support.ptx.ptx_machine import launch, program_of
+
+_MAX_THREADS, _STATIC_SHARED, _MAX_DYNAMIC_SHARED = 0, 1, 8  # CUfunction_attribute
+
+
+@dataclass
+class Module:
+    device: int
+    ptx: str
+
+
+@dataclass
+class Kernel:
+    module: int
+    name: str
+    parameter_sizes: list
+    attributes: dict
+
+
+_modules, _kernels = Handles(), Handles()
+
+
+def _load(to, image):
+    ptx, architecture = ptx_of(image), device_at(current.device).architecture
+    target, specific = re.search(r"\.target sm_(\d+)(a?)", ptx).groups()
+    oldest = architecture if specific else architecture // 10 * 10
+    require(oldest <= int(target) <= architecture, Status.NO_BINARY_FOR_GPU, f"sm_{target} on sm_{architecture}")
+    _modules.create(to, Module(current.device, ptx))
+
+
+def cuModuleLoadData(to, image):
+    _load(to, image_at(image))
+
+
+def cuModuleLoad(to, name):
+    path = Path(os.fsdecode(ctypes.string_at(name)))
+    require(path.is_file(), Status.FILE_NOT_FOUND)
+    _load(to, path.read_bytes())
+
+
+def cuModuleUnload(module):
+    _modules.destroy(module)
+
+
+def cuModuleGetFunction(to, module, name):
+    name, program = ctypes.string_at(name).decode(), program_of(_modules[module].ptx).program
+    for handle, kernel in _kernels.items():
+        if (kernel.module, kernel.name) == (module, name):
+            put(to, handle)
+            return
+    require(name in program.functions, Status.NOT_FOUND)
+    function = program.functions[name]
+    attributes = {
+        _MAX_THREADS: function.max_threads,
+        _STATIC_SHARED: program.static_shared_bytes,
+        _MAX_DYNAMIC_SHARED: DEFAULT_SHARED_BYTES - program.static_shared_bytes,
+    }
+    _kernels.create(to, Kernel(module, name, [size for _, size in function.parameters], attributes))
+
+
+def cuFuncGetAttribute(to, attribute: Int, function):
+    put(to, _kernels[function].attributes.get(attribute, 0), Int)
+
+
+def cuFuncSetAttribute(function, attribute: Int, value: Int):
+    require(attribute == _MAX_DYNAMIC_SHARED, Status.NOT_SUPPORTED, "this attribute is not part of the mock")
+    kernel = _kernels[function]
+    total, limit = value + kernel.attributes[_STATIC_SHARED], device_at(_modules[kernel.module].device).shared_bytes
+    require(total <= limit, Status.INVALID_VALUE, f"{total} bytes of shared memory, of {limit}")
+    kernel.attributes[attribute] = value
+
+
+def cuLaunchKernel(function, blocks: Int, y: Int, z: Int, threads: Int, ty: Int, tz: Int, shared: Int, stream, values):
+    require(y == z == ty == tz == 1, Status.NOT_SUPPORTED, "the mock has grids and blocks of one dimension")
+    kernel, stream, device = _kernels[function], stream_of(stream), current.device
+    module, limits = _modules[kernel.module], kernel.attributes
+    require(module.device == stream.device == device, Status.INVALID_HANDLE, "kernel or stream of another device")
+    fits = blocks > 0 and 0 < threads <= limits[_MAX_THREADS] and shared <= limits[_MAX_DYNAMIC_SHARED]
+    require(fits, Status.INVALID_VALUE, f"{blocks} blocks, {threads} threads, {shared} bytes of shared memory")
+    addresses = (Word * len(kernel.parameter_sizes)).from_address(values)
+    arguments = list(map(ctypes.string_at, addresses, kernel.parameter_sizes))
+
+    def run():
+        memory = {"arrays": ranges_of(device), "backing_offset": BACKING_OFFSET}
+        launch(module.ptx, blocks, threads, shared, *arguments, entry=kernel.name, **memory)
+
+    launches[device, kernel.name] += 1
+    enqueue(stream, run)

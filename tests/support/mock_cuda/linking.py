@@ -1,0 +1,127 @@
+"""Puts the mock's functions in the place of CUDA's, in this process's memory. No installed file is changed.
+
+The driver is a generated libcuda.so.1 of empty functions. CUDA's runtime is linked statically into a module of CuPy,
+whose symbol table says where its functions are. The first instructions of each function become a jump to Python.
+"""
+
+import atexit
+import ctypes
+import functools
+import gc
+import importlib
+import importlib.util
+import inspect
+import mmap
+import os
+import re
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+import traceback
+from pathlib import Path
+
+from support.mock_cuda import abi, calls, compiler, devices, kernels, memory, streams
+from support.mock_cuda.abi import CudaError, Int, Status, Word, libc, require
+from support.mock_cuda.devices import current
+
+FUNCTIONS = {
+    name: function
+    for module in (abi, devices, streams, memory, kernels)
+    for name, function in vars(module).items()
+    if re.match("cu(da)?[A-Z]", name)
+}
+# These work without a driver, and stay as they are.
+_UNCHANGED = ("cudaGetErrorName", "cudaGetErrorString", "cudaRuntimeGetVersion")
+# Other functions of the runtime give the thread a context, and other functions of the driver need one.
+_WITHOUT_CONTEXT = re.compile("cu(da)?(Get|Driver|DeviceGet|Ctx|Init|ModuleUnload)")
+
+_lock, _callbacks = threading.RLock(), {}
+
+
+@functools.cache
+def install():
+    """Connect CuPy to the mock, or raise RuntimeError."""
+    if (sys.platform, os.uname().machine) != ("linux", "x86_64"):
+        raise RuntimeError("the mock of CUDA needs Linux on x86-64")
+    if importlib.util.find_spec("cupy_backends") is None:
+        raise RuntimeError("the mock of CUDA needs CuPy: pip install '.[cuda13]'")
+    if "cupy" in sys.modules:
+        raise RuntimeError("the mock of CUDA must be enabled before CuPy is imported")
+    for name, address in (_driver_symbols() | _runtime_symbols()).items():
+        _redirect(name, address)
+    compiler.append_ptx(importlib.import_module("cupy_backends.cuda.libs.nvrtc"))
+    atexit.register(_disconnect)
+
+
+def _driver_symbols():
+    names = [name for name in FUNCTIONS if not name.startswith("cuda")]
+    source = "".join(f'void {name}(void) {{ __asm__(".skip 16"); }}\n' for name in names)  # room for the jump
+    with tempfile.TemporaryDirectory() as folder:
+        command = ["gcc", "-shared", "-nostdlib", "-Wl,-soname,libcuda.so.1", "-o", f"{folder}/libcuda.so.1"]
+        subprocess.run([*command, "-xc", "-"], input=source, text=True, check=True)
+        library = ctypes.CDLL(f"{folder}/libcuda.so.1")
+    return {name: _address_of(library[name]) for name in names}
+
+
+def _runtime_symbols():
+    (path,) = Path(importlib.util.find_spec("cupy_backends").origin).parent.glob("cuda/api/runtime.*.so")
+    table = subprocess.check_output(["nm", path], text=True)
+    offsets = {name: int(at, 16) for at, name in re.findall(r"^(\w+) [tT] (cuda[A-Z]\w+|PyInit_\w+)$", table, re.M)}
+    if not {"cudaMalloc", "cudaGetDeviceProperties"} <= set(offsets):
+        raise RuntimeError("this CuPy lacks the symbols of CUDA 13: install the version in .ci/constraints.txt")
+    base = _address_of(ctypes.CDLL(path).PyInit_runtime) - offsets.pop("PyInit_runtime")
+    return {name: base + offset for name, offset in offsets.items() if name not in _UNCHANGED}
+
+
+def _address_of(function):
+    return ctypes.cast(function, ctypes.c_void_p).value
+
+
+def _unsupported():
+    raise CudaError(Status.NOT_SUPPORTED, "not part of the mock")
+
+
+def _redirect(name, address):
+    parameters = inspect.signature(FUNCTIONS.get(name, _unsupported)).parameters.values()
+    signature = ctypes.CFUNCTYPE(Int, *(Int if one.annotation is Int else Word for one in parameters))
+    _callbacks[address] = callback = signature(functools.partial(_call, name))
+    _write_code(address, b"\x48\xb8" + struct.pack("Q", _address_of(callback)) + b"\xff\xe0")  # mov rax, ...; jmp rax
+
+
+def _call(name, *arguments):
+    with _lock:
+        calls[name] += 1
+        collects = gc.isenabled()
+        gc.disable()  # a destructor would call CUDA in the middle of a kernel
+        try:
+            if not _WITHOUT_CONTEXT.match(name):
+                devices.visible_devices()
+                current.has_context |= name.startswith("cuda")
+                require(current.has_context, Status.INVALID_CONTEXT, "this thread has no context")
+            FUNCTIONS.get(name, _unsupported)(*arguments)
+            return 0
+        except CudaError as error:
+            if error.reason:
+                print(f"mock CUDA: {name}: {error.reason}", file=sys.stderr)
+            return error.status
+        except BaseException:  # noqa: BLE001 - nothing can be raised through C
+            traceback.print_exc(limit=-4)
+            return Status.LAUNCH_FAILED
+        finally:
+            if collects:
+                gc.enable()
+
+
+def _write_code(address, code):
+    offset = address % mmap.PAGESIZE
+    if libc.mprotect(address - offset, offset + len(code), mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC):
+        raise RuntimeError("the mock of CUDA needs a system that lets a process change its own code")
+    ctypes.memmove(address, code, len(code))
+
+
+def _disconnect():
+    """CuPy's destructors still call CUDA when Python's modules are gone."""
+    for address in _callbacks:
+        _write_code(address, b"\x31\xc0\xc3")  # xor eax, eax; ret

@@ -1,0 +1,169 @@
+"""Streams and events. Work runs only when the host waits for it, or for work that depends on it."""
+
+import ctypes
+import itertools
+import threading
+import time
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from support.mock_cuda.abi import CudaError, Handles, Int, Status, put, require
+from support.mock_cuda.devices import current
+
+_NON_BLOCKING, _DISABLE_TIMING = 1, 2  # flags of a stream, of an event
+_PER_THREAD = 2  # the handle of a thread's default stream; 0 and 1 are the legacy default stream
+
+
+@dataclass(eq=False)
+class Work:
+    device: int
+    action: object
+    dependencies: list
+    number: int = field(default_factory=itertools.count().__next__)
+    finished_at: float | None = None
+    polled: bool = False
+
+
+@dataclass(eq=False)
+class Queue:
+    """A stream or an event, and the last work that was queued or recorded on it."""
+
+    device: int
+    flags: int = 0
+    last: Work | None = None
+
+
+_streams, _events, _legacy = Handles(), Handles(), {}
+_pending = defaultdict(set)  # by device
+
+
+def legacy_stream(device):
+    return _legacy.setdefault(device, Queue(device))
+
+
+def stream_of(handle):
+    if handle == _PER_THREAD:
+        return _streams.setdefault((threading.get_ident(), current.device), Queue(current.device))
+    return legacy_stream(current.device) if handle < _PER_THREAD else _streams[handle]
+
+
+def enqueue(stream, action=None, after=()):
+    """Queue ``action``. The legacy default stream and the blocking streams of its device wait for each other."""
+    legacy, dependencies = legacy_stream(stream.device), [stream.last, *after]
+    if stream is legacy:
+        blocking = (one for one in list(_streams.values()) if not one.flags & _NON_BLOCKING)
+        dependencies += [one.last for one in blocking if one.device == stream.device]
+    elif not stream.flags & _NON_BLOCKING:
+        dependencies.append(legacy.last)
+    stream.last = work = Work(stream.device, action, dependencies)
+    _pending[stream.device].add(work)
+    return work
+
+
+def finish(*works):
+    """Run ``works`` and what they wait for. Independent work runs in the reverse of the order in which it came."""
+    stack = _unfinished(works)
+    while stack:
+        if missing := _unfinished(stack[-1].dependencies):
+            stack += missing
+        elif not (work := stack.pop()).finished_at:
+            action, work.action, work.dependencies, work.finished_at = work.action, None, [], time.perf_counter()
+            _pending[work.device].remove(work)
+            if action:
+                action()
+
+
+def finish_device(device):
+    finish(*_pending[device])
+
+
+def _unfinished(works):
+    return sorted((work for work in works if work and not work.finished_at), key=lambda work: work.number)
+
+
+def _poll(work):
+    """Work is not ready when it is first polled."""
+    if work and not work.finished_at and not work.polled:
+        work.polled = True
+        raise CudaError(Status.NOT_READY)
+    finish(work)
+
+
+def cudaDeviceSynchronize():
+    finish_device(current.device)
+
+
+def cudaStreamCreateWithFlags(to, flags: Int):
+    _streams.create(to, Queue(current.device, flags))
+
+
+def cudaStreamCreate(to):
+    cudaStreamCreateWithFlags(to, 0)
+
+
+def cudaStreamDestroy(stream):
+    if not _streams[stream].flags & _NON_BLOCKING:
+        enqueue(legacy_stream(_streams[stream].device))
+    _streams.destroy(stream)
+
+
+def cudaStreamGetFlags(stream, to):
+    put(to, stream_of(stream).flags, Int)
+
+
+def cudaStreamGetDevice(stream, to):
+    put(to, stream_of(stream).device, Int)
+
+
+def cudaStreamIsCapturing(stream, to):
+    put(to, 0, Int)
+
+
+def cudaStreamSynchronize(stream):
+    finish(enqueue(stream_of(stream)))
+
+
+def cudaStreamQuery(stream):
+    _poll(stream_of(stream).last)
+
+
+def cudaStreamWaitEvent(stream, event):
+    enqueue(stream_of(stream), after=[_events[event].last])
+
+
+def cudaEventCreateWithFlags(to, flags: Int):
+    _events.create(to, Queue(current.device, flags))
+
+
+def cudaEventCreate(to):
+    cudaEventCreateWithFlags(to, 0)
+
+
+def cudaEventDestroy(event):
+    _events.destroy(event)
+
+
+def cudaEventRecord(event, stream):
+    event, stream = _events[event], stream_of(stream)
+    require(event.device == stream.device, Status.INVALID_HANDLE, "event and stream of different devices")
+    event.last = enqueue(stream)
+
+
+def cudaEventQuery(event):
+    _poll(_events[event].last)
+
+
+def cudaEventSynchronize(event):
+    finish(_events[event].last)
+
+
+def cudaEventElapsedTime(to, start, end):
+    """The time that the emulator took."""
+    start, end = _events[start], _events[end]
+    require(start.last and end.last and not (start.flags | end.flags) & _DISABLE_TIMING, Status.INVALID_HANDLE)
+    require(start.last.finished_at and end.last.finished_at, Status.NOT_READY)
+    put(to, 1000 * (end.last.finished_at - start.last.finished_at), ctypes.c_float)
+
+
+cudaStreamCreateWithPriority = cudaStreamCreateWithFlags
+cuEventRecord, cuEventSynchronize, cuStreamWaitEvent = cudaEventRecord, cudaEventSynchronize, cudaStreamWaitEvent
