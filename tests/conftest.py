@@ -40,6 +40,7 @@ def pytest_xdist_auto_num_workers() -> int:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mock-gpus", metavar="90,90", help="run CuPy on mock GPUs of these compute capabilities")
+    parser.addoption("--mock-ci", action="store_true", help="only the tests marked mock_ci for the first mock GPU")
     parser.addoption("--native", action="store_true", help="compile for this processor's model, not for plain AVX2")
 
 
@@ -53,6 +54,23 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.update(NUMBA_CPU_NAME="haswell", NUMBA_CPU_FEATURES="+avx,+avx2,+fma")
     if architectures := config.getoption("--mock-gpus"):
         mock_cuda.enable(architectures)
+    elif config.getoption("--mock-ci"):
+        raise pytest.UsageError("--mock-ci needs --mock-gpus")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--mock-ci"):
+        architecture = int(config.getoption("--mock-gpus").split(",")[0])
+        chosen = {
+            item for item in items for mark in item.iter_markers("mock_ci") if architecture in (mark.args or [90])
+        }
+        config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+        items[:] = [item for item in items if item in chosen]
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if mock_cuda.enabled() and (mark := item.get_closest_marker("hardware")):
+        pytest.skip(f"needs a real GPU: {mark.args[0]}")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support import mock_cuda
 from support.our_threads import ours_alive
 
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
@@ -14,7 +15,9 @@ from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
 
 @pytest.fixture(scope="session")
 def gpu() -> Gpu:
-    """The GPU that computes; skips where there is none."""
+    """The GPU that computes; skips where there is none. A mock that does not work is an error."""
+    if mock_cuda.enabled():
+        return gpus()[0]
     if importlib.util.find_spec("cupy") is None:
         pytest.skip("CuPy is not installed")
     import cupy
@@ -27,6 +30,14 @@ def gpu() -> Gpu:
     if not found:
         pytest.skip("no CUDA device: none of compute capability 8.0 or newer")
     return found[0]
+
+
+@pytest.fixture(scope="session")
+def two_gpus(gpu) -> tuple[Gpu, ...]:
+    """Two GPUs of the same model."""
+    if len(gpus()) < 2 or gpus()[1].model != gpu.model:
+        pytest.skip("needs two GPUs of the same model")
+    return tuple(gpus()[:2])
 
 
 @pytest.fixture(params=["numpy", "cupy"])

@@ -16,6 +16,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.proof.comparison import TOLERANCES
+from support import mock_cuda
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]
@@ -25,6 +26,11 @@ TOLERANCE = {name: 1e-6 if name == "float32" else bound.frobenius for name, boun
 GRANULARITY = 2 << 20
 by_cover = pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 by_dtype = pytest.mark.parametrize("dtype", DTYPES, ids=lambda dtype: dtype.name)
+
+
+def sized(full, small):
+    """``full`` on a real GPU, and ``small`` on the mock, whose kernels are emulated."""
+    return small if mock_cuda.enabled() else full
 
 
 def coarser(*dtypes: np.dtype) -> np.dtype:
