@@ -46,8 +46,9 @@ setup(
     package_data={"cqsa_arrays": ["py.typed", "kernels/cuda/*.cu", "kernels/cuda/*.cuh"], "cqsa_arrays.data": ["*"]},
     install_requires=NEEDS,
     extras_require={
-        "cuda12": ["cupy-cuda12x>=14"],
-        "cuda13": ["cupy-cuda13x>=14"],
+        # "ctk" brings all of CUDA but the driver. The upper bound is for system/cupy_internals.py.
+        "cuda12": ["cupy-cuda12x[ctk]>=14,<15"],
+        "cuda13": ["cupy-cuda13x[ctk]>=14,<15"],
         "plot": PLOT,
         "zarr": ZARR,
         "dask": DASK,

@@ -17,7 +17,7 @@ from .scoring.mask import FAR, Mask
 from .scoring.masks import MAX_REACH, Causal, Window
 from .scoring.patterns import common_segments, first_tokens, visible_blocks
 from .scoring.ranges import Range
-from .storage import as_integers, as_whole
+from .storage import as_integers, as_numpy, as_whole
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 
@@ -212,9 +212,10 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     sides = block if isinstance(block, tuple) and len(block) == 2 else (block, block)
     rows, columns = (as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides)
     if hasattr(blocks, "indptr") and hasattr(blocks, "indices"):
-        where = np.repeat(np.arange(blocks.shape[0]), np.diff(blocks.indptr)), np.asarray(blocks.indices, np.int64)
+        indptr, indices = (as_numpy(part, "blocks").astype(np.int64) for part in (blocks.indptr, blocks.indices))
+        where = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr)), indices
         return visible_blocks(where, blocks.shape, (rows, columns))
-    visible = np.asarray(blocks)
+    visible = as_numpy(blocks, "blocks")
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"{visible.dtype} of shape {visible.shape}"
         expected = "booleans of shape (query blocks, key blocks), with heads and batch before it or not"

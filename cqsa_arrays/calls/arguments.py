@@ -28,6 +28,7 @@ from ..storage import (
 )
 from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import is_cupy
 from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.trace import is_timeline
 from ..system.units import format_bytes, parse_bytes, parse_seconds
@@ -116,15 +117,15 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
     return found
 
 
-def computing_devices(device: object, inputs: Inputs, out: object, *, dry_run: bool) -> tuple[Gpu, ...]:
+def computing_devices(device: object, inputs: Inputs, out: Any, *, dry_run: bool) -> tuple[Gpu, ...]:
     """Return the GPUs that compute, none for the CPU. By default it is the GPU that holds ``out``, or else inputs.
 
     In a ``dry_run`` it may be a GPU model that this machine lacks.
     """
     sources = (source for source in inputs.named.values() if isinstance(source, DeviceSource))
     here = next((source.device_index for source in sources), None)
-    if hasattr(out, "__cuda_array_interface__"):
-        here = out.device.id if hasattr(out, "device") and hasattr(out.device, "id") else 0
+    if is_cupy(out):
+        here = out.device.id
     return resolve_devices(device, here, planned=dry_run)
 
 
@@ -260,7 +261,7 @@ def _scratch(options: Options, out: Any) -> str | None:
 def result_of_lanes(result: Result) -> Result:
     """Return ``result`` for several lanes, which keep their states outside of it. Raises ArgumentError if on a GPU."""
     if result.on_device:
-        remedy = "Write the result to a file, or leave lanes out."
+        remedy = "Write the result to a file or a NumPy array, or use one GPU and leave lanes out."
         raise ArgumentError("lanes", "several lanes for a result on the GPU", "one lane", remedy)
     return replace(result, holds_states=False)
 

@@ -10,6 +10,7 @@ from typing import Any
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import as_array, like, share_elements
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import scope_of
 from .job import Request
 
 
@@ -48,7 +49,8 @@ def _merged(array: Any, name: str, axes: tuple[int, ...]) -> Any:
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
         raise ArgumentError(name, f"batch axes {own}", f"{axes}, as q has", remedy)
     found = as_array(array, name)
-    merged = found.reshape((math.prod(own), *found.shape[-3:]))
+    with scope_of(found):
+        merged = found.reshape((math.prod(own), *found.shape[-3:]))
     if merged.size and not share_elements(found, merged):
         expected = "batch axes that are next to each other in memory"
         raise ArgumentError(name, "batch axes that can only be merged in a copy", expected, "Copy it, or transpose it.")

@@ -14,7 +14,9 @@ from typing import Any
 import numpy as np
 
 from ..kernels.cpu.processor import processor_name, this_instruction_set
-from ..system.devices import CUPY_WHEELS, MIN_CAPABILITY, Gpu, gpus, why_no_gpu
+from ..system.cupy_internals import nvrtc_version
+from ..system.devices import Gpu, gpus, usable_gpus
+from ..system.gpu_health import cupy_obstacle, driver_version, kernel_obstacle
 from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.units import format_bytes
 from ..version import __version__
@@ -78,14 +80,19 @@ def _host() -> Iterator[Finding]:
 
 
 def _devices() -> Iterator[Finding]:
-    found = gpus()
-    if not found:
-        remedy = f"With an NVIDIA GPU: pip install {CUPY_WHEELS[0]}, or {CUPY_WHEELS[1]} for an older driver."
-        yield Finding("GPU", f"none: {why_no_gpu()}", remedy)
-    for gpu in found:
-        capability = ".".join(map(str, gpu.capability))
-        old = "" if gpu.capability >= MIN_CAPABILITY else "It is too old: compute capability 8.0 or newer is needed."
-        yield Finding(gpu.name, f"{gpu.model}, {format_bytes(gpu.total_bytes)}, compute capability {capability}", old)
+    if (obstacle := cupy_obstacle()) is not None:
+        yield Finding("GPU", f"none: {obstacle.cause}", obstacle.remedy)
+        return
+    import cupy
+
+    compiler = f", NVRTC {nvrtc_version()}" if usable_gpus() else ""
+    yield Finding("CUDA", f"CuPy {cupy.__version__}{compiler}, driver {driver_version()}")
+    for gpu in gpus():
+        capability, obstacle = ".".join(map(str, gpu.capability)), kernel_obstacle(gpu.capability)
+        remedy = "" if obstacle is None else f"It cannot be used: {obstacle.cause}. {obstacle.remedy}"
+        yield Finding(
+            gpu.name, f"{gpu.model}, {format_bytes(gpu.total_bytes)}, compute capability {capability}", remedy
+        )
 
 
 def _packages() -> Iterator[Finding]:
@@ -108,7 +115,7 @@ def _packages() -> Iterator[Finding]:
 
 def _rates() -> Iterator[Finding]:
     """Measure how fast the devices compute, and keep it: expected times are corrected by that from then on."""
-    shares, usable = {}, [gpu for gpu in gpus() if gpu.capability >= MIN_CAPABILITY]
+    shares, usable = {}, usable_gpus()
     for gpu, dtypes in ((None, ("float32", "float64")), *((gpu, arguments.FLOATS) for gpu in usable)):
         for dtype in dtypes:
             rate, share = _rate(gpu, dtype)

@@ -46,6 +46,7 @@ from ..storage import (
     check_name,
     dataset_in,
     dlpack_importer,
+    is_on_gpu,
     like,
     output_staging_bytes,
     target_of,
@@ -53,6 +54,7 @@ from ..storage import (
 )
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
+from ..system.gpu_scope import gpu_scope, is_cupy
 from ..system.maps import allocate
 from ..system.trace import recorded
 from . import arguments, scores
@@ -223,8 +225,7 @@ def _locate(result: Result, gpu: Gpu | None, stays: bool) -> Result:
 
 def _stays_on_device(request: Request) -> bool:
     """Return whether the result is an array on the GPU: because ``out`` is, or without ``out``, because ``q`` is."""
-    model = request.q if request.out is None else request.out
-    return hasattr(model, "__cuda_array_interface__")
+    return is_on_gpu(request.q if request.out is None else request.out)
 
 
 def _statistics_result(inputs: Inputs) -> Result:
@@ -235,9 +236,10 @@ def _statistics_result(inputs: Inputs) -> Result:
 def _result(inputs: Inputs, request: Request) -> Result:
     """Describe the output to the planner: its type, and where it is written."""
     shape, layout, out = arguments.result_shape(inputs), inputs.q.layout, request.out
-    if isinstance(out, np.ndarray) or hasattr(out, "__cuda_array_interface__"):
-        if not isinstance(out, np.ndarray) and type(out).__module__.partition(".")[0] != "cupy":
-            remedy = "Pass cupy.asarray(out), which shares its memory."
+    if isinstance(out, np.ndarray) or is_on_gpu(out):
+        if not isinstance(out, np.ndarray) and not is_cupy(out):
+            view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
+            remedy = f"Pass {view}, which shares its memory."
             raise ArgumentError("out", f"type {type(out).__name__} on a GPU", "a CuPy array there", remedy)
         arguments.check_out_array(out, layout.physical_shape(shape), layout, inputs)
         if request.dtype is not None and arguments.resolve_dtype(request.dtype, out.dtype) != out.dtype:
@@ -275,7 +277,7 @@ def compute(job: Job) -> tuple[Any, RunReport]:
         return dataset_in(os.fspath(request.out), "/out", locking=request.locking, argument="out"), report
     given = problem.result.place == "array"
     array = request.out if given else _empty(job, layout.physical_shape(shape), dtype)
-    plain = array if hasattr(array, "__cuda_array_interface__") else array.view(np.ndarray)  # not an np.matrix
+    plain = array if is_cupy(array) else array.view(np.ndarray)  # not an np.matrix
     accumulator = layout.logical(plain) if problem.result.holds_states else None
     report = _run(job, _output_results(job, ArraySink(plain, None, layout), accumulator))
     return (array if given else with_dimensions(like(array, request.q), request.q, request.v)), report
@@ -300,7 +302,7 @@ def _on_device(job: Job) -> Iterator[Any]:
         return
     import cupy
 
-    with cupy.cuda.Device(job.gpu.index):
+    with gpu_scope(job.gpu.index):
         yield cupy
 
 
@@ -322,15 +324,26 @@ def _output_results(job: Job, sink: Sink, accumulator: np.ndarray | None) -> Out
     return OutputResults(sink, output_block_rows(job.plan.problem, residency), residency.threads, accumulator)
 
 
+def wait_for_inputs(job: Job) -> None:
+    """Wait for the caller's current stream on each GPU that computes or holds an input.
+
+    Work there may still write inputs, also page-locked ones on the host, or use the memory of the result. A run has
+    streams and threads of its own, which know nothing of it.
+    """
+    holders = {source.device_index for source in job.inputs.named.values() if isinstance(source, DeviceSource)}
+    for index in {gpu.index for gpu in job.gpus} | holders:
+        import cupy
+
+        with gpu_scope(index):
+            cupy.cuda.get_current_stream().synchronize()
+
+
 def _run(job: Job, results: OutputResults | StatisticsResults) -> RunReport:
     problem = job.plan.problem
     progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
     with closing(progress), closing(results):
         plan = job.plan
-        if len(job.gpus) > 1:  # whose threads do not know the streams of the caller
-            for source in job.inputs.named.values():
-                if isinstance(source, DeviceSource):
-                    source.wait()
+        wait_for_inputs(job)
         while True:
             try:
                 report = run_lanes(plan, job.inputs, results, progress)

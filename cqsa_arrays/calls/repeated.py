@@ -48,10 +48,10 @@ def kind_of(arrays: tuple[Any, ...], out: Any, mask: Any, numbers: tuple[Any, ..
     if not (mask is None or isinstance(mask, (BandMask, Pieces))) or not _PLAIN.issuperset(types):
         return None
     every = arrays if out is None else (*arrays, out)
-    classes, cupy = set(map(type, every)), sys.modules.get("cupy")
+    classes = set(map(type, every))
     if classes == {np.ndarray}:
         kinds = tuple(map(_kind_of_array, every))
-    elif cupy is not None and classes == {cupy.ndarray}:
+    elif classes == {getattr(sys.modules.get("cupy"), "ndarray", None)}:
         kinds = tuple(map(_kind_of_device_array, every))
     else:
         return None

@@ -32,7 +32,7 @@ from ..system.trace import recorded
 from ..system.units import parse_seconds
 from . import arguments
 from .calibration import learn
-from .job import Job, Request, compute
+from .job import Job, Request, compute, wait_for_inputs
 from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
 from .plans import adopted_plan, smaller_plan, with_lanes
@@ -91,6 +91,7 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, signals: Mapping
 def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str]) -> Ended:
     if share != Share():  # a worker that takes one lane uses one GPU
         job = _on(job, job.gpus[:1])
+    wait_for_inputs(job)
     with stopped_by(signals, stop):
         setup = replace(_setup(job, stop), share=share)
         if len(job.gpus) < 2:

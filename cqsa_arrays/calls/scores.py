@@ -22,7 +22,7 @@ from ..scoring.masks import Causal, Full
 from ..scoring.score import Distance, DotProduct
 from ..scoring.scores import Score
 from ..scoring.visible import Condition, Tokens
-from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats
+from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats, is_on_gpu
 from ..system.errors import ArgumentError
 from .arguments import compute_dtype, open_source, shown
 from .options import Options
@@ -51,7 +51,7 @@ def resolve_attention(
 def _resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, inputs: Inputs) -> Score:
     """Return ``score``, by default the dot product. Raises ArgumentError if it does not fit, or beside a ``scale``."""
     head_dim = inputs.q.shape[3]
-    if score is None and scale is not None and np.ndim(scale) > 0:
+    if score is None and scale is not None and (is_on_gpu(scale) or np.ndim(scale) > 0):
         return _score_of_scales(scale, _checked_softcap(softcap), inputs)
     if score is None:
         return DotProduct(resolve_scale(scale, head_dim, compute_dtype(inputs.q.dtype)), _checked_softcap(softcap))

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import as_array, check_comparable, check_open
+from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu
 from ..system.errors import ArgumentError
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .reference import ReferenceRows
@@ -114,7 +114,7 @@ def compare_rows(
         limits = Tolerance(tolerance, limits.lse)
         reference = without_scores(reference)
     allowed = allowance(reference, name, limits)
-    got, expected = np.asarray(_array(out, "out"), dtype=np.float64), reference.out
+    got, expected = as_numpy(_array(out, "out"), "out").astype(np.float64), reference.out
     _check_shape("out", got.shape, expected.shape)
     difference, mismatch = _difference(got, expected)
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
@@ -173,7 +173,7 @@ class _Block:
             remedy = "Compare only elements that are not masked, or fill the others."
             raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
         with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
-            return np.asarray(block.get() if hasattr(block, "get") else block).astype(np.float64, copy=False)
+            return as_numpy(block, argument).astype(np.float64, copy=False)
 
     def place(self, index: Index) -> Index:
         """Return the index in the array of ``index`` in the block; () is the row of a one-dimensional array."""
@@ -254,7 +254,7 @@ def _difference(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.n
 
 def _lse_error(lse: Any, reference: ReferenceRows, allowed: Allowance) -> RowError:
     _check_shape("lse", lse.shape, reference.lse.shape)
-    difference, mismatch = _difference(np.asarray(lse, dtype=np.float64), reference.lse)
+    difference, mismatch = _difference(as_numpy(lse, "lse").astype(np.float64), reference.lse)
     difference = np.where(allowed.lse_determined | mismatch, difference, 0.0)
     return _worst_row(difference / np.maximum(1.0, np.abs(finite(reference.lse))), allowed.lse, reference.rows)
 
@@ -276,7 +276,7 @@ def _array(value: Any, argument: str) -> Any:
     check_comparable(value, argument)
     if hasattr(value, "shape") and isinstance(getattr(value, "dtype", None), np.dtype):
         return value
-    return as_array(value, argument) if hasattr(value, "__dlpack__") else np.asarray(value)
+    return as_array(value, argument) if hasattr(value, "__dlpack__") or is_on_gpu(value) else np.asarray(value)
 
 
 def _check_shape(argument: str, shape: Index, expected: Index) -> None:

@@ -38,6 +38,7 @@ import numpy as np
 
 from ..system import exponentials
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import is_cupy, scope_of, to_host
 
 Array = Any  # numpy.ndarray or cupy.ndarray
 # Rows whose logarithms are computed at once: float64 copies of all rows would be larger than the statistics.
@@ -54,9 +55,8 @@ def array_namespace(array: Array, argument: str = "array") -> ModuleType:
     """
     if isinstance(array, np.ndarray) and not isinstance(array, np.ma.MaskedArray):  # its mask would be lost
         return np
-    cupy = sys.modules.get("cupy")
-    if cupy is not None and isinstance(array, cupy.ndarray):
-        return cupy
+    if is_cupy(array):
+        return sys.modules["cupy"]
     raise ArgumentError(
         argument, type(array).__name__, "a NumPy or CuPy array", "Convert it with numpy.asarray or cupy.asarray."
     )
@@ -78,7 +78,7 @@ class BlockStatistics:
     Raises
     ------
     ArgumentError
-        If the arrays are not all float32 or all float64, or not all of NumPy or all of CuPy. They are not copied.
+        If the arrays are not all float32 or all float64, or not all on the host or all on one GPU. They are not copied.
 
     See Also
     --------
@@ -98,16 +98,16 @@ class BlockStatistics:
     l: Array  # noqa: E741 - the name in the papers
 
     def __post_init__(self) -> None:
-        namespaces = {name: array_namespace(getattr(self, name), name) for name in ("acc", "m", "l")}
+        places = {name: _place(getattr(self, name), name) for name in ("acc", "m", "l")}
         if self.acc.dtype.name not in ("float32", "float64"):
             raise ArgumentError("acc", self.acc.dtype, "float32 or float64", "Narrow the output, not the state.")
         rows = self.acc.shape[:-1]
         for name, part in (("m", self.m), ("l", self.l)):
-            if not rows or part.shape != rows or part.dtype != self.acc.dtype or namespaces[name] != namespaces["acc"]:
+            if not rows or part.shape != rows or part.dtype != self.acc.dtype or places[name] != places["acc"]:
                 raise ArgumentError(
                     name,
                     f"{_describe(part)} with acc {_describe(self.acc)}",
-                    "acc (..., rows, Dv), m and l (..., rows), of one dtype and one array library",
+                    "acc (..., rows, Dv), m and l (..., rows), of one dtype and one array library, on one device",
                     "Pass the three arrays of one state.",
                 )
 
@@ -127,7 +127,8 @@ class BlockStatistics:
     @property
     def saw_no_key(self) -> Array:
         """Boolean (..., rows): rows with no key of weight above 0. A row whose ``l`` is NaN did see one."""
-        return (self.m == -np.inf) & (self.l == 0)
+        with scope_of(self.m):
+            return (self.m == -np.inf) & (self.l == 0)
 
     def merge(self, other: BlockStatistics) -> BlockStatistics:
         """Return ``merge(self, other)``."""
@@ -139,7 +140,9 @@ class BlockStatistics:
         The division is written to ``out``, if given, which has the state's dtype. It may be ``acc`` itself, which makes
         the state invalid.
         """
-        with np.errstate(all="ignore"):  # 0 / 0 of rows that saw no key, NaN rows, overflow of a narrow dtype
+        self._check_out(out)
+        # 0 / 0 of rows that saw no key, NaN rows, overflow of a narrow dtype
+        with scope_of(self.acc), np.errstate(all="ignore"):
             out = array_namespace(self.acc).divide(self.acc, self.l[..., None], out=out)
             out[self.saw_no_key] = 0
             return out if dtype is None else out.astype(dtype, copy=False)
@@ -149,13 +152,18 @@ class BlockStatistics:
 
         It is written to ``out``, which may be ``m``, or to a new array.
         """
-        found = array_namespace(self.m).empty_like(self.m) if out is None else out
+        self._check_out(out)
         log, rows = _functions(array_namespace(self.l)).log, max(1, self.m.shape[-1])
-        with np.errstate(all="ignore"):  # log(0) is the -inf that is wanted
+        with scope_of(self.m), np.errstate(all="ignore"):  # log(0) is the -inf that is wanted
+            found = array_namespace(self.m).empty_like(self.m) if out is None else out
             for start in range(0, rows, step := max(1, LSE_ROWS * rows // max(1, self.m.size))):
                 part = (..., slice(start, start + step))
                 found[part] = self.m[part] + log(self.l[part].astype("f8"))
         return found
+
+    def _check_out(self, out: Array | None) -> None:
+        if out is not None and (is_cupy(out) or is_cupy(self.m)) and _place(out, "out") != _place(self.m):
+            raise ArgumentError("out", _describe(out), f"an array of {_place(self.m)}", "Leave it out for a new one.")
 
 
 def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
@@ -171,7 +179,7 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     BlockStatistics
         The statistics over all keys of ``a`` and ``b``. ``merge(a, b)`` and ``merge(b, a)`` agree bit for bit, except
         for NaN payloads; different groupings agree within rounding. Rows that saw no key on one side keep the bits of
-        the other.
+        the other. If ``b`` is on another GPU than ``a``, it is copied to that of ``a``.
 
     Raises
     ------
@@ -193,6 +201,13 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
         raise ArgumentError(
             "b", _describe(b.acc), f"a state like a, {_describe(a.acc)}", "Merge states of the same query rows."
         )
+    with scope_of(a.acc):
+        if _place(b.acc) != _place(a.acc):  # through the host: that follows the current streams of both GPUs
+            b = BlockStatistics(*(xp.asarray(to_host(part)) for part in (b.acc, b.m, b.l)))
+        return _merged(a, b, xp)
+
+
+def _merged(a: BlockStatistics, b: BlockStatistics, xp: ModuleType) -> BlockStatistics:
     with np.errstate(all="ignore"):  # -inf - -inf of rows that saw no key, which are replaced below; NaN rows
         m, l, weight_a, weight_b = _merged_scalars(a, b, xp)  # noqa: E741
         acc = xp.multiply(a.acc, weight_a[..., None], out=xp.empty_like(a.acc))
@@ -230,5 +245,10 @@ def _functions(xp: ModuleType) -> ModuleType:
     return exponentials if xp is np else xp
 
 
+def _place(array: Array, argument: str = "array") -> str:
+    """Return the library of ``array``, with its GPU if it is on one."""
+    return "numpy" if array_namespace(array, argument) is np else f"cupy on cuda:{array.data.device_id}"
+
+
 def _describe(array: Array) -> str:
-    return f"{array_namespace(array).__name__} {array.dtype} {array.shape}"
+    return f"{_place(array)} {array.dtype} {array.shape}"

@@ -11,6 +11,7 @@ from .content import Check, full_hash, never_stop, sampled_hash
 from .device import DeviceSource
 from .dimensions import file_dimensions, with_dimensions
 from .dtypes import SUPPORTED, copy_elements
+from .gpu_import import as_numpy, is_on_gpu
 from .hdf5 import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
 from .info import FileInfo, describe
 from .layout import LAYOUTS, LSE_LAYOUTS, Layout, Shape4, parse_layout
@@ -55,6 +56,7 @@ __all__ = [
     "as_array",
     "as_floats",
     "as_integers",
+    "as_numpy",
     "as_source",
     "as_whole",
     "check_comparable",
@@ -70,6 +72,7 @@ __all__ = [
     "dlpack_importer",
     "file_dimensions",
     "full_hash",
+    "is_on_gpu",
     "like",
     "make_inputs",
     "never_stop",

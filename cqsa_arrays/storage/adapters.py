@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import sys
 from typing import Any
 
@@ -10,10 +9,12 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import is_cupy
 from .arrays import HostSource, MemmapSource, base_memmap
 from .device import DeviceSource
-from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode
-from .dtypes import BFLOAT16, element_dtype
+from .dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack
+from .dtypes import element_dtype
+from .gpu_import import as_cupy, is_on_gpu
 from .hdf5 import DiskArray
 from .layout import parse_layout
 from .sliced import SlicedSource, element_type, is_sliced
@@ -22,7 +23,6 @@ from .source import TokenSource
 EXPECTED = (
     "a NumPy or CuPy array, np.memmap, h5py dataset, an array from cqsa_arrays.open(), or one with DLPack or slices"
 )
-_DLPACK_CPU = 1
 
 
 def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSource:
@@ -42,12 +42,11 @@ def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSour
     if is_sliced(array):
         elements = element_dtype(element_type(array), argument)
         return SlicedSource(array, elements, parse_layout(layout, len(array.shape), argument), argument)
-    on_device = _device_array(array, argument)
-    found = _host_array(array, argument) if on_device is None else on_device
+    found = as_array(array, argument)
     element_dtype(np.dtype(found.dtype), argument)
     parsed = parse_layout(layout, found.ndim, argument)
-    if on_device is not None:
-        return DeviceSource(on_device, parsed, argument)
+    if is_cupy(found):
+        return DeviceSource(found, parsed, argument)
     owner = base_memmap(found)
     return HostSource(found, parsed, argument) if owner is None else MemmapSource(found, parsed, argument, owner)
 
@@ -80,24 +79,7 @@ def check_comparable(array: object, argument: str) -> None:
 
 def as_array(array: object, argument: str) -> Any:
     """Return ``array``, of any library, as a NumPy or CuPy array over the same memory. Raises as ``as_source`` does."""
-    on_device = _device_array(array, argument)
-    return _host_array(array, argument) if on_device is None else on_device
-
-
-def _device_array(array: object, argument: str) -> Any:
-    """Return a CuPy array that shares the memory of ``array``; None if it is not on a GPU or CuPy is not installed."""
-    try:
-        interface = getattr(array, "__cuda_array_interface__", None)
-    except RuntimeError as error:
-        found = f"{type_name(array)} that cannot be converted ({error})"
-        raise ArgumentError(argument, found, EXPECTED, f"Pass {argument}.detach().") from error
-    if interface is None or importlib.util.find_spec("cupy") is None:
-        return None
-    import cupy
-
-    if interface.get("typestr") == "<V2" and not isinstance(array, cupy.ndarray):  # PyTorch's bfloat16
-        return cupy.from_dlpack(WithTypeCode(array, BFLOAT, UINT)).view(BFLOAT16)
-    return cupy.asarray(array)
+    return as_cupy(array, argument) if is_on_gpu(array) else _host_array(array, argument)
 
 
 def _host_array(array: object, argument: str) -> np.ndarray:
@@ -105,31 +87,19 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     refuse_mask(array, argument)
     if isinstance(array, np.ndarray):
         return array.view(np.ndarray)  # np.matrix does not support four axes
-    if hasattr(array, "__cuda_array_interface__"):
-        raise _gpu_array_error(array, argument)
     if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
         try:
-            found = _from_dlpack(array) if array.__dlpack_device__()[0] == _DLPACK_CPU else None
+            found = import_dlpack(array, np.from_dlpack) if array.__dlpack_device__()[0] in HOST_DEVICES else None
         except DLPACK_ERRORS as error:
             reason = f"{type_name(array)} that NumPy cannot convert ({error})"
             raise ArgumentError(argument, reason, EXPECTED, "Convert it explicitly.") from error
         if found is None:
-            raise _gpu_array_error(array, argument)
+            elsewhere = f"{type_name(array)} on a device that is not an NVIDIA GPU"
+            raise ArgumentError(argument, elsewhere, EXPECTED, "Copy it to the host first.")
         return found
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
     raise ArgumentError(argument, type_name(array), EXPECTED, f"Convert it with np.asarray({argument}, 'float32').")
-
-
-def _from_dlpack(array: Any) -> np.ndarray:
-    """Import ``array`` through DLPack, including bfloat16, which np.from_dlpack does not support."""
-    try:
-        return np.from_dlpack(array)
-    except DLPACK_ERRORS as error:
-        try:
-            return np.from_dlpack(WithTypeCode(array, BFLOAT, UINT)).view(BFLOAT16)
-        except DLPACK_ERRORS:
-            raise error from None
 
 
 def refuse_mask(array: object, argument: str) -> None:
@@ -137,11 +107,6 @@ def refuse_mask(array: object, argument: str) -> None:
     if isinstance(array, np.ma.MaskedArray):
         remedy = f"Pass {argument}.data, and select the visible keys with a mask of cqsa_arrays."
         raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
-
-
-def _gpu_array_error(array: object, argument: str) -> ArgumentError:
-    remedy = f"Install CuPy to compute on the GPU, or copy the array with {argument}.get() or {argument}.cpu() first."
-    return ArgumentError(argument, f"{type_name(array)} on a GPU", EXPECTED, remedy)
 
 
 def _with_layout(array: DiskArray, layout: str | None, argument: str) -> DiskArray:

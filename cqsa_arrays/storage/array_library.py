@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import scope_of
 from .adapters import as_source, type_name
 from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode
 from .dtypes import BFLOAT16
@@ -39,7 +40,8 @@ def like(array: Any, model: Any) -> Any:
     take = None if type(array) is type(model) else dlpack_importer(model)
     if take is None:
         return array
-    return take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
+    with scope_of(array):  # CuPy orders the importer's stream after the stream of the current device
+        return take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
 
 
 def check_like(array: Any, model: Any) -> None:

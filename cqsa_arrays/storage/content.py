@@ -14,6 +14,7 @@ from hashlib import sha256
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.gpu_scope import to_host
 from ..system.maps import allocate
 from .device import DeviceSource
 from .dtypes import block_rows
@@ -150,7 +151,7 @@ def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) ->
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
     if isinstance(source, DeviceSource):
         # View them as unsigned integers: CuPy cannot copy every element type.
-        block = source.view(batch, heads, tokens).view(f"u{source.dtype.itemsize}").get(order="C")
+        block = to_host(source.view(batch, heads, tokens).view(f"u{source.dtype.itemsize}"))
     else:
         block = allocate((len(batch), len(heads), len(tokens), source.shape[3]), source.dtype)
         source.read(batch, heads, tokens, block)

@@ -9,6 +9,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import is_cupy
 from .layout import Layout, Shape4
 from .overlap import share_elements
 
@@ -24,7 +25,8 @@ class DeviceSource:
         self.layout = layout
         self._array = layout.logical(array)
         if self._array.shape[3] > 1 and self._array.strides[3] != array.itemsize:
-            found, remedy = "a GPU array whose vectors are not contiguous", f"Pass cupy.ascontiguousarray({label})."
+            found = "a GPU array whose vectors are not contiguous"
+            remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
             raise ArgumentError(label, found, "contiguous vectors", remedy)
         self.device_index: int = array.device.id
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
@@ -56,17 +58,6 @@ class DeviceSource:
         """Whether tokens follow each other in memory and do not overlap, so that other GPUs can copy them."""
         return self._array.shape[2] == 1 or self._array.strides[2] >= self._array.shape[3] * self._array.itemsize
 
-    def wait(self) -> None:
-        """Wait until the array is computed, as far as it is on the current stream of its GPU."""
-        self.ready().synchronize()
-
-    def ready(self) -> Any:
-        """Return an event after the work that is now on the current stream of its GPU."""
-        import cupy
-
-        with cupy.cuda.Device(self.device_index):
-            return cupy.cuda.get_current_stream().record()
-
     def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
         return self._array[batch.slice, heads.slice, tokens.slice]
 
@@ -75,9 +66,7 @@ class DeviceSource:
         return iter(())
 
     def overlaps(self, array: Any) -> bool:
-        import cupy
-
-        return isinstance(array, cupy.ndarray) and share_elements(self._array, array)
+        return is_cupy(array) and share_elements(self._array, array)
 
     def close(self) -> None:
         """Nothing to do: the caller owns the array."""

@@ -7,8 +7,14 @@ https://github.com/dmlc/dlpack.
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+
+from .dtypes import BFLOAT16
+
+HOST_DEVICES, CUDA_DEVICES = (1, 3), (2, 13)
+"""DLPack's device types: ordinary and page-locked memory of the host; device memory and managed memory of CUDA."""
 
 UINT, BFLOAT = 1, 4
 """DLPack's type codes."""
@@ -61,3 +67,14 @@ class WithTypeCode:
             raise BufferError(f"elements with DLPack type code {tensor.code} and {tensor.bits} bits")
         tensor.code = self.to_code
         return capsule
+
+
+def import_dlpack(array: Any, from_dlpack: Callable[[Any], Any]) -> Any:
+    """Import ``array`` with NumPy's or CuPy's ``from_dlpack``, also if that does not know bfloat16."""
+    try:
+        return from_dlpack(array)
+    except DLPACK_ERRORS as error:
+        try:
+            return from_dlpack(WithTypeCode(array, BFLOAT, UINT)).view(BFLOAT16)
+        except DLPACK_ERRORS:
+            raise error from None

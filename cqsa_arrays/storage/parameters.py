@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
+from ..system.gpu_scope import to_host
 from . import flat, zarr_store
 from .adapters import as_array, check_open, is_dataset, type_name
 from .hdf5 import opened, split_reference
@@ -84,5 +85,4 @@ def _loaded(values: Any, argument: str) -> np.ndarray:
             return np.asarray(values)
         except ValueError as error:  # lists of different lengths
             raise ArgumentError(argument, type_name(values), "an array of numbers", f"{error}.") from error
-    array = as_array(values, argument)
-    return array if isinstance(array, np.ndarray) else array.get()
+    return to_host(as_array(values, argument))

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import importlib.util
+import logging
 import re
 from dataclasses import dataclass
 from functools import lru_cache
 
 from .errors import ArgumentError, DeviceError
+from .gpu_health import MIN_CAPABILITY, NO_CUPY, Obstacle, cupy_obstacle, kernel_obstacle
 from .gpu_models import DEFAULT_MODEL, MODELS, model_key
+from .gpu_scope import USE_THE_CPU
 from .wording import Choice, Phrase
 
-MIN_CAPABILITY = (8, 0)
+logger = logging.getLogger("cqsa_arrays")
 _EXPECTED = "'auto', 'cpu', 'cuda', 'cuda:<number>' or a list of these"
-_ON_THE_CPU = Choice("device", "cpu")
 _LEAVE_OUT = "Leave it out to let the library choose."
-CUPY_WHEELS = ("cupy-cuda13x", "cupy-cuda12x")
-_INSTALL = Phrase.of(
-    f"Install it with pip install {CUPY_WHEELS[0]} (or {CUPY_WHEELS[1]}), or pass ", _ON_THE_CPU, "."
-)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,25 +44,34 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
     """Return the GPU that computes, or None for the CPU.
 
     ``here`` is the number of the GPU that holds the result or, failing that, an input; the computation runs there. If
-    there is none, "auto" selects GPU 0 if CuPy finds it and it is new enough. Raises ArgumentError for a device that
-    does not exist or cannot be used.
+    there is none, "auto" selects the first GPU that can be used, or else the CPU. Raises ArgumentError or DeviceError
+    for a device that does not exist or cannot be used.
     """
     match = re.fullmatch(r"cuda(?::(\d+))?", device) if isinstance(device, str) else None
     if device not in ("auto", "cpu") and match is None:
         raise _unknown(device)
     if here is not None and (device == "cpu" or (match and match[1] and int(match[1]) != here)):
-        remedy = "To compute on another device, copy the arrays."
+        remedy = "Leave the device out, or copy the arrays to the host first."
         raise ArgumentError("device", f"{device!r} with arrays on cuda:{here}", f"'cuda:{here}'", remedy)
     if device == "cpu":
         return None
     if here is not None:
         return _usable(here)
+    if match and match[1]:
+        return _usable(int(match[1]))
+    if usable := usable_gpus():
+        return usable[0]
     if match:
-        return _usable(int(match[1] or 0))
-    if importlib.util.find_spec("cupy") is None:
-        return None
-    usable = [gpu for gpu in gpus()[:1] if gpu.capability >= MIN_CAPABILITY]
-    return usable[0] if usable else None
+        return _usable(0)  # raises the reason
+    obstacle = cupy_obstacle() or kernel_obstacle(describe_gpu(0).capability)
+    if obstacle is not None and not obstacle.ordinary:
+        _warn_once(obstacle)
+    return None
+
+
+@lru_cache
+def _warn_once(obstacle: Obstacle) -> None:
+    logger.warning("computing on the CPU, because no GPU can be used: %s. %s", obstacle.cause, obstacle.remedy)
 
 
 def resolve_devices(device: object, here: int | None, *, planned: bool = False) -> tuple[Gpu, ...]:
@@ -130,56 +136,39 @@ def _models() -> str:
 
 
 def gpus() -> list[Gpu]:
-    """All GPUs that CuPy finds. The list is empty if CuPy, the driver or a GPU is missing."""
-    if importlib.util.find_spec("cupy") is None:
+    """All GPUs that CuPy finds. The list is empty if CuPy, the driver or a GPU is missing or broken."""
+    if cupy_obstacle() is not None:
         return []
-    try:
-        import cupy
-    except ImportError:  # installed, but its libraries are not
-        return []
-    try:
-        count = cupy.cuda.runtime.getDeviceCount()
-    except cupy.cuda.runtime.CUDARuntimeError:
-        return []
-    return [_describe(index) for index in range(count)]
+    import cupy
+
+    return [describe_gpu(index) for index in range(cupy.cuda.runtime.getDeviceCount())]
+
+
+def usable_gpus() -> list[Gpu]:
+    """The GPUs for which the kernels can be compiled."""
+    return [gpu for gpu in gpus() if kernel_obstacle(gpu.capability) is None]
 
 
 def _usable(index: int) -> Gpu:
-    if importlib.util.find_spec("cupy") is None:
-        raise ArgumentError("device", f"cuda:{index} without CuPy", "the package cupy", _INSTALL)
-    found = gpus()
-    if not found:
-        raise DeviceError(
-            Choice("device"), f": cuda:{index} was requested, but CuPy finds no GPU: {why_no_gpu()}. Pass ",
-            _ON_THE_CPU, ".",
-        )  # fmt: skip
-    if index >= len(found):
-        expected = f"one of {', '.join(gpu.name for gpu in found)}"
+    present = gpus()
+    if present and index >= len(present):
+        expected = f"one of {', '.join(gpu.name for gpu in present)}"
         raise ArgumentError("device", f"cuda:{index}", expected, "Pass one of these.")
-    if found[index].capability < MIN_CAPABILITY:
-        capability = ".".join(map(str, found[index].capability))
-        remedy = Phrase.of("Pass ", _ON_THE_CPU, ".")
-        raise ArgumentError("device", f"cuda:{index} of compute capability {capability}", "8.0 or newer", remedy)
-    return found[index]
-
-
-def why_no_gpu() -> str:
-    """Return why ``gpus`` finds none."""
-    if importlib.util.find_spec("cupy") is None:
-        return "CuPy is not installed"
-    try:
-        import cupy
-    except ImportError as error:
-        return str(error)
-    try:
-        cupy.cuda.runtime.getDeviceCount()
-    except cupy.cuda.runtime.CUDARuntimeError as error:
-        return str(error)
-    return "there is none"
+    obstacle = cupy_obstacle() or kernel_obstacle(present[index].capability)
+    if obstacle is None:
+        return present[index]
+    remedy = Phrase.of(f"{obstacle.remedy} ", USE_THE_CPU)
+    if obstacle is NO_CUPY:
+        raise ArgumentError("device", f"cuda:{index} without CuPy", "the package cupy", remedy)
+    if present and present[index].capability < MIN_CAPABILITY:
+        capability = ".".join(map(str, present[index].capability))
+        raise ArgumentError("device", f"cuda:{index} of compute capability {capability}", "8.0 or newer", USE_THE_CPU)
+    raise DeviceError(Choice("device"), f": cuda:{index} was requested, but {obstacle.cause}. ", remedy)
 
 
 @lru_cache
-def _describe(index: int) -> Gpu:
+def describe_gpu(index: int) -> Gpu:
+    """Return GPU ``index``, which must exist."""
     import cupy
 
     properties = cupy.cuda.runtime.getDeviceProperties(index)

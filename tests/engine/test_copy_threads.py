@@ -15,6 +15,7 @@ from support.our_threads import running
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
+from cqsa_arrays.system.cupy_internals import driver_error
 from cqsa_arrays.system.workers import Workers
 
 SLOT_BYTES = 256
@@ -97,8 +98,6 @@ def test_a_late_thread_misses_no_request_whose_slot_is_used_again(gpu, monkeypat
 
 
 def test_a_driver_error_in_one_thread_is_raised_where_the_request_is_waited_for(gpu, monkeypatch, capfd) -> None:
-    from cupy_backends.cuda.api.driver import CUDADriverError
-
     there = np.zeros((3, 1, 1000, 4))
     with running_copy_threads(2, monkeypatch) as (threads, _):
         for buffer in threads._borrowed:
@@ -107,9 +106,9 @@ def test_a_driver_error_in_one_thread_is_raised_where_the_request_is_waited_for(
         threads.send(bad)
         while not bad._descriptor[9]:
             time.sleep(0.001)
-        with pytest.raises(CUDADriverError, match="719"):
+        with pytest.raises(driver_error(), match="719"):
             threads.wait(bad)
-        with pytest.raises(CUDADriverError, match="719"):  # every time
+        with pytest.raises(driver_error(), match="719"):  # every time
             threads.wait(bad)
     assert not bad.enqueued
     assert capfd.readouterr().err.count("KeyError") >= 1

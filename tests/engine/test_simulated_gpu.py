@@ -181,7 +181,7 @@ def test_arrays_on_the_device(gpu, cover, dtype, offset) -> None:
         out = cqsa.attention(*there, mask=mask, options=Options(chunks=chunks))
         close(out.get(), exact(*arrays, offset))
     stats = cqsa.statistics(*there, **call)
-    close(np.asarray(stats.output()).astype(arrays[0].dtype), exact(*arrays, offset))
+    close(stats.output().get().astype(arrays[0].dtype), exact(*arrays, offset))
 
 
 def test_what_finishes_in_one_launch_takes_no_memory(gpu) -> None:
@@ -608,8 +608,7 @@ def test_machine_code_that_cannot_be_kept_is_compiled_for_this_time(name, monkey
 )
 def test_code_is_made_for_the_device_or_an_older_one_whose_code_it_runs(capability, expected) -> None:
     with simulated_gpu(0):
-        from cqsa_arrays.kernels.cuda.cubin import architecture
+        from cqsa_arrays.system.cupy_internals import architecture
 
         assert architecture(capability) == expected
-        with pytest.raises(cqsa.DeviceError, match=r"NVRTC 13.0 cannot compile for compute capability 12.0. Install"):
-            architecture((12, 0))
+        assert architecture((12, 0)) is None

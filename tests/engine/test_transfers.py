@@ -13,6 +13,8 @@ from support.effort import examples
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
+from cqsa_arrays.system.cupy_internals import driver_error
+
 DTYPES = ("u1", "f2", "f4", "f8")
 # Ends a wait in compiled code, which no signal interrupts, after a minute or more.
 MAX_POLLS = 3 * 10**11
@@ -148,8 +150,6 @@ def test_axis_order_of_received_rows(gpu) -> None:
 
 @pytest.mark.parametrize("direction", ["send", "receive"])
 def test_a_driver_error_is_raised_and_no_copy_follows(gpu, direction, capfd) -> None:
-    from cupy_backends.cuda.api.driver import CUDADriverError
-
     from cqsa_arrays.engine.cuda.transfer import BlockCopy, CopyRequest
 
     block, there = np.ones((1, 100, 4), "f4"), np.zeros(1600, "u1")
@@ -160,7 +160,7 @@ def test_a_driver_error_is_raised_and_no_copy_follows(gpu, direction, capfd) -> 
         call = partial(CopyRequest([copy], [], [], 32).send, transfers(), buffer, stream.ptr)
     else:
         call = partial(transfers().receive, copy, buffer, stream.ptr, None, simulated_cuda.Event(block=True))
-    with pytest.raises(CUDADriverError, match="719"):
+    with pytest.raises(driver_error(), match="719"):
         call()
     stream.synchronize()
     assert not there.any()
@@ -169,14 +169,12 @@ def test_a_driver_error_is_raised_and_no_copy_follows(gpu, direction, capfd) -> 
 
 
 def test_a_request_whose_arrival_cannot_be_recorded_is_not_enqueued(gpu) -> None:
-    from cupy_backends.cuda.api.driver import CUDADriverError
-
     from cqsa_arrays.engine.cuda.transfer import BlockCopy, CopyRequest
 
     block, there, arrived = np.ones((1, 100, 4), "f4"), np.zeros(1600, "u1"), simulated_cuda.Event()
     request = CopyRequest([BlockCopy(block, there.ctypes.data)], [], [arrived], 32)
     request._arrived[0] = 10**6  # no such event
-    with pytest.raises(CUDADriverError, match="719"):
+    with pytest.raises(driver_error(), match="719"):
         request.send(transfers(), staging_of(64), simulated_cuda.Stream().ptr)
     assert not request.enqueued
 

@@ -230,6 +230,7 @@ def test_cupy_is_found_by_its_arrays_and_libraries_do_not_mix(monkeypatch):
 
         def __init__(self, shape):
             self.shape, self.dtype = shape, np.dtype("float64")
+            self.data = types.SimpleNamespace(device_id=0)
 
     fake = types.ModuleType("cupy")
     fake.ndarray = Device

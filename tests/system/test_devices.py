@@ -7,24 +7,35 @@ import importlib.util
 import re
 import sys
 import types
-from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
 import pytest
+from support.simulated_gpu.simulated_cuda import forget_devices
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
+from cqsa_arrays.calls.doctor import examine
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.devices import Gpu, gpus, resolve_device
+from cqsa_arrays.system.gpu_health import CUPY_REQUIREMENTS
 from cqsa_arrays.system.gpu_models import DEFAULT_MODEL, MODELS
 
 
 class CUDARuntimeError(RuntimeError):
-    pass
+    def __init__(self, status):
+        super().__init__(f"status {status}")
+        self.status = status
 
 
-def made_up(monkeypatch, *capabilities: tuple[int, int], error: Exception | None = None) -> None:
+@pytest.fixture(autouse=True)
+def _nothing_remembered():
+    forget_devices()
+    yield
+    forget_devices()
+
+
+def made_up(monkeypatch, *capabilities: tuple[int, int], error=None, driver=13000, nvrtc=True) -> None:
     """A module cupy that sees GPUs of these compute capabilities, or raises when asked for them."""
 
     def count() -> int:
@@ -36,13 +47,19 @@ def made_up(monkeypatch, *capabilities: tuple[int, int], error: Exception | None
         major, minor = capabilities[index]
         return {"name": b"made up", "totalGlobalMem": 80 << 30, "major": major, "minor": minor}
 
-    monkeypatch.setattr(devices, "_describe", lru_cache(devices._describe.__wrapped__))  # what it knows of real ones
+    def architectures():
+        if not nvrtc:
+            raise RuntimeError('Failure finding "libnvrtc.so"\nand a page of text')
+        return 75, 80, 90
+
     cupy = types.ModuleType("cupy")
     cupy.__spec__ = importlib.machinery.ModuleSpec("cupy", None)
     runtime = types.SimpleNamespace(
-        CUDARuntimeError=CUDARuntimeError, getDeviceCount=count, getDeviceProperties=properties
-    )
-    cupy.cuda = types.SimpleNamespace(runtime=runtime)
+        CUDARuntimeError=CUDARuntimeError, getDeviceCount=count, getDeviceProperties=properties,
+        driverGetVersion=lambda: driver, runtimeGetVersion=lambda: 12090,
+    )  # fmt: skip
+    compiler = types.SimpleNamespace(getSupportedArchs=architectures, getVersion=lambda: (12, 0))
+    cupy.cuda, cupy.RawModule, cupy.__version__ = types.SimpleNamespace(runtime=runtime, nvrtc=compiler), None, "14"
     monkeypatch.setitem(sys.modules, "cupy", cupy)
 
 
@@ -88,7 +105,7 @@ def test_without_cupy_the_cpu_computes_and_a_gpu_is_refused_with_a_remedy(monkey
     assert resolve_device("auto", None) is None
     assert resolve_device("cpu", None) is None
     for device in ("cuda", "cuda:3"):
-        with pytest.raises(cqsa.ArgumentError, match=r"without CuPy; .*pip install cupy-cuda13x.*device='cpu'"):
+        with pytest.raises(cqsa.ArgumentError, match=r"without CuPy; .*pip install 'cupy-cuda13x.*device='cpu'"):
             resolve_device(device, None)
     x = np.ones((1, 1, 9, 4), "f4")
     with pytest.raises(cqsa.ArgumentError, match="without CuPy"):
@@ -96,15 +113,48 @@ def test_without_cupy_the_cpu_computes_and_a_gpu_is_refused_with_a_remedy(monkey
     assert cqsa.plan(x, x, x).device == "cpu"
 
 
-def test_without_a_gpu_the_cpu_computes_and_the_reason_is_said(monkeypatch):
-    made_up(monkeypatch, error=CUDARuntimeError("no driver"))
-    assert gpus() == []
-    assert resolve_device("auto", None) is None
-    with pytest.raises(cqsa.DeviceError, match=r"cuda:0 was requested, .* no GPU: no driver\. Pass device='cpu'"):
-        resolve_device("cuda", None)
-    made_up(monkeypatch)
-    with pytest.raises(cqsa.DeviceError, match=r"there is none\. Pass device='cpu'"):
-        resolve_device("cuda", None)
+def assert_the_cpu_computes(caplog, said, *, warns=True):
+    """By default, with at most one warning; ``said`` is also in the error for a GPU, and in the doctor's report."""
+    x = np.ones((9, 4), "f4")
+    for _ in range(2):
+        np.testing.assert_allclose(cqsa.attention(x, x, x), x, rtol=1e-6)
+    np.testing.assert_allclose(cqsa.attention(*[x.view(np.recarray)] * 3), x, rtol=1e-6)
+    np.testing.assert_allclose(cqsa.statistics(x, x, x).output(), x, rtol=1e-6)
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert [bool(re.search(said, warning)) for warning in warnings] == [True] * warns
+    with pytest.raises(cqsa.CqsaError, match=f"{said}.*device='cpu'"):
+        cqsa.attention(x, x, x, device="cuda")
+    assert re.search(said, str(examine(measure=False)), re.S)
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "machine", "said", "warns"),
+    [
+        ([], {}, "finds no GPU", False),
+        ([], {"error": CUDARuntimeError(100)}, "finds no GPU .status 100.*CUDA_VISIBLE_DEVICES", False),
+        ([], {"error": CUDARuntimeError(35), "driver": 0}, "no NVIDIA driver", False),
+        ([], {"error": CUDARuntimeError(35), "driver": 12040}, r"CUDA 12\.4, is too old.*uninstall.*cuda12x", True),
+        ([], {"error": CUDARuntimeError(35), "driver": 11080}, "too old.*Update the NVIDIA driver", True),
+        ([], {"error": CUDARuntimeError(999)}, "status 999.*nvidia-smi", True),
+        ([(7, 5)], {}, r"compute capability 7\.5.*8\.0", True),
+        ([(12, 0)], {}, r"NVRTC 12\.0 cannot compile for compute capability 12\.0.*cuda13x", True),
+        ([(9, 0)], {"nvrtc": False}, r"libnvrtc\.so.\)\. Install it: pip install 'cupy-cuda12x\[ctk\]", True),
+    ],
+)
+def test_without_a_usable_gpu_the_cpu_computes(capabilities, machine, said, warns, monkeypatch, caplog):
+    made_up(monkeypatch, *capabilities, **machine)
+    assert_the_cpu_computes(caplog, said, warns=warns)
+
+
+def test_a_cupy_without_its_private_compiler_binding(monkeypatch, caplog):
+    made_up(monkeypatch, (9, 0))
+    del sys.modules["cupy"].cuda.nvrtc
+    assert_the_cpu_computes(caplog, "NVRTC cannot be loaded.*>=14,<15")
+
+
+def test_an_old_gpu_does_not_hide_a_newer_one(monkeypatch):
+    made_up(monkeypatch, (6, 1), (8, 0))
+    assert resolve_device("auto", None) == resolve_device("cuda", None) == gpus()[1]
 
 
 def test_a_gpu_that_is_not_there(monkeypatch):
@@ -120,16 +170,26 @@ def test_a_gpu_that_is_too_old(monkeypatch):
         resolve_device("cuda", None)
 
 
-def test_a_cupy_that_cannot_be_imported(monkeypatch, tmp_path):
-    """As where libraries of CUDA are missing: the CPU computes, and a GPU is refused with an error of ours."""
-    (tmp_path / "cupy.py").write_text("raise ImportError('libnvrtc.so is missing')\n")
+@pytest.mark.parametrize(
+    ("file", "text", "said"),
+    [
+        ("cupy.py", "raise ImportError('libnvrtc.so is missing')", r"libnvrtc\.so is missing.*pip install"),
+        ("cupy.py", "raise ImportError('=====') from ValueError('dtype size changed')", "dtype size changed"),
+        ("cupy.py", "import numpy; numpy.gone", "no attribute 'gone'"),
+        ("cupy.py", "", r"cupy\.py is imported as CuPy.*Rename it"),
+        ("cupy/__init__.py", "", "cupy is imported as CuPy.*Rename it"),
+        ("cupy/notes.txt", "", "cupy is imported as CuPy.*Rename it"),
+    ],
+)
+def test_with_a_broken_cupy_the_cpu_computes(file, text, said, monkeypatch, tmp_path, caplog):
+    if not file.endswith(".py") and importlib.util.find_spec("cupy") is not None:
+        pytest.skip("Python prefers the installed CuPy to a plain folder")
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
-    for name in [name for name in sys.modules if name.partition(".")[0] == "cupy"]:
-        monkeypatch.delitem(sys.modules, name)
-    assert gpus() == []
-    assert resolve_device("auto", None) is None
-    with pytest.raises(cqsa.CqsaError, match=r"libnvrtc\.so is missing"):
-        resolve_device("cuda", None)
+    monkeypatch.setitem(sys.modules, "cupy", None)  # restores the entry afterwards, or its absence
+    del sys.modules["cupy"]
+    assert_the_cpu_computes(caplog, said)
 
 
 def test_the_oldest_that_kernels_take_is_the_oldest_that_is_chosen():
@@ -218,9 +278,15 @@ def test_nothing_is_computed_on_a_model(monkeypatch):
 def test_hints_name_packages_that_pip_finds():
     """Those of the extras, whose own names are of this package, which may not be on an index."""
     text = (Path(__file__).parents[2] / "setup.py").read_text()
-    extras = dict(re.findall(r'"(cuda1\d)": \["([\w-]+)', text))
-    assert set(devices.CUPY_WHEELS) == set(extras.values())
+    extras = dict(re.findall(r'"(cuda1\d)": \["(.+?)"', text))
+    assert {f"cuda{major}": wanted for major, wanted in CUPY_REQUIREMENTS.items()} == extras
     assert 'PLOT = ["matplotlib>=' in text
     package = Path(devices.__file__).parent
     hints = re.findall(r"pip install ([^\s(]+)", "".join(path.read_text() for path in package.rglob("*.py")))
-    assert set(hints) <= {"{CUPY_WHEELS[0]}", "matplotlib", 'matplotlib")', "hdf5plugin;"}
+    assert set(hints) <= {
+        "'{CUPY_REQUIREMENTS[13]}'",
+        "'{requirement}'.\"",
+        "matplotlib",
+        'matplotlib")',
+        "hdf5plugin;",
+    }

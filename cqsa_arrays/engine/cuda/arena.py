@@ -9,14 +9,49 @@ from typing import Any
 
 import cupy
 import numpy as np
-from cupy.cuda.runtime import CUDARuntimeError
 
 from ...planner import Buffer
 from ...planner.buffers import DEVICE_ALIGNMENT, OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES, aligned
+from ...system.cupy_internals import pool_error, runtime_error
 from ...system.errors import DeviceMemoryError
 from ...system.units import format_bytes
 
 _OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
+# The driver allocates, too: the code of kernels, and the local memory of their threads.
+_DRIVER_BYTES = 1 << 30
+
+
+def make_room(size_bytes: int) -> None:
+    """Return idle blocks of CuPy's pools to the current device, unless it has room for ``size_bytes`` without them."""
+    in_use: Any = getattr(cupy.cuda.get_allocator(), "__self__", None)  # the user's own pool, if there is one
+    for pool in (cupy.get_default_memory_pool(), in_use):
+        idle = isinstance(pool, (cupy.cuda.MemoryPool, cupy.cuda.MemoryAsyncPool)) and pool.free_bytes()
+        if idle and cupy.cuda.runtime.memGetInfo()[0] < size_bytes + _DRIVER_BYTES:
+            pool.free_all_blocks()
+
+
+def allocate_device(size_bytes: int) -> cupy.cuda.MemoryPointer:
+    """Return memory of the current device that any stream may use. Raises DeviceMemoryError.
+
+    CuPy's pool would keep the memory after the run, so it is the last resort. It cannot return the idle part of a block
+    of which another part is in use.
+    """
+    make_room(size_bytes)
+    try:
+        return cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)
+    except runtime_error() as error:
+        if error.status != _OUT_OF_MEMORY:
+            raise
+    pool = cupy.get_default_memory_pool()
+    try:
+        memory = pool.malloc(size_bytes)
+    except pool_error() as error:
+        idle = pool.free_bytes()  # if that is enough, it is in several pieces
+        free = max(int(cupy.cuda.runtime.memGetInfo()[0]), idle if idle < size_bytes else size_bytes // 2)
+        message = f"memory: the plan needs {format_bytes(size_bytes)}, the device has {format_bytes(free)} free."
+        raise DeviceMemoryError(message, free) from error
+    cupy.cuda.get_current_stream().synchronize()  # its previous owner may still have work there
+    return memory
 
 
 class Arena:
@@ -26,20 +61,13 @@ class Arena:
     """
 
     def __init__(self) -> None:
-        self._memory: cupy.cuda.Memory | None = None
+        self._memory: Any = None
         self._size = self._used = 0
 
     def allocate(self, size_bytes: int) -> None:
         """Allocate ``size_bytes``; call it once. Raises DeviceMemoryError if the device has less memory free."""
         self._size = max(size_bytes, DEVICE_ALIGNMENT)
-        try:
-            self._memory = cupy.cuda.Memory(self._size)
-        except CUDARuntimeError as error:
-            if error.status != _OUT_OF_MEMORY:
-                raise
-            free = int(cupy.cuda.runtime.memGetInfo()[0])
-            message = f"memory: the plan needs {format_bytes(size_bytes)}, the device has {format_bytes(free)} free."
-            raise DeviceMemoryError(message, free) from error
+        self._memory = allocate_device(self._size)
 
     def take(self, buffer: Buffer) -> list[Any]:
         """Return the slots of ``buffer`` as uninitialised arrays."""
@@ -47,7 +75,7 @@ class Arena:
             return []
         if self._used + buffer.size_bytes > self._size:
             raise AssertionError(f"{buffer.name}: {buffer.size_bytes} bytes do not fit the plan's memory table")
-        pointer = cupy.cuda.MemoryPointer(self._memory, self._used)
+        pointer = self._memory + self._used
         self._used += aligned(buffer.size_bytes)
         return list(cupy.ndarray(buffer.shape, np.dtype(buffer.dtype), memptr=pointer))
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import cupy
 import numpy as np
-from cupy.cuda.runtime import CUDARuntimeError
 
 from ...kernels.base import KeyBlock
 from ...kernels.cuda.call import CALL, Finish
@@ -16,8 +15,9 @@ from ...kernels.cuda.kernel import CudaKernel, Launch
 from ...planner import Plan
 from ...planner.buffers import keys_of_block
 from ...scoring.ranges import Range
+from ...system.errors import DeviceError
+from ...system.gpu_scope import gpu_scope, scope_of
 from ..resident import Inputs
-from .resident import translated_errors
 
 # Bounds and numbers of scores stay on the device as long as the call is remembered, if they take no more than this.
 MOST_KEPT_BYTES = 4 << 20
@@ -43,7 +43,7 @@ class RepeatedLaunches:
     def __init__(self, plan: Plan, inputs: Inputs, out: Any) -> None:
         """``inputs`` and ``out``, the result, are those of the earlier call, whose device must be the current one."""
         problem, size = plan.problem, plan.chosen.residency
-        self._name, self._device, self._result = plan.device, out.data.device_id, (out.shape, out.dtype)
+        self._device, self._result = out.data.device_id, (out.shape, out.dtype)
         self._partial = _slot(plan, "partial states")
         arrays = {name: _whole(source) for name, source in inputs.named.items()}
         arrays |= {"out": inputs.q.layout.logical(out), "partial": cupy.empty(*self._partial)}
@@ -62,10 +62,7 @@ class RepeatedLaunches:
         self._templates = [_template(launch, arrays) for call in calls for launch in kernel.launches(call)]
 
     def __call__(self, q: Any, k: Any, v: Any, out: Any | None) -> Any:
-        if cupy.cuda.runtime.getDevice() != self._device:
-            with cupy.cuda.Device(self._device):
-                return self(q, k, v, out)
-        with translated_errors(self._name):
+        with gpu_scope(self._device):
             if out is None:
                 out = cupy.empty(*self._result)
             partial = cupy.empty(*self._partial)  # later work on the stream may take it over
@@ -83,9 +80,9 @@ def repeated_launches(plan: Plan, inputs: Inputs, out: Any) -> RepeatedLaunches 
     if not can_repeat(plan):
         return None
     try:
-        with cupy.cuda.Device(out.data.device_id):
+        with scope_of(out):
             return RepeatedLaunches(plan, inputs, out)
-    except (MemoryError, CUDARuntimeError):  # the result of this call is there all the same
+    except (MemoryError, DeviceError):  # the result of this call is there all the same
         return None
 
 

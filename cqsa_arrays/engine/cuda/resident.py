@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Any
 
 import cupy
 import numpy as np
-from cupy.cuda.runtime import CUDARuntimeError
-from cupy_backends.cuda.api.driver import CUDADriverError
 
 from ...kernels.cuda.kernel import CudaKernel
 from ...planner import Group, Plan, Problem
 from ...planner.buffers import DISK, HOST, OUTPUT_SLOTS, keys_of_block, output_slot
 from ...planner.memory_table import READER_THREADS
 from ...scoring.ranges import Range
-from ...storage import ArraySink, DeviceSource
-from ...system.errors import DeviceError
-from ...system.wording import Choice
+from ...storage import ArraySink
+from ...system.gpu_scope import gpu_scope
 from ...system.workers import Workers, reusable_workers
 from ..resident import Inputs, Operands, StepBlocks
 from ..results import OutputResults, Results, StatisticsResults
@@ -122,10 +119,10 @@ def allocate_on_device(
 ) -> DeviceResident:
     """Allocate the buffers of the plan and nothing else; ``stack`` releases them.
 
-    Copies of the blocks of ``first``, the first work of the run, start before the rest is allocated.
+    Copies of the blocks of ``first``, the first work of the run, start before the rest is allocated. The streams of
+    the run wait for no other stream: the inputs must be complete.
     """
-    stack.enter_context(translated_errors(plan.device))
-    device = stack.enter_context(cupy.cuda.Device(int(plan.device.removeprefix("cuda:"))))
+    device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
     device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
     problem, named = plan.problem, inputs.named
     accesses = {name: access_to(one, in_place=problem.named[name].in_place) for name, one in named.items()}
@@ -136,9 +133,6 @@ def allocate_on_device(
     # Even after an error, no memory is released while a copy or kernel still uses it.
     stack.callback(device.synchronize)
     upload = _upload_pipeline(accesses.values(), device, staging, transfers, stack)
-    for source in named.values():
-        if isinstance(source, DeviceSource) and source.device_index != device.id:
-            upload.copy_stream.wait_event(source.ready())
     arena.allocate(plan.memory_bytes)  # takes about as long as the copy threads take to start
     compute = _compute_streams(plan)
     blocks = {
@@ -167,13 +161,8 @@ def _kernel(plan: Plan, arena: Arena) -> CudaKernel:
 
 
 def _compute_streams(plan: Plan) -> ComputeStreams:
-    """Return streams that wait for the caller's current stream, which may still compute the inputs."""
     ranges = plan.chosen.query_parts * len(plan.groups)
-    before = cupy.cuda.get_current_stream().record()
-    compute = ComputeStreams(tuple(cupy.cuda.Stream(non_blocking=True) for _ in range(min(STREAMS, ranges))))
-    for stream in compute.streams:
-        stream.wait_event(before)
-    return compute
+    return ComputeStreams(tuple(cupy.cuda.Stream(non_blocking=True) for _ in range(min(STREAMS, ranges))))
 
 
 def _upload_pipeline(
@@ -262,13 +251,3 @@ def _device_results(
 def _takes(array: Any, dtype: np.dtype) -> bool:
     """Whether vectors of ``dtype`` can be copied to ``array`` byte by byte."""
     return array.dtype == dtype and (array.shape[3] == 1 or array.strides[3] == dtype.itemsize)
-
-
-@contextmanager
-def translated_errors(device: str) -> Iterator[None]:
-    """Raise errors of CUDA as a DeviceError that names the device."""
-    try:
-        yield
-    except (CUDARuntimeError, CUDADriverError) as error:
-        said = f"{device}: {error}. The run was stopped; compute on the CPU with "
-        raise DeviceError(said, Choice("device", "cpu"), ".") from error

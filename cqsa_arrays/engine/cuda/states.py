@@ -248,7 +248,8 @@ class DeviceStates:
         """Mark the uninitialised rows of a state as rows that saw no key."""
         if slot.rows < len(chunk):
             state, rest = self._view(slot, chunk), slice(slot.rows, None)
-            state.acc[:, :, rest], state.m[:, :, rest], state.l[:, :, rest] = 0, -np.inf, 0
+            with self._to_host:  # the stream that copies the state next
+                state.acc[:, :, rest], state.m[:, :, rest], state.l[:, :, rest] = 0, -np.inf, 0
 
     def _slices(self, flat: Any, staging: StagingPool) -> Iterator[np.ndarray]:
         """Copy ``flat`` to the host, slice by slice; each slice is valid until the next one."""

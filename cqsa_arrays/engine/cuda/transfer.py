@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 from cupy.cuda import Event
-from cupy_backends.cuda.api.driver import CUDADriverError
 
+from ...system.cupy_internals import driver_error
 from .arena import StagingBuffer
 
 _DRIVER = "libcuda.so.1"
@@ -170,4 +170,4 @@ def semaphores(memory: np.ndarray) -> np.ndarray:
 
 def _check(status: int) -> None:
     if status:
-        raise CUDADriverError(status)
+        raise driver_error()(status)

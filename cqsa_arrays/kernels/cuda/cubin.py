@@ -1,62 +1,82 @@
-"""Machine code of the CUDA kernels: compiled by NVRTC, and cached on disk in CuPy's cache folder.
-
-CuPy's own compiler interface is not used, for two reasons: it fails if its cache cannot be written, and it compiles for
-``sm_90``, which lacks the instructions that only ``sm_90a`` (compute capability 9.0) has.
-"""
+"""Machine code of the CUDA kernels: compiled by NVRTC, cached in CuPy's cache folder, loaded as ``cupy.RawKernel``."""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
+import tempfile
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
-from cupy.cuda import nvrtc
+import cupy
 
 from ...system.codefiles import CodeFile, home_folder
+from ...system.cupy_internals import architecture, compile_cubin, nvrtc_version
+from ...system.devices import describe_gpu
 from ...system.errors import DeviceError
-from ...system.wording import Choice
+from .source import flattened
+from .variant import Variant
+
+logger = logging.getLogger("cqsa_arrays")
+# Where code may lie while CuPy loads it: the usual temporary folder, or the one that read-only containers still have.
+_TEMPORARY_FOLDERS = (None, "/dev/shm")
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedKernel:
+    """A kernel on one device, and the SHA-256 of its machine code."""
+
+    function: cupy.RawKernel
+    digest: str
+
+
+@cache  # without a bound, because CuPy never unloads a RawModule
+def load(variant: Variant, device_index: int) -> LoadedKernel:
+    """Return the kernel, loaded on the current device, whose number is ``device_index``."""
+
+    def log_compilation() -> None:
+        logger.info("compiling %s for %s (once; later runs load it from disk)", variant.source, variant.element)
+
+    arch = variant.architecture or architecture(describe_gpu(device_index).capability)
+    options = (*variant.options, "-ftz=true", f"-arch={arch}")  # CuPy also passes -ftz=true
+    code = compiled(flattened(variant.source), options, log_compilation)
+    digest = hashlib.sha256(code).hexdigest()
+    for folder in _TEMPORARY_FOLDERS:
+        try:
+            # RawModule takes machine code only from a file, and knows modules by their paths.
+            with tempfile.NamedTemporaryFile(prefix=f"cqsa_{digest}_", suffix=".cubin", dir=folder) as file:
+                file.write(code)
+                file.flush()
+                function = cupy.RawModule(path=file.name).get_function("attend")
+                function.max_dynamic_shared_size_bytes = variant.shared_bytes
+                return LoadedKernel(function, digest)
+        except OSError as error:
+            reason = error
+    raise DeviceError(f"CuPy loads kernels from temporary files: {reason}. Set TMPDIR to a writable directory.")
 
 
 def compiled(text: str, options: Sequence[str], compiling: Callable[[], None]) -> bytes:
-    """Return the machine code of ``text`` from the cache; if it is not there, call ``compiling`` and compile it.
-
-    The cache is in ``CUPY_CACHE_DIR``, or else in ``~/.cupy/kernel_cache``; ``CUPY_CACHE_IN_MEMORY=1`` disables it.
-    Raises ``DeviceError`` with the compiler's log.
-    """
-    if os.environ.get("CUPY_CACHE_IN_MEMORY", "").strip() == "1":
-        compiling()
-        return _compile(text, options)
-    made_from = repr((text, tuple(options), nvrtc.getVersion())).encode()
-    named = os.environ.get("CUPY_CACHE_DIR")
-    folders = [Path(named)] if named else home_folder("~/.cupy/kernel_cache")
-    file = CodeFile(folders, f"cqsa_{hashlib.sha256(made_from).hexdigest()[:40]}.cubin", made_from, "CUPY_CACHE_DIR")
+    """Return the machine code of ``text`` from the cache; if it is not there, call ``compiling`` and compile it."""
+    file = cache_file((text, tuple(options), nvrtc_version()), "cubin")
     code = file.load()
     if code is None:
         compiling()
-        code = _compile(text, options)
+        code = compile_cubin(text, options)
         file.save(code)
     return code
 
 
-def architecture(capability: tuple[int, int]) -> str:
-    """Return the architecture to compile for, such as "sm_89". Raises DeviceError if NVRTC has none for the device."""
-    major, minor = capability
-    known = [divmod(arch, 10) for arch in nvrtc.getSupportedArchs()]
-    fitting = [m for known_major, m in known if known_major == major and m <= minor]
-    if not fitting:
-        version = ".".join(map(str, nvrtc.getVersion()))
-        message = f"NVRTC {version} cannot compile for compute capability {major}.{minor}"
-        raise DeviceError(f"{message}. Install CuPy with a newer CUDA, or pass ", Choice("device", "cpu"), ".")
-    return f"sm_{major}{max(fitting)}"
+def cache_file(cache_key: object, extension: str) -> CodeFile:
+    """Return the file for ``repr(cache_key)`` in ``CUPY_CACHE_DIR``, or else in ``~/.cupy/kernel_cache``.
 
-
-def _compile(text: str, options: Sequence[str]) -> bytes:
-    program = nvrtc.createProgram(text, "attend.cu", (), ())
-    try:
-        nvrtc.compileProgram(program, tuple(options))
-        return bytes(nvrtc.getCUBIN(program))
-    except nvrtc.NVRTCError as error:
-        raise DeviceError(f"NVRTC {nvrtc.getVersion()}: {error}: {nvrtc.getProgramLog(program)}") from error
-    finally:
-        nvrtc.destroyProgram(program)
+    With ``CUPY_CACHE_IN_MEMORY=1`` it is neither loaded nor saved.
+    """
+    made_from = repr(cache_key).encode()
+    name = f"cqsa_{hashlib.sha256(made_from).hexdigest()[:40]}.{extension}"
+    if os.environ.get("CUPY_CACHE_IN_MEMORY", "").strip() == "1":
+        return CodeFile((), name, made_from, "")
+    named = os.environ.get("CUPY_CACHE_DIR")
+    return CodeFile([Path(named)] if named else home_folder("~/.cupy/kernel_cache"), name, made_from, "CUPY_CACHE_DIR")

@@ -7,17 +7,14 @@ on its group. Therefore the launches of a job begin at multiples of 32 rows of a
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from itertools import pairwise, product
 from typing import Any
 
 import cupy
 import numpy as np
-from cupy.cuda import driver
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -25,58 +22,30 @@ from ...scoring.formula import Formula
 from ...scoring.mask import IntervalMask
 from ...scoring.ranges import Range
 from ...scoring.score import DotProduct
+from ...system.devices import describe_gpu
 from ...system.trace import add_span, now
 from ..base import KeyBlock, in_token_order, live_layers
 from .bounds import BOUND_SLOTS, Diagonals, diagonals_of
 from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, pack_call
-from .cubin import architecture, compiled
+from .cubin import load
 from .few import merge_variant
 from .heads import LaunchArrays
 from .parts import in_parts, is_one_run, sliced
 from .score import code_of, layout_of, numbers_of
-from .source import flattened
 from .variant import Variant
 from .variants import variant_for
 
-logger = logging.getLogger("cqsa_arrays")
 # Launches in flight at most: enough to keep the device busy, few enough for an interruption to take effect soon.
 _LAUNCHES_AHEAD = BOUND_SLOTS - 1
 # The argument as one element without fields: otherwise CuPy has NumPy describe every field at every launch.
 _OPAQUE = np.dtype((np.void, CALL.itemsize))
 
 
-@lru_cache(maxsize=64)
-def load(variant: Variant, device_index: int) -> Any:
-    """Return the compiled kernel, loaded on the current device, whose number is ``device_index``.
-
-    Compiled code is cached on disk by source, options and architecture. Loaded kernels stay loaded, because reading the
-    sources and loading the code takes longer than a small problem.
-    """
-
-    def log_compilation() -> None:
-        logger.info("compiling %s for %s (once; later runs load it from disk)", variant.source, variant.element)
-
-    arch = variant.architecture or architecture(_capability(cupy.cuda.Device()))
-    options = (*variant.options, "-ftz=true", f"-arch={arch}")  # CuPy also passes -ftz=true
-    module = cupy.cuda.Module()
-    module.load(compiled(flattened(variant.source), options, log_compilation))
-    function = module.get_function("attend")
-    driver.funcSetAttribute(
-        function.ptr, driver.CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES, variant.shared_bytes
-    )  # fmt: skip
-    return function
-
-
-def _capability(device: cupy.cuda.Device) -> tuple[int, int]:
-    """Return the compute capability as two numbers: (9, 0) for "90", (12, 1) for "121"."""
-    return int(device.compute_capability[:-1]), int(device.compute_capability[-1])
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class Launch:
     """A kernel with its grid and its argument, an array of one ``CALL``."""
 
-    function: Any
+    function: cupy.RawKernel
     blocks: int
     threads: int
     shared_bytes: int
@@ -88,7 +57,7 @@ class Launch:
         entry = call[0]
         rows = -(-int(entry["query_tokens"]) // variant.block_rows)
         blocks = rows * int(entry["heads"]) * int(entry["batches"]) * max(1, int(entry["parts"]))
-        return cls(load(variant, device_index), blocks, variant.threads, variant.shared_bytes, call)
+        return cls(load(variant, device_index).function, blocks, variant.threads, variant.shared_bytes, call)
 
     def start(self, call: np.ndarray | None = None) -> None:
         """Put the launch on the current stream, with another argument if there is one."""
@@ -133,7 +102,7 @@ class CudaKernel:
         partial: Sequence[Any] = (),
     ) -> None:
         device = cupy.cuda.Device()
-        problem = dtype, head_dim, value_dim, _capability(device), attention
+        problem = dtype, head_dim, value_dim, describe_gpu(device.id).capability, attention
         self.variant = variant_for(*problem, pairs=pairs, rows=rows)
         load(self.variant, device.id)  # before anything is computed
         self._unaligned_variant = variant_for(*problem, pairs=pairs, aligned=False)

@@ -15,14 +15,17 @@ import types
 from collections.abc import Callable, Mapping
 from contextlib import contextmanager
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
+from typing import NamedTuple
 from unittest.mock import patch
 
 import ml_dtypes
 import numpy as np
 
 from cqsa_arrays.kernels.cuda.call import CALL, ELEMENT_KINDS
+from cqsa_arrays.system import devices, gpu_health
 from support.simulated_gpu.simulated_scores import Pairs
 from support.simulated_gpu.simulated_scores import scores as scores_of
 from support.simulated_gpu.simulated_streams import (
@@ -57,6 +60,14 @@ class Memory:
             self._simulator.give_back(len(self.bytes), self.device)
 
 
+class MemoryPointer(NamedTuple):
+    memory: Memory
+    offset: int
+
+    def __add__(self, offset: int) -> MemoryPointer:
+        return MemoryPointer(self.memory, self.offset + offset)
+
+
 class Array(np.ndarray):
     """``cupy.ndarray``: made at a place of some memory."""
 
@@ -78,9 +89,15 @@ class Array(np.ndarray):
     def device(self):
         return Device(self._device)
 
+    def __dlpack_device__(self):
+        return 2, self._device
+
     def __setitem__(self, key, value) -> None:
-        get_current_stream().synchronize()  # as if it were the next piece of work there
-        super().__setitem__(key, value)
+        """Fills and copies are work on the current stream, which must be one of the array's device."""
+        require_same_device(self._device, current_device())
+        to = np.asarray(self)
+        source = np.asarray(value) if isinstance(value, Array) else np.array(value)
+        get_current_stream().put(lambda: to.__setitem__(key, source))
 
     def __array_ufunc__(self, ufunc, method, *inputs, out=(), **named):
         get_current_stream().synchronize()
@@ -215,8 +232,6 @@ def array_at(ptr: int, shape: tuple[int, ...], strides, dtype: np.dtype) -> np.n
 
 class Function:
     """``attend`` as call.cuh describes it."""
-
-    ptr = 0
 
     def __init__(self, macros: Mapping[str, str]) -> None:
         self._element, self._macros = KINDS[int(macros["ELEMENT"])], macros
@@ -368,16 +383,34 @@ class Nvrtc:
         program.clear()
 
 
-class Module:
+class RawModule:
     """A module is loaded from the options that it was compiled with."""
 
-    def load(self, code: bytes) -> None:
-        options = code.decode().split("\n")
+    def __init__(self, *, path: str) -> None:
+        options = Path(path).read_text().split("\n")
         macros = (option[2:].partition("=") for option in options if option.startswith("-D"))
         self._macros = {name: value for name, _, value in macros}
 
     def get_function(self, name: str) -> Function:
         return Function(self._macros)
+
+
+class EmptyPool:
+    """A memory pool without idle blocks. The real one is tested on the mock of CUDA."""
+
+    OutOfMemoryError = type("OutOfMemoryError", (MemoryError,), {})
+
+    def free_bytes(self) -> int:
+        return 0
+
+    def malloc(self, size_bytes: int):
+        raise self.OutOfMemoryError
+
+
+def filled(shape, value, dtype) -> Array:
+    array = from_pool(shape, dtype)
+    array[...] = value
+    return array
 
 
 def from_pool(shape, dtype) -> Array:
@@ -405,33 +438,35 @@ def modules() -> dict[str, types.ModuleType]:
     )  # fmt: skip
     cuda = module(
         "cupy.cuda",
-        Device=Device, Event=Event, Memory=Memory, MemoryPointer=lambda memory, offset: (memory, offset),
+        Device=Device, Event=Event, Memory=Memory, MemoryPointer=MemoryPointer,
         PinnedMemory=PinnedMemory, PinnedMemoryPointer=lambda memory, offset: memory.bytes, Stream=Stream,
-        get_current_stream=get_current_stream, runtime=runtime, nvrtc=Nvrtc(), Module=Module,
-        driver=types.SimpleNamespace(
-            CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES=8, funcSetAttribute=lambda function, attribute, value: None
-        ),
+        get_current_stream=get_current_stream, runtime=runtime, nvrtc=Nvrtc(), memory=EmptyPool,
+        MemoryPool=EmptyPool, MemoryAsyncPool=EmptyPool, get_allocator=lambda: None,
+        driver=SimpleNamespace(CUDADriverError=type("CUDADriverError", (RuntimeError,), {})),
     )  # fmt: skip
     cupy = module(
         "cupy",
-        cuda=cuda, ndarray=Array, empty=from_pool,
-        full=lambda shape, value, dtype: np.full(shape, value, dtype).view(Array),
+        cuda=cuda, ndarray=Array, empty=from_pool, full=filled, RawModule=RawModule, get_default_memory_pool=EmptyPool,
         broadcast_to=lambda array, shape: np.broadcast_to(array, shape, subok=True),
-        zeros=lambda shape, dtype: np.zeros(shape, dtype).view(Array), may_share_memory=np.may_share_memory,
+        zeros=lambda shape, dtype: filled(shape, 0, dtype),
         asarray=lambda array, dtype=None: (
             array if isinstance(array, Array) and dtype in (None, array.dtype) else np.asarray(array, dtype).view(Array)
         ), asnumpy=lambda array: array.get(),
     )  # fmt: skip
-    backend = module("cupy_backends.cuda.api.driver", CUDADriverError=type("CUDADriverError", (RuntimeError,), {}))
-    backends = [module(name) for name in ("cupy_backends", "cupy_backends.cuda", "cupy_backends.cuda.api")]
-    return {made.__name__: made for made in (cupy, cuda, runtime, *backends, backend)}
+    return {made.__name__: made for made in (cupy, cuda, runtime)}
+
+
+def forget_devices() -> None:
+    """Clear what the package remembers of CuPy and its GPUs."""
+    for cached in (devices.describe_gpu, devices._warn_once, gpu_health._import_obstacle, gpu_health.kernel_obstacle):
+        cached.cache_clear()
 
 
 @contextmanager
 def simulated_gpu(seed: int):
     """``cupy`` is the simulator meanwhile, and what was imported with it is forgotten afterwards."""
     here = "cqsa_arrays.kernels.cuda"
-    ours = ("cupy", "cupy_backends", "cqsa_arrays.engine.cuda", f"{here}.kernel", f"{here}.cubin")
+    ours = ("cupy", "cqsa_arrays.engine.cuda", f"{here}.kernel", f"{here}.cubin")
 
     def concerned() -> list[str]:
         kept = "cqsa_arrays.engine.cuda.native"  # compiled once; it knows nothing of CuPy
@@ -442,10 +477,9 @@ def simulated_gpu(seed: int):
     sys.modules.update(modules())
     from cqsa_arrays.calls import repeated
     from cqsa_arrays.engine.cuda import transfer
-    from cqsa_arrays.system import devices
 
     transfer._driver = lambda names: driver()
-    devices._describe.cache_clear()
+    forget_devices()
     try:
         with (
             TemporaryDirectory() as cache,
@@ -457,4 +491,4 @@ def simulated_gpu(seed: int):
         for name in concerned():
             del sys.modules[name]
         sys.modules.update(before)
-        devices._describe.cache_clear()
+        forget_devices()

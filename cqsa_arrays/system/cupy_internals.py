@@ -1,0 +1,61 @@
+"""Every use of an interface that CuPy does not document: its binding of NVRTC, and its exception classes.
+
+setup.py bounds CuPy's major version for the sake of this file. If the binding is missing all the same, ``devices``
+reports the GPU as unusable, and the CPU computes.
+
+``cupy.RawModule(code=...)`` cannot replace the binding: it fails if its cache cannot be written, and it compiles for
+``sm_90``, which lacks the warp-group instructions of ``sm_90a``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from .errors import DeviceError
+
+
+def nvrtc_version() -> str:
+    """Return the version of the compiler, such as "13.0"."""
+    return ".".join(map(str, _cuda().nvrtc.getVersion()))
+
+
+def architecture(capability: tuple[int, int]) -> str | None:
+    """Return the newest architecture of NVRTC that runs on a device, such as "sm_89", or None if there is none."""
+    major, minor = capability
+    fitting = [arch for arch in _cuda().nvrtc.getSupportedArchs() if 10 * major <= arch <= 10 * major + minor]
+    return f"sm_{max(fitting)}" if fitting else None
+
+
+def compile_cubin(text: str, options: Sequence[str]) -> bytes:
+    """Return the machine code of the CUDA C++ ``text``. Raises DeviceError with the compiler's log."""
+    nvrtc = _cuda().nvrtc
+    program = nvrtc.createProgram(text, "attend.cu", (), ())
+    try:
+        nvrtc.compileProgram(program, tuple(options))
+        return bytes(nvrtc.getCUBIN(program))
+    except nvrtc.NVRTCError as error:
+        raise DeviceError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
+    finally:
+        nvrtc.destroyProgram(program)
+
+
+def runtime_error() -> Any:
+    """Return the exception class for a status of CUDA's runtime; instances have it as ``status``."""
+    return _cuda().runtime.CUDARuntimeError
+
+
+def driver_error() -> Any:
+    """Return the exception class for a status of CUDA's driver."""
+    return _cuda().driver.CUDADriverError
+
+
+def pool_error() -> Any:
+    """Return the exception class of a memory pool that cannot allocate."""
+    return _cuda().memory.OutOfMemoryError
+
+
+def _cuda() -> Any:
+    import cupy
+
+    return cupy.cuda

@@ -1,0 +1,101 @@
+"""Find out what keeps CuPy or a GPU from computing, and what the user can do about it."""
+
+from __future__ import annotations
+
+import importlib.util
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+from . import cupy_internals
+from .errors import one_line
+
+MIN_CAPABILITY = (8, 0)
+# The requirements of the extras, by major version of CUDA. "ctk" brings the compiler, its headers and the libraries.
+CUPY_REQUIREMENTS = {13: "cupy-cuda13x[ctk]>=14,<15", 12: "cupy-cuda12x[ctk]>=14,<15"}
+_INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
+_REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
+_INSUFFICIENT_DRIVER, _NO_DEVICE = 35, 100  # statuses of CUDA's runtime
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why a GPU cannot be used, and a sentence of advice. ``ordinary``: a machine without a GPU is like this."""
+
+    cause: str
+    remedy: str
+    ordinary: bool = False
+
+
+NO_CUPY = Obstacle("CuPy is not installed", f"For an NVIDIA GPU: {_INSTALL}.", ordinary=True)
+
+
+def cupy_obstacle() -> Obstacle | None:
+    """Return why CuPy cannot list any GPU, or None if it can."""
+    if importlib.util.find_spec("cupy") is None:
+        return NO_CUPY
+    return _import_obstacle() or _driver_obstacle()
+
+
+@cache  # a failing import may take seconds
+def _import_obstacle() -> Obstacle | None:
+    try:
+        import cupy
+    except Exception as error:  # noqa: BLE001 - a broken installation raises whatever its libraries raise
+        return Obstacle(f"CuPy cannot be imported ({_summary(error)})", _REINSTALL)
+    if not hasattr(cupy, "RawModule"):
+        path = next(iter(getattr(cupy, "__path__", ())), getattr(cupy, "__file__", "cupy"))
+        return Obstacle(f"{path} is imported as CuPy but is something else", "Rename it, or work in another folder.")
+    return None
+
+
+def _driver_obstacle() -> Obstacle | None:
+    import cupy
+
+    runtime, look = cupy.cuda.runtime, "Check that nvidia-smi lists a GPU, and that CUDA_VISIBLE_DEVICES shows it."
+    try:
+        return None if runtime.getDeviceCount() else Obstacle("CuPy finds no GPU", look, ordinary=True)
+    except cupy_internals.runtime_error() as error:
+        if error.status != _INSUFFICIENT_DRIVER:
+            return Obstacle(f"CuPy finds no GPU ({error})", look, ordinary=error.status == _NO_DEVICE)
+    if not (version := runtime.driverGetVersion()):  # CUDA reports a missing driver as one that is too old
+        return Obstacle("there is no NVIDIA driver", "For an NVIDIA GPU, install its driver.", ordinary=True)
+    remedy = _REINSTALL if version // 1000 in CUPY_REQUIREMENTS else "Update the NVIDIA driver."
+    return Obstacle(f"the driver, {driver_version()}, is too old for this CuPy", remedy)
+
+
+@cache  # the search for a missing compiler may take seconds
+def kernel_obstacle(capability: tuple[int, int]) -> Obstacle | None:
+    """Return why the kernels cannot be compiled for a GPU of this compute capability, or None if they can."""
+    import cupy
+
+    shown = "compute capability {}.{}".format(*capability)
+    if capability < MIN_CAPABILITY:
+        return Obstacle(f"{shown} is too old", "The kernels need a GPU of 8.0 (Ampere) or newer.")
+    try:
+        if cupy_internals.architecture(capability) is not None:
+            return None
+    except (AttributeError, ImportError, OSError, RuntimeError) as error:
+        requirement = CUPY_REQUIREMENTS.get(cupy.cuda.runtime.runtimeGetVersion() // 1000)
+        remedy = f"Install it: pip install '{requirement}'." if requirement else _REINSTALL
+        return Obstacle(f"the compiler NVRTC cannot be loaded ({_summary(error)})", remedy)
+    return Obstacle(f"NVRTC {cupy_internals.nvrtc_version()} cannot compile for {shown}", _REINSTALL)
+
+
+def driver_version() -> str:
+    """Return the newest CUDA that the driver supports, after the driver's own version if the system tells it."""
+    import cupy
+
+    version = cupy.cuda.runtime.driverGetVersion()
+    cuda = f"CUDA {version // 1000}.{version % 1000 // 10}"
+    with suppress(OSError):
+        return f"{Path('/sys/module/nvidia/version').read_text().strip()} for {cuda}"
+    return cuda
+
+
+def _summary(error: BaseException) -> str:
+    """Return the first line of the original error: CuPy wraps it in a page of text."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return one_line(str(error).strip().partition("\n")[0]) or type(error).__name__

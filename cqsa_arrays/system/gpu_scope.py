@@ -1,0 +1,49 @@
+"""Work on the GPU that holds an array, whichever is current, with CUDA's errors as errors of this package."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from .cupy_internals import driver_error, pool_error, runtime_error
+from .errors import DeviceError, DeviceMemoryError
+from .wording import Choice, Phrase
+
+USE_THE_CPU = Phrase.of("To compute on the CPU, pass ", Choice("device", "cpu"), " and inputs that are not on a GPU.")
+
+
+def is_cupy(array: object) -> bool:
+    """Whether ``array`` is a CuPy array. CuPy is not imported, and a module of that name need not be CuPy."""
+    return isinstance(array, getattr(sys.modules.get("cupy"), "ndarray", ()))
+
+
+def to_host(array: Any) -> Any:
+    """Return a CuPy array as a NumPy array in C order, and any other array unchanged."""
+    with scope_of(array):  # ``get`` uses the stream of the current device, not that of the array's
+        return array.get() if is_cupy(array) else array
+
+
+def scope_of(array: Any) -> AbstractContextManager[Any]:
+    """Return ``gpu_scope`` for the GPU of a CuPy array; for other arrays, a context that does nothing."""
+    return gpu_scope(array.data.device_id) if is_cupy(array) else nullcontext()
+
+
+@contextmanager
+def gpu_scope(index: int | None) -> Iterator[Any]:
+    """Make GPU ``index`` the current one, and yield its ``cupy.cuda.Device``. Raises DeviceError for errors of CUDA."""
+    import cupy
+
+    try:
+        with cupy.cuda.Device(index) as device:
+            try:
+                yield device
+            except pool_error() as error:
+                message = (
+                    f"cuda:{index} has no room for the result: {error} Free memory there, or pass NumPy arrays: their"
+                    " result stays on the host."
+                )
+                raise DeviceMemoryError(message, cupy.cuda.runtime.memGetInfo()[0]) from error
+    except (runtime_error(), driver_error()) as error:
+        raise DeviceError(f"cuda:{index}: {error}. The run was stopped. ", USE_THE_CPU) from error
