@@ -30,8 +30,8 @@ def enable(architectures):
     from support.mock_cuda.linking import install
 
     if not enabled():
-        # Compiled kernels carry their PTX here, so they must not mix with those for a real GPU.
-        cache = Path(os.environ.get("CUPY_CACHE_DIR") or tempfile.gettempdir(), f"mock-cuda-{os.getuid()}")
+        # Compiled kernels are PTX here, so they must not mix with those for a real GPU.
+        cache = Path(os.environ.get("CUPY_CACHE_DIR") or tempfile.gettempdir(), f"mock-gpus-{os.getuid()}")
         cache.mkdir(parents=True, exist_ok=True)
         paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])])  # for sitecustomize.py
         # CUB, the default accelerator, is machine code with a runtime of its own.

@@ -8,11 +8,10 @@ from pathlib import Path
 
 from support.mock_cuda import launches
 from support.mock_cuda.abi import Handles, Int, Status, Word, put, require
-from support.mock_cuda.compiler import image_at, ptx_of
 from support.mock_cuda.devices import DEFAULT_SHARED_BYTES, current, device_at
 from support.mock_cuda.memory import BACKING_OFFSET, ranges_of
 from support.mock_cuda.streams import enqueue, stream_of
-from support.ptx.ptx_machine import launch, program_of
+from support.ptx.ptx_machine import Machine, code_of
 
 _MAX_THREADS, _STATIC_SHARED, _MAX_DYNAMIC_SHARED = 0, 1, 8  # CUfunction_attribute
 
@@ -35,15 +34,16 @@ _modules, _kernels = Handles(), Handles()
 
 
 def _load(to, image):
-    ptx, architecture = ptx_of(image), device_at(current.device).architecture
-    target, specific = re.search(r"\.target sm_(\d+)(a?)", ptx).groups()
+    ptx, architecture = image.decode(errors="replace"), device_at(current.device).architecture
+    require(header := re.search(r"\.target sm_(\d+)(a?)", ptx), Status.INVALID_IMAGE)
+    target, specific = header.groups()
     oldest = architecture if specific else architecture // 10 * 10
     require(oldest <= int(target) <= architecture, Status.NO_BINARY_FOR_GPU, f"sm_{target} on sm_{architecture}")
     _modules.create(to, Module(current.device, ptx))
 
 
 def cuModuleLoadData(to, image):
-    _load(to, image_at(image))
+    _load(to, ctypes.string_at(image))
 
 
 def cuModuleLoad(to, name):
@@ -57,17 +57,17 @@ def cuModuleUnload(module):
 
 
 def cuModuleGetFunction(to, module, name):
-    name, program = ctypes.string_at(name).decode(), program_of(_modules[module].ptx).program
+    name, code = ctypes.string_at(name).decode(), code_of(_modules[module].ptx)
     for handle, kernel in _kernels.items():
         if (kernel.module, kernel.name) == (module, name):
             put(to, handle)
             return
-    require(name in program.functions, Status.NOT_FOUND)
-    function = program.functions[name]
+    require(name in code.kernels, Status.NOT_FOUND)
+    function = code.kernels[name]
     attributes = {
         _MAX_THREADS: function.max_threads,
-        _STATIC_SHARED: program.static_shared_bytes,
-        _MAX_DYNAMIC_SHARED: DEFAULT_SHARED_BYTES - program.static_shared_bytes,
+        _STATIC_SHARED: code.static_shared_bytes,
+        _MAX_DYNAMIC_SHARED: DEFAULT_SHARED_BYTES - code.static_shared_bytes,
     }
     _kernels.create(to, Kernel(module, name, [size for _, size in function.parameters], attributes))
 
@@ -96,7 +96,7 @@ def cuLaunchKernel(function, blocks: Int, y: Int, z: Int, threads: Int, ty: Int,
 
     def run():
         memory = {"arrays": ranges_of(device), "backing_offset": BACKING_OFFSET}
-        launch(module.ptx, blocks, threads, shared, *arguments, entry=kernel.name, **memory)
+        Machine(module.ptx, blocks, threads, shared, *arguments, entry=kernel.name, **memory).run()
 
     launches[device, kernel.name] += 1
     enqueue(stream, run)

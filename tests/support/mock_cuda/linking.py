@@ -51,7 +51,7 @@ def install():
         raise RuntimeError("the mock of CUDA must be enabled before CuPy is imported")
     for name, address in (_driver_symbols() | _runtime_symbols()).items():
         _redirect(name, address)
-    compiler.append_ptx(importlib.import_module("cupy_backends.cuda.libs.nvrtc"))
+    compiler.stop_at_ptx(importlib.import_module("cupy_backends.cuda.libs.nvrtc"))
     atexit.register(_disconnect)
 
 

@@ -1,1 +1,1 @@
-"""An emulator that runs the PTX of the CUDA kernels with NumPy."""
+"""An emulator of PTX: Python parses and assembles a kernel, and an interpreter in C runs it."""

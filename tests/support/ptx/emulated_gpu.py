@@ -37,13 +37,11 @@ class Function:
         self._text = text
 
     def __call__(self, grid: tuple[int], block: tuple[int], arguments: tuple[np.ndarray], shared_mem: int = 0) -> None:
-        argument, at_once = arguments[0].tobytes(), max(1, MOST_LANES // block[0])
+        argument = arguments[0].tobytes()
         simulator().launches += 1
 
         def compute() -> None:
-            for first in range(0, grid[0], at_once):
-                blocks = min(at_once, grid[0] - first)
-                Machine(self._text, blocks, block[0], shared_mem, argument, first_block=first).run()
+            Machine(self._text, grid[0], block[0], shared_mem, argument, arrays=[(1 << 16, 1 << 47)]).run()
 
         get_current_stream().put(compute)
 

@@ -5,33 +5,19 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-KINDS = {"pred": "?", "b8": "u1", "b16": "u2", "b32": "u4", "b64": "u8", "f32": "f4", "f64": "f8"}
 SIZES = {"8": 1, "16": 2, "32": 4, "64": 8}
-# All lanes of a warp carry out these together.
-TOGETHER = ("shfl.", "vote.", "redux.", "mma.", "ldmatrix.", "wgmma.", "bar.warp.sync", "call")
-# After these a lane may have to wait, or go on elsewhere.
-ENDS = ("bra", "ret", "bar.sync", "bar.red", "bar.arrive")
 _VARIABLE = re.compile(r"\.align (\d+) \.(\w+)\s+([\w$]+)(?:\[(\d*)\])?(?:\s*=\s*(.*))?$", re.S)
+_OPERAND = re.compile(r"\{[^}]*\}|\([^)]*\)|\[[^\]]*\]|[^\s,]+")
 _GUARD = re.compile(r"@(!?)(%?[\w$]+)\s+")
 
 
 @dataclass(slots=True)
 class Instruction:
-    """``guard``: the predicate without which it does nothing, and whether that is negated."""
-
     name: str
     operands: list[str]
-    guard: tuple[str, bool] | None
+    guard: str | None  # the predicate without which it does nothing
+    negated: bool
     text: str
-
-
-@dataclass(slots=True)
-class Block:
-    """Instructions that follow each other; the last one may lead elsewhere."""
-
-    instructions: list[Instruction] = field(default_factory=list)
-    together: bool = False
-    calls: str | None = None
 
 
 @dataclass(slots=True)
@@ -39,11 +25,13 @@ class Function:
     name: str
     parameters: list[tuple[str, int]]
     returns: list[tuple[str, int]]
+    is_kernel: bool
     max_threads: int
-    registers: dict[str, str] = field(default_factory=dict)  # dtype by name
-    blocks: list[Block] = field(default_factory=list)
+    registers: set[str] = field(default_factory=set)
+    instructions: list[Instruction] = field(default_factory=list)
     labels: dict[str, int] = field(default_factory=dict)
-    local: dict[str, int] = field(default_factory=dict)  # bytes by name
+    callees: set[str] = field(default_factory=set)
+    local: dict[str, int] = field(default_factory=dict)  # bytes by name, also of the arguments of calls
 
 
 @dataclass(slots=True)
@@ -67,10 +55,12 @@ def parse(text: str) -> Program:
         function = _signature(head)
         _read_body(function, body)
         functions[function.name] = function
-    for space, rest in re.findall(r"^\s*\.(shared|const)\s+([^;]*);", text, re.M):
+    # Global tables of bytes, such as those of CUDA's sine, are only read.
+    for space, rest in re.findall(r"^[ \t]*\.(shared|const|global(?=.* = \{\d))\s+([^;]*);", text, re.M):
         align, kind, name, count, value = _VARIABLE.match(rest).groups()
-        if space == "const":
-            constants[name] = bytes(int(x) for x in value.strip("{} \n").split(","))
+        if space != "shared":
+            if kind == "b8":
+                constants[name] = bytes(map(int, re.findall(r"\d+", value or ""))).ljust(size_of(kind, count), b"\0")
             continue
         offset = -(-offset // int(align)) * int(align)
         shared[name], offset = offset, offset + size_of(kind, count)
@@ -101,13 +91,14 @@ def _signature(head: str) -> Function:
         return [(name, size_of(kind, count)) for kind, name, count in each]
 
     bound = re.search(r"\.maxntid (\d+)", head)
-    return Function(found[2], parameters(found[3]), parameters(found[1]), int(bound[1]) if bound else 1024)
+    return Function(
+        found[2], parameters(found[3]), parameters(found[1]), ".entry" in head, int(bound[1]) if bound else 1024
+    )
 
 
 def _read_body(function: Function, body: str) -> None:
-    """Blocks of ``body``. Names that an inner scope declares are renamed."""
+    """Read the statements of ``body``. Names that an inner scope declares are renamed."""
     scopes: list[dict[str, str]] = [{}]
-    function.blocks.append(Block())
     for number, statement in enumerate(re.split(r";|(?<=:)\n", body)):
         statement = " ".join(statement.split())
         while statement[:1] in ("{", "}"):
@@ -116,47 +107,37 @@ def _read_body(function: Function, body: str) -> None:
             else:
                 scopes.pop()
             statement = statement[1:].strip()
-        if label := re.fullmatch(r"(\$?[\w$]+):", statement):
-            if function.blocks[-1].instructions:
-                function.blocks.append(Block())
-            function.labels[label[1]] = len(function.blocks) - 1
+        if statement.endswith(":"):
+            function.labels[statement[:-1]] = len(function.instructions)
         elif statement.startswith("."):
             _declare(function, scopes, statement, number)
         elif statement:
-            _add(function, _instruction(statement, scopes))
+            function.instructions.append(instruction := _instruction(statement, scopes))
+            if instruction.name.startswith("call"):
+                function.callees.add(next(one for one in instruction.operands if one[0] != "("))
+    function.instructions.append(_instruction("ret", scopes))
 
 
 def _declare(function: Function, scopes: list[dict[str, str]], statement: str, number: int) -> None:
-    if register := re.fullmatch(r"\.reg ?\.(\w+) (.+)", statement):
-        kind = KINDS[re.sub(r"^[us](?=\d)", "b", register[1])]
-        for name in register[2].replace(" ", "").split(","):
+    if register := re.fullmatch(r"\.reg ?\.\w+ (.+)", statement):
+        for name in register[1].replace(" ", "").split(","):
             if counted := re.fullmatch(r"(%\w+)<(\d+)>", name):
-                function.registers |= {f"{counted[1]}{i}": kind for i in range(int(counted[2]))}
+                function.registers.update(f"{counted[1]}{i}" for i in range(int(counted[2])))
             else:
-                own = name if len(scopes) == 1 else f"{name}@{number}"
-                scopes[-1][name], function.registers[own] = own, kind
-    elif variable := re.match(r"\.local\s+(?:\.align \d+ )?\.(\w+) ([\w$]+)(?:\[(\d+)\])?", statement):
-        function.local[variable[2]] = size_of(variable[1], variable[3])
+                scopes[-1][name] = name if len(scopes) == 1 else f"{name}@{number}"
+                function.registers.add(scopes[-1][name])
+    elif variable := re.match(r"\.(?:local|param) (?:\.align \d+ )?\.(\w+) ([\w$]+)(?:\[(\d+)\])?", statement):
+        kind, name, count = variable.groups()
+        function.local[name] = max(size_of(kind, count), function.local.get(name, 0))
 
 
 def _instruction(statement: str, scopes: list[dict[str, str]]) -> Instruction:
-    def renamed(match: re.Match[str]) -> str:
-        return next((scope[match[0]] for scope in reversed(scopes) if match[0] in scope), match[0])
+    def renamed(name: str) -> str:
+        return next((scope[name] for scope in reversed(scopes) if name in scope), name)
 
     guard = _GUARD.match(statement)
-    rest = statement[guard.end() :] if guard else statement
-    name, _, operands = rest.partition(" ")
-    operands = re.sub(r"%?[A-Za-z_$][\w$]*", renamed, operands)
-    parts = re.findall(r"\{[^}]*\}|\([^)]*\)|\[[^\]]*\]|[^\s,]+", operands)
-    named = None if guard is None else (renamed(re.match(r".*", guard[2])), guard[1] == "!")
-    return Instruction(name, parts, named, statement)
-
-
-def _add(function: Function, instruction: Instruction) -> None:
-    block = function.blocks[-1]
-    block.instructions.append(instruction)
-    block.together |= instruction.name.startswith(TOGETHER)
-    if instruction.name.startswith("call"):
-        block.calls = next(one for one in instruction.operands if one[0] != "(")
-    if instruction.name.startswith(ENDS):
-        function.blocks.append(Block())
+    name, _, operands = statement[guard.end() if guard else 0 :].partition(" ")
+    if len(scopes) > 1:
+        operands = re.sub(r"%?[A-Za-z_$][\w$]*", lambda match: renamed(match[0]), operands)
+    negated = bool(guard and guard[1])
+    return Instruction(name, _OPERAND.findall(operands), guard and renamed(guard[2]), negated, statement)
