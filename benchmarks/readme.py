@@ -1,7 +1,7 @@
-"""Write the tables of README.md and docs/ from the stored benchmark results: figures there are never typed in.
+"""Write the tables and plots of README.md and docs/ from the stored benchmark results.
 
-python benchmarks/readme.py           rewrite the generated parts
-python benchmarks/readme.py --check   exit with 1 if they are not what the results say
+python benchmarks/readme.py           rewrite the generated tables, and draw the plots
+python benchmarks/readme.py --check   exit with 1 if the tables are not what the results say
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
@@ -16,97 +17,165 @@ RESULTS = ROOT / "benchmarks" / "results"
 PAGES = (ROOT / "README.md", ROOT / "docs" / "benchmarks.md")
 PART = re.compile(r"<!-- generated:(\w+) -->\n.*?<!-- /generated -->", re.DOTALL)
 NOT_ON_GPUS = "The speed on several GPUs has not been measured: that code has run on simulated GPUs only."
+# Targets and diagnostics, which stay in the stored results.
+HIDDEN = {
+    "asked", "parts", "exit codes", "planned read", "read GB/s", "write GB/s", "alone: s / N^2", "in a row: s / N^2",
+}  # fmt: skip
+# Such a column moves to the caption if all rows agree in it.
+SETTINGS = ("N", "D", "dtype", "budget")
+HEADINGS = {
+    "ours GFLOP/s": "GFLOP/s", "torch GFLOP/s": "PyTorch GFLOP/s", "ours, ms": "ms", "numpy, ms": "NumPy ms",
+    "torch, ms": "PyTorch ms", "torch / ours": "ratio", "ours, GB/s": "GB/s", "numpy, GB/s": "NumPy GB/s",
+    "torch, GB/s": "PyTorch GB/s", "sums, GB/s": "plain sum GB/s", "s": "seconds", "of ours": "relative time",
+    "kernel s": "resident s", "alone s": "after a pause s", "in a row s": "back to back s", "times": "faults",
+    "usual / best": "default / best", "computed s, committed": "committed at the kill, s",
+    "resumed to s": "committed at the stop, s", "left, estimated": "time left, by the first run",
+    "left, measured": "time left, by the second run",
+    "of them baseline MiB": "peak MiB of a tiny job", "of them context MiB": "GPU MiB of a tiny job",
+}  # fmt: skip
+VALUES = {
+    None: "-", "flash": "FlashAttention-2", "efficient": "memory-efficient", "cqs: cqs": "cqs",
+    "rectangular: rectangular": "rectangular",
+}  # fmt: skip
+
+
+def load(name: str) -> dict:
+    return json.loads((RESULTS / f"{name}.json").read_text())
+
+
+def select(name: str, **values: object) -> list[dict]:
+    """Return the stored rows of a benchmark that have these values."""
+    return [row for row in load(name)["rows"] if values.items() <= row.items()]
 
 
 def cell(value: object) -> str:
-    return f"{value:.3g}" if isinstance(value, float) else str(value)
+    """Return a value as text. Floats get three digits, and an exponent only if they are as small as errors are."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int):
+        return f"{value:,}" if value >= 10_000 else str(value)
+    if isinstance(value, float):
+        if 0 < value < 1e-3:
+            return f"{value:.1e}".replace("e-0", "e-")
+        rounded = float(f"{value:.3g}")
+        return cell(int(rounded)) if rounded.is_integer() else str(rounded)
+    return re.sub(r"[\d.]+e\+\d+", lambda match: cell(float(match[0])), str(VALUES.get(value, value)))
+
+
+def grid(headings: Iterable[str], rows: Iterable[Iterable[object]]) -> str:
+    header = [HEADINGS.get(name, name) for name in headings]
+    lines = [header, ["---"] * len(header), *(map(cell, row) for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def origin(stored: dict) -> str:
+    """Return the machine, commit and command of a result."""
+    where = [stored.get("gpu")]
+    if machine := stored.get("machine"):
+        where.append(f"{machine['cores']} cores of {re.sub(r'[(]R[)]| Processor', '', machine['processor'])}")
+    command = f"`{stored['command']}`" if stored["command"] else "Its script is not in the repository."
+    hardware = ", ".join(filter(None, [*where, stored.get("peer")]))
+    return f"{hardware}; commit {stored['commit'] or 'unknown'}, {stored['date']}. {command}"
 
 
 def table(name: str) -> str:
-    return markdown(json.loads((RESULTS / f"{name}.json").read_text()))
-
-
-def markdown(stored: dict) -> str:
-    """The stored rows as a Markdown table, with machine and date below."""
+    """Return the stored rows of a benchmark as a table with a caption."""
+    stored = load(name)
     rows = stored["rows"]
-    lines = [" | ".join(rows[0]), " | ".join("---" for _ in rows[0])]
-    lines += [" | ".join(cell(value) for value in row.values()) for row in rows]
-    peer = f"; {stored['peer']}" if "peer" in stored else ""
-    return "\n".join([*(f"| {line} |" for line in lines), "", f"*{place(stored)}{peer}.*"])
+    fixed = [key for key in SETTINGS if key in rows[0] and len({row[key] for row in rows}) == 1]
+    columns = [key for key in rows[0] if key not in HIDDEN and key not in fixed]
+    settings = ", ".join(f"{key} = {cell(rows[0][key])}" for key in fixed)
+    caption = ". ".join(filter(None, [settings, origin(stored)]))
+    return f"{grid(columns, ([row.get(key) for key in columns] for row in rows))}\n\n<small>{caption}</small>"
 
 
-def beside(*names: str) -> str:
-    """Results of one row each beside each other, with what was measured down the side."""
-    found = [json.loads((RESULTS / f"{name}.json").read_text()) for name in names]
-    rows = [stored["rows"][0] for stored in found]
-    labels = list(dict.fromkeys(label for row in rows for label in row))
-    lines = [" | ".join(["", *(str(row["device"]) for row in rows)]), " | ".join("---" for _ in [*rows, 0])]
-    for label in (label for label in labels if label != "device"):
-        lines.append(" | ".join([label, *(cell(row.get(label, "-")) for row in rows)]))
-    where = [f"{row['device']}: {place(stored)}" for row, stored in zip(rows, found, strict=True)]
-    return "\n".join([*(f"| {line} |" for line in lines), "", f"*{'; '.join(where)}.*"])
+def by_device(name: str) -> str:
+    """Return the single rows that a benchmark stored for CPU and GPU as the columns of one table."""
+    results = {"CPU": load(f"{name}_cpu"), "GPU": load(f"{name}_cuda")}
+    results["GPU"].setdefault("gpu", "model not recorded")
+    rows = [stored["rows"][0] for stored in results.values()]
+    labels = dict.fromkeys(key for row in rows for key in row if key not in {*HIDDEN, "device"})
+    body = grid(["", *results], ([HEADINGS.get(key, key), *(row.get(key) for row in rows)] for key in labels))
+    caption = "<br>\n".join(f"{device}: {origin(stored)}" for device, stored in results.items())
+    return f"{body}\n\n<small>{caption}</small>"
 
 
-def place(stored: dict) -> str:
-    """Machine and date."""
-    machine = stored["machine"]
-    where = f"{machine['cores']} cores of {machine['processor']}, {stored['date']}"
-    return f"{stored['gpu']}, {where}" if "gpu" in stored else where
+def gpu_model(name: str) -> str:
+    return load(name)["gpu"].split()[1]
 
 
-def rows(name: str) -> list[dict]:
-    """The stored rows of one benchmark."""
-    return json.loads((RESULTS / f"{name}.json").read_text())["rows"]
+def head_seconds() -> dict[str, dict[int, float]]:
+    """Return the measured seconds of one causal head with D = 64, by machine and number of tokens."""
+
+    def from_rate(name: str, column: str, unit: float) -> dict[int, float]:
+        rows = select(name, dtype="float32", D=64, mask="causal")
+        return {row["N"]: 2 * row["N"] ** 2 * row["D"] / (row[column] * unit) for row in rows}
+
+    heads = load("gpu_flat")["heads"]
+    return {
+        f"{load('peers')['machine']['cores']} CPU cores, float32": from_rate("peers", "ours GFLOP/s", 1e9),
+        f"{gpu_model('gpu_kernels')}, float32": from_rate("gpu_kernels", "TFLOP/s", 1e12),
+        f"{gpu_model('gpu_flat')}, float16": {row["N"]: row["in a row s"] / heads for row in select("gpu_flat")},
+    }
+
+
+def estimates() -> str:
+    """Return the times of long jobs, extrapolated from the longest measured one of each machine."""
+
+    def duration(measured: dict[int, float], tokens: int) -> str:
+        seconds = measured[max(measured)] * (tokens / max(measured)) ** 2
+        units = {"years": 365.25 * 86400, "days": 86400, "h": 3600, "min": 60, "s": 1}
+        unit = next((name for name, size in units.items() if seconds >= 2 * size), "s")
+        return f"{cell(float(f'{seconds / units[unit]:.2g}'))} {unit}"
+
+    machines = head_seconds()
+    sizes = [10**power for power in range(6, 10)]
+    return grid(["tokens", *machines], ([n, *(duration(times, n) for times in machines.values())] for n in sizes))
 
 
 def headline() -> str:
-    """The figures of the README: one of each kind, with its machine."""
-    kernel = next(
-        row for row in rows("gpu_kernels") if (row["dtype"], row["D"], row["mask"]) == ("float16", 128, "causal")
-    )
-    host = next(row for row in rows("gpu_host") if row["budget"] == "1GiB")
-    cpu = next(row for row in rows("peers") if (row["dtype"], row["D"], row["N"]) == ("float32", 64, 32768))
-    saved, killed = rows("durability_cuda")[0], rows("durable")
-    lines = [
-        ("", "this library", "beside"),
+    """Return the figures of the README."""
+    gpu = select("gpu_peers", N=131072, D=64, mask="causal")[0]
+    host = select("gpu_host", budget="1GiB")[0]
+    cpu = select("peers", dtype="float32", D=64, N=32768, mask="causal")[0]
+    durable = select("durability_cpu")[0]
+    rows = [
         (
-            f"GPU, {kernel['N']:,} causal tokens, {kernel['dtype']}, D = {kernel['D']}",
-            f"{kernel['TFLOP/s']:.0f} TFLOP/s",
-            f"FlashAttention in PyTorch: {kernel['peer TFLOP/s']:.0f} TFLOP/s",
+            f"{gpu_model('gpu_peers')}, {gpu['N']:,} tokens, {gpu['dtype']}",
+            f"{gpu['cqsa_arrays']} TFLOP/s",
+            f"FlashAttention-3: {gpu['FlashAttention-3']}; FlashAttention-2: {gpu['FlashAttention-2']}",
         ),
         (
-            f"{host['N']:,} tokens from the memory of the host through 1 GiB of a GPU",
+            f"{gpu_model('gpu_host')}, {load('gpu_host')['heads']} heads of {host['N']:,} tokens, {host['dtype']}, "
+            "streamed from RAM through 1 GiB",
             f"{host['s']:.2f} s",
-            f"everything on the GPU: {host['kernel s']:.2f} s",
+            f"all arrays on the GPU: {host['kernel s']:.2f} s",
         ),
         (
-            f"CPU, two cores, {cpu['N']:,} tokens, {cpu['dtype']}, D = {cpu['D']}",
+            f"Two CPU cores, {cpu['N']:,} tokens, {cpu['dtype']}",
             f"{cpu['ours GFLOP/s']:.0f} GFLOP/s",
-            f"PyTorch: {cpu['torch GFLOP/s']:.0f} GFLOP/s",
+            f"PyTorch: {cpu['torch GFLOP/s']:.0f}",
         ),
         (
-            "A job that commits its progress",
-            f"{saved['durable s']:.2f} s",
-            f"without commits: {saved['not durable s']:.2f} s",
+            f"Two CPU cores, a durable job with {durable['commits']} commits",
+            f"{durable['durable s']:.1f} s",
+            f"without commits: {durable['not durable s']:.1f} s",
         ),
-        (
-            "Jobs killed or paused at random, then resumed", f"{sum(row['times'] for row in killed[:3]):,} times",
-            f"outputs with a wrong byte: {sum(row['wrong'] for row in killed[:3])}",
-        ),
-    ]  # fmt: skip
-    return "\n".join(f"| {' | '.join(line)} |" for line in [lines[0], ("---",) * 3, *lines[1:]])
+    ]
+    return grid(("causal, head dimension 64", "cqsa_arrays", "for comparison"), rows)
 
 
 def many_gpus() -> str:
     """The speed-up by the number of GPUs, for the README."""
-    if not (path := RESULTS / "many_scaling_cuda.json").exists():
+    if not (RESULTS / "many_scaling_cuda.json").exists():
         return NOT_ON_GPUS
-    stored, cases = json.loads(path.read_text()), {}
+    stored, cases = load("many_scaling_cuda"), {}
     for row in stored["rows"]:
         case = {name: row[name] for name in ("N", "D", "mask", "how")}
         if row["devices"] > 1:
             cases.setdefault(tuple(case.values()), case)[f"speed-up, {row['devices']} GPUs"] = row["speed-up"]
-    return markdown({**stored, "rows": list(cases.values())}) if cases else NOT_ON_GPUS
+    rows = list(cases.values())
+    return f"{grid(rows[0], (row.values() for row in rows))}\n\n{origin(stored)}" if rows else NOT_ON_GPUS
 
 
 def many_gpus_in_detail() -> str:
@@ -115,16 +184,23 @@ def many_gpus_in_detail() -> str:
     return "\n\n".join(table(name) for name in names if (RESULTS / f"{name}.json").exists()) or NOT_ON_GPUS
 
 
-def plan() -> str:
-    return f"```text\n{(RESULTS / 'plan.txt').read_text().rstrip()}\n```"
+# The parts that are not the table of one result.
+SPECIAL_PARTS = {
+    "headline": headline,
+    "estimates": estimates,
+    "many_gpus": many_gpus,
+    "many_gpus_in_detail": many_gpus_in_detail,
+    "billion": lambda: by_device("billion"),
+    "durability": lambda: by_device("durability"),
+    "roofline_origin": lambda: f"<small>{origin(load('roofline_cpu'))}</small>",
+    "scaling_origin": lambda: f"<small>Simulated on {origin(load('scaling'))}</small>",
+}
 
 
 def render(text: str) -> str:
     def part(match: re.Match[str]) -> str:
         name = match[1]
-        pairs = {"billion": ("billion_cpu", "billion_cuda"), "durability": ("durability_cpu", "durability_cuda")}
-        whole = {"plan": plan, "headline": headline, "many_gpus": many_gpus, "many_gpus_in_detail": many_gpus_in_detail}
-        body = whole[name]() if name in whole else beside(*pairs[name]) if name in pairs else table(name)
+        body = SPECIAL_PARTS[name]() if name in SPECIAL_PARTS else table(name)
         return f"<!-- generated:{name} -->\n{body}\n<!-- /generated -->"
 
     return PART.sub(part, text)
@@ -135,6 +211,12 @@ def main() -> int:
     after = {page: render(text) for page, text in before.items()}
     if "--check" in sys.argv[1:]:
         return int(before != after)
+    import overview  # needs Matplotlib, which the check does not
+
+    figures = ROOT / "docs" / "figures"
+    overview.draw_speed(figures / "speed.svg", load("gpu_peers"), load("peers"))
+    overview.draw_memory(figures / "memory.svg", load("memory"), load("gpu_rivals"))
+    overview.draw_time(figures / "time.svg", head_seconds())
     for page, text in after.items():
         page.write_text(text)
     return 0

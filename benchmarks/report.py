@@ -1,4 +1,4 @@
-"""What the benchmarks share: the machine, a table that is printed as it is measured, results stored with a date."""
+"""What the benchmarks share: the machine, a table that is printed as it is measured, and stored results."""
 
 from __future__ import annotations
 
@@ -6,12 +6,18 @@ import datetime
 import json
 import os
 import platform
+import shlex
+import subprocess
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import numpy as np
 
 import cqsa_arrays as cqsa
+
+ROOT = Path(__file__).resolve().parent.parent
+PATH_OPTIONS = ("--json", "--results", "--directory", "--keep")
 
 
 def machine() -> dict[str, object]:
@@ -48,8 +54,32 @@ def table(
     return found
 
 
+def commit() -> str | None:
+    """Return the commit of the checkout, with "-dirty" if the package differs from it; None outside a checkout."""
+
+    def git(*words: str) -> str:
+        return subprocess.check_output(["git", *words], cwd=ROOT, text=True, stderr=subprocess.DEVNULL).strip()
+
+    try:
+        return git("rev-parse", "--short", "HEAD") + ("-dirty" if git("status", "--porcelain", "cqsa_arrays") else "")
+    except (OSError, subprocess.CalledProcessError):
+        return None
+
+
+def command() -> str:
+    """Return the command of this process, without the paths that mean nothing on another machine."""
+    words, arguments = ["python"], iter(sys.orig_argv[1:])
+    for word in arguments:
+        if word in PATH_OPTIONS:
+            next(arguments, None)
+        elif word.partition("=")[0] not in PATH_OPTIONS:
+            words.append(word.removeprefix(f"{ROOT}/"))
+    return shlex.join(words)
+
+
 def store(path: str, result: dict[str, object]) -> None:
-    """Write ``result`` with today's date as JSON."""
+    """Write ``result`` as JSON, with today's date, the commit and the command."""
     target = Path(path)
     target.parent.mkdir(parents=True, exist_ok=True)
-    target.write_text(json.dumps({"date": datetime.date.today().isoformat(), **result}, indent=1) + "\n")
+    origin = {"date": datetime.date.today().isoformat(), "commit": commit(), "command": command()}
+    target.write_text(json.dumps(origin | result, indent=1) + "\n")

@@ -83,6 +83,7 @@ def draw(path: Path, results: Path) -> None:
         axes.set(xscale="log", yscale="log", xlabel="operations for each byte of keys and values", title=dtype)
         axes.spines[["top", "right"]].set_visible(False)
         axes.tick_params(colors=INK)
+    figure.axes[0].set_ylim(bottom=min(row["GFLOP/s"] for row in found) / 2)  # room for the lowest label
     figure.axes[0].set_ylabel("GFLOP/s")
     figure.axes[0].legend(frameon=False, fontsize=9)
     save(figure, path)

@@ -78,9 +78,17 @@ html_title = "cqsa_arrays"
 html_static_path = ["_static"]
 html_css_files = ["site.css"]
 html_show_sourcelink = False
-html_sidebars = {page: [] for page in ("index", "getting-started", "tutorial", "method", "benchmarks")}
-html_theme_options = {"navigation_with_keys": False, "show_toc_level": 2, "navbar_align": "left"}
+# One sidebar at most, so that lines of code fit.
+html_sidebars = {page.stem: [] for page in HERE.glob("*.md")} | {"reference/*": []}
+html_theme_options = {
+    "navigation_with_keys": False,
+    "show_toc_level": 2,
+    "navbar_align": "left",
+    "header_links_before_dropdown": 6,
+    "secondary_sidebar_items": {"*": ["page-toc"], "reference/*": ["page-toc"]},
+}
 
+toc_object_entries_show_parents = "hide"
 autodoc_typehints = "none"
 numpydoc_show_class_members = False
 nitpick_ignore_regex = [("py:.*", r"(np|numpy|cupy|h5py|os|collections)\..*")]

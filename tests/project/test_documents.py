@@ -7,10 +7,13 @@ import re
 import shlex
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 from support.command_line import environment
+
+from cqsa_arrays.cli.options import COMMANDS
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if "design" not in path.parts)]
@@ -56,6 +59,21 @@ def test_scripts_parse(page: Path) -> None:
 def test_links_lead_somewhere(page: Path) -> None:
     lost = [link for link in LINK.findall(page.read_text()) if not os.path.exists(page.parent / link)]
     assert [link for link in lost if "_generated" not in link.split("/")] == []  # the site draws those
+
+
+@pytest.mark.parametrize("suffix", ["", ".demo", ".distributed", ".errors", ".testing"])
+def test_the_reference_lists_every_public_name(suffix: str) -> None:
+    module = import_module(f"cqsa_arrays{suffix}")
+    defined = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
+    public = getattr(module, "__all__", [name for name in defined if not name.startswith("_")])
+    listed = set(re.findall(r"^\.\. (?:auto\w+|data):: (\S+)$", (ROOT / "docs/reference/api.md").read_text(), re.M))
+    assert public
+    assert [name for name in public if not {name, f"{module.__name__}.{name}"} & listed] == []
+
+
+def test_the_reference_lists_every_command() -> None:
+    listed = re.findall(r"-m cqsa_arrays (\w+) --help", (ROOT / "docs/reference/commands.md").read_text())
+    assert sorted(listed) == sorted(COMMANDS)
 
 
 def test_the_readme_is_read_in_three_minutes() -> None:
