@@ -364,13 +364,14 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
     int first_column = part() * COLUMNS + 2 * group;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double natural = call.scale * rows.best[i] + SMALL * LN2, sum = rows.sum[i];
+        double sum = rows.sum[i];
         sum += __shfl_xor_sync(~0u, sum, 1);
         sum += __shfl_xor_sync(~0u, sum, 2);
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
             int source = quad_lane * 8 + e * 4;  // a lane that has the sum of the row whose columns are here
-            double base = __shfl_sync(~0u, natural, source), total = __shfl_sync(~0u, sum, source);
+            Base base = base_of(call.scale, __shfl_sync(~0u, rows.best[i], source), SMALL * LN2);
+            double total = __shfl_sync(~0u, sum, source);
             int64 row = block.row + made_here(first_row()) + 8 * i + 2 * quad_lane + e;
             bool exists = row < call.query_tokens, writer = exists && group == 0 && part() == 0;
             RowEnd end = end_of_row<double>(call, block, row, base, total, exists, writer);

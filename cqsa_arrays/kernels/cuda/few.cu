@@ -29,6 +29,7 @@ constexpr int KEY_WORDS = HEAD_DIM / 32, VALUE_WORDS = VALUE_DIM / 64;  // that 
 
 union Shared {
     uint16 queries[BLOCK_ROWS * QUERY_PITCH];
+    float origins[WARPS][ROWS][32];
     float sums[WARPS / 2][32][2 * ROWS + 4 * ROW_TILES * VALUE_TILES];
 };
 static_assert(sizeof(Shared) <= SHARED_BYTES, "the host reserves as much");
@@ -136,6 +137,21 @@ __device__ __forceinline__ void add_values(Rows& rows, const Weights& weights, c
         }
 }
 
+// All warps go over to the highest origin that any of them has for a row. Two barriers, where an origin is not 0.
+__device__ __forceinline__ void share_origins(Rows& rows, Origins<ROWS>& origins, Shared& shared, float c) {
+    if (!__syncthreads_or(rows.shifted)) return;
+    const int lane = threadIdx.x % 32;
+#pragma unroll
+    for (int i = 0; i < ROWS; ++i) shared.origins[threadIdx.x / 32][i][lane] = origins.at[i];
+    __syncthreads();
+#pragma unroll
+    for (int i = 0; i < ROWS; ++i) {
+        float origin = origins.at[i];
+        for (int warp = 0; warp < WARPS; ++warp) origin = fmaxf(origin, shared.origins[warp][i][lane]);
+        rows.base[i] = lowered(rows.base[i], origin - origins.at[i], c), origins.at[i] = origin;
+    }
+}
+
 // The first warp gets the sums of all: the upper half of those left hands its own to the lower half.
 __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared) {
     const int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
@@ -152,14 +168,14 @@ __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared) {
     }
 }
 
-__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block) {
+__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block) {
     const int lane = threadIdx.x % 32;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block.row + row_of(lane, i);
         bool exists = row < call.query_tokens;
-        RowEnd end = end_of_row<float>(
-            call, block, row, natural_base(rows.base[i]), rows.sum[i], exists, exists && lane % 4 == 0);
+        Base base = natural_base(call, origins.at[i], rows.base[i]);
+        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && lane % 4 == 0);
         if (!exists) continue;
         end_elements<float, 2 * VALUE_TILES>(
             call, block, row, end, [&](int n) { return n / 16 * 64 + (lane % 4 * 2 + n % 2) * 8 + n / 2 % 8; },
@@ -186,6 +202,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     int span_keys = 0;
     bool irregular = false, first = true;
     Totals totals;
+    Origins<ROWS> origins;
     Rows rows;
     rows.clear();
     while (walk.more(call)) {
@@ -200,7 +217,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (more) keys.load(call, Part(call, block, walk));
         if (SCORED) score(scores, call, block, token);
         if (!full) irregular |= values.irregular(), hide(scores, call, block.row, token, count);
-        soften(scores, rows, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
+        soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
         add_values(rows, weights, values);
         if (more) values.load(call, Part(call, block, walk));
@@ -209,6 +226,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     if (__syncthreads_or(irregular))
         return simple_rows<ELEMENT, float, BLOCK_ROWS, TILE_KEYS, THREADS>(call, block, view);
     close_span(rows, totals, first, true);
+    share_origins(rows, origins, shared, c);
     join_warps(rows, shared);
-    if (threadIdx.x < 32) end_block(rows, call, block);
+    if (threadIdx.x < 32) end_block(rows, origins, call, block);
 }

@@ -231,7 +231,7 @@ __device__ __forceinline__ void end_rows(const Call& call, const Place& block, c
             sum += double(shared.sum[warp][r]) * share[warp];
         }
         const bool exists = row < call.query_tokens;
-        double base = top == LOWEST && sum == 0 ? negative_infinity(0.0) : call.scale * top + UNIT * LN2;
+        Base base = base_of(call.scale, top, top == LOWEST && sum == 0 ? negative_infinity(0.0) : UNIT * LN2);
         RowEnd end = end_of_row<REAL>(call, block, row, base, sum, exists, exists && threadIdx.x % 32 == 0);
         for (int column = threadIdx.x % 32; exists && column < call.value_dim; column += 32) {
             double value = 0;

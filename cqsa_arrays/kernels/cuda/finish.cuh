@@ -7,7 +7,7 @@
 // The reads of 8 rows are under way at once: with one wait for each row and 32 columns the ends took a tenth to a quarter
 // of the time.
 __device__ __noinline__ void end_rows(
-    const Call& call, Place block, int64 first, const float* staged, int pitch, double base, double sum) {
+    const Call& call, Place block, int64 first, const float* staged, int pitch, Base base, double sum) {
     int lane = threadIdx.x % 32, exist = int(least(call.query_tokens - first, 16));
     __syncwarp();  // the rows are staged
     bool exists = lane % 16 < exist;

@@ -91,7 +91,8 @@ __device__ __forceinline__ void add_values(
 }
 
 // Merge the rows into the state, or finish them. `stage` is free memory of the block, 16 * WARPS rows of STAGE_PITCH floats.
-__device__ __forceinline__ void end_block(const Rows& rows, const Call& call, const Place& block, float* stage) {
+__device__ __forceinline__ void end_block(
+    const Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, float* stage) {
     int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
     float* staged = stage + warp * 16 * STAGE_PITCH;
 #pragma unroll
@@ -102,15 +103,16 @@ __device__ __forceinline__ void end_block(const Rows& rows, const Call& call, co
                 staged[(lane / 4 + e / 2 * 8) * STAGE_PITCH + n * 8 + lane % 4 * 2 + e % 2] = rows.acc[t][n][e];
         // Row r of the tile is with the four lanes from 4 (r % 8) on: rows 0-7 as 2 t, rows 8-15 as 2 t + 1.
         int holder = lane % 8 * 4;
-        float sums[2], bases[2];
+        float sums[2], bases[2], origin[2];
         for (int half = 0; half < 2; ++half) {
             sums[half] = __shfl_sync(~0u, rows.sum[2 * t + half], holder);
             bases[half] = __shfl_sync(~0u, rows.base[2 * t + half], holder);
+            origin[half] = __shfl_sync(~0u, origins.at[2 * t + half], holder);
         }
         bool upper = lane / 8 % 2;
         int64 first = block.row + (warp * ROW_TILES + t) * 16;
-        end_rows(
-            call, block, first, staged, STAGE_PITCH, natural_base(upper ? bases[1] : bases[0]), upper ? sums[1] : sums[0]);
+        Base base = natural_base(call, upper ? origin[1] : origin[0], upper ? bases[1] : bases[0]);
+        end_rows(call, block, first, staged, STAGE_PITCH, base, upper ? sums[1] : sums[0]);
     }
 }
 
@@ -134,7 +136,7 @@ __device__ __forceinline__ void begin_stretch(
 // All tiles of a stretch, of which the first is here. False: a value that is not finite was met where a row may not see it.
 __device__ __forceinline__ bool attend_stretch(
     const Call& call, const Course& course, const Stretch& stretch, Shared& shared, Streams& streams,
-    const Operands& operands, Rows& rows, float c, int group) {
+    const Operands& operands, Rows& rows, Totals& totals, Origins<ROWS>& origins, float c, int group) {
     int after = stretch.tiles - 1;
     if (GROUPS == 2 && group == 1) leave(group);
     enter(group);
@@ -150,7 +152,7 @@ __device__ __forceinline__ bool attend_stretch(
             if (irregular(shared.values[0] + value_here / 2)) return false;
             hide(scores, call, course.block.row, token_of(call, course.stretch, after), course.stretch.count);
         }
-        soften(scores, rows, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
+        soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
         if (after == 0) break;
         --after;
@@ -215,6 +217,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     const float c = float(call.scale * LOG2E);
     Streams streams(shared);
     Totals totals;
+    Origins<ROWS> origins;
     Rows rows;
     rows.clear();
     for (bool first = true; !course.last; first = false) {
@@ -225,10 +228,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             __syncthreads();
             if (threadIdx.x == 0) course = now;
             begin_stretch(call, now.block, stretch, shared, streams);
-            if (!attend_stretch(call, course, stretch, shared, streams, operands, rows, c, group))
+            if (!attend_stretch(call, course, stretch, shared, streams, operands, rows, totals, origins, c, group))
                 return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, course.block, view);
         } while (!course.over);
         close_span(rows, totals, first, course.last);
     }
-    end_block(rows, call, course.block, reinterpret_cast<float*>(shared.keys));
+    end_block(rows, origins, call, course.block, reinterpret_cast<float*>(shared.keys));
 }

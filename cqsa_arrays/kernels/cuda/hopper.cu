@@ -82,7 +82,8 @@ __device__ __forceinline__ void leave(const unsigned long long (&empty)[STAGES],
 // The tiles of one span, the first of which is here; the ring stands behind the last one then. Whether no keys come after
 // it. `irregular`, of one lane of a warp: a weight of 0 does not keep a value of these tiles from a row.
 __device__ __forceinline__ bool attend_span(
-    Rows& rows, const Call& call, const Shared& shared, Ring& ring, int group, float c, int& irregular) {
+    Rows& rows, Totals& totals, Origins<ROWS>& origins, const Call& call, const Shared& shared, Ring& ring, int group,
+    float c, int& irregular) {
     const uint32 queries = shared_address(shared.queries[0][group * 64]);
     const uint32 keys = shared_address(shared.keys), values = shared_address(shared.values);
     Scores scores;
@@ -95,7 +96,7 @@ __device__ __forceinline__ bool attend_span(
     int flags = tile_at(shared, ring).flags;
     finish_scores(scores, call, shared, ring, flags);
     leave(shared.key_empty, ring);
-    soften(scores, rows, c, [](const float(&)[ROWS]) {});  // nothing is accumulated yet
+    soften(scores, rows, totals, origins, c, [](const float(&)[ROWS]) {});  // nothing is accumulated yet
     pack(weights, scores);
     while (!(flags & ENDS_SPAN)) {
         const Ring next = ring.next();
@@ -112,7 +113,7 @@ __device__ __forceinline__ bool attend_span(
         leave(shared.key_empty, next);
         bool grew = false;
         float alpha[ROWS];
-        soften(scores, rows, c, [&](const float(&by)[ROWS]) {
+        soften(scores, rows, totals, origins, c, [&](const float(&by)[ROWS]) {
             grew = true;
             for (int i = 0; i < ROWS; ++i) alpha[i] = by[i];
         });
@@ -134,14 +135,14 @@ __device__ __forceinline__ bool attend_span(
 }
 
 // Merge the rows into the state, or finish them: every quad of lanes its two rows, 32 bytes of float32 at once.
-__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block) {
+__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block) {
     const int lane = threadIdx.x % 32;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block.row + row_of(threadIdx.x, i);
         bool exists = row < call.query_tokens;
-        RowEnd end = end_of_row<float>(
-            call, block, row, natural_base(rows.base[i]), rows.sum[i], exists, exists && lane % 4 == 0);
+        Base base = natural_base(call, origins.at[i], rows.base[i]);
+        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && lane % 4 == 0);
         if (!exists) continue;
         end_elements<float, 2 * VALUE_TILES>(
             call, block, row, end, [&](int n) { return n / 2 * 8 + lane % 4 * 2 + n % 2; },
@@ -156,18 +157,19 @@ __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& v
     Ring ring = {0, 0};
     int irregular = 0;
     Totals totals;
+    Origins<ROWS> origins;
     Rows rows;
     rows.clear();
     if (group == GROUPS - 1) pass_turn(group);
     for (bool first = true, last = false; !last; first = false) {
         barrier_wait(barrier_of(shared.key_full, ring), ring.parity);
-        last = attend_span(rows, call, shared, ring, group, c, irregular);
+        last = attend_span(rows, totals, origins, call, shared, ring, group, c, irregular);
         close_span(rows, totals, first, last);
     }
     if (group == 0) take_turn(group);  // the last group's
     if (__shfl_sync(~0u, irregular, 0))
         return simple_rows_here<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, COMPUTING>(call, shared.block, view);
-    end_block(rows, call, shared.block);
+    end_block(rows, origins, call, shared.block);
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
@@ -180,7 +182,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         if (!computing) return;
         Rows rows;
         rows.clear();
-        return end_block(rows, call, block);
+        return end_block(rows, Origins<ROWS>(), call, block);
     }
     if (threadIdx.x == 0) shared.block = block, begin_barriers(shared);
     if (threadIdx.x < 128) {

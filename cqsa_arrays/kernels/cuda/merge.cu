@@ -58,7 +58,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
         sum = 0;
         for (int from = 0; from < WARPS; ++from) sum += sums[from][COLUMNS];
         if (begin == 0 && warp == 0) {
-            RowEnd found = end_of_row<REAL>(call, place, place.row, base, sum, true, lane == 0);
+            RowEnd found = end_of_row<REAL>(call, place, place.row, {base, 0}, sum, true, lane == 0);
             if (lane == 0) end = found;
         }
         __syncthreads();

@@ -220,7 +220,7 @@ __device__ __forceinline__ void end_block(const Rows& rows, const Call& call, co
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block.row + threadIdx.x % 32 + 32 * i;
         bool exists = row < call.query_tokens, none = rows.base[i] == LOWEST && rows.sum[i].high == 0;
-        double base = none ? negative_infinity(0.0) : call.scale * rows.base[i] + UNIT * LN2;
+        Base base = base_of(call.scale, rows.base[i], none ? negative_infinity(0.0) : UNIT * LN2);
         RowEnd end = end_of_row<REAL>(call, block, row, base, rows.sum[i].value(), exists, exists);
         if (!exists) continue;
 #pragma unroll

@@ -28,8 +28,6 @@ __device__ __forceinline__ float add(float a, float b) { return __fadd_rn(a, b);
 __device__ __forceinline__ double add(double a, double b) { return __dadd_rn(a, b); }
 __device__ __forceinline__ float subtract(float a, float b) { return __fsub_rn(a, b); }
 __device__ __forceinline__ double subtract(double a, double b) { return __dsub_rn(a, b); }
-__device__ __forceinline__ float multiply_by(float a, float b) { return __fmul_rn(a, b); }
-__device__ __forceinline__ double multiply_by(double a, double b) { return __dmul_rn(a, b); }
 __device__ __forceinline__ float divide(float a, float b) { return __fdiv_rn(a, b); }
 __device__ __forceinline__ double divide(double a, double b) { return __ddiv_rn(a, b); }
 __device__ __forceinline__ float root(float a) { return __fsqrt_rn(a); }

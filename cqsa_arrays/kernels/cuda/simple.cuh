@@ -61,7 +61,7 @@ __device__ void simple_keys(
     bool visible = lane < count && token >= seen.low && token < seen.high;
     REAL score = nothing;
     if (visible) {
-        score = simple_score<KIND, REAL>(call, piece, place, row, first + lane) * REAL(call.scale);
+        score = multiply_by(simple_score<KIND, REAL>(call, piece, place, row, first + lane), REAL(call.scale));
         score_pairs<REAL, 1, 1>(
             call, place, token, 1, REAL(1), [&](int) { return row - place.row; }, [](int) { return 0; },
             [&](int, int) -> REAL& { return score; });
@@ -110,7 +110,7 @@ __device__ __forceinline__ void simple_rows_here(const Call& call, Place block, 
                     simple_keys<KIND, REAL>(
                         call, call.pieces[at.piece], block, row, at.offset + part, min(at.count(call) - part, 32), begin,
                         state);
-            double base = double(state.m) - log(SIMPLE_UNIT);
+            Base base = base_of(1.0, state.m, -log(SIMPLE_UNIT));
             if (begin == 0) end = end_of_row<REAL>(call, block, row, base, state.l.value(), true, lane == 0);
             for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) {
                 int column = begin + lane + 32 * i;

@@ -63,12 +63,13 @@ static_assert(BLOCK_KEYS % 32 == 0 && HEAD_DIM % 32 == 0 && VALUE_DIM % 32 == 0,
 struct Rows {
     float base[ROWS];  // a whole power of 2 that no score so far is above
     float sum[ROWS];   // of this lane's weights, which are 2^(s c - base - SPAN_BITS)
+    bool shifted = true;  // see origin.cuh
     float4 acc[ROWS][COLUMN_WORDS];
 
     __device__ void clear() {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            base[i] = LOWEST, sum[i] = 0;
+            base[i] = NO_BASE, sum[i] = 0;
 #pragma unroll
             for (int n = 0; n < COLUMN_WORDS; ++n) acc[i][n] = {0, 0, 0, 0};
         }
@@ -145,30 +146,15 @@ __device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 blo
     }
 }
 
-// Bases of the warp's rows where a score exceeds them; sums and accumulators go over to them.
-__device__ __forceinline__ void raise_bases(Rows& rows, const Scores& scores, float c) {
-    float base[ROWS];
-    bool grew = false;
+// The largest score of each row in a tile.
+__device__ __forceinline__ void best_of_rows(float (&best)[ROWS], const Scores& scores) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        float best = scores.at[i][0];
+        best[i] = scores.at[i][0];
 #pragma unroll
-        for (int j = 1; j < KEYS; ++j) best = fmaxf(best, scores.at[i][j]);
+        for (int j = 1; j < KEYS; ++j) best[i] = fmaxf(best[i], scores.at[i][j]);
 #pragma unroll
-        for (int offset = 2; offset <= 8; offset *= 2) best = fmaxf(best, __shfl_xor_sync(~0u, best, offset));
-        base[i] = fmaxf(whole(best * c), rows.base[i]);
-        grew |= base[i] > rows.base[i];
-    }
-    if (!__any_sync(~0u, grew)) return;
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        float alpha = exp2_of(rows.base[i] - base[i]);
-        rows.base[i] = base[i], rows.sum[i] *= alpha;
-#pragma unroll
-        for (int n = 0; n < COLUMN_WORDS; ++n) {
-            float4& acc = rows.acc[i][n];
-            acc = {acc.x * alpha, acc.y * alpha, acc.z * alpha, acc.w * alpha};
-        }
+        for (int offset = 2; offset <= 8; offset *= 2) best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], offset));
     }
 }
 
@@ -223,7 +209,8 @@ __device__ __forceinline__ float& element_at(Rows& rows, int i, int n) {
 
 // Merge the rows into the state, or finish them. One lane ends a row. Bases, sums and then the accumulators, 32 columns at
 // a time, go through `weights`, the place of the warp's rows of P.
-__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block, float* weights) {
+__device__ __forceinline__ void end_block(
+    Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, float* weights) {
     int lane = threadIdx.x % 32;
     int64 first = block.row + threadIdx.x / 32 * WARP_ROWS;
 #pragma unroll
@@ -231,12 +218,13 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
 #pragma unroll
         for (int offset = 2; offset <= 8; offset *= 2) rows.sum[i] += __shfl_xor_sync(~0u, rows.sum[i], offset);
         float* row = weights + (row_lane() + 4 * i) * WEIGHT_PITCH;
-        if (key_lane() == 0) row[32] = rows.base[i], row[33] = rows.sum[i];
+        if (key_lane() == 0) row[32] = rows.base[i], row[33] = rows.sum[i], row[34] = origins.at[i];
     }
     __syncwarp();
     const float* found = weights + min(lane, WARP_ROWS - 1) * WEIGHT_PITCH + 32;
     bool exists = lane < WARP_ROWS && first + lane < call.query_tokens;
-    RowEnd end = end_of_row<float>(call, block, first + lane, natural_base(found[0]), found[1], exists, exists);
+    Base base = natural_base(call, found[2], found[0], SPAN_BITS);
+    RowEnd end = end_of_row<float>(call, block, first + lane, base, found[1], exists, exists);
     int exist = int(most(0, least(call.query_tokens - first, WARP_ROWS)));
 #pragma unroll
     for (int n = 0; n < COLUMN_WORDS; ++n) {
@@ -302,6 +290,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     const float c = float(call.scale * LOG2E);
     constexpr int COLUMNS = 4 * COLUMN_WORDS;
     Totals<ROWS, COLUMNS> totals;
+    Origins<ROWS> origins;
     Rows rows;
     rows.clear();
     auto element = [&](int i, int n) -> float& { return element_at(rows, i, n); };
@@ -311,7 +300,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             score_tile(scores, call, queries, keys);
             if (SCORED) score(scores, call, block, walk.token(call));
             if (!walk.full(call, view)) hide(scores, call, block.row, walk.token(call), walk.count(call));
-            raise_bases(rows, scores, c);
+            float best[ROWS];
+            best_of_rows(best, scores);
+            raise_bases<KEYS>(
+                rows, totals, origins, best, c, 1.0f, [&](int i, int j) -> float& { return scores.at[i][j]; }, element);
             weigh(rows, scores, weights, c);
             copies_arrived();
             __syncthreads();
@@ -330,5 +322,5 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             join_totals(totals, rows.base, rows.sum, element);
         }
     }
-    end_block(rows, call, block, shared.weights + threadIdx.x / 32 * WARP_ROWS * WEIGHT_PITCH);
+    end_block(rows, origins, call, block, shared.weights + threadIdx.x / 32 * WARP_ROWS * WEIGHT_PITCH);
 }

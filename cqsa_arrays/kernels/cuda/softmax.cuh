@@ -19,6 +19,7 @@
 // rows of a warp are behind those of the warp before.
 #pragma once
 #include "fragment.cuh"
+#include "origin.cuh"
 #include "score.cuh"
 #include "state.cuh"
 
@@ -27,23 +28,32 @@ constexpr bool FALLS = ELEMENT == FLOAT16;
 constexpr float TOP = FALLS ? 12 : -24, MOST = FALLS ? 15.99f : -16, LEAST = -5, MOST_FALL = 64;
 // Of the weights of one span, or of several: 2^15 keys.
 constexpr float LARGEST_SUM = FALLS ? 0x1p31f : 0x1p-1f;
-constexpr float LOWEST = -3.402823466e38f;
 
 // What a thread keeps of its rows: row i of ROWS is row  warp * WARP_ROWS + 16 (i / 2) + 8 (i % 2) + lane / 4.
 struct Rows {
-    float base[ROWS];     // what is subtracted from the row's scores, in powers of 2; LOWEST before any key was seen
+    float base[ROWS];     // what is subtracted from the row's scores, in powers of 2; NO_BASE before any key was seen
     float highest[ROWS];  // that base has been
     float sum[ROWS];      // of this lane's weights
     float acc[ROW_TILES][VALUE_TILES][4];
+    bool shifted = true;  // see origin.cuh
 
     __device__ void clear() {
 #pragma unroll
-        for (int i = 0; i < ROWS; ++i) base[i] = highest[i] = LOWEST, sum[i] = 0;
+        for (int i = 0; i < ROWS; ++i) base[i] = highest[i] = NO_BASE, sum[i] = 0;
 #pragma unroll
         for (int t = 0; t < ROW_TILES; ++t)
             for (int n = 0; n < VALUE_TILES; ++n)
                 for (int e = 0; e < 4; ++e) acc[t][n][e] = 0;
     }
+};
+
+// What the spans of a launch have come to so far, from zero. It lies in local memory, of which the driver keeps some for
+// every thread that can be resident anyway, and is touched once a span: it takes neither registers nor memory of the plan.
+struct Totals {
+    float base[ROWS], sum[ROWS], acc[ROW_TILES * VALUE_TILES * 4];
+
+    // Who gives its address away keeps it in memory.
+    __device__ __forceinline__ Totals() : base{} { asm volatile("" ::"l"(this) : "memory"); }
 };
 
 struct Scores {
@@ -136,15 +146,19 @@ __device__ __forceinline__ bool may_be_outside(const Rows& rows, const float (&b
     return found;
 }
 
+// The origin of row i has risen by `rise`.
+__device__ __forceinline__ void lower_bases(Rows& rows, Totals& totals, int i, float rise, float c) {
+    rows.base[i] = lowered(rows.base[i], rise, c), rows.highest[i] = lowered(rows.highest[i], rise, c);
+    totals.base[i] = lowered(totals.base[i], rise, c);
+}
+
 // New bases where they are wanted; sums go over to them by `alpha`, and accumulators have to. The product is rounded once,
 // so that the largest score has the weight 2^TOP.
-__device__ __forceinline__ void rebase(Rows& rows, float (&best)[ROWS], float (&alpha)[ROWS], float c) {
+__device__ __forceinline__ void rebase(Rows& rows, const float (&best)[ROWS], float (&alpha)[ROWS], float c) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 1));
-        best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 2));
         float peak = __fmul_rn(best[i], c), base = rows.base[i];
-        if (outside(peak - base) && peak >= LOWEST) base = peak - TOP;
+        if (outside(peak - base) && peak >= NO_BASE) base = peak - TOP;
         if (FALLS) base = fmaxf(base, rows.highest[i] - MOST_FALL), rows.highest[i] = fmaxf(rows.highest[i], base);
         alpha[i] = exp2_of(rows.base[i] - base);
         rows.sum[i] *= alpha[i], rows.base[i] = base;
@@ -163,10 +177,20 @@ __device__ __forceinline__ void rescale(Rows& rows, const float (&alpha)[ROWS]) 
 // `rescale_by(alpha)` is called, after which the accumulators are to be, or will be, rescaled. Weights are summed tile by
 // tile, so that a long sum has few terms.
 template <typename RescaleBy>
-__device__ __forceinline__ void soften(Scores& scores, Rows& rows, float c, RescaleBy rescale_by) {
+__device__ __forceinline__ void soften(
+    Scores& scores, Rows& rows, Totals& totals, Origins<ROWS>& origins, float c, RescaleBy rescale_by) {
     float best[ROWS], sum[ROWS];
     best_of_scores(best, scores);
-    if (__builtin_expect(__any_sync(~0u, may_be_outside(rows, best, c)), 0)) {
+    if (__builtin_expect(__any_sync(~0u, may_be_outside(rows, best, c) | rows.shifted), 0)) {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 1));
+            best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 2));
+        }
+        subtract_origins<2 * SCORE_TILES>(
+            origins, rows.shifted, best, c, 1.0f,
+            [&](int i, int n) -> float& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; },
+            [&](int i, float rise) { lower_bases(rows, totals, i, rise, c); });
         float alpha[ROWS];
         rebase(rows, best, alpha, c);
         rescale_by(alpha);
@@ -192,21 +216,12 @@ __device__ __forceinline__ void pack(Weights& weights, const Scores& scores) {
                 packed(scores.at[i / 2][n][i % 2 * 2], scores.at[i / 2][n][i % 2 * 2 + 1]);
 }
 
-// What the spans of a launch have come to so far, from zero. It lies in local memory, of which the driver keeps some for
-// every thread that can be resident anyway, and is touched once a span: it takes neither registers nor memory of the plan.
-struct Totals {
-    float base[ROWS], sum[ROWS], acc[ROW_TILES * VALUE_TILES * 4];
-
-    // Who gives its address away keeps it in memory.
-    __device__ __forceinline__ Totals() { asm volatile("" ::"l"(this) : "memory"); }
-};
-
 // Row i of `rows` goes on with what `totals` have of it.
 __device__ __forceinline__ void join_row(Rows& rows, const Totals& totals, int i) {
     float base = fmaxf(rows.base[i], totals.base[i]);
     float fresh = exp2_of(rows.base[i] - base), old = exp2_of(totals.base[i] - base);
     float sum = fmaf(rows.sum[i], fresh, totals.sum[i] * old);
-    // The base that is reached may be off by rounding, from 2^24 on by all: the factor goes by what it is.
+    // The base that is reached may be off by rounding: the factor goes by what it is.
     float higher = sum > LARGEST_SUM ? base + 1 : base, alpha = exp2_of(base - higher);
     fresh *= alpha, old *= alpha;
     rows.base[i] = higher, rows.sum[i] = sum * alpha;
@@ -236,9 +251,4 @@ __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool firs
         if (!last) keep_row(totals, rows, i);
     }
     if (!last) rows.clear();
-}
-
-// The base of a row's state, from that of its weights.
-__device__ __forceinline__ double natural_base(float base) {
-    return base == LOWEST ? negative_infinity(0.0) : double(base) * LN2;
 }

@@ -30,6 +30,7 @@
 // meanwhile. Vectors that are not aligned are copied by other threads: one barrier more.
 //
 // Infinities and NaN have no parts. A block that meets one, or a magnitude from 2^63 on, leaves its keys to `simple_rows`. So what is multiplied here is finite, and an unseen key of weight 0 adds nothing.
+// So does a block in which an outlier takes the digits of other queries or keys (`loses_vectors`).
 //
 // Sources: Ootomo and Yokota, "Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical
 // peak performance", arXiv 2203.03341; Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA,
@@ -50,11 +51,12 @@ static_assert(WARPS % TURNS == 0, "equal turns");
 struct Rows {
     float base[ROWS];  // a whole power of 2 that no score so far is above
     float sum[ROWS];   // of this lane's weights, which are 2^(s c - base - SPAN_BITS)
+    bool shifted = true;  // see origin.cuh
     float acc[ROW_TILES][VALUE_TILES][4];
 
     __device__ __forceinline__ void clear() {
 #pragma unroll
-        for (int i = 0; i < ROWS; ++i) base[i] = LOWEST, sum[i] = 0;
+        for (int i = 0; i < ROWS; ++i) base[i] = NO_BASE, sum[i] = 0;
 #pragma unroll
         for (int t = 0; t < ROW_TILES; ++t)
 #pragma unroll
@@ -134,33 +136,19 @@ __device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 blo
     }
 }
 
-// Bases of a tile, its largest scores rounded up; those of the rows follow where they are exceeded, and sums and
-// accumulators go over to them. `unit` is what scores are multiples of, in powers of 2.
-__device__ __forceinline__ void raise_bases(float (&tile)[ROWS], Rows& rows, const Scores& scores, float unit) {
-    bool grew = false;
+// The largest score of each row in a tile.
+__device__ __forceinline__ void best_of_rows(float (&best)[ROWS], const Scores& scores) {
 #pragma unroll
     for (int n = 0; n < SCORE_TILES; ++n)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             float larger = fmaxf(scores.at[i / 2][n][i % 2 * 2], scores.at[i / 2][n][i % 2 * 2 + 1]);
-            tile[i] = n == 0 ? larger : fmaxf(tile[i], larger);
+            best[i] = n == 0 ? larger : fmaxf(best[i], larger);
         }
 #pragma unroll
-    for (int i = 0; i < ROWS; ++i) tile[i] = fmaxf(tile[i], __shfl_xor_sync(~0u, tile[i], 1));
+    for (int i = 0; i < ROWS; ++i) best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 1));
 #pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        tile[i] = whole(fmaxf(tile[i], __shfl_xor_sync(~0u, tile[i], 2)) * unit);
-        grew |= tile[i] > rows.base[i];
-    }
-    if (!__any_sync(~0u, grew)) return;
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        float base = fmaxf(tile[i], rows.base[i]), alpha = exp2_of(rows.base[i] - base);
-        rows.sum[i] *= alpha, rows.base[i] = base;
-#pragma unroll
-        for (int n = 0; n < VALUE_TILES; ++n)
-            for (int e = 0; e < 2; ++e) rows.acc[i / 2][n][i % 2 * 2 + e] *= alpha;
-    }
+    for (int i = 0; i < ROWS; ++i) best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 2));
 }
 
 // Weights of a tile, 2^(s c - tile + TOP), split. Whether some are so small beside the others that they lost digits, or
@@ -248,15 +236,16 @@ __device__ __forceinline__ void add_values(
     }
 }
 
-// One tile whose parts are there: scores become weights, weights and values join the rows. `unit`: see `raise_bases`.
+// One tile whose parts are there: scores become weights, weights and values join the rows. `unit` is what scores are
+// multiples of, in powers of 2. The bases of the tile are its `best` scores, rounded up.
 __device__ __forceinline__ void attend_tile(
-    Rows& rows, const Scores& scores, uint32 values, float unit, int value_scale) {
+    Rows& rows, const Scores& scores, const float (&best)[ROWS], uint32 values, float unit, int value_scale) {
     float tile[ROWS], factor[ROWS], late[ROWS];
-    raise_bases(tile, rows, scores, unit);
     const float back = power_of_two(-value_scale);
     const bool far = value_scale > EARLY_SCALE;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
+        tile[i] = whole(best[i] * unit);
         factor[i] = exp2_of(tile[i] - rows.base[i] - (TOP + SPAN_BITS));
         late[i] = far ? factor[i] : factor[i] * back;
     }
@@ -284,7 +273,8 @@ __device__ __forceinline__ void join_lanes(Rows& rows) {
 }
 
 // Merge the rows into the state, or finish them. Rows are staged at `stage`.
-__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block, float* stage) {
+__device__ __forceinline__ void end_block(
+    Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, float* stage) {
     join_lanes(rows);
     int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
     float* staged = stage + warp / TURNS * 16 * STAGE_PITCH;
@@ -300,16 +290,16 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
                     staged[(lane / 4 + e / 2 * 8) * STAGE_PITCH + n * 8 + lane % 4 * 2 + e % 2] = rows.acc[t][n][e];
             // Row r of the tile is with the four lanes from 4 (r % 8) on: rows 0-7 as 2 t, rows 8-15 as 2 t + 1.
             int holder = lane % 8 * 4;
-            float sums[2], bases[2];
+            float sums[2], bases[2], origin[2];
             for (int half = 0; half < 2; ++half) {
                 sums[half] = __shfl_sync(~0u, rows.sum[2 * t + half], holder);
                 bases[half] = __shfl_sync(~0u, rows.base[2 * t + half], holder);
+                origin[half] = __shfl_sync(~0u, origins.at[2 * t + half], holder);
             }
             bool upper = lane / 8 % 2;
             int64 first = block.row + (warp * ROW_TILES + t) * 16;
-            end_rows(
-                call, block, first, staged, STAGE_PITCH, natural_base(upper ? bases[1] : bases[0]),
-                upper ? sums[1] : sums[0]);
+            Base base = natural_base(call, upper ? origin[1] : origin[0], upper ? bases[1] : bases[0], SPAN_BITS);
+            end_rows(call, block, first, staged, STAGE_PITCH, base, upper ? sums[1] : sums[0]);
         }
     }
 }
@@ -334,11 +324,13 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
 
     const float c = float(call.scale * LOG2E);
     Totals<ROWS, 2 * VALUE_TILES> totals;
+    Origins<ROWS> origins;
     Rows rows;
     rows.clear();
     auto element = [&](int i, int n) -> float& { return element_at(rows, i, n); };
     int span_keys = 0;
     bool first = true;  // span
+    bool queries_checked = false;
     while (walk.more(call)) {
         bool full = walk.full(call, view);
         int64 token = walk.token(call);
@@ -347,9 +339,12 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (!call.aligned) __syncthreads();  // other threads have copied it
         uint32 key = largest_of<BLOCK_KEYS * HEAD_DIM>(shared.raw_keys);
         Largest found = largest_of_block(largest, key, largest_of<BLOCK_KEYS * VALUE_DIM>(shared.raw_values));
-        if (max(found.a, found.b) >= TOO_LARGE || query_scale == NO_SCALE)
-            return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         int key_scale = scale_of(found.a, 126 - query_scale), value_scale = scale_of(found.b, 126);
+        bool unfit = max(found.a, found.b) >= TOO_LARGE || query_scale == NO_SCALE;
+        const float step = c * power_of_two(-query_scale - key_scale);
+        if (__builtin_expect(!unfit && step > MAX_STEP, 0))
+            unfit = loses_vectors(call, block, shared, query_scale, key_scale, queries_checked) || step > MAX_FLOAT;
+        if (unfit) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         split_rows<BLOCK_KEYS * HEAD_DIM, HEAD_DIM>(shared.keys, shared.raw_keys, power_of_two(key_scale));
         split_rows<BLOCK_KEYS * VALUE_DIM, VALUE_DIM>(shared.values, shared.raw_values, power_of_two(value_scale));
         __syncthreads();
@@ -362,10 +357,15 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         float unit = power_of_two(-query_scale - key_scale);
         if (SCORED) score(scores, call, block, token, unit), unit = 1;
         if (!full) hide(scores, call, block.row, token, count);
-        attend_tile(rows, scores, values, c * unit, value_scale);
+        float best[ROWS];
+        best_of_rows(best, scores);
+        raise_bases<2 * SCORE_TILES>(
+            rows, totals, origins, best, c, unit,
+            [&](int i, int n) -> float& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; }, element);
+        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_scale);
         if (!last && span_keys >= call.span_keys)
             close_span<QUAD>(totals, rows.base, rows.sum, element, first), first = false, span_keys = 0;
     }
     if (!first) join_totals(totals, rows.base, rows.sum, element);
-    end_block(rows, call, block, reinterpret_cast<float*>(shared.keys.high));
+    end_block(rows, origins, call, block, reinterpret_cast<float*>(shared.keys.high));
 }

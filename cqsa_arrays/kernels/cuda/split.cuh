@@ -140,6 +140,38 @@ __device__ __noinline__ int split_queries(const Call& call, const Place& block, 
     return seen >= TOO_LARGE ? NO_SCALE : scale;
 }
 
+// Parts have steps of 2^-24 and sizes up to 2^15, so a term of a product may be off by 2^-10, however small it is. That
+// shows in weights only where a product of 1 adds more than this to their exponent: from scale |q| |k| of about 2^18 on.
+constexpr float MAX_STEP = 0x1p-10f;
+
+// Whether one of the warp's share of `count` vectors is not 0, but keeps fewer than 20 bits when it is scaled and split.
+__device__ __forceinline__ bool has_faint_vector(const float* vectors, int64 stride, int count, int columns, int scale) {
+    bool faint = false;
+#pragma unroll 1
+    for (int first = 0; first < count; first += WARPS) {  // uniform bounds keep reconvergence out of the kernel's loop
+        const int row = min(first + int(threadIdx.x / 32), count - 1);
+        uint32 largest = 0;
+#pragma unroll
+        for (int begin = 0; begin < HEAD_DIM; begin += 32)
+            largest = larger_of(largest, vectors[row * stride + min(begin + int(threadIdx.x % 32), columns - 1)]);
+        largest = __reduce_max_sync(~0u, largest);
+        faint |= largest != 0 && __uint_as_float(largest) * power_of_two(scale) < 0x1p-5f;
+    }
+    return faint;
+}
+
+// Whether the raw keys have such a vector, or the block's queries, which are looked at once; a barrier.
+__device__ __forceinline__ bool loses_vectors(
+    const Call& call, const Place& block, const Shared& shared, int query_scale, int key_scale, bool& queries_checked) {
+    bool faint = has_faint_vector(shared.raw_keys, HEAD_DIM, BLOCK_KEYS, HEAD_DIM, key_scale);
+    if (!queries_checked)
+        faint |= has_faint_vector(
+            static_cast<const float*>(call.queries) + element_of(call.query_strides, block, block.row),
+            call.query_strides.token, int(least(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim, query_scale);
+    queries_checked = true;
+    return __syncthreads_or(faint);
+}
+
 // Ask for the current tile of `walk`.
 __device__ __forceinline__ void fetch(Shared& shared, const Call& call, const Place& block, const Walk<BLOCK_KEYS>& walk) {
     const Piece& piece = call.pieces[walk.piece];

@@ -71,11 +71,12 @@ struct Notes {
 struct Rows {
     float base[ROWS];  // a whole power of 2 that no score so far is above
     float sum[ROWS];   // of this lane's weights, which are 2^(s c - base - SPAN_BITS)
+    bool shifted = true;  // see origin.cuh
     float acc[ROW_TILES][VALUE_TILES][4];
 
     __device__ __forceinline__ void clear() {
 #pragma unroll
-        for (int i = 0; i < ROWS; ++i) base[i] = LOWEST, sum[i] = 0;
+        for (int i = 0; i < ROWS; ++i) base[i] = NO_BASE, sum[i] = 0;
 #pragma unroll
         for (int t = 0; t < ROW_TILES; ++t)
 #pragma unroll
@@ -214,29 +215,16 @@ __device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 blo
     }
 }
 
-// Bases of the warp's rows where a score exceeds them; sums and accumulators go over to them.
-__device__ __forceinline__ void raise_bases(Rows& rows, const Scores& scores, float c) {
-    float base[ROWS];
-    bool grew = false;
+// The largest score of each row in a tile.
+__device__ __forceinline__ void best_of_rows(float (&best)[ROWS], const Scores& scores) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        float best = negative_infinity(0.0f);
+        best[i] = negative_infinity(0.0f);
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n)
-            best = fmaxf(best, fmaxf(scores.at[i / 2][n][i % 2 * 2], scores.at[i / 2][n][i % 2 * 2 + 1]));
-        best = fmaxf(best, __shfl_xor_sync(~0u, best, 1));
-        best = fmaxf(best, __shfl_xor_sync(~0u, best, 2));
-        base[i] = fmaxf(whole(best * c), rows.base[i]);
-        grew |= base[i] > rows.base[i];
-    }
-    if (!__any_sync(~0u, grew)) return;
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        float alpha = exp2_of(rows.base[i] - base[i]);
-        rows.base[i] = base[i], rows.sum[i] *= alpha;
-#pragma unroll
-        for (int n = 0; n < VALUE_TILES; ++n)
-            for (int e = 0; e < 2; ++e) rows.acc[i / 2][n][i % 2 * 2 + e] *= alpha;
+            best[i] = fmaxf(best[i], fmaxf(scores.at[i / 2][n][i % 2 * 2], scores.at[i / 2][n][i % 2 * 2 + 1]));
+        best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 1));
+        best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 2));
     }
 }
 
@@ -303,14 +291,14 @@ __device__ __forceinline__ void join_lanes(Rows& rows) {
 }
 
 // Merge the rows into the state, or finish them.
-__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block) {
+__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block) {
     join_lanes(rows);
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block.row + row_of(i);
         bool exists = row < call.query_tokens;
-        RowEnd end = end_of_row<float>(
-            call, block, row, natural_base(rows.base[i]), rows.sum[i], exists, exists && threadIdx.x % 4 == 0);
+        Base base = natural_base(call, origins.at[i], rows.base[i], SPAN_BITS);
+        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && threadIdx.x % 4 == 0);
         if (!exists) continue;
         end_elements<float, 2 * VALUE_TILES>(
             call, block, row, end, [&](int n) { return column_of(n / 2, n % 2); },
@@ -356,6 +344,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     const float c = float(call.scale * LOG2E);
     constexpr int COLUMNS = 2 * VALUE_TILES;
     Totals<ROWS, COLUMNS> totals;
+    Origins<ROWS> origins;
     Rows rows;
     rows.clear();
     auto element = [&](int i, int n) -> float& { return element_at(rows, i, n); };
@@ -370,7 +359,11 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             score_tile(scores, call.head_dim, queries, shared.keys[stage] + g * KEY_PITCH + 4 * t);
             if (SCORED) score(scores, call, notes.block, notes.tiles[stage].first);
             if (!notes.tiles[stage].full) hide(scores, call, notes.block.row, notes.tiles[stage]);
-            raise_bases(rows, scores, c);
+            float best[ROWS];
+            best_of_rows(best, scores);
+            raise_bases<2 * SCORE_TILES>(
+                rows, totals, origins, best, c, 1.0f,
+                [&](int i, int n) -> float& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; }, element);
             weigh(scores, rows, c);
             add_values(rows, scores, call.value_dim, shared.values[stage] + 2 * t * VALUE_PITCH + 4 * g);
             copies_arrived();
@@ -385,5 +378,5 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         }
         span = tile;
     }
-    end_block(rows, call, notes.block);
+    end_block(rows, origins, call, notes.block);
 }

@@ -15,6 +15,23 @@ __device__ __forceinline__ float exp_of(float x) { return expf(x); }
 __device__ __forceinline__ double exp_of(double x) { return exp(x); }
 __device__ __forceinline__ float log_of(float x) { return logf(x); }
 __device__ __forceinline__ double log_of(double x) { return log(x); }
+// A rounded product: neither compiler nor assembler fuses it with a sum.
+__device__ __forceinline__ float multiply_by(float a, float b) { return __fmul_rn(a, b); }
+__device__ __forceinline__ double multiply_by(double a, double b) { return __dmul_rn(a, b); }
+
+// What was subtracted from a row's scores, in natural units: high + low. A large score would absorb a small term, and m
+// could not hold their sum, so there `high` is the score as the state's type has it. Elsewhere `low` is 0.
+struct Base {
+    double high, low;
+};
+
+// The base  scale * product + offset.
+template <typename REAL>
+__device__ __forceinline__ Base base_of(double scale, REAL product, double offset) {
+    REAL score = multiply_by(product, REAL(scale));
+    if (fabs(score) >= REAL(0x1p14) && isfinite(offset)) return {score, offset};
+    return {fma(scale, double(product), offset), 0};
+}
 
 struct RowEnd {
     double old, fresh;    // factors; where the row is finished, 1 / l is contained in them
@@ -38,17 +55,18 @@ __device__ __forceinline__ void finish_row(const Call& call, const Place& place,
 // threads of the warp must call; threads whose row does not exist pass exists = false.
 template <typename REAL>
 __device__ RowEnd end_of_row(
-    const Call& call, const Place& place, int64 row, double base, double sum, bool exists, bool writer) {
+    const Call& call, const Place& place, int64 row, Base base, double sum, bool exists, bool writer) {
     const double nothing = negative_infinity(0.0);
     double m_old = nothing, l_old = 0;
     int64 at = state_element_of(call, call.stat_strides, place, row);
     if (call.m && exists && !call.fresh) m_old = static_cast<REAL*>(call.m)[at], l_old = static_cast<REAL*>(call.l)[at];
     __syncwarp();  // all threads of the row have read m and l before its writer changes them
-    RowEnd end = {1, 1, !(m_old == nothing && l_old == 0), !(base == nothing && sum == 0), false};
-    double top = base, l = sum;
-    if (end.has_old) {
-        top = end.has_fresh && base > m_old ? base : m_old;
-        end.old = exp(m_old - top), end.fresh = exp(base - top);
+    if (base.high == nothing && sum > 0) sum = 0;  // finite products whose scaled scores are -inf
+    RowEnd end = {1, 1, !(m_old == nothing && l_old == 0), !(base.high == nothing && sum == 0), false};
+    double top = base.high, l = sum;
+    if (end.has_old || (end.has_fresh && (base.low != 0 || top == -nothing))) {
+        top = end.has_fresh && base.high > m_old ? base.high : m_old;
+        end.old = exp(m_old - top), end.fresh = exp(base.high - top + base.low);
         l = l_old * end.old + (end.has_fresh ? sum * end.fresh : 0);
     }
     if (call.out) {

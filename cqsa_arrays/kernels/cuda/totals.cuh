@@ -2,16 +2,15 @@
 // loss: what rounding takes from a total stays in the registers and joins it at the next span's end, so that the error
 // does not grow with the number of spans.
 //
-// Bases of weights are whole powers of 2, so that moving one costs no rounding. They are kept as float32; LOWEST before any
-// key was seen.
+// Bases of weights are whole powers of 2, so that moving one costs no rounding. They are kept as float32; NO_BASE before any
+// key was seen. Only a rise of the origin (origin.cuh) may leave a fraction, beside scores that are rounded by far more.
 //
 // Source: Dekker, "A floating-point technique for extending the available precision", Numer. Math. 18 (1971), the sum of
 // two numbers by three additions.
 #pragma once
 #include "fragment.cuh"
-#include "state.cuh"
+#include "origin.cuh"
 
-constexpr float LOWEST = -3.402823466e38f;
 // Weights are at most 2^-SPAN_BITS, so that a span's sum of them is at most 1/4, and sums of values smaller than these. The
 // totals stay so because bases rise where a lane's part of the sum, an eighth or a quarter, exceeds MOST_SUM.
 #ifndef BOUNDED_VALUES
@@ -22,8 +21,8 @@ constexpr int SPAN_BITS = 0;
 constexpr float MOST_SUM = 1 << 30;
 #endif
 
-// The least whole number from `x` on; LOWEST for -inf.
-__device__ __forceinline__ float whole(float x) { return fmaxf(ceilf(x), LOWEST); }
+// The least whole number from `x` on, at least NO_BASE.
+__device__ __forceinline__ float whole(float x) { return fmaxf(ceilf(x), NO_BASE); }
 
 // Bits in which the numbers of lanes that share a row differ, where products are those of mma.
 constexpr int QUAD = 0b00011;
@@ -39,8 +38,34 @@ struct alignas(16) Totals {
     static_assert(COLUMNS % BATCH == 0, "whole batches");
 
     // Who gives its address away keeps it in memory.
-    __device__ __forceinline__ Totals() { asm volatile("" ::"l"(this) : "memory"); }
+    __device__ __forceinline__ Totals() : base{} { asm volatile("" ::"l"(this) : "memory"); }
 };
+
+// The factor that turns multiples of `unit` into powers of 2. It is never flushed to 0, which would make NaN of hidden keys.
+__device__ __forceinline__ float exponent_factor(float c, float unit) { return fmaxf(c * unit, 0x1p-126f); }
+
+// Raises the bases of the warp's rows where a tile exceeds them; sums and accumulators `acc(i, n)` go over to them. The
+// scores `at(i, n)` and `best`, the largest of each row, are multiples of `unit`; afterwards they count from the origins.
+template <int KEYS, typename Rows, int ROWS, int COLUMNS, typename At, typename Acc>
+__device__ __forceinline__ void raise_bases(
+    Rows& rows, Totals<ROWS, COLUMNS>& totals, Origins<ROWS>& origins, float (&best)[ROWS], float c, float unit, At at,
+    Acc acc) {
+    const float factor = exponent_factor(c, unit);
+    bool grew = rows.shifted;
+#pragma unroll
+    for (int i = 0; i < ROWS; ++i) grew |= best[i] * factor > rows.base[i];
+    if (!__any_sync(~0u, grew)) return;
+    subtract_origins<KEYS>(origins, rows.shifted, best, c, unit, at, [&](int i, float rise) {
+        rows.base[i] = lowered(rows.base[i], rise, c), totals.base[i] = lowered(totals.base[i], rise, c);
+    });
+#pragma unroll
+    for (int i = 0; i < ROWS; ++i) {
+        float base = fmaxf(whole(best[i] * factor), rows.base[i]), alpha = exp2_of(rows.base[i] - base);
+        rows.base[i] = base, rows.sum[i] *= alpha;
+#pragma unroll
+        for (int n = 0; n < COLUMNS; ++n) acc(i, n) *= alpha;
+    }
+}
 
 // total = old * total + x, of which `x` keeps what is rounded off; `old` is a power of 2. Where x is the larger one, as few
 // are, its last bit may be lost.
@@ -82,7 +107,7 @@ __device__ __forceinline__ void close_span(
 #pragma unroll
         for (int bit = 1; bit < 32; bit *= 2)
             if (ROW_LANES & bit) largest = fmaxf(largest, __shfl_xor_sync(~0u, largest, bit));
-        float higher = largest > MOST_SUM ? base[i] + 1 : base[i];  // the same from 2^24 on
+        float higher = largest > MOST_SUM ? base[i] + 1 : base[i];
         float alpha = exp2_of(base[i] - higher);
         base[i] = higher, sum[i] *= alpha;
 #pragma unroll
@@ -114,9 +139,4 @@ __device__ __forceinline__ bool irregular(const float (&sum)[ROWS], At at) {
         for (int n = 0; n < COLUMNS; ++n) zero = fmaf(at(i, n), 0.0f, zero);
     }
     return __syncthreads_or(zero != zero);
-}
-
-// The base of a row's state, from that of its weights.
-__device__ __forceinline__ double natural_base(float base) {
-    return base == LOWEST ? negative_infinity(0.0) : (double(base) + SPAN_BITS) * LN2;
 }

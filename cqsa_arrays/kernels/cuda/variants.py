@@ -23,6 +23,8 @@ PADDED = (32, 64, 96, 128, 192, 256)
 LONG = (384, 512, 768, 1024)
 # The longest vectors of the kernel ``ROWS``, which registers hold.
 LONGEST_ROW = {"float16": 32, "bfloat16": 32, "float32": 32, "float64": 16}
+# The fast kernels hide a key by a product of -inf, which a scale that is negative or flushed to 0 would not keep.
+MIN_SCALE = 2.0**-120
 MIN_CAPABILITY = (8, 0)
 HOPPER = (9, 0)
 # Shared memory that one block may use, by compute capability; all others allow at least 99 KiB.
@@ -191,7 +193,7 @@ def variant_for(
     score, hook = attention.score, hook_of(attention, pairs)
     if isinstance(score.vectors, Distance):
         variant = _variant_of_distances(dtype, head_dim, value_dim, capability)
-    elif not hook and isinstance(score, DotProduct) and score.scale <= 0:
+    elif not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE:
         variant = simple_variant(dtype)
     elif aligned and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:
         variant = few

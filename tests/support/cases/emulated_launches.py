@@ -1,0 +1,55 @@
+"""Launches of the CUDA kernels in the PTX emulator, on NumPy arrays and without CuPy."""
+
+from types import SimpleNamespace
+
+import numpy as np
+
+from cqsa_arrays.kernels.cuda.few import few_variant
+from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, simple_variant
+from support.ptx.emulated_gpu import compiled_text
+from support.ptx.ptx_machine import Machine
+
+AMPERE, HOPPER = (8, 0), (9, 0)
+VARIANTS = {
+    "half": choose_variant("float16", 64, 64, AMPERE, split=True),
+    "half, long": choose_variant("bfloat16", 192, 96, AMPERE, split=True),
+    "hopper": choose_variant("float16", 64, 64, HOPPER, split=True, aligned=True),
+    "hopper, long": choose_variant("bfloat16", 128, 128, HOPPER, split=True, aligned=True),
+    "split": choose_variant("float32", 64, 64, HOPPER, split=True),
+    "split_wide": choose_variant("float32", 192, 192, HOPPER, split=True),
+    "single": choose_variant("float32", 64, 64, HOPPER, split=False),
+    "double": choose_variant("float64", 64, 64, HOPPER, split=True),
+    "simple": simple_variant("float32"),
+    "rows": rows_variant("float32", 3, 5),
+    "few": few_variant("float16", 64, 64, 5),
+    "few, long": few_variant("bfloat16", 128, 128, 20),
+    "few, float32": few_variant("float32", 64, 64, 7),
+    "few, float64": few_variant("float64", 64, 64, 1),
+}
+
+
+def aligned(array: np.ndarray) -> np.ndarray:
+    memory = np.zeros(array.nbytes + 64, np.uint8)
+    start = -memory.ctypes.data % 64
+    copy = memory[start : start + array.nbytes].view(array.dtype).reshape(array.shape)
+    copy[...] = array
+    return copy
+
+
+def device_array(array: np.ndarray) -> SimpleNamespace:
+    """What ``pack_call`` asks of a CuPy array."""
+    return SimpleNamespace(
+        data=SimpleNamespace(ptr=array.ctypes.data), shape=array.shape, strides=array.strides, dtype=array.dtype,
+        itemsize=array.itemsize,
+    )  # fmt: skip
+
+
+def launch(variant, call: np.ndarray, arrays, *, text: str | None = None, seed: int = 0) -> None:
+    """Run a kernel, or ``text`` with its options, on one batch entry. It may touch nothing but ``arrays``."""
+    entry = call[0]
+    blocks = -(-int(entry["query_tokens"]) // variant.block_rows) * int(entry["heads"]) * max(1, int(entry["parts"]))
+    Machine(
+        compiled_text(variant, text), blocks, variant.threads, variant.shared_bytes, call.tobytes(),
+        arrays=[(one.ctypes.data, one.ctypes.data + one.nbytes) for one in arrays],
+        random=np.random.default_rng(seed),
+    ).run()  # fmt: skip
