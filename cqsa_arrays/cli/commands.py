@@ -31,6 +31,7 @@ from ..engine import RunReport
 from ..planner import INPUTS, Plan
 from ..proof.comparison import Verdict
 from ..proof.comparison import compare as compare_arrays
+from ..proof.device_check import check_devices
 from ..proof.partial import verify_partial
 from ..proof.recomputation import compare_with_device
 from ..proof.verification import verify as verify_file
@@ -317,7 +318,11 @@ def plot(arguments: Namespace) -> bool:
 
 
 def doctor(arguments: Namespace) -> bool:
-    """Print what this machine offers."""
+    """Print what this machine offers, or check its devices."""
+    if arguments.check:
+        checks = check_devices(measure=not arguments.quick)
+        print(checks.to_json() if arguments.json else checks)
+        return checks.passed
     report = examine(measure=not arguments.quick)
     print(report.to_json() if arguments.json else report)
     return True

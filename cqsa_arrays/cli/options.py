@@ -215,7 +215,8 @@ def plot(parser: Parser) -> None:
 
 def doctor(parser: Parser) -> None:
     """Options of ``cqsa doctor``."""
-    parser.add_argument("--quick", action="store_true", help="measure nothing")
+    parser.add_argument("--check", action="store_true", help="compare GPU and CPU with float64, kernel by kernel")
+    parser.add_argument("--quick", action="store_true", help="measure no rates")
     _json(parser)
 
 

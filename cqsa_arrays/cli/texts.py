@@ -191,14 +191,18 @@ cqsa plot plan.json -o plan.svg""",
         has_json=False,
     ),
     "doctor": CommandText(
-        "[--quick] [--json]",
+        "[--check] [--quick] [--json]",
         "show what this machine offers, what is missing, and how to get it",
         """\
 Show processor, memory, GPUs and optional packages, and what to do about those that are missing. Short computations
-measure how fast the devices are; the first time they also compile the kernels.""",
+measure how fast the devices are; the first time they also compile the kernels.
+
+With --check, every kernel family and dtype, a streamed file and a resumed job are computed on the GPU and on the CPU,
+and compared with float64. The exit code is 1 if one fails. Attach the output to a bug report.""",
         """\
 cqsa doctor
-cqsa doctor --quick --json""",
+cqsa doctor --quick --json
+cqsa doctor --check""",
     ),
     "tune": CommandText(
         "[QKV.h5] [options]",

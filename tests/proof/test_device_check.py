@@ -1,0 +1,53 @@
+"""``cqsa doctor --check`` without a GPU. tests/gpu has it with one."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from support.command_line import run_command
+
+from cqsa_arrays.calls.job import prepared
+from cqsa_arrays.kernels.cuda.source import HERE
+from cqsa_arrays.proof import device_check
+from cqsa_arrays.proof.device_check import CASES
+from cqsa_arrays.system.gpu_health import NO_CUPY, Obstacle
+
+
+@pytest.fixture(autouse=True)
+def _two_cases_without_a_gpu(monkeypatch):
+    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), CASES[-1]])
+    monkeypatch.setattr(device_check, "usable_gpus", list)
+    monkeypatch.setattr(device_check, "cupy_obstacle", lambda: NO_CUPY)
+
+
+def test_the_cases_reach_every_kernel():
+    sources = {"merge.cu"}  # follows the kernels for few queries
+    for case in CASES:
+        for dtype in case.dtypes:
+            with prepared(replace(device_check._request(case, dtype, None), device="cuda:h200", dry_run=True)) as job:
+                sources.add(job.plan.arithmetic.split()[1])
+    assert sources == {path.name for path in HERE.glob("*.cu")}
+
+
+def test_the_table_says_that_no_gpu_was_checked(capsys, monkeypatch):
+    monkeypatch.setattr(device_check, "RATE_S", np.inf)
+    monkeypatch.setattr(device_check, "MAX_INPUT_BYTES", 1 << 19)
+    outcome = run_command(capsys, "doctor", "--check")
+    assert outcome.code == 0
+    assert "CPU error  allowed  CPU GFLOP/s  result" in outcome.out
+    assert "PASSED: 2 of 2 cases agree with float64. No GPU was checked" in outcome.out
+
+
+@pytest.mark.parametrize("factor", [1.0001, np.nan])
+def test_a_wrong_result_fails(capsys, monkeypatch, factor):
+    monkeypatch.setattr(device_check, "as_numpy", lambda out, _: out * np.float32(factor))
+    outcome = run_command(capsys, "doctor", "--check", "--json")
+    report = json.loads(outcome.out, parse_constant=pytest.fail)
+    assert (outcome.code, report["passed"]) == (1, False)
+    assert ["Frobenius" in one["cpu"]["failure"] for one in report["results"]] == [True, True]
+
+
+def test_a_gpu_that_cannot_be_used_fails(capsys, monkeypatch):
+    monkeypatch.setattr(device_check, "cupy_obstacle", lambda: Obstacle("broken", "Mend it."))
+    assert run_command(capsys, "doctor", "--check", "--quick").code == 1
