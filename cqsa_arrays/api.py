@@ -80,7 +80,7 @@ def attention(
     device : str or list of str, default "auto"
         "cpu", "cuda:1", or "cuda" for all equal GPUs, of which a short call uses the first. A list such as ["cuda:0",
         "cuda:1"], or "cuda:0,cuda:1", names several that share the work. "auto" is the GPU that holds the arrays, or
-        else the first GPU, or else the CPU.
+        else the first GPU that can be used, or else the CPU.
     dtype : dtype_like, optional
         Element type of the result. The default is that of ``q``.
     out : array or path, optional
@@ -102,7 +102,7 @@ def attention(
     BudgetError
         If ``memory`` is too small for the smallest block of work. The message names the smallest budget.
     DeviceError
-        If the GPU is missing or fails.
+        If the GPU is missing, fails or has no room for the result, or if a kernel fails its self-test.
     StorageError
         If a file cannot be read or written. No incomplete output file is left behind.
 

@@ -286,6 +286,8 @@ def compute(job: Job) -> tuple[Any, RunReport]:
 def collect_statistics(job: Job) -> BlockStatistics:
     """Run the job and return the statistics of all rows, without the axes that the layout of q lacks."""
     shape = arguments.result_shape(job.inputs)
+    if job.gpu is not None:
+        make_ready(job.plan)
     with _on_device(job) as xp:
         results = StatisticsResults(shape[:3], shape[3], job.plan.problem.compute_dtype, xp)
     with recorded(job.request.options.trace):

@@ -11,6 +11,7 @@ from ..kernels.cuda.variants import variant_for
 from ..planner import Budget, Plan, Problem, adopt_plan, choose, durability, lanes_of
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
+from ..system.gpu_scope import USE_THE_CPU
 from ..system.units import format_bytes, parse_seconds
 from ..system.wording import Choice
 from . import arguments
@@ -101,7 +102,10 @@ def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gp
     if free >= plan.memory_bytes:
         raise error
     budget = replace(plan.budget, memory_bytes=free, origin=f"what {plan.device} had left")
-    smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
+    try:
+        smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
+    except BudgetError:  # its advice, a larger budget, would not help
+        raise BudgetError(f"{error} No smaller plan fits {budget.origin}. Free memory there. ", USE_THE_CPU) from None
     smaller = replace(smaller, lanes=plan.lanes, device=plan.device)
     logger.info("%s Going on with a smaller plan of %s.", error, format_bytes(smaller.memory_bytes))
     return smaller

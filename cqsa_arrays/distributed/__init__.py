@@ -1,6 +1,6 @@
 """Attention on a cluster of Dask or Ray, for arrays in files that all workers see.
 
-Needs the package ``distributed`` or ``ray``: ``pip install cqsa-arrays[dask]`` or ``cqsa-arrays[ray]``.
+Needs the package ``distributed`` or ``ray``.
 """
 
 from __future__ import annotations

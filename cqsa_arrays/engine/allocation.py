@@ -33,6 +33,8 @@ def make_ready(plan: Plan) -> None:
 
     Raises MemoryError. Without this check a later refusal could not be handled: LLVM ends the process, and Python waits
     forever for a thread that could not start. The memory is released at once, and no page of it is touched.
+
+    On a GPU, load and test the kernels instead. Raises DeviceError.
     """
     if plan.device == "cpu":
         if "numba" not in sys.modules and importlib.util.find_spec("scipy") is not None:
@@ -49,6 +51,10 @@ def make_ready(plan: Plan) -> None:
             load_small(problem.compute_dtype, by_rows)
         threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
+    else:
+        from .cuda.self_test import check_ahead
+
+        check_ahead(plan)
 
 
 def _by_rows(problem: Problem) -> bool:

@@ -110,8 +110,8 @@ def format_bytes(size_bytes: float) -> str:
 def format_seconds(elapsed_s: float) -> str:
     """Format ``elapsed_s`` in the units that people use.
 
-    >>> format_seconds(3725)
-    '1 h 2 min'
+    >>> format_seconds(3725), format_seconds(2240 * 86400)
+    ('1 h 2 min', '2,240 days')
     """
     if elapsed_s < 59.95:
         return f"{elapsed_s:.3g} s"
@@ -120,4 +120,4 @@ def format_seconds(elapsed_s: float) -> str:
         return f"{int(minutes)} min {int(elapsed_s % 60)} s"
     if hours < 48:
         return f"{int(hours)} h {int(minutes % 60)} min"
-    return f"{days:.3g} days"
+    return f"{days:.3g} days" if days < 100 else f"{days:,.0f} days"

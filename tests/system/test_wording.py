@@ -79,6 +79,7 @@ PYTHON_ALONE = (
     "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'.",
     "Pass out=numpy.empty(shape, ",
 )  # fmt: skip
+COMMAND_ALONE = ("Please report this with the output of cqsa doctor --check.",)
 
 
 def messages() -> list[tuple[str, str]]:
@@ -103,7 +104,7 @@ def test_no_message_writes_a_setting_itself() -> None:
         (place, text)
         for place, text in messages()
         if (python.search(text) or (option.search(text) and not place.startswith("cli/")))
-        and text not in PYTHON_ALONE
+        and text not in (*PYTHON_ALONE, *COMMAND_ALONE)
         and not place.startswith(("wording.py", "calls/slurm.py"))  # the latter has a script
     ]
     assert wrong == []

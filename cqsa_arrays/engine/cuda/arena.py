@@ -23,15 +23,19 @@ _DRIVER_BYTES = 1 << 30
 
 def make_room(size_bytes: int) -> None:
     """Return idle blocks of CuPy's pools to the current device, unless it has room for ``size_bytes`` without them."""
-    in_use: Any = getattr(cupy.cuda.get_allocator(), "__self__", None)  # the user's own pool, if there is one
-    for pool in (cupy.get_default_memory_pool(), in_use):
-        idle = isinstance(pool, (cupy.cuda.MemoryPool, cupy.cuda.MemoryAsyncPool)) and pool.free_bytes()
-        if idle and cupy.cuda.runtime.memGetInfo()[0] < size_bytes + _DRIVER_BYTES:
+    for pool in _pools():
+        if pool.free_bytes() and cupy.cuda.runtime.memGetInfo()[0] < size_bytes + _DRIVER_BYTES:
             pool.free_all_blocks()
 
 
-def allocate_device(size_bytes: int) -> cupy.cuda.MemoryPointer:
-    """Return memory of the current device that any stream may use. Raises DeviceMemoryError.
+def _pools() -> list[Any]:
+    """Return CuPy's default memory pool, and the user's own if one is in use."""
+    pools = cupy.get_default_memory_pool(), getattr(cupy.cuda.get_allocator(), "__self__", None)
+    return [pool for pool in pools if isinstance(pool, (cupy.cuda.MemoryPool, cupy.cuda.MemoryAsyncPool))]
+
+
+def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
+    """Return memory of the current device that any stream may use. Raises DeviceMemoryError, which names ``purpose``.
 
     CuPy's pool would keep the memory after the run, so it is the last resort. It cannot return the idle part of a block
     of which another part is in use.
@@ -42,16 +46,16 @@ def allocate_device(size_bytes: int) -> cupy.cuda.MemoryPointer:
     except runtime_error() as error:
         if error.status != _OUT_OF_MEMORY:
             raise
-    pool = cupy.get_default_memory_pool()
-    try:
-        memory = pool.malloc(size_bytes)
-    except pool_error() as error:
-        idle = pool.free_bytes()  # if that is enough, it is in several pieces
-        free = max(int(cupy.cuda.runtime.memGetInfo()[0]), idle if idle < size_bytes else size_bytes // 2)
-        message = f"memory: the plan needs {format_bytes(size_bytes)}, the device has {format_bytes(free)} free."
-        raise DeviceMemoryError(message, free) from error
-    cupy.cuda.get_current_stream().synchronize()  # its previous owner may still have work there
-    return memory
+    pool = max(_pools(), key=lambda pool: pool.free_bytes())
+    if (idle := pool.free_bytes()) >= size_bytes:
+        with suppress(pool_error()):
+            memory = pool.malloc(size_bytes)
+            cupy.cuda.get_current_stream().synchronize()  # its previous owner may still have work there
+            return memory
+        idle = size_bytes // 2  # it is in several pieces; a smaller plan may fit one
+    free = max(int(cupy.cuda.runtime.memGetInfo()[0]), idle)
+    message = f"memory: {purpose} needs {format_bytes(size_bytes)}, the device has {format_bytes(free)} free."
+    raise DeviceMemoryError(message, free)
 
 
 class Arena:
@@ -67,7 +71,7 @@ class Arena:
     def allocate(self, size_bytes: int) -> None:
         """Allocate ``size_bytes``; call it once. Raises DeviceMemoryError if the device has less memory free."""
         self._size = max(size_bytes, DEVICE_ALIGNMENT)
-        self._memory = allocate_device(self._size)
+        self._memory = allocate_device(self._size, "the plan")
 
     def take(self, buffer: Buffer) -> list[Any]:
         """Return the slots of ``buffer`` as uninitialised arrays."""

@@ -11,13 +11,13 @@ import numpy as np
 
 from ...kernels.base import KeyBlock
 from ...kernels.cuda.call import CALL, Finish
-from ...kernels.cuda.kernel import CudaKernel, Launch
+from ...kernels.cuda.kernel import Launch
 from ...planner import Plan
-from ...planner.buffers import keys_of_block
 from ...scoring.ranges import Range
 from ...system.errors import DeviceError
 from ...system.gpu_scope import gpu_scope, scope_of
 from ..resident import Inputs
+from .self_test import checked_kernel
 
 # Bounds and numbers of scores stay on the device as long as the call is remembered, if they take no more than this.
 MOST_KEPT_BYTES = 4 << 20
@@ -42,17 +42,14 @@ class RepeatedLaunches:
 
     def __init__(self, plan: Plan, inputs: Inputs, out: Any) -> None:
         """``inputs`` and ``out``, the result, are those of the earlier call, whose device must be the current one."""
-        problem, size = plan.problem, plan.chosen.residency
+        problem = plan.problem
         self._device, self._result = out.data.device_id, (out.shape, out.dtype)
         self._partial = _slot(plan, "partial states")
         arrays = {name: _whole(source) for name, source in inputs.named.items()}
         arrays |= {"out": inputs.q.layout.logical(out), "partial": cupy.empty(*self._partial)}
         bounds, numbers = ([cupy.empty(*_slot(plan, name))] for name in ("bounds", "numbers"))
-        kernel = CudaKernel(
-            problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
-            rows=size.rows_per_key_head, part_keys=keys_of_block(problem, size), partial=[arrays["partial"]],
-            bounds=bounds, numbers=numbers,
-        )  # fmt: skip
+        slots = {"bounds": bounds, "numbers": numbers, "partial states": [arrays["partial"]]}
+        kernel = checked_kernel(plan, slots.__getitem__)
         calls, _ = kernel.calls(
             arrays["q"], 0, [KeyBlock(0, arrays["k"], arrays["v"])], None, attention=problem.attention, fresh=True,
             finish=Finish(arrays["out"], None),

@@ -12,7 +12,7 @@ import numpy as np
 
 from ...kernels.cuda.kernel import CudaKernel
 from ...planner import Group, Plan, Problem
-from ...planner.buffers import DISK, HOST, OUTPUT_SLOTS, keys_of_block, output_slot
+from ...planner.buffers import DISK, HOST, OUTPUT_SLOTS, output_slot
 from ...planner.memory_table import READER_THREADS
 from ...scoring.ranges import Range
 from ...storage import ArraySink
@@ -28,6 +28,7 @@ from .copy_threads import CopyThreads, started
 from .output_writer import OutputWriter
 from .pages import Access, DevicePages, access_to
 from .results import DeviceArrayOutput, DeviceOutput, DeviceResults, DeviceStatistics, DeviceTiles, FinishedRows
+from .self_test import checked_kernel
 from .states import DeviceStates, NoStates, PinnedStates, SavedStates, SpillStore, StatesOnDisk
 from .streams import ComputeStreams
 from .transfer import Transfers, open_transfers
@@ -141,23 +142,13 @@ def allocate_on_device(
     }
     operands = Operands(blocks)
     _preload(operands, upload, first)
-    kernel = stack.enter_context(closing(_kernel(plan, arena)))
+    kernel = stack.enter_context(closing(checked_kernel(plan, lambda name: arena.take(plan.chosen.buffer(name)))))
     workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
     device_results = stack.enter_context(closing(_device_results(plan, results, kernel, arena, transfers, workers)))
     saved_states = None if saved is None else SavedStates(saved, staging)
     states = stack.enter_context(closing(_states(plan, device_results.accumulator, arena, saved_states, stack)))
     ahead = READ_AHEAD_BYTES if problem.on_disk_bytes else None
     return DeviceResident(kernel, operands, states, device_results, compute, upload, problem, ahead)
-
-
-def _kernel(plan: Plan, arena: Arena) -> CudaKernel:
-    problem, size = plan.problem, plan.chosen.residency
-    return CudaKernel(
-        problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
-        pairs=problem.bias_dtype, bounds=arena.take(plan.chosen.buffer("bounds")),
-        numbers=arena.take(plan.chosen.buffer("numbers")), rows=size.rows_per_key_head,
-        part_keys=keys_of_block(problem, size), partial=arena.take(plan.chosen.buffer("partial states")),
-    )  # fmt: skip
 
 
 def _compute_streams(plan: Plan) -> ComputeStreams:

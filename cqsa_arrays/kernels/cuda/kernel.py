@@ -84,7 +84,8 @@ class CudaKernel:
     ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states.
     ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
     they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
-    states of all parts then, one for each stream.
+    states of all parts then, one for each stream. ``variant`` replaces the usual choice. ``check`` is called before a
+    variant is launched, with whether the merging kernel follows it, and may raise.
     """
 
     def __init__(
@@ -100,13 +101,15 @@ class CudaKernel:
         rows: int | None = None,
         part_keys: int | None = None,
         partial: Sequence[Any] = (),
+        variant: Variant | None = None,
+        check: Callable[[Variant, bool], None] = lambda variant, merged: None,
     ) -> None:
         device = cupy.cuda.Device()
         problem = dtype, head_dim, value_dim, describe_gpu(device.id).capability, attention
-        self.variant = variant_for(*problem, pairs=pairs, rows=rows)
+        self.variant = variant or variant_for(*problem, pairs=pairs, rows=rows)
         load(self.variant, device.id)  # before anything is computed
         self._unaligned_variant = variant_for(*problem, pairs=pairs, aligned=False)
-        self._device = device.id
+        self._device, self._check = device.id, check
         self._launches: deque[_InFlight] = deque()
         self._bounds, self._numbers = deque(bounds), deque(numbers)
         self._part_keys, self._free_partial = part_keys, list(partial)
@@ -243,6 +246,7 @@ class CudaKernel:
         divided = part is not None and keys > part and is_one_run(call)
         # Of several slices that change a state, the second would find that m and l are changed already.
         merged = divided or (0 < variant.value_dim < call[0]["value_dim"] and not call[0]["out"])
+        self._check(variant, bool(merged))
         if not merged:
             return self._slices(variant, call)
         partial = self._partial_of_stream()

@@ -403,9 +403,6 @@ class EmptyPool:
     def free_bytes(self) -> int:
         return 0
 
-    def malloc(self, size_bytes: int):
-        raise self.OutOfMemoryError
-
 
 def filled(shape, value, dtype) -> Array:
     array = from_pool(shape, dtype)
@@ -476,8 +473,9 @@ def simulated_gpu(seed: int):
     begin(seed)
     sys.modules.update(modules())
     from cqsa_arrays.calls import repeated
-    from cqsa_arrays.engine.cuda import transfer
+    from cqsa_arrays.engine.cuda import self_test, transfer
 
+    self_test._self_test = lambda *_: True  # there is no kernel to test, and tests count launches and memory
     transfer._driver = lambda names: driver()
     forget_devices()
     try:

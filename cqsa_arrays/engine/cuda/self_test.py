@@ -1,0 +1,145 @@
+"""Each kernel proves itself on the user's GPU: it computes its probe before it computes anything else.
+
+The verdict is cached beside the machine code, for that code, GPU model and driver.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import cupy
+import numpy as np
+
+from ...kernels.base import KeyBlock
+from ...kernels.cuda.call import PART_UNIT, Finish
+from ...kernels.cuda.cubin import cache_file, load
+from ...kernels.cuda.few import merge_variant
+from ...kernels.cuda.kernel import CudaKernel
+from ...kernels.cuda.probe import HEADS, Probe, make_probe
+from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.variant import Variant
+from ...planner import Plan, Problem
+from ...planner.buffers import aligned, keys_of_block
+from ...scoring.block_statistics import BlockStatistics
+from ...system.devices import describe_gpu
+from ...system.errors import DeviceError
+from ...system.gpu_health import driver_version
+from ...system.gpu_scope import USE_THE_CPU, gpu_scope
+from ...version import __version__
+from .arena import allocate_device, make_room
+
+logger = logging.getLogger("cqsa_arrays")
+_REPORT = "Please report this with the output of cqsa doctor --check."
+# The kernels that this process may launch, and the failures that it could not cache on disk.
+_CLEARED: set[object] = set()
+_MISMATCHES: dict[object, str] = {}
+
+
+def checked_kernel(plan: Plan, slots_of: Callable[[str], Sequence[Any]]) -> CudaKernel:
+    """Return the kernel of ``plan`` on the current device; it launches only variants that pass their self-test.
+
+    ``slots_of`` returns the device arrays for a buffer of the plan, by its name.
+    """
+    problem, size = plan.problem, plan.chosen.residency
+    return CudaKernel(
+        problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
+        pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
+        part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
+        check=partial(require_sound, problem),
+    )  # fmt: skip
+
+
+def check_ahead(plan: Plan) -> None:
+    """Load and test the kernels of ``plan`` before its memory is taken and its files are made. Raises DeviceError."""
+    first, *_ = plan.device.split(",")  # the others are of the same model
+    with gpu_scope(int(first.removeprefix("cuda:"))):
+        make_room(plan.memory_bytes)
+        variant = checked_kernel(plan, lambda _: ()).variant
+        require_sound(plan.problem, variant, merged=bool(plan.chosen.buffer("partial states").size_bytes))
+
+
+def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
+    """Raise DeviceError unless ``variant`` passes on the current device; if ``merged``, with the merging kernel."""
+    if merged:
+        require_sound(problem, variant, merged=False)
+    cache_key = cupy.cuda.runtime.getDevice(), variant, merged, problem.head_dim, problem.value_dim
+    # A probe that is inconclusive with these numbers in the score does not speak for other numbers.
+    narrow_key = cache_key, problem.attention.score, problem.attention.bias
+    if cache_key not in _CLEARED and narrow_key not in _CLEARED:
+        _CLEARED.add(cache_key if _self_test(problem, variant, merged) else narrow_key)
+
+
+def _self_test(problem: Problem, variant: Variant, merged: bool) -> bool:
+    """Compute the probe, unless the cache has a verdict. Return whether it is conclusive. Raises DeviceError.
+
+    The same code serves several dimensions. It has to pass for each, and a failure counts for all.
+    """
+    index, dims = cupy.cuda.runtime.getDevice(), (problem.head_dim, problem.value_dim)
+    variants = (variant, merge_variant(variant.element)) if merged else (variant,)
+    machine = f"{describe_gpu(index).model}, driver {driver_version()}"
+    subject = tuple(load(one, index).digest for one in variants), machine, __version__
+    failed, passed = cache_file(subject, "failed"), cache_file((subject, dims), "passed")
+    mismatch = _MISMATCHES.get(subject) or (failed.load() or b"").decode()
+    if not mismatch and passed.load() is None:
+        probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
+        if mismatch := expected.mismatch(*_compute(probe, variant, merged)):
+            _CLEARED.clear()
+            if not failed.save(mismatch.encode()):
+                _MISMATCHES[subject] = mismatch
+        elif expected.is_conclusive:
+            passed.save(b"")
+        else:
+            logger.warning(
+                "the self-test of %s is inconclusive: the score is undefined or too sensitive for its random data."
+                " Compare some rows of the result with the CPU.", variant.source,
+            )  # fmt: skip
+            return False
+    if mismatch:
+        again = "" if subject in _MISMATCHES else f"To test it again, delete {failed.folders[0] / failed.name}. "
+        raise DeviceError(
+            f"cuda:{index}: the kernel {' with '.join(one.source for one in variants)} for {variant.element} fails its"
+            f" self-test on {machine}, and is not used: {mismatch}. {_REPORT} {again}", USE_THE_CPU,
+        )  # fmt: skip
+    return True
+
+
+def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, np.ndarray]:
+    """Return the output and the log-sum-exp that ``variant`` computes for ``probe``."""
+    (*rows, head_dim), value_dim = probe.q.shape, probe.v.shape[3]
+
+    def blank(*shape: int, dtype: np.dtype = probe.real) -> np.ndarray:
+        return np.broadcast_to(np.array(np.nan, dtype), shape)  # what the kernel fails to write stays NaN
+
+    q, k, v, bias, bounds, numbers, parts, out, lse, *state = _upload(
+        probe.q, probe.k, probe.v, probe.bias, np.zeros((2, rows[2]), np.int64),
+        blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]), blank(2 * HEADS * rows[2] * (value_dim + 2)),
+        blank(*rows, value_dim, dtype=probe.q.dtype), blank(*rows), blank(*rows, value_dim), blank(*rows), blank(*rows),
+    )  # fmt: skip
+    kernel = CudaKernel(
+        variant.element, head_dim=head_dim, value_dim=value_dim, attention=probe.attention, variant=variant,
+        bounds=[bounds], numbers=[numbers], part_keys=PART_UNIT if merged else None, partial=[parts],
+    )  # fmt: skip
+    for keys, mask in probe.launches:
+        kernel.accumulate(
+            q, 0, [KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice])], BlockStatistics(*state),
+            attention=replace(probe.attention, mask=mask), done=lambda _: None, bias=bias, fresh=not keys.start,
+            finish=Finish(out, lse) if keys.stop == k.shape[2] else None,
+        )  # fmt: skip
+        kernel.synchronize()
+    return out.get(), lse.get()
+
+
+def _upload(*arrays: np.ndarray | None) -> list[Any]:
+    """Return device copies of ``arrays``, in one allocation that is freed with them; None stays None."""
+    sizes = [0 if array is None else aligned(array.nbytes) for array in arrays]
+    memory, copies = allocate_device(sum(sizes), "the kernel's self-test"), list[Any]()
+    for array, size_bytes in zip(arrays, sizes, strict=True):
+        copies.append(None if array is None else cupy.ndarray(array.shape, array.dtype, memptr=memory))
+        if size_bytes:
+            copies[-1].set(np.ascontiguousarray(array))
+        memory = memory + size_bytes
+    return copies

@@ -1,0 +1,223 @@
+"""The probe of a kernel: a small hard problem with its score, the float64 result, and the error that rounding allows.
+
+Rows and keys end inside a tile, and the keys go once around the kernel's ring of tiles. Two query heads share their
+keys. Masks are data, not code, so a probe has both forms that kernels read: the first launch has two diagonals, and the
+second continues its state with bounds for each row. The second row sees no key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+import ml_dtypes
+import numpy as np
+
+from ...scoring.attention import Attention
+from ...scoring.expression import DIFFERENCE, OPERATIONS, Node, evaluate, of_tokens
+from ...scoring.formula import PRODUCT, Formula
+from ...scoring.mask import IntervalMask
+from ...scoring.masks import Window, piecewise
+from ...scoring.ranges import Range
+from ...scoring.score import Distance, DotProduct
+from ...scoring.tables import table_of
+from .call import PART_UNIT
+from .variant import Variant
+
+HEADS = 2
+# Error of a sound kernel at most, relative to the weighted mean of the values' magnitudes. 16-bit kernels round weights
+# and result, which explains half of theirs. A false alarm would lock users out, and wrong code misses by far more.
+TOLERANCES = {"float16": 2.0**-9, "bfloat16": 2.0**-6, "float32": 1e-5, "float64": 1e-12}
+# Rows whose scores are less certain than this say nothing about the kernel.
+MAX_UNCERTAINTY = 0.01
+_ROWS_AT_ONCE = 32
+_APPROXIMATED = ("exp", "log", "tanh")  # the other operations of a formula round as NumPy does
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Probe:
+    """Arrays with the axes (1, heads, tokens, dim), and the keys and mask of each launch."""
+
+    q: np.ndarray
+    k: np.ndarray
+    v: np.ndarray
+    bias: np.ndarray | None
+    attention: Attention
+    launches: tuple[tuple[Range, IntervalMask], ...]
+
+    @property
+    def real(self) -> np.dtype:
+        """The type of the kernel's arithmetic."""
+        return np.dtype("f8" if self.q.dtype == np.float64 else "f4")
+
+    def visible(self, rows: Range) -> np.ndarray:
+        """Return booleans (rows, keys): whether the masks of the launches show the key to the row."""
+        parts = []
+        for keys, mask in self.launches:
+            (low, high), key = mask.bounds(rows)[..., None], np.arange(keys.start, keys.stop)
+            parts.append((low <= key) & (key < high))
+        return np.hstack(parts)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Expected:
+    """Arrays (heads, rows, Dv + 1): each row's output and log-sum-exp, and the errors allowed; NaN allows any."""
+
+    values: np.ndarray
+    allowed: np.ndarray
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether most rows can be judged. A formula may be undefined or too sensitive for the probe's data."""
+        return bool(np.isnan(self.allowed).mean() < 0.5)
+
+    @np.errstate(all="ignore")
+    def mismatch(self, out: np.ndarray, lse: np.ndarray) -> str:
+        """Describe what is wrong with ``out`` (1, heads, rows, Dv) and ``lse`` (1, heads, rows); "" if nothing is."""
+        actual = np.dstack([out[0].astype("f8"), lse[0]])
+        wrong = ~((np.abs(actual - self.values) <= self.allowed) | (actual == self.values) | np.isnan(self.allowed))
+        if not wrong.any():
+            return ""
+        example = f"{actual[wrong][0]:.9g} instead of {self.values[wrong][0]:.9g}"
+        return f"{wrong.any(2).sum()} of {lse.size} rows differ from float64, such as {example}"
+
+
+def make_probe(
+    variant: Variant, head_dim: int, value_dim: int, attention: Attention, pairs: str | None, *, divided: bool
+) -> tuple[Probe, Expected]:
+    """Return the probe of ``variant``, compiled for ``attention`` and a bias of type ``pairs``, and its result.
+
+    With ``divided``, the second launch has enough keys for two parts, which the merging kernel combines.
+    """
+    rng, tile = np.random.default_rng(0), max(variant.block_keys, 32)
+    rows, border = variant.block_rows + 7, tile + 5
+    keys = border + (PART_UNIT if divided else max(variant.stages, 3) * tile) + 13
+    low, high = border + rng.integers(0, 9, rows), keys - rng.integers(0, 21, rows)
+    high[1] = low[1]
+    launches = (
+        (Range(0, border), Window(rows // 2, 0, offset=-2)),
+        (Range(border, keys), piecewise(table_of(np.arange(rows), low, high))),
+    )
+    score, heads = attention.score, Range(0, HEADS)
+    if isinstance(score, Formula):
+        score = Formula(_extended(score.node, {"head": HEADS, "query": rows, "key": keys}), score.variable, score.scale)
+    spread = _spread(score.vectors, head_dim, variant.element)
+    q = (spread * rng.standard_normal((1, HEADS, rows, head_dim))).astype(variant.element)
+    k = (spread * rng.standard_normal((1, 1, keys, head_dim))).astype(variant.element)
+    v = rng.standard_normal((1, 1, keys, value_dim)).astype(variant.element)
+    bias = None if pairs is None else _bias(rng, (1, 1, rows, keys), pairs)
+    probe = Probe(
+        q, k, v, bias, Attention(launches[0][1], score, attention.bias and attention.bias.of(heads)), launches
+    )
+    expected = _expected(probe)
+    if not expected.is_conclusive:  # roots and logarithms need positive products
+        probe = replace(probe, q=np.abs(q), k=np.abs(k))
+        expected = _expected(probe)
+    return probe, expected
+
+
+def _extended(node: Node, lengths: Mapping[str, int]) -> Node:
+    """Return ``node`` with tables of at least ``lengths``. Cut tables might become equal, which changes the code."""
+    match node:
+        case ("table", str() as index, entries):
+            return node if index == DIFFERENCE else ("table", index, entries * -(-lengths[index] // len(entries)))
+        case (name, *arguments):
+            return (name, *(_extended(argument, lengths) for argument in arguments))
+    return node
+
+
+def _spread(score: DotProduct | Distance, head_dim: int, dtype: str) -> np.ndarray:
+    """Return the standard deviation of coordinates at which the scores of a row differ by a few units."""
+    if isinstance(score, Distance):
+        spread = np.array(score.bandwidth) * head_dim**-0.25
+    else:
+        spread = np.sqrt(2 / (abs(score.scale) or 1) / head_dim**0.5)
+    limit = 2.0**8 if dtype == "float16" else 2.0**30
+    return np.clip(spread, 1 / limit, limit)
+
+
+def _bias(rng: np.random.Generator, shape: tuple[int, ...], dtype: str) -> np.ndarray:
+    """Return a bias that hides some pairs: by False, or by -inf and the usual additive mask."""
+    draw = rng.random(shape, "f4")
+    draw[..., ::3, : shape[-1] // 2] = 0.15  # padding: whole tiles are hidden before the first visible key
+    if dtype == "bool":
+        return draw >= 0.2
+    bias = rng.standard_normal(shape, "f4").astype(dtype)
+    bias[draw < 0.2], bias[draw < 0.1] = max(-1e9, float(ml_dtypes.finfo(dtype).min)), -np.inf
+    return bias
+
+
+@np.errstate(all="ignore")
+def _expected(probe: Probe) -> Expected:
+    values, allowed, v = [], [], probe.v[0].astype("f8")
+    for rows in Range(0, probe.q.shape[2]).split(_ROWS_AT_ONCE):
+        scores, errors = _scores(probe, rows)
+        lse = np.logaddexp.reduce(scores, axis=2, keepdims=True)
+        exponents = np.where(scores == -np.inf, scores, scores - lse)
+        weights = np.exp(exponents)
+        uncertainty = (np.exp(exponents + errors) - weights).sum(2, keepdims=True)
+        uncertainty[~(uncertainty < MAX_UNCERTAINTY)] = np.nan
+        tolerance = TOLERANCES[probe.q.dtype.name]
+        of_output = tolerance * (weights @ np.abs(v)).max(2, keepdims=True, initial=0)
+        of_output += 2 * uncertainty * np.abs(v).max(initial=0)
+        values.append(np.dstack([weights @ v, lse]))
+        allowed.append(np.dstack([np.repeat(of_output, v.shape[2], 2), tolerance + uncertainty]))
+    return Expected(np.hstack(values), np.hstack(allowed))
+
+
+def _scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
+    """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ."""
+    q, k, score = probe.q[0, :, rows.slice].astype("f8"), probe.k[0].astype("f8"), probe.attention.score
+    query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(k.shape[1])
+    rounding, vectors = 8 * float(np.finfo(probe.real).eps), score.vectors
+    scores = vectors.of_vectors(q, k)
+    sizes = np.abs(scores if isinstance(vectors, Distance) else vectors.products(np.abs(q), np.abs(k)))
+    errors = rounding * (1 + q.shape[2] / 128) * sizes
+    if isinstance(score, Formula):
+        factor, tokens = 1 if score.variable == PRODUCT else -2, {"query": query, "key": key}
+        tokens["head"] = np.arange(HEADS)[:, None, None]
+        scores, errors = _formula_scores(score, factor * scores, factor * errors, tokens, probe.real)
+    errors += rounding * np.abs(scores)
+    if (by_distance := probe.attention.bias) is not None:
+        added = by_distance.at(key - query)
+        along_a_tile = 32 * np.abs(by_distance.slopes).max()  # kernels add steps to the bias of a tile's first key
+        scores, errors = scores + added, errors + rounding * (np.abs(added) + along_a_tile)
+    if probe.bias is not None:
+        added = probe.bias[0, :, rows.slice]
+        added = np.where(added, 0, -np.inf) if added.dtype == bool else added.astype("f8")
+        scores, errors = scores + added, errors + rounding * np.abs(added)
+    scores = np.where(probe.visible(rows), scores, -np.inf)
+    return scores, np.where(scores == -np.inf, 0, errors)
+
+
+def _formula_scores(
+    formula: Formula, variable: np.ndarray, error: np.ndarray, tokens: Mapping[str, np.ndarray], real: np.dtype
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the float64 values of ``formula`` and their errors, if its ``variable`` is off by at most ``error``.
+
+    The formula is also evaluated in the kernel's arithmetic, at both ends of that range. That finds what derivatives
+    miss: comparisons near a tie, overflow and underflow.
+    """
+    rng, info = np.random.default_rng(1), np.finfo(real)
+
+    def as_kernel(value: np.ndarray, operation: str) -> np.ndarray:
+        if operation in _APPROXIMATED:
+            value = value * (1 + 4 * info.eps * rng.choice([-1, 1], variable.shape))
+        return np.where(np.abs(value) < info.tiny, 0, value).astype(real)
+
+    exact = _evaluated(formula.node, {**tokens, formula.variable: variable}, lambda value, _: np.asarray(value, "f8"))
+    errors = np.zeros_like(variable)
+    for end in (variable - error, variable + error):
+        rounded = _evaluated(formula.node, {**tokens, formula.variable: end}, as_kernel)
+        errors = np.maximum(errors, 2 * np.abs(rounded - exact))
+    return np.broadcast_to(exact, variable.shape), errors
+
+
+def _evaluated(
+    node: Node, variables: Mapping[str, np.ndarray], rounded: Callable[[np.ndarray, str], np.ndarray]
+) -> np.ndarray:
+    """Return the value of ``node``; that of each of its parts passes through ``rounded`` with the operation's name."""
+    if not isinstance(node, tuple) or node[0] == "table" or of_tokens(node) is not None:
+        return rounded(evaluate(node, variables, {})[0], "")
+    arguments = (_evaluated(argument, variables, rounded) for argument in node[1:])
+    return rounded(OPERATIONS[node[0]].function(*arguments), node[0])

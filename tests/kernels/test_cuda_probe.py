@@ -1,0 +1,45 @@
+"""The probe of a self-test passes a sound kernel, here the CPU's, whatever the score, and notices a small fault."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cuda.probe import make_probe
+from cqsa_arrays.kernels.cuda.score import hook_of
+from cqsa_arrays.kernels.cuda.variants import variant_for
+from cqsa_arrays.scoring.ranges import Range
+
+BY_KEY = cqsa.table([0.5, -1.0, 2.0])
+SCORES = {
+    "product": {},
+    "large scale": {"scale": 1e4},
+    "no scale": {"scale": 0.0},
+    "softcap": {"softcap": 0.5},
+    "steep slopes": {"bias": cqsa.alibi([0.5, 2.0, 0.1])},
+    "narrow gaussian": {"score": cqsa.gaussian(1e-3)},
+    "wide laplacian": {"score": cqsa.laplacian(1e9)},
+    "ties and a short table": {"score": lambda product, key: np.where(key / 10 < 0.7, product, BY_KEY[key])},
+    "root and step": {"score": lambda product: np.where(product > 9, np.sqrt(product), np.log(product))},
+}
+
+
+def on_the_cpu(probe, visible):
+    arguments = replace(probe.attention, mask=visible).arguments
+    statistics = cqsa.statistics(probe.q, probe.k, probe.v, **arguments, device="cpu")
+    return statistics.output(probe.q.dtype), statistics.lse()
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
+@pytest.mark.parametrize("name", SCORES)
+def test_a_sound_kernel_passes_and_a_shifted_mask_fails(name, dtype):
+    x = np.ones((3, 3, 24), dtype)
+    attention = cqsa.plan(x, x, x, **SCORES[name]).problem.attention
+    variant = variant_for(dtype, 24, 24, (8, 0), attention)
+    probe, expected = make_probe(variant, 24, 24, attention, None, divided=False)
+    visible = probe.visible(Range(0, probe.q.shape[2]))
+    assert hook_of(probe.attention, None) == variant.hook
+    assert expected.is_conclusive
+    assert expected.mismatch(*on_the_cpu(probe, visible)) == ""
+    assert "rows differ" in expected.mismatch(*on_the_cpu(probe, np.roll(visible, 1, 1)))
