@@ -12,6 +12,7 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments, calibration, doctor
 from cqsa_arrays.engine.pace import Pace
+from cqsa_arrays.system.gpu_health import NO_CUPY
 
 
 @pytest.fixture
@@ -39,10 +40,10 @@ def test_a_quick_look_measures_nothing(home, capsys) -> None:
 
 
 def test_what_is_missing_comes_with_a_remedy(home, monkeypatch) -> None:
-    monkeypatch.setattr(doctor, "gpus", list)
+    monkeypatch.setattr(doctor, "cupy_obstacle", lambda: NO_CUPY)
     monkeypatch.setattr(doctor, "this_instruction_set", lambda: "sse2")
     text = str(doctor.examine(measure=False))
-    assert "pip install cupy-cuda13x" in text
+    assert "pip install 'cupy-cuda13x[ctk]" in text
     assert "without AVX2" in text
 
 

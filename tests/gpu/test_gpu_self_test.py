@@ -132,7 +132,7 @@ def test_a_kernel_that_is_chosen_at_the_launch_is_tested(probes, monkeypatch):
 
 def test_an_inconclusive_probe_warns_once_and_clears_no_other_numbers(probes, caplog):
     x = np.full((70, 64), 30, "f2")
-    for score in [lambda product: np.log(product - 1000)] * 2 + [lambda product: np.log(product - -1000)]:
+    for score in [lambda product: np.log(product - 5000)] * 2 + [lambda product: np.log(product - -1000)]:
         assert_close(cqsa.attention(x, x, x, score=score), x)
     assert len(probes) == 2
     assert sum("inconclusive" in message for message in caplog.messages) == 1

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from itertools import product
 
 import ml_dtypes
 import numpy as np
 
 from ...scoring.attention import Attention
+from ...scoring.distance import DistanceBias
 from ...scoring.expression import DIFFERENCE, OPERATIONS, Node, evaluate, of_tokens
 from ...scoring.formula import PRODUCT, Formula
 from ...scoring.mask import IntervalMask
@@ -22,6 +24,7 @@ from ...scoring.ranges import Range
 from ...scoring.score import Distance, DotProduct
 from ...scoring.tables import table_of
 from .call import PART_UNIT
+from .score import hook_of
 from .variant import Variant
 
 HEADS = 2
@@ -68,8 +71,8 @@ class Expected:
 
     @property
     def is_conclusive(self) -> bool:
-        """Whether most rows can be judged. A formula may be undefined or too sensitive for the probe's data."""
-        return bool(np.isnan(self.allowed).mean() < 0.5)
+        """Whether most rows see keys and can be judged. A formula may be undefined or too sensitive for the data."""
+        return bool(np.isfinite(self.values + self.allowed).all(2).mean() > 0.5)
 
     @np.errstate(all="ignore")
     def mismatch(self, out: np.ndarray, lse: np.ndarray) -> str:
@@ -98,22 +101,38 @@ def make_probe(
         (Range(0, border), Window(rows // 2, 0, offset=-2)),
         (Range(border, keys), piecewise(table_of(np.arange(rows), low, high))),
     )
-    score, heads = attention.score, Range(0, HEADS)
-    if isinstance(score, Formula):
-        score = Formula(_extended(score.node, {"head": HEADS, "query": rows, "key": keys}), score.variable, score.scale)
-    spread = _spread(score.vectors, head_dim, variant.element)
-    q = (spread * rng.standard_normal((1, HEADS, rows, head_dim))).astype(variant.element)
-    k = (spread * rng.standard_normal((1, 1, keys, head_dim))).astype(variant.element)
+    attention = _like(attention, head_dim, rows, keys)
+    q, k = rng.standard_normal((1, HEADS, rows, head_dim)), rng.standard_normal((1, 1, keys, head_dim))
     v = rng.standard_normal((1, 1, keys, value_dim)).astype(variant.element)
     bias = None if pairs is None else _bias(rng, (1, 1, rows, keys), pairs)
-    probe = Probe(
-        q, k, v, bias, Attention(launches[0][1], score, attention.bias and attention.bias.of(heads)), launches
-    )
-    expected = _expected(probe)
-    if not expected.is_conclusive:  # roots and logarithms need positive products
-        probe = replace(probe, q=np.abs(q), k=np.abs(k))
-        expected = _expected(probe)
+    # A formula may need another scale of its variable, or positive products.
+    for factor, signs in product((1, 2.0**-3, 2.0**-7, 2.0**3), (np.positive, np.abs)):
+        spread = factor * _spread(attention.score.vectors, head_dim)
+        queries, points = (signs(spread * vectors).astype(variant.element) for vectors in (q, k))
+        probe = Probe(queries, points, v, bias, attention, launches)
+        if (expected := _expected(probe)).is_conclusive:
+            break
     return probe, expected
+
+
+def _like(attention: Attention, head_dim: int, rows: int, keys: int) -> Attention:
+    """Return an attention that compiles to the same code, with numbers that suit the probe where those are known.
+
+    The verdict holds for all numbers, so it must not rest on a scale that makes all weights equal, or all but one 0.
+    """
+    score, bias = attention.score, attention.bias
+    if isinstance(score, Formula):
+        score = Formula(_extended(score.node, {"head": HEADS, "query": rows, "key": keys}), score.variable, score.scale)
+    elif isinstance(score, Distance):
+        score = Distance(score.kind, tuple(np.linspace(0.7, 1.4, head_dim).tolist()))
+    else:
+        score = DotProduct(head_dim**-0.5, score.softcap and 3.0)
+    if bias is not None:
+        table = np.random.default_rng(2).standard_normal((HEADS, 9))
+        bias = DistanceBias(np.hstack([[[-0.02, -0.01], [-0.03, -0.005]], table]), first=-4)
+    similar = Attention(attention.mask, score, bias)
+    same_code = hook_of(similar, None) == hook_of(attention, None)  # equal constants share their place
+    return similar if same_code else replace(similar, score=attention.score)
 
 
 def _extended(node: Node, lengths: Mapping[str, int]) -> Node:
@@ -126,14 +145,10 @@ def _extended(node: Node, lengths: Mapping[str, int]) -> Node:
     return node
 
 
-def _spread(score: DotProduct | Distance, head_dim: int, dtype: str) -> np.ndarray:
+def _spread(score: DotProduct | Distance, head_dim: int) -> float:
     """Return the standard deviation of coordinates at which the scores of a row differ by a few units."""
-    if isinstance(score, Distance):
-        spread = np.array(score.bandwidth) * head_dim**-0.25
-    else:
-        spread = np.sqrt(2 / (abs(score.scale) or 1) / head_dim**0.5)
-    limit = 2.0**8 if dtype == "float16" else 2.0**30
-    return np.clip(spread, 1 / limit, limit)
+    variance = 1 if isinstance(score, Distance) else 2 / max(abs(score.scale), 2.0**-16)  # float16 must hold them
+    return float(np.sqrt(variance / head_dim**0.5))
 
 
 def _bias(rng: np.random.Generator, shape: tuple[int, ...], dtype: str) -> np.ndarray:
@@ -180,8 +195,7 @@ def _scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     errors += rounding * np.abs(scores)
     if (by_distance := probe.attention.bias) is not None:
         added = by_distance.at(key - query)
-        along_a_tile = 32 * np.abs(by_distance.slopes).max()  # kernels add steps to the bias of a tile's first key
-        scores, errors = scores + added, errors + rounding * (np.abs(added) + along_a_tile)
+        scores, errors = scores + added, errors + rounding * np.abs(added)
     if probe.bias is not None:
         added = probe.bias[0, :, rows.slice]
         added = np.where(added, 0, -np.inf) if added.dtype == bool else added.astype("f8")
