@@ -17,7 +17,19 @@ from typing import Any
 
 from ..engine import RunReport
 from ..kernels.cpu.processor import processor_name, this_instruction_set
-from ..planner import Budget, Machine, Plan, Problem, Rates, expected_s
+from ..planner import (
+    Budget,
+    Candidate,
+    Machine,
+    Plan,
+    Problem,
+    Rates,
+    expected_s,
+    gpu_pair_s,
+    kernel_of,
+    priced_on,
+    rate_source,
+)
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
 from ..system.gpu_models import model_key
@@ -26,6 +38,8 @@ from ..version import __version__
 FOLDER = "~/.cache/cqsa_arrays"
 # Shorter runs say little about a machine; what changes less is not written again.
 LEAST_BUSY_S, LEAST_ROWS, LEAST_CHANGE = 3.0, 1000, 0.1
+# A CUDA kernel is about equally efficient for vectors up to this length. Longer ones have much smaller tiles.
+MAX_SHORT_DIM = 128
 
 
 def _file(name: str) -> CodeFile:
@@ -41,7 +55,7 @@ def name_of(gpu: Gpu | None, dtype: str) -> str:
 
 @lru_cache(maxsize=1)
 def speeds() -> Mapping[str, float]:
-    """Return how fast devices are beside what plans assume, by ``name_of``; nothing if nothing was measured."""
+    """Return how fast devices are beside what plans assume, by ``speed_key``; nothing if nothing was measured."""
     try:
         found = json.loads(_file("speeds.json").load() or b"{}")
     except ValueError:
@@ -50,7 +64,7 @@ def speeds() -> Mapping[str, float]:
 
 
 def remember(measured: Mapping[str, float]) -> bool:
-    """Keep ``measured`` shares, by ``name_of``, for later processes and this one. Return whether that was possible."""
+    """Keep ``measured`` shares, by ``speed_key``, for later processes and this one. Return whether that worked."""
     speeds.cache_clear()  # other processes may have measured some
     kept = _file("speeds.json").save(json.dumps({**speeds(), **measured}).encode())
     speeds.cache_clear()
@@ -63,7 +77,7 @@ def learn(plan: Plan, gpu: Gpu | None, report: RunReport) -> None:
     alone = plan.lanes == 1 and (gpu is None or not problem.on_disk_bytes)
     if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
         return
-    name, share = _device_of(plan, gpu), speed_of(plan, gpu, report)
+    name, share = speed_key(problem, plan.chosen, gpu), speed_of(plan, gpu, report)
     if abs(share / speeds().get(name, math.inf) - 1) > LEAST_CHANGE:
         remember({name: share})
 
@@ -76,22 +90,38 @@ def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
         merge_s = rows * problem.state.row_bytes / rates.merged_bytes / threads
         pair_s = rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s / problem.pairs
     else:
-        pair_s = rates.device_s(problem.q.dtype, problem.flops_per_pair)
+        pair_s = gpu_pair_s(problem, plan.chosen, gpu)
     return report.computed_pairs * pair_s / report.busy_s
 
 
-def _device_of(plan: Plan, gpu: Gpu | None) -> str:
-    return name_of(gpu, plan.problem.compute_dtype if gpu is None else plan.problem.q.dtype)
+def speed_key(problem: Problem, candidate: Candidate, gpu: Gpu | None) -> str:
+    """Return the name under which a speed is kept. On a GPU it holds for one kernel with one hook."""
+    if gpu is None:
+        return name_of(None, problem.compute_dtype)
+    kernel = kernel_of(problem, candidate, gpu)
+    dim = max(MAX_SHORT_DIM, kernel.head_dim, kernel.value_dim)
+    return " ".join([name_of(gpu, kernel.element), kernel.source, str(dim), *kernel.hook])
 
 
 def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
-    """Return ``plan`` with the times that it is expected to take by what was measured."""
-    share = speeds().get(_device_of(plan, gpu))
-    if share is None:
+    """Return ``plan``, as it was chosen, with the times of its kernel on its device: estimated, and as measured."""
+    problem, candidates = plan.problem, [one for one in (plan.chosen, plan.alternative) if one is not None]
+
+    def measured_s(candidate: Candidate) -> float:
+        share = speeds().get(speed_key(problem, candidate, gpu), 1.0)
+        if gpu is None:
+            return expected_s(problem, candidate, replace(machine, rates=machine.rates.computing(share)))
+        return priced_on(gpu, problem, candidate, machine, share).estimated_s
+
+    if gpu is not None:
+        chosen, *others = (priced_on(gpu, problem, one, machine) for one in candidates)
+        source = rate_source(kernel_of(problem, chosen, gpu), gpu)
+        # A reason may quote the prices of the choice, which are not those that the plan shows.
+        reason = plan.reason + (", at fixed reference rates" if "priced" in plan.reason else "")
+        plan = replace(plan, chosen=chosen, alternative=next(iter(others), None), reason=reason, rate_source=source)
+    if speed_key(problem, plan.chosen, gpu) not in speeds():
         return plan
-    rates = machine.rates.computing(share)
-    machine, both = replace(machine, rates=rates), (plan.chosen, plan.alternative)
-    return replace(plan, measured_s=tuple(expected_s(plan.problem, one, machine) for one in both if one is not None))
+    return replace(plan, measured_s=tuple(map(measured_s, candidates)), rate_source="this kernel on this machine")
 
 
 @lru_cache(maxsize=1)

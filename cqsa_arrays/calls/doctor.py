@@ -21,7 +21,7 @@ from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.units import format_bytes
 from ..version import __version__
 from . import arguments
-from .calibration import FOLDER, name_of, remember, speed_of
+from .calibration import FOLDER, remember, speed_key, speed_of
 from .job import Request, compute, prepared
 
 # Extras for users; the others are for work on the package itself.
@@ -118,8 +118,8 @@ def _rates() -> Iterator[Finding]:
     shares, usable = {}, usable_gpus()
     for gpu, dtypes in ((None, ("float32", "float64")), *((gpu, arguments.FLOATS) for gpu in usable)):
         for dtype in dtypes:
-            rate, share = _rate(gpu, dtype)
-            shares[name_of(gpu, dtype)] = share
+            rate, key, share = _rate(gpu, dtype)
+            shares[key] = share
             device = "cpu" if gpu is None else gpu.name
             text = f"{rate / 1e9:,.0f} GFLOP/s, {share:.0%} of what plans assume"
             yield Finding(f"{device}, {dtype}", text, number=rate)
@@ -129,8 +129,8 @@ def _rates() -> Iterator[Finding]:
         yield Finding("rates", f"not kept, because {FOLDER} cannot be written")
 
 
-def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, float]:
-    """Return the operations per second of a call with 8 heads, the best of a few, and its ``speed_of``."""
+def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:
+    """Return the operations per second of a call with 8 heads, the best of a few, its ``speed_key`` and speed."""
     import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 
     tokens, device = (2048, "cpu") if gpu is None else (1 << 16, gpu.name)
@@ -142,4 +142,4 @@ def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, float]:
             array = cupy.asarray(array)
     with prepared(Request(q=array, k=array, v=array, device=device)) as job:
         best = min((compute(job)[1] for _ in range(4)), key=lambda report: report.elapsed_s)
-        return best.rate, speed_of(job.plan, gpu, best)
+        return best.rate, speed_key(job.plan.problem, job.plan.chosen, gpu), speed_of(job.plan, gpu, best)

@@ -7,8 +7,7 @@ from dataclasses import replace
 
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
-from ..kernels.cuda.variants import variant_for
-from ..planner import Budget, Plan, Problem, adopt_plan, choose, durability, lanes_of
+from ..planner import Budget, Plan, Problem, adopt_plan, choose, durability, kernel_of, lanes_of
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import USE_THE_CPU
@@ -54,9 +53,7 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
     if gpu is None:
         return replace(plan, arithmetic=this_instruction_set())
-    p, (major, minor) = plan.problem, gpu.capability
-    rows = plan.chosen.residency.rows_per_key_head
-    kernel = variant_for(p.q.dtype, p.head_dim, p.value_dim, gpu.capability, p.attention, pairs=p.bias_dtype, rows=rows)
+    kernel, (major, minor) = kernel_of(plan.problem, plan.chosen, gpu), gpu.capability
     return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {kernel.source}")
 
 
@@ -72,6 +69,7 @@ def adopted_plan(
     machine = arguments.machine(options, gpu)
     allowance = machine.threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
     plan = adopt_plan(problem, budget, machine, device, job.chosen, allowance_bytes=allowance)
+    plan = calibrated(plan, machine, gpu)
     return _divided(with_kernel(replace(plan, deal=job.deal), gpu), options, gpu, job.lanes)
 
 

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, rivals, same_for
+from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, priced_on, rivals, same_for
 from ..system.units import counted, format_seconds
 from . import arguments
 from .calibration import remember_choices
@@ -75,6 +75,8 @@ def try_plans(request: Request) -> TuningReport:
         usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
         others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if same_for(one) != same_for(usual))
         plans = [usual, *others][:MOST_PLANS]
+        if job.gpu is not None:
+            plans = [priced_on(job.gpu, problem, plan, machine) for plan in plans]
         taken = seconds_of(job, plans)
         best = min(range(len(plans)), key=taken.__getitem__)
         if taken[best] > (1 - LEAST_GAIN) * taken[0]:

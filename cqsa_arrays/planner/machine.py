@@ -31,7 +31,7 @@ class Rates:
     run_s: float = 1.8e-3
     step_s: float = 1e-4
     merged_bytes: float = 0.75e9
-    # One GPU of the Hopper generation, by element type of the inputs.
+    # One GPU of the Hopper generation, by element type of the inputs. ``gpu_rates`` prices other kernels and models.
     device_flops: tuple[tuple[str, float], ...] = (
         ("float16", 500e12), ("bfloat16", 500e12), ("float32", 75e12), ("float64", 35e12),
     )  # fmt: skip

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from ..cover import Cover, set_size
 from ..system.deprecation import warn_deprecated
 from ..system.errors import one_line
-from ..system.gpu_models import DEFAULT_MODEL, MODELS
+from ..system.gpu_models import MODELS
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice
@@ -74,6 +74,13 @@ class Plan:
     cpu_arithmetic: str = ""
     # How tasks are dealt to lanes; see ``planner.deal``.
     deal: str = BALANCED
+    # What the rate of arithmetic behind ``expected_s`` comes from.
+    rate_source: str = "a typical server core"
+
+    @property
+    def rate_is_estimate(self) -> bool:
+        """Whether ``expected_s`` rests on an estimated rate, not on one that was measured on this machine."""
+        return not self.measured_s
 
     @property
     def expected_s(self) -> float:
@@ -183,7 +190,8 @@ class Plan:
 
     def to_json(self) -> str:
         """Return the plan as JSON text."""
-        return json.dumps({**self.to_dict(), "expected_s": self.expected_s}, indent=1)
+        rate = {"rate_is_estimate": self.rate_is_estimate, "rate_source": self.rate_source}
+        return json.dumps({**self.to_dict(), "expected_s": self.expected_s, **rate}, indent=1)
 
     def __str__(self) -> str:
         lines = [*self._problem_lines(), "", *self._cover_lines(), "", *self._memory_lines(), "", *self._price_lines()]
@@ -217,12 +225,7 @@ class Plan:
         model = MODELS.get(self.device.removeprefix("cuda:"))
         if model is None:
             return []
-        rates = (
-            ""
-            if model is MODELS[DEFAULT_MODEL] or self.measured_s
-            else f"; times are those of an {MODELS[DEFAULT_MODEL].title}"
-        )
-        return [f"  model        {model.title}, {format_bytes(model.total_bytes)}, not a GPU of this machine{rates}"]
+        return [f"  model        {model.title}, {format_bytes(model.total_bytes)}, not a GPU of this machine"]
 
     def _cover_lines(self) -> list[str]:
         c, p = self.chosen, self.problem
@@ -287,6 +290,9 @@ class Plan:
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
             rows.append(self._price_row(self.alternative, seconds, "not chosen"))
+        if self.kernel:
+            basis = "an estimate from" if self.rate_is_estimate else "measured with"
+            rows.append(f"  rate         {basis} {self.rate_source}")
         return rows
 
     def _price_row(self, c: Candidate, seconds: float, remark: str) -> str:

@@ -50,7 +50,7 @@ def test_what_is_missing_comes_with_a_remedy(home, monkeypatch) -> None:
 def test_measured_rates_correct_expected_times_and_no_choice(home, capsys, monkeypatch) -> None:
     x = np.zeros((4, 20_000, 64), "f4")
     before = cqsa.plan(x, x, x, device="cpu", memory="64MiB")
-    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, 0.01))
+    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, calibration.name_of(gpu, dtype), 0.01))
     outcome = run_command(capsys, "doctor")
     assert outcome.code == 0
     assert "1 GFLOP/s" in outcome.out
@@ -64,7 +64,7 @@ def test_measured_rates_correct_expected_times_and_no_choice(home, capsys, monke
 
 
 def test_rates_that_cannot_be_kept(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, 0.01))
+    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, calibration.name_of(gpu, dtype), 0.01))
     assert "not kept" in run_command(capsys, "doctor").out
 
 

@@ -123,7 +123,8 @@ def test_states_on_disk_are_shown_with_their_room() -> None:
 def test_json_keeps_every_number(one, cover) -> None:
     plan = plan_for(one, 5 << 30, cover=cover)
     found = json.loads(plan.to_json())
-    assert found == json.loads(json.dumps({**plan.to_dict(), "expected_s": plan.expected_s}))
+    rate = {"rate_is_estimate": True, "rate_source": "a typical server core"}
+    assert found == json.loads(json.dumps({**plan.to_dict(), "expected_s": plan.expected_s, **rate}))
     assert found["identity"] == plan.identity
     assert found["memory_bytes"] == plan.memory_bytes == sum(t["size_bytes"] for t in found["chosen"]["terms"])
     assert found["flops"] == one.flops

@@ -1,0 +1,109 @@
+"""Price a plan by its CUDA kernel and the model of its GPU.
+
+Plans are chosen by the fixed ``Rates``, so that their bits do not depend on estimates, and priced here afterwards.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+
+from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, SIMPLE, Variant
+from ..kernels.cuda.variants import variant_for
+from ..system.devices import Gpu
+from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
+from .buffers import keys_of_block
+from .candidates import DEVICE_PART_S, Candidate
+from .choose import expected_s
+from .machine import Machine, Rates
+from .problem import Problem
+
+REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
+# The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of
+# benchmarks/results/gpu_kernels.json; the others were measured apart from it, split_wide.cu on an H100.
+MEASURED = {
+    "hopper.cu": ("wgmma", 505.0),
+    "split.cu": ("mma", 83.0),
+    "single.cu": ("plain", 36.3),
+    "double.cu": ("float64 mma", 38.5),
+    "half.cu": ("mma", 358.0),
+    "split_wide.cu": ("mma", 37.5),
+    SIMPLE: ("loads", 0.5),
+}
+# Kernels that were never timed count as one with the same arithmetic.
+UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "single.cu", ROWS: "single.cu"}
+# Assumed shares of a peak: of the memory bandwidth, and of tensor cores, by major compute capability, where their full
+# rate takes newer instructions than ``mma.sync``.
+BANDWIDTH_SHARE, MMA_SHARE = 0.8, {9: 0.62, 10: 0.31}
+# An exponential in float64 is a polynomial, which takes about this many operations.
+FLOAT64_EXP_FLOPS = 40
+
+
+def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> Variant:
+    """Return the kernel that computes ``candidate`` on ``gpu``."""
+    p, rows = problem, candidate.residency.rows_per_key_head
+    return variant_for(p.q.dtype, p.head_dim, p.value_dim, gpu.capability, p.attention, pairs=p.bias_dtype, rows=rows)
+
+
+def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
+    """Return the operations a second of some ``units``; that of "loads" means something only beside another model's."""
+    tflops = {
+        "wgmma": model.tensor_tflops,
+        "mma": model.tensor_tflops * MMA_SHARE.get(model.capability[0], 1.0),
+        "float64 mma": model.float64_tflops,
+        "plain": min(model.float64_tflops, model.float32_tflops / 2) if dtype == "float64" else model.float32_tflops,
+        # Loads and exponentials go by multiprocessors and clock. Those of 8.0 have half as many float32 units.
+        "loads": model.float32_tflops * (2 if model.capability == (8, 0) else 1),
+    }
+    return 1e12 * tflops[units]
+
+
+def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
+    """Return the seconds of a (query, key) pair on a busy ``gpu``: of its products, its exponential, or its reads."""
+    kernel, model = kernel_of(problem, candidate, gpu), closest_model(gpu.model, gpu.total_bytes, gpu.capability)
+    (units, tflops), dtype = MEASURED[UNMEASURED.get(kernel.source, kernel.source)], problem.compute_dtype
+    rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
+    if kernel.source == SIMPLE:  # it converts each value to float64, and adds it there
+        rate = min(rate, _peak_flops(model, "plain", "float64") / 2)
+    # Kernels compute their padding too, and all scores again for each slice of long values.
+    head_dim, value_dim = kernel.head_dim or problem.head_dim, kernel.value_dim or problem.value_dim
+    slices = -(-problem.value_dim // value_dim) if problem.value_dim else 1
+    rows = max(1, candidate.residency.rows_per_key_head)
+    padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows
+    plain_rate = _peak_flops(model, "plain", dtype)
+    score_s = problem.attention.score.extra_flops(head_dim) / (rate if units == "plain" else plain_rate)
+    if dtype == "float64":
+        exp_s = FLOAT64_EXP_FLOPS / plain_rate
+    else:
+        exp_s = Rates().device_pair_s * _peak_flops(REFERENCE, "loads") / _peak_flops(model, "loads")
+    compute_s = slices * padding * max(2 * (head_dim + value_dim) / rate + score_s, exp_s)
+    read_bytes = (problem.head_dim + problem.value_dim) * problem.k.itemsize / rows
+    return max(compute_s, read_bytes / (BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb))
+
+
+@lru_cache(maxsize=64)
+def priced_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine, speed: float = 1.0) -> Candidate:
+    """Return ``candidate`` with its times on ``gpu``, if that computes ``speed`` times as fast as is estimated.
+
+    The parts of its steps become as much shorter as the kernel is slower. That changes no bit of the result.
+    """
+    kernel, pair_s = kernel_of(problem, candidate, gpu), gpu_pair_s(problem, candidate, gpu)
+    part_keys = keys_of_block(problem, candidate.residency)
+    key_parts = -(-problem.key_tokens // part_keys) if part_keys else 1
+    wave_rows = MULTIPROCESSORS * min(kernel.block_rows, candidate.residency.rows_per_key_head) // key_parts
+    flops = ((problem.q.dtype, problem.flops_per_pair / pair_s),)
+    rates = replace(machine.rates, device_flops=flops, device_pair_s=0.0, device_wave_rows=max(1, wave_rows))
+    seconds = expected_s(problem, candidate, replace(machine, rates=rates.computing(speed)))
+    slowdown = pair_s / speed / machine.rates.device_s(problem.q.dtype, problem.flops_per_pair)
+    row_s, unit = slowdown * candidate.part_s / candidate.part_rows, candidate.part_unit
+    rows = min(candidate.part_rows, max(unit, int(DEVICE_PART_S / row_s) // unit * unit))
+    return replace(candidate, estimated_s=seconds, part_rows=rows, part_s=rows * row_s)
+
+
+def rate_source(kernel: Variant, gpu: Gpu) -> str:
+    """Say what the estimated rate of ``kernel`` on ``gpu`` is derived from."""
+    model = closest_model(gpu.model, gpu.total_bytes, gpu.capability)
+    source = f"{'a similar' if kernel.source in UNMEASURED else 'this'} kernel on an H200"
+    if model_key(gpu.model) is None:
+        return f"{source}; {gpu.model} is unknown and counts as an {model.title}"
+    return source if model is REFERENCE else f"{source} and the data sheet of the {model.title}"

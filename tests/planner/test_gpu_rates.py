@@ -1,0 +1,133 @@
+"""Plans for GPUs are priced by their kernel and model, say where the rate comes from, and are chosen without it."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import ml_dtypes  # noqa: F401 - gives NumPy the name "bfloat16"
+import numpy as np
+import pytest
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls import arguments, calibration
+from cqsa_arrays.calls.plans import adopted_plan, plan_for, with_kernel
+from cqsa_arrays.kernels.cuda.source import HERE
+from cqsa_arrays.planner import choices_of, choose, gpu_pair_s, gpu_rates
+from cqsa_arrays.system.devices import Gpu
+from cqsa_arrays.system.gpu_models import GIB, MODELS, closest_model, model_key
+
+A100 = Gpu(0, "NVIDIA A100-SXM4-80GB", 79 * GIB, (8, 0))
+H200 = Gpu(0, "NVIDIA H200", 139 * GIB, (9, 0))
+
+
+@pytest.fixture(autouse=True)
+def nothing_measured(tmp_path, monkeypatch):
+    monkeypatch.setattr(calibration, "FOLDER", str(tmp_path))
+    calibration.speeds.cache_clear()
+    yield
+    calibration.speeds.cache_clear()
+
+
+def planned(model, dtype="float16", dim=64, tokens=1 << 20, heads=1, rows=None, **more):
+    x = np.broadcast_to(np.zeros(dim, dtype), (heads, tokens, dim))
+    options = cqsa.Options(host_memory="64GiB")
+    return cqsa.plan(x[:, :rows], x, x, device=f"cuda:{model}", options=options, **more)
+
+
+def tflops(plan):
+    return plan.problem.flops / plan.expected_s / 1e12
+
+
+def test_every_kernel_has_a_rate():
+    assert {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "merge.cu"} == {path.name for path in HERE.glob("*.cu")}
+
+
+def test_the_reference_has_the_rates_of_the_benchmark():
+    results = json.loads((Path(__file__).parents[2] / "benchmarks/results/gpu_kernels.json").read_text())
+    assert MODELS[model_key(results["gpu"])] is gpu_rates.REFERENCE
+    for row in results["rows"]:
+        if "plain" in row["dtype"]:  # no plan for products has this kernel
+            rate = gpu_rates.MEASURED["single.cu"][1]
+        else:
+            plan = planned("h200", row["dtype"], row["D"], row["N"])
+            rate = 4 * row["D"] / gpu_pair_s(plan.problem, plan.chosen, H200) / 1e12
+        assert rate == pytest.approx(row["TFLOP/s"], rel=0.12), row
+
+
+def test_the_plain_kernel_is_priced_as_such():
+    """An A100 has too little shared memory for these tiles. An H200 would take 73 minutes with the plain kernel."""
+    plan = planned("a100", dim=512)
+    assert plan.kernel.startswith("simple.cu")
+    assert 73 * 60 < plan.expected_s == plan.chosen.estimated_s < 3 * 3600
+    assert plan.part_rows == plan.chosen.part_unit
+    assert plan.chosen.part_s > 100 * planned("a100", dim=256).chosen.part_s
+    assert planned("h200", dim=512).expected_s < 20
+
+
+@pytest.mark.parametrize("key", MODELS)
+def test_rates_are_below_the_peaks_of_the_model(key):
+    model = MODELS[key]
+    assert 0.4 < tflops(planned(key, "float64")) / model.float64_tflops < 0.6
+    assert 0.1 < tflops(planned(key, "float16")) / model.tensor_tflops < 0.6
+
+
+def test_one_row_takes_as_long_as_its_keys_are_read():
+    plan = planned("a100", tokens=1 << 24, heads=8, rows=1)
+    resident = {name: replace(one, in_place=True) for name, one in plan.problem.named.items()}
+    plan = plan_for(replace(plan.problem, **resident), plan.budget, cqsa.Options(), A100, 1)
+    assert plan.kernel.startswith("few.cu")
+    assert 1 < plan.expected_s / (32 * GIB / 2039e9) < 2
+    assert "a similar kernel" in plan.rate_source
+
+
+@pytest.mark.parametrize(
+    ("name", "gib", "capability", "key", "is_known"),
+    [
+        ("NVIDIA A100-SXM4-80GB", 79, (8, 0), "a100", True),
+        ("NVIDIA A100 80GB PCIe", 79, (8, 0), "a100", True),
+        ("NVIDIA A100-PCIE-40GB", 39, (8, 0), "a100-40gb", True),
+        ("NVIDIA H100 80GB HBM3", 79, (9, 0), "h100", True),
+        ("NVIDIA GeForce RTX 4090", 23, (8, 9), "rtx4090", True),
+        ("NVIDIA H100 PCIe", 79, (9, 0), "h100", False),
+        ("NVIDIA A100-SXM4-80GB MIG 3g.40gb", 39, (8, 0), "a100-40gb", False),
+        ("NVIDIA RTX A1000", 8, (8, 6), "a10", False),
+        ("NVIDIA GeForce RTX 4090 Laptop GPU", 16, (8, 9), "l4", False),
+        ("A later model", 500, (14, 0), "rtx5090", False),
+    ],
+)
+def test_names_that_drivers_report(name, gib, capability, key, is_known):
+    assert closest_model(name, gib * GIB, capability) is MODELS[key]
+    like = planned(key)
+    plan = plan_for(like.problem, like.budget, cqsa.Options(), Gpu(0, name, gib * GIB, capability), 1)
+    assert plan.expected_s == like.expected_s
+    assert f"an estimate from {plan.rate_source}" in str(plan)
+    assert MODELS[key].title in plan.rate_source
+    assert (f"{name} is unknown" not in plan.rate_source) == is_known
+
+
+def test_a_measured_rate_holds_for_its_kernel_alone():
+    def others():
+        changes = {"dim": 512}, {"dim": 256}, {"softcap": 5.0}, {"rows": 1}, {"dtype": "float32"}
+        return [planned("a10"), *(planned("a100", **change) for change in changes)]
+
+    before, estimates = planned("a100"), others()
+    calibration.learn(before, A100, SimpleNamespace(busy_s=100.0, computed_pairs=before.problem.pairs))
+    after = planned("a100")
+    assert after.expected_s == pytest.approx(100, rel=0.1)
+    assert [json.loads(plan.to_json())["rate_is_estimate"] for plan in (before, after)] == [True, False]
+    assert "measured with this kernel on this machine" in str(after)
+    assert after.to_dict() == before.to_dict()
+    assert others() == estimates
+
+
+@pytest.mark.parametrize("tokens", [1 << 13, 1 << 16, 1 << 20])
+def test_prices_change_no_choice_and_no_stored_job(tokens):
+    """Releases chose by the fixed rates, and a job that is continued derives its edge tiles from them again."""
+    plan, options = planned("a100", dim=512, tokens=tokens, heads=8), cqsa.Options()
+    machine = arguments.machine(options, A100)
+    released = with_kernel(choose(plan.problem, plan.budget, machine, cover="auto", chunks=None, device="cuda:0"), A100)
+    job = SimpleNamespace(chosen=choices_of(released.chosen), deal=released.deal, lanes=1, is_of_another_release=True)
+    continued = adopted_plan(plan.problem, plan.budget, options, A100, "cuda:0", job)
+    assert plan.identity == continued.identity == released.identity
+    assert continued.expected_s == plan.expected_s > 10 * released.expected_s
