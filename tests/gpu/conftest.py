@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support import mock_cuda
+from support.mock_cuda.devices import device_at
 from support.our_threads import ours_alive
 
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
@@ -38,6 +39,13 @@ def two_gpus(gpu) -> tuple[Gpu, ...]:
     if len(gpus()) < 2 or gpus()[1].model != gpu.model:
         pytest.skip("needs two GPUs of the same model")
     return tuple(gpus()[:2])
+
+
+@pytest.fixture
+def large_device(gpu, monkeypatch) -> None:
+    """A mock GPU has 32 GiB during the test. Only what is used takes RAM."""
+    if mock_cuda.enabled():
+        monkeypatch.setattr(device_at(0), "total_bytes", 32 << 30)
 
 
 @pytest.fixture(params=["numpy", "cupy"])

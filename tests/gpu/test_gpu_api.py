@@ -15,6 +15,7 @@ from support.cases.gpu_cases import (
     host,
     normal,
     qkv,
+    sized,
 )
 
 import cqsa_arrays as cqsa
@@ -22,6 +23,8 @@ from cqsa_arrays import Options
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout
+
+HEADS = sized(3, 1)
 
 
 def on(xp, arrays):
@@ -50,10 +53,10 @@ def to_layout(array, layout: str):
 @pytest.mark.parametrize("offset", [None, 0, 77, -90, -205], ids=lambda offset: f"offset {offset}")
 @pytest.mark.parametrize(("queries", "keys"), [(300, 300), (210, 500), (500, 210)], ids=str)
 def test_equals_the_formula(xp, dtype, offset, queries, keys):
-    arrays = qkv(2, 3, queries, 64, keys=keys, value_dim=48, dtype=dtype)
+    arrays = qkv(2, HEADS, queries, 64, keys=keys, value_dim=48, dtype=dtype)
     mask = None if offset is None else cqsa.causal(offset)
     out = attention(xp, *on(xp, arrays), mask=mask)
-    assert (type(out), out.dtype, out.shape) == (xp.ndarray, dtype, (2, 3, queries, 48))
+    assert (type(out), out.dtype, out.shape) == (xp.ndarray, dtype, (2, HEADS, queries, 48))
     assert_close(out, exact(*arrays, offset=offset)[0])
 
 
@@ -81,7 +84,7 @@ MASKS = {
 @pytest.mark.parametrize("name", MASKS)
 def test_masks_with_bounds_of_each_row(xp, dtype, name):
     """Two diagonals, or numbers for each row that go to the device with each launch."""
-    arrays, mask = qkv(2, 3, 600, 32, keys=700, dtype=dtype), MASKS[name]
+    arrays, mask = qkv(2, HEADS, 600, 32, keys=700, dtype=dtype), MASKS[name]
     keys, bounds = np.arange(700), [layer.bounds(Range(0, 600))[..., None] for layer in mask.layers]
     seen = np.any([(low <= keys) & (keys < high) for low, high in bounds], axis=0)
     expected = exact_where(*arrays, seen, 32**-0.5)[0]

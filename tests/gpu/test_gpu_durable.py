@@ -7,7 +7,7 @@ import os
 
 import h5py
 import pytest
-from support.cases.gpu_cases import least_bytes, qkv
+from support.cases.gpu_cases import least_bytes, qkv, sized
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -47,7 +47,7 @@ def data() -> tuple[bytes, bytes]:
 def test_stopped_at_any_place(folder, kind, dtype) -> None:
     cover = "rectangular" if kind == "tiles" else "cqs"
     chunks = {"cqs": 7, "tiles": None, "states elsewhere": 13, "lanes": 7}[kind]
-    q, k, v = qkv(1, 3, 5000, 64, dtype=dtype)
+    q, k, v = qkv(1, sized(3, 2), sized(5000, 1700), 64, dtype=dtype)
     options = Options(cover=cover, chunks=chunks, durable=True, checkpoint_s=0.0, lanes=2 if kind == "lanes" else 1)
     call = {"q": q, "k": k, "v": v, "causal": True, "device": "cuda", "out": "out.h5", "options": options}
     if kind in ("tiles", "states elsewhere"):
@@ -74,14 +74,14 @@ def moving(request, monkeypatch):
     choose = importlib.import_module("cqsa_arrays.planner.choose")
 
     def only(problem, machine, budget_bytes, lanes):
-        yield rectangular_candidate(problem, machine, (1, 1), 1600, 4, keys_stay=True)
+        yield rectangular_candidate(problem, machine, (1, 1), sized(1600, 512), 4, keys_stay=True)
 
     monkeypatch.setattr(choose, "rectangular_candidates", only)
     return Options(cover="rectangular", durable=True, checkpoint_s=0.0)
 
 
 def test_a_job_of_files_goes_on_on_the_cpu(folder, moving) -> None:
-    arrays = qkv(1, 2, 6000, 64, dtype="f2")
+    arrays = qkv(1, 2, sized(6000, 1800), 64, dtype="f2")
     with h5py.File("qkv.h5", "w") as file:
         for name, array in zip("qkv", arrays, strict=True):
             file[name] = array

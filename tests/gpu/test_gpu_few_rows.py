@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import BFLOAT16, assert_close, by_dtype, coarser, exact, host, normal, qkv
+from support.cases.gpu_cases import BFLOAT16, assert_close, by_dtype, coarser, exact, host, normal, qkv, sized
 from support.cases.kernel_launches import (
     EVERYTHING,
     FAMILIES,
@@ -34,7 +34,9 @@ def divided(monkeypatch):
         kernel = kernel_of(family, dim, value_dim)
         monkeypatch.setattr(kernel, "_part_keys", 768)
         monkeypatch.setattr(
-            kernel, "_free_partial", [cupy.full(1 << 22, np.nan, "f8" if FAMILIES[family][0] == "float64" else "f4")]
+            kernel,
+            "_free_partial",
+            [cupy.full(sized(1 << 22, 1 << 16), np.nan, "f8" if FAMILIES[family][0] == "float64" else "f4")],
         )
         monkeypatch.setattr(kernel, "_partial", {})
         return kernel
@@ -43,11 +45,13 @@ def divided(monkeypatch):
 
 
 @by_family
-@pytest.mark.parametrize("rows", [1, 16, 37, 200])
+@pytest.mark.parametrize("rows", sized([1, 16, 37, 200], [1, 16, 37]))
 @pytest.mark.parametrize("kind", ["everything", "random", "some rows see nothing", "causal"])
 def test_parts_of_the_keys_are_merged(family, rows, kind, divided):
     divided(family)
-    one = case(family, rows=rows, batch=1, heads=2, pieces=((100, KEYS),), query_start=1300, seed=31)
+    one = case(
+        family, rows=rows, batch=1, heads=sized(2, 1 + (rows == 1)), pieces=((100, KEYS),), query_start=1300, seed=31
+    )
     if kind == "causal":
         out, lse = launch(family, one, mask=packing.Diagonals(-FAR, 3))
         return close(family, one, np.zeros(rows), one.rows + 4, out, lse)
@@ -69,9 +73,9 @@ def test_dimensions_of_few_rows(family, dim, value_dim, divided):
 @pytest.mark.parametrize("rows", [1, 7, 24, 100])
 @pytest.mark.parametrize("key_heads", [1, 2, 8])
 def test_attention_of_few_rows_to_many_keys(dtype, rows, key_heads):
-    q, k, v = qkv(2, 8, rows, 64, keys=20_000, dtype=dtype, seed=33)
+    q, k, v = qkv(sized(2, 1), 8, rows, 64, keys=sized(20_000, KEYS), dtype=dtype, seed=33)
     k, v = k[:, :key_heads], v[:, :key_heads]
-    found = [host(cqsa.attention(*map(cupy.asarray, (q, k, v)), device="cuda")) for _ in range(3)]
+    found = [host(cqsa.attention(*map(cupy.asarray, (q, k, v)), device="cuda")) for _ in range(sized(3, 2))]
     expected, _ = exact(q, k.repeat(8 // key_heads, 1), v.repeat(8 // key_heads, 1))
     assert_close(found[0], expected, coarser(dtype))
     assert all(np.array_equal(one.view("u1"), found[0].view("u1")) for one in found)
@@ -88,7 +92,7 @@ def test_a_value_that_is_not_finite_reaches_the_rows_that_see_it():
 
 
 def test_sums_of_many_equal_terms_keep_their_digits():
-    keys = 1 << 20
+    keys = sized(1 << 20, 1 << 16)
     k, v = cupy.zeros((1, 1, keys, 64), "f2"), cupy.ones((1, 1, keys, 64), "f2")
     found = cqsa.attention(cupy.zeros((1, 1, 3, 64), "f2"), k, v, dtype="f4")
     np.testing.assert_allclose(host(found), 1, rtol=2e-6)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import h5py
 import numpy as np
 import pytest
-from support.cases.gpu_cases import assert_close, by_cover, by_dtype, exact, host, least_bytes, normal
+from support.cases.gpu_cases import assert_close, by_cover, by_dtype, exact, host, least_bytes, normal, sized
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -13,8 +13,8 @@ from cqsa_arrays.storage import Layout
 
 
 def qkv(query_heads: int, key_heads: int, *, batch=2, dtype="f4") -> list[np.ndarray]:
-    q = normal(batch, query_heads, 700, 64, dtype=dtype)
-    return [q, *(normal(batch, key_heads, 1111, width, dtype=dtype, seed=width) for width in (64, 48))]
+    q = normal(batch, query_heads, sized(700, 300), 64, dtype=dtype)
+    return [q, *(normal(batch, key_heads, sized(1111, 411), width, dtype=dtype, seed=width) for width in (64, 48))]
 
 
 def written_out(arrays: list[np.ndarray]) -> list[np.ndarray]:
@@ -24,7 +24,7 @@ def written_out(arrays: list[np.ndarray]) -> list[np.ndarray]:
 
 
 @by_dtype
-@pytest.mark.parametrize("heads", [(8, 2), (8, 1)], ids=str)
+@pytest.mark.parametrize("heads", sized([(8, 2), (8, 1)], [(4, 2), (4, 1)]), ids=str)
 @pytest.mark.parametrize("layout", ["bhnd", "bnhd"])
 def test_the_same_bits_as_with_keys_for_every_head(xp, dtype, layout, heads):
     """In the second layout each batch entry has a launch, unless there is one key head."""

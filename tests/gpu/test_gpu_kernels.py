@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close
+from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, sized
 from support.cases.kernel_launches import (
     EVERYTHING,
     FAMILIES,
@@ -83,7 +83,7 @@ def test_every_pair_of_widths_that_kernels_are_compiled_for(family, dim, value_d
 
 @pytest.mark.parametrize("family", ["single", "split", "double"])
 @pytest.mark.parametrize("dim", [64, 192])
-@pytest.mark.parametrize("keys", [4096 + 127, 70_000])
+@pytest.mark.parametrize("keys", [4096 + 127, sized(70_000, 8192 + 300)])
 def test_the_mean_of_values_near_the_largest_number(family, dim, keys):
     """Totals of many spans must stay finite: here a row's sum of weights is more than that of the first 4096 keys."""
     one = case(family, dim, rows=5, heads=1, batch=1, pieces=((0, keys),), seed=18)
@@ -97,7 +97,7 @@ def test_the_mean_of_values_near_the_largest_number(family, dim, keys):
 @pytest.mark.parametrize("dim", [64, 192])
 def test_rows_beside_one_whose_scores_rise(family, dim):
     """The sums of one row grow from span to span; the others, to which all keys are equal, lose none for that."""
-    keys = 1 << 18
+    keys = sized(1 << 18, 8192 + 300)
     one = case(family, dim, rows=9, heads=1, batch=1, pieces=((0, keys),), seed=21, scale=1.0)
     one.q[...], one.k[...] = 0, 0
     one.q[:, :, 4, 0], one.k[..., 0] = 1, np.linspace(0, 90, keys)
@@ -163,9 +163,10 @@ def test_short_spans_go_through_the_state(family, span):
 @pytest.mark.parametrize("dim", [128, 256])
 def test_more_keys_than_a_span(family, dim):
     """As the engine launches it: a span that is not whole tiles would never end."""
-    one = case(family, dim, rows=70, heads=1, batch=1, pieces=((0, 18688), (18688, 18688), (37376, 77)), seed=15)
-    state = empty_state(one, family, poisoned=True)
     span = kernel_of(family, dim, dim).variant.span_keys
+    keys = sized(18688, min(18688, span // 2 + 256))
+    one = case(family, dim, rows=70, heads=1, batch=1, pieces=((0, keys), (keys, keys), (2 * keys, 77)), seed=15)
+    state = empty_state(one, family, poisoned=True)
     close(family, one, *everything(one), *launch(family, one, state=state, span=span))
 
 
@@ -235,7 +236,7 @@ def test_more_pieces_than_one_launch_takes(family):
     kernel.synchronize()
     assert len(told) == 6
     out, lse = host(state.output()), host(state.lse())
-    close(family, one, np.zeros(200), one.rows + 51, out, lse)
+    close(family, one, np.zeros_like(one.rows), one.rows + 51, out, lse)
 
 
 # ---- where arrays lie
@@ -274,15 +275,13 @@ def test_one_head_of_keys_for_all_heads(family):
     one.k[:], one.v[:] = one.k[:, :1], one.v[:, :1]
 
     def view(array):
-        return (
-            cupy.asarray(array) if array.shape[2] == 200 else cupy.broadcast_to(cupy.asarray(array[:, :1]), array.shape)
-        )
+        return cupy.asarray(array) if array is one.q else cupy.broadcast_to(cupy.asarray(array[:, :1]), array.shape)
 
     close(family, one, *everything(one), *launch(family, one, view=view))
 
 
 @pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "simple, float16"])
-def test_offsets_beyond_2_to_the_31_elements(family):
+def test_offsets_beyond_2_to_the_31_elements(family, large_device):
     """Every array of the call is spread over one large piece of memory: the last token is 1.2 * 2^31 elements off."""
     rows, dim, itemsize = 96, 64, np.dtype(state_dtype(family)).itemsize
     size_bytes = 5 * (1 << 29) * itemsize
@@ -329,7 +328,7 @@ def test_offsets_beyond_2_to_the_31_elements(family):
 
 @by_family
 def test_the_same_call_gives_the_same_bits(family):
-    one = case(family, seed=19, rows=500, heads=8)
+    one = case(family, seed=19, rows=sized(500, None), heads=sized(8, 2))
     low, high = intervals(one, "random", 10)
     runs = [launch(family, one, low=low, high=high) for _ in range(2)]
     assert runs[0][0].tobytes() == runs[1][0].tobytes()
@@ -339,7 +338,7 @@ def test_the_same_call_gives_the_same_bits(family):
 @pytest.mark.parametrize("family", [family for family in FAMILIES if family != "split"])
 def test_a_row_does_not_depend_on_the_rows_beside_it(family):
     """Blocks of rows that see tiles in full and those that see them in part compute the same."""
-    one = case(family, rows=300, seed=20)
+    one = case(family, rows=sized(300, 140), heads=sized(3, 1), seed=20)
     whole = launch(family, one)[0]
     alone = Case(one.q[:, :, 131:132], one.k, one.v, one.pieces, 131, one.scale)
     assert np.array_equal(launch(family, alone)[0], whole[:, :, 131:132])

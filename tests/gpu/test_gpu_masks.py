@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import assert_close, by_cover, by_dtype, exact_where, least_bytes, qkv
+from support.cases.gpu_cases import assert_close, by_cover, by_dtype, exact_where, least_bytes, qkv, sized
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.scoring.ranges import Range
 
-BATCH, HEADS, QUERIES, KEYS = 2, 3, 700, 900
+BATCH, HEADS, QUERIES, KEYS = 2, sized(3, 2), 700, 900
 rng = np.random.default_rng(0)
 PACKED = np.sort(rng.integers(0, 7, KEYS))
 MASKS: dict[str, Callable[[], cqsa.Mask]] = {

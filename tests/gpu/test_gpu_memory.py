@@ -19,24 +19,28 @@ from support.cases.gpu_cases import (
     least_bytes,
     normal,
     qkv,
+    sized,
 )
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.system.errors import DeviceMemoryError
 
+# On the mock, tokens and budgets are smaller by this factor.
+SHRINK = sized(1, 32)
+TOKENS, MIB = 32768 // SHRINK, (1 << 20) // SHRINK
 # What a small budget's prediction may be off by.
-SMALL = 12 << 20
+SMALL = (12 << 20) // SHRINK
 pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
 
 
 # ---- the bound
 
 BOUNDS = [
-    ("cqs", "f2", "48MiB"),
-    ("cqs", "f4", "96MiB"),
-    ("rectangular", "f2", "24MiB"),
-    ("rectangular", "f4", "64MiB"),
+    ("cqs", "f2", 48 * MIB),
+    ("cqs", "f4", 96 * MIB),
+    ("rectangular", "f2", 24 * MIB),
+    ("rectangular", "f4", 64 * MIB),
     ("auto", "f2", None),
 ]
 LONG = [("cqs", "f2", None), ("rectangular", "f4", None)]
@@ -45,20 +49,20 @@ LONG = [("cqs", "f2", None), ("rectangular", "f4", None)]
 @pytest.mark.parametrize(("cover", "dtype", "memory"), BOUNDS, ids=str)
 @pytest.mark.parametrize("to", ["array", "file", "statistics"])
 def test_device_memory_stays_within_the_plan_and_the_plan_is_near_it(folder, cover, dtype, memory, to):
-    operands = [normal(1, 4, 32768, 64, dtype=dtype, seed=seed) for seed in range(3)]
+    operands = [normal(1, 4, TOKENS, 64, dtype=dtype, seed=seed) for seed in range(3)]
     call = {"causal": True, "device": "cuda", "memory": memory, "options": Options(cover=cover, overwrite=True)}
     check_bound(operands, {**call, "out": "out.h5"} if to == "file" else call, to == "statistics")
 
 
-@pytest.mark.parametrize(("cover", "memory"), [("cqs", "96MiB"), ("rectangular", "48MiB")])
+@pytest.mark.parametrize(("cover", "memory"), [("cqs", 96 * MIB), ("rectangular", 48 * MIB)])
 def test_so_it_does_where_query_heads_share_keys(cover, memory):
-    operands = [normal(1, heads, 32768, 64, dtype="f2", seed=seed) for seed, heads in enumerate((8, 2, 2))]
+    operands = [normal(1, heads, TOKENS, 64, dtype="f2", seed=seed) for seed, heads in enumerate((8, 2, 2))]
     check_bound(operands, {"causal": True, "device": "cuda", "memory": memory, "options": Options(cover=cover)}, False)
 
 
 @pytest.mark.parametrize(("cover", "dtype", "memory"), LONG, ids=str)
 def test_the_prediction_of_a_large_plan_is_within_5_percent(cover, dtype, memory):
-    operands = [normal(1, 2, 1 << 18, 64, dtype=dtype, seed=seed) for seed in range(3)]
+    operands = [normal(1, 2, sized(1 << 18, 2048), 64, dtype=dtype, seed=seed) for seed in range(3)]
     call = {"causal": True, "device": "cuda", "memory": memory, "options": Options(cover=cover)}
     assert check_bound(operands, call, False) > 1.05 * SMALL
 
@@ -70,7 +74,7 @@ def check_bound(operands, call, as_statistics: bool) -> int:
     run(*operands, **call)  # context, kernels
     before = device_free()
     with device_peak() as peak:
-        for _ in range(3):
+        for _ in range(sized(3, 1)):
             run(*operands, **call)
     assert peak() <= plan.memory_bytes + GRANULARITY
     assert plan.memory_bytes <= max(1.05 * peak(), peak() + SMALL)
@@ -95,7 +99,7 @@ def statistics_plan(operands, call) -> cqsa.Plan:
 def test_arrays_on_the_gpu_take_no_more_than_states(options, dtype, out_dtype):
     import cupy
 
-    operands = [cupy.asarray(normal(1, 4, 32768, 64, dtype=dtype, seed=seed)) for seed in range(3)]
+    operands = [cupy.asarray(normal(1, 4, TOKENS, 64, dtype=dtype, seed=seed)) for seed in range(3)]
     out = cupy.empty_like(operands[0], dtype=out_dtype)
     call = {"causal": True, "out": out, "options": options}
     plan = cqsa.plan(*operands, **call)
@@ -118,8 +122,12 @@ def test_a_budget_that_is_too_small_is_refused_before_anything_is_taken():
 def test_an_error_midway_gives_the_memory_back(monkeypatch):
     from cqsa_arrays.engine.cuda.transfer import Transfers
 
-    arrays = qkv(1, 3, 2000, 64, dtype="f2")
-    call = {"causal": True, "device": "cuda", "memory": least_bytes(*qkv(1, 3, 2000, 64, dtype="f2"), device="cuda")}
+    arrays = qkv(1, 3, sized(2000, 700), 64, dtype="f2")
+    call = {
+        "causal": True,
+        "device": "cuda",
+        "memory": least_bytes(*qkv(1, 3, sized(2000, 700), 64, dtype="f2"), device="cuda"),
+    }
     cqsa.attention(*arrays, **call)
     before = device_free()
     with monkeypatch.context() as patched:
@@ -134,7 +142,7 @@ def test_an_error_midway_gives_the_memory_back(monkeypatch):
 @pytest.mark.parametrize("states", ["host", "disk"])
 def test_states_that_wait_elsewhere(folder, dtype, states):
     """In page-locked memory of the host where the device has no room, in a file where the host has none."""
-    arrays = qkv(1, 2, 5000, 64, dtype=dtype)
+    arrays = qkv(1, sized(2, 1), sized(5000, 2500), 64, dtype=dtype)
     options = Options(chunks=13, scratch=folder)
     call = {"causal": True, "device": "cuda", "options": options}
     call["memory"] = least_bytes(*arrays, **call)
@@ -158,7 +166,7 @@ def test_states_that_wait_elsewhere(folder, dtype, states):
 def test_a_device_that_has_less_than_planned_leads_to_a_smaller_plan(monkeypatch, caplog):
     from cqsa_arrays.engine.cuda import resident
 
-    arrays, taken = qkv(1, 4, 6000, 64, dtype="f2"), []
+    arrays, taken = qkv(1, 4, sized(6000, 1000), 64, dtype="f2"), []
     planned = cqsa.plan(*arrays, device="cuda").memory_bytes
     allocate = resident.Arena.allocate
 
@@ -192,10 +200,10 @@ def test_a_device_that_has_too_little_for_any_plan_says_so(monkeypatch):
 def test_most_of_the_device_is_really_taken(caplog):
     import cupy
 
-    arrays = [normal(1, 2, 1 << 18, 64, dtype="f2", seed=seed) for seed in range(3)]
+    arrays = [normal(1, 2, sized(1 << 18, 2048), 64, dtype="f2", seed=seed) for seed in range(3)]
     call = {"causal": True, "device": "cuda"}
     before = cqsa.attention(*arrays, **call)
-    left = 64 << 20
+    left = sized(64 << 20, 512 << 10)
     assert cqsa.plan(*arrays, **call).memory_bytes > 2 * left
     others = cupy.cuda.Memory(device_free() - left)
     try:

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import DTYPES, device_free, host, qkv
+from support.cases.gpu_cases import DTYPES, device_free, host, qkv, sized
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import repeated
@@ -40,7 +40,7 @@ CASES = [
 
 @pytest.mark.parametrize("options", CASES, ids=str)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.parametrize("shape", [(2, 4, 70, 64, 70), (1, 8, 3, 32, 5000)], ids=str)
+@pytest.mark.parametrize("shape", [(2, sized(4, 2), 70, 64, 70), (1, sized(8, 2), 3, 32, sized(5000, 1700))], ids=str)
 def test_the_same_bits_as_the_first_call(dtype, shape, options) -> None:
     batch, heads, rows, dim, keys = shape
     first, second = (
@@ -79,8 +79,8 @@ def test_work_is_on_the_current_stream() -> None:
     expected = bits(again(q, k, v))
     stream = cupy.cuda.Stream(non_blocking=True)
     with stream:
-        late = cupy.zeros((4096, 4096), "f4")
-        for _ in range(20):
+        late = cupy.zeros(sized((4096, 4096), (1, 1)), "f4")
+        for _ in range(sized(20, 0)):  # the mock delays all work by itself
             late = late @ late
         moved = q + late[0, 0]  # only after the products
         found = cqsa.attention(moved, k, v)
@@ -89,12 +89,14 @@ def test_work_is_on_the_current_stream() -> None:
 
 
 def test_threads_and_thousands_of_calls_without_a_leak() -> None:
-    cases = [[cupy.asarray(x) for x in qkv(1, 4, 16 + i, 64, keys=4000, seed=i)] for i in range(4)]
+    cases = [
+        [cupy.asarray(x) for x in qkv(1, sized(4, 1), 16 + i, 64, keys=sized(4000, 1600), seed=i)] for i in range(4)
+    ]
     expected = [bits(cqsa.attention(*case)) for case in cases]
 
     def repeat(i: int) -> bool:
         with cupy.cuda.Stream(non_blocking=True) as stream:
-            found = [cqsa.attention(*cases[i % 4]) for _ in range(500)]
+            found = [cqsa.attention(*cases[i % 4]) for _ in range(sized(500, 3))]
             stream.synchronize()
             return all(bits(one) == expected[i % 4] for one in found[::50])
 
@@ -102,4 +104,4 @@ def test_threads_and_thousands_of_calls_without_a_leak() -> None:
         assert all(pool.map(repeat, range(8)))
         before = device_free()
         assert all(pool.map(repeat, range(8)))
-        assert before - device_free() <= 4 << 20
+        assert before - device_free() <= sized(4 << 20, 0)

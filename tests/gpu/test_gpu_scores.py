@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.cases.gpu_cases import DTYPES, TOLERANCE, assert_close, by_dtype, host, normal
+from support.cases.gpu_cases import DTYPES, TOLERANCE, assert_close, by_dtype, host, normal, sized
 from support.effort import examples
 
 import cqsa_arrays as cqsa
 
-TOKENS, HEADS = 700, 4
+TOKENS, HEADS = sized(700, 150), 4
 BY_HEAD = cqsa.table(0.5 ** np.arange(1, HEADS + 1))
 BY_KEY, BY_QUERY = (cqsa.table(np.random.default_rng(seed).standard_normal(TOKENS)) for seed in (0, 1))
 
@@ -38,11 +38,18 @@ SCORES = {
 }
 # Vectors of whole words and others, short and long ones, and those that only the plain kernel takes.
 DIMS = ((64, 64), (128, 128), (72, 40), (33, 65), (192, 256), (300, 20))
+DISTANCE_DIMS = ((1, 1), (3, 1), (2, 5), (3, 3), (8, 8), (17, 4), (32, 32), (64, 64), (130, 200))
+KINDS = ("float16", "bfloat16", "float32", "float64", "bool")
+
+
+def in_turn(dimensions, turn: int, step: int = len(DIMS)):
+    """Enumerate ``dimensions``. Each needs kernels of its own, so on the mock the cases of a test share them out."""
+    return list(enumerate(dimensions))[sized(slice(None), slice(turn % step, None, step))]
 
 
 def arrays(dtype, dim: int, value_dim: int, key_heads: int = HEADS) -> list[np.ndarray]:
     return [
-        normal(2, heads, TOKENS, width, dtype=dtype, seed=seed)
+        normal(sized(2, 1), heads, TOKENS, width, dtype=dtype, seed=seed)
         for seed, (heads, width) in enumerate(((HEADS, dim), (key_heads, dim), (key_heads, value_dim)))
     ]
 
@@ -67,17 +74,17 @@ def check(inputs: list[np.ndarray], **call) -> None:
 @pytest.mark.parametrize("score", SCORES)
 @by_dtype
 def test_scores(gpu, dtype, score) -> None:
-    for number, dims in enumerate(DIMS):
-        causal = {"causal": True} if number % 2 else {"mask": cqsa.window(300, 20)} if number == 2 else {}
+    for number, dims in in_turn(DIMS, list(SCORES).index(score) + DTYPES.index(dtype)):
+        causal = {"causal": True} if number % 2 else {"mask": cqsa.window(sized(300, 60), 20)} if number == 2 else {}
         check(arrays(dtype, *dims, key_heads=HEADS if number % 3 else 2), **SCORES[score], **causal)
 
 
-@pytest.mark.parametrize("kind", ["float16", "bfloat16", "float32", "float64", "bool"])
+@pytest.mark.parametrize("kind", KINDS)
 @by_dtype
 def test_biases_of_pairs(gpu, dtype, kind) -> None:
     numbers = normal(HEADS, TOKENS, TOKENS, seed=5)
     hidden = numbers < -1
-    for dims in DIMS:
+    for _, dims in in_turn(DIMS, KINDS.index(kind) + DTYPES.index(dtype)):
         inputs = arrays(dtype, *dims)
         if kind == "bool":
             check(inputs, mask=~hidden)
@@ -89,7 +96,7 @@ def test_biases_of_pairs(gpu, dtype, kind) -> None:
 @pytest.mark.parametrize("score", [cqsa.gaussian(0.7), cqsa.laplacian(0.3)], ids=str)
 @by_dtype
 def test_distances(gpu, dtype, score) -> None:
-    for number, dims in enumerate(((1, 1), (3, 1), (2, 5), (3, 3), (8, 8), (17, 4), (32, 32), (64, 64), (130, 200))):
+    for number, dims in in_turn(DISTANCE_DIMS, DTYPES.index(dtype), step=3):
         wide = type(score)(score.kind, (score.bandwidth[0] * dims[0] ** 0.5,))
         check(arrays(dtype, *dims, key_heads=HEADS if number % 3 else 1), score=wide, causal=number % 2 == 1)
 
@@ -97,10 +104,10 @@ def test_distances(gpu, dtype, score) -> None:
 def test_a_bandwidth_for_each_coordinate_and_points_far_from_the_origin(gpu) -> None:
     import cupy
 
-    rng = np.random.default_rng(0)
+    rng, count = np.random.default_rng(0), sized(500, 100)
     for dim in (3, 16, 64):
-        samples = (rng.uniform(0, 1, (20000, dim)) + 1e4).astype("f4")
-        points = samples[:500] + rng.normal(0, 1e-3, (500, dim)).astype("f4")
+        samples = (rng.uniform(0, 1, (sized(20000, 2000), dim)) + 1e4).astype("f4")
+        points = samples[:count] + rng.normal(0, 1e-3, (count, dim)).astype("f4")
         score = cqsa.gaussian(rng.uniform(0.5e-3, 2e-3, dim))
         found = host(cqsa.log_sum_exp(cupy.asarray(points), cupy.asarray(samples), score=score))
         wanted = cqsa.log_sum_exp(points.astype("f8"), samples.astype("f8"), score=score, device="cpu")
@@ -114,19 +121,19 @@ def test_formulas_of_distances_and_what_is_not_a_number(gpu) -> None:
     check(inputs, score=lambda squared_distance: -np.log(1 + squared_distance))  # Cauchy
     check(inputs, score=lambda squared_distance, head: -np.sqrt(squared_distance) * BY_HEAD[head])
     q, k, v = inputs
-    v[..., 650, :], q[:, :, 3, 1] = np.inf, np.nan
+    v[..., -50, :], q[:, :, 3, 1] = np.inf, np.nan
     for options in ({"score": cqsa.gaussian(1)}, {"softcap": 2.0}, {"bias": cqsa.alibi(0.1)}):
         found = host(cqsa.attention(*map(cupy.asarray, (q, k, v)), causal=True, **options))
         assert np.isnan(found[:, :, 3]).all()
-        assert np.isfinite(np.delete(found, 3, 2)[:, :, :649]).all()
-        assert not np.isfinite(found[:, :, 650:]).any()
+        assert np.isfinite(np.delete(found, 3, 2)[:, :, :-50]).all()
+        assert not np.isfinite(found[:, :, -50:]).any()
 
 
-@examples(60)
+@examples(sized(60, 20))
 @given(data=st.data())
 def test_any_problem(gpu, data) -> None:
     dtype, dim = data.draw(st.sampled_from(DTYPES)), data.draw(st.sampled_from([1, 3, 16, 40, 64, 100, 128]))
-    queries, keys = data.draw(st.integers(1, 600)), data.draw(st.integers(1, 900))
+    queries, keys = data.draw(st.integers(1, sized(600, 150))), data.draw(st.integers(1, sized(900, 300)))
     rng = np.random.default_rng(data.draw(st.integers(0, 999)))
     key_heads = data.draw(st.sampled_from([1, 2, 4]))
     inputs = [

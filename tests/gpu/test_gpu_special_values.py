@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import TOLERANCE
+from support.cases.gpu_cases import TOLERANCE, sized
 from support.cases.kernel_launches import (
     FAMILIES,
     SPAN,
@@ -40,13 +40,13 @@ def test_what_is_not_finite_reaches_exactly_the_rows_that_see_it(family, where, 
     one = case(family, seed=15)
     low, high = intervals(one, "random", 6)
     if where in ("query", "everywhere"):
-        one.q[0, 1, 77, 5] = bad
+        one.q[0, 1, sized(77, 17), 5] = bad
     if where in ("keys", "everywhere"):
         one.k[0, 0, [3, 135, 400], 9] = bad
-        one.k[1, 2, -1] = bad
+        one.k[-1, -1, -1] = bad
     if where in ("values", "everywhere"):
-        one.v[1, 0, [0, 140, 518], 63] = bad
-        one.v[1, 1, 300, 0] = bad
+        one.v[-1, 0, [0, 140, 518], 63] = bad
+        one.v[-1, 1, 300, 0] = bad
     state = empty_state(one, family, poisoned=True) if span else None
     out, _ = launch(family, one, low=low, high=high, span=span or SPAN, state=state)
     finite_elsewhere(family, one, low, high, out)
@@ -67,12 +67,13 @@ def test_scores_of_minus_infinity_weigh_nothing(family):
     one.q[..., 0] = 1
     one.k[:, :, 100:300, 0] = -np.inf
     low, high = intervals(one, "random", 8)
-    low[:60], high[:60] = one.tokens[105], one.tokens[290]
+    rows = sized(60, 12)
+    low[:rows], high[:rows] = one.tokens[105], one.tokens[290]
     for state in (None, empty_state(one, family, poisoned=True)):
         out, lse = launch(family, one, low=low, high=high, state=state, span=128 if state else SPAN)
         close(family, one, low, high, out, lse)
-        assert (out[:, :, :60] == 0).all()
-        assert (lse[:, :, :60] == -np.inf).all()
+        assert (out[:, :, :rows] == 0).all()
+        assert (lse[:, :, :rows] == -np.inf).all()
 
 
 @by_family

@@ -21,6 +21,7 @@ from support.cases.gpu_cases import (
     host,
     least_bytes,
     qkv,
+    sized,
 )
 from support.our_threads import ours_alive
 
@@ -30,6 +31,7 @@ from cqsa_arrays.storage import ArraySink, OutputFile
 from cqsa_arrays.storage.arrays import MemmapSource
 
 pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
+QUERIES, KEYS, TOKENS = sized((1500, 2411, 2000), (500, 811, 700))
 
 
 def store(arrays, storage: str, layout: str = "bhnd") -> tuple[str, str, str]:
@@ -58,10 +60,10 @@ def parts(plan: cqsa.Plan) -> int:
 
 @by_dtype
 @by_cover
-@pytest.mark.parametrize("offset", [None, 0, 900], ids=lambda offset: f"offset {offset}")
+@pytest.mark.parametrize("offset", [None, 0, KEYS - QUERIES - 11], ids=lambda offset: f"offset {offset}")
 @pytest.mark.parametrize("room", [1.0, 1.6], ids=["least", "more"])
 def test_arrays_on_the_host_in_many_chunks(dtype, cover, offset, room):
-    arrays = qkv(2, 3, 1500, 64, keys=2411, value_dim=48, dtype=dtype)
+    arrays = qkv(2, 3, QUERIES, 64, keys=KEYS, value_dim=48, dtype=dtype)
     call = {
         "mask": None if offset is None else cqsa.causal(offset),
         "device": "cuda",
@@ -81,7 +83,7 @@ def test_arrays_on_the_host_in_many_chunks(dtype, cover, offset, room):
 @pytest.mark.parametrize("storage", ["contiguous", "chunked", "compressed"])
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
 def test_files_in_many_chunks(folder, cover, storage, dtype):
-    arrays = qkv(1, 3, 1500, 64, keys=2411, dtype=dtype)
+    arrays = qkv(1, 3, QUERIES, 64, keys=KEYS, dtype=dtype)
     names = store(arrays, storage)
     call = {"mask": cqsa.causal(-20), "device": "cuda", "out": "out.h5", "options": Options(cover=cover)}
     memory = least_bytes(*names, **call)
@@ -98,9 +100,9 @@ def test_files_in_many_chunks(folder, cover, storage, dtype):
 @pytest.mark.parametrize("layout", ["bnhd", "nhd", "nd"])
 def test_layouts_with_tokens_outside_heads(cover, layout):
     heads = 1 if layout == "nd" else 3
-    arrays = qkv(1, heads, 1500, 40, dtype="f2")
+    arrays = qkv(1, heads, QUERIES, 40, dtype="f2")
     given = [np.ascontiguousarray(array[0].swapaxes(0, 1)) for array in arrays]
-    shape = {"bnhd": (1, 1500, 3, 40), "nhd": (1500, 3, 40), "nd": (1500, 40)}[layout]
+    shape = {"bnhd": (1, QUERIES, 3, 40), "nhd": (QUERIES, 3, 40), "nd": (QUERIES, 40)}[layout]
     given = [array.reshape(shape) for array in given]
     call = {"causal": True, "layout": layout, "device": "cuda", "options": Options(cover=cover)}
     out = cqsa.attention(*given, memory=least_bytes(*given, **call), **call)
@@ -112,7 +114,7 @@ def test_layouts_with_tokens_outside_heads(cover, layout):
 def test_page_locked_arrays_are_copied_from_where_they_are(cover, order, monkeypatch):
     import cupyx
 
-    arrays = qkv(2, 3, 1500, 40, keys=2411, dtype="f2")
+    arrays = qkv(2, 3, QUERIES, 40, keys=KEYS, dtype="f2")
     layout = "bhnd" if order == "heads outside tokens" else "bnhd"
     given = []
     for array in arrays:
@@ -128,18 +130,18 @@ def test_page_locked_arrays_are_copied_from_where_they_are(cover, order, monkeyp
 
 @pytest.mark.parametrize("chunks", [1, 3, 5, 16, 40])
 def test_any_number_of_chunks(chunks):
-    arrays = qkv(1, 2, 2000, 64, dtype="f8")
+    arrays = qkv(1, 2, TOKENS, 64, dtype="f8")
     out = cqsa.attention(*arrays, causal=True, device="cuda", options=Options(chunks=chunks))
     assert_close(out, exact(*arrays, offset=0)[0])
 
 
 def test_dead_tasks_and_rows_without_keys():
-    arrays = qkv(1, 2, 2000, 64, dtype="f4")
+    arrays = qkv(1, 2, TOKENS, 64, dtype="f4")
     for cover in ("cqs", "rectangular"):
-        call = {"mask": cqsa.causal(-1500), "device": "cuda", "options": Options(cover=cover)}
+        call = {"mask": cqsa.causal(-QUERIES), "device": "cuda", "options": Options(cover=cover)}
         out = cqsa.attention(*arrays, memory=least_bytes(*arrays, **call), **call)
-        assert not out[:, :, :1500].any()
-        assert_close(out, exact(*arrays, offset=-1500)[0])
+        assert not out[:, :, :QUERIES].any()
+        assert_close(out, exact(*arrays, offset=-QUERIES)[0])
 
 
 # ---- the same bits
@@ -148,7 +150,7 @@ def test_dead_tasks_and_rows_without_keys():
 @by_cover
 @pytest.mark.parametrize("dtype", ["f2", "f4"])
 def test_bits_depend_neither_on_the_run_nor_on_reader_threads(cover, dtype, monkeypatch):
-    operands = qkv(1, 4, 2500, 64, dtype=dtype)
+    operands = qkv(1, 4, sized(2500, 600), 64, dtype=dtype)
     call = {"causal": True, "device": "cuda", "options": Options(cover=cover)}
     call["memory"] = int(1.2 * least_bytes(*operands, **call))
     runs = [cqsa.attention(*operands, **call) for _ in range(3)]
@@ -158,6 +160,7 @@ def test_bits_depend_neither_on_the_run_nor_on_reader_threads(cover, dtype, monk
     assert all(np.array_equal(runs[0], run) for run in runs[1:])
 
 
+@pytest.mark.hardware("only heads that are too long to emulate get this plan")
 def test_long_heads_begin_and_end_in_two_tiles(gpu):
     """Three heads, each a launch; with all on the device it is one launch for all of them."""
     import cupy
@@ -175,7 +178,7 @@ def test_long_heads_begin_and_end_in_two_tiles(gpu):
 
 def test_a_thread_that_has_not_used_the_device(gpu):
     """It has no context there; compiled code needs one."""
-    arrays = qkv(1, 2, 2000, 64, dtype="f2")
+    arrays = qkv(1, 2, TOKENS, 64, dtype="f2")
     with ThreadPoolExecutor(1) as pool:
         out = pool.submit(cqsa.attention, *arrays, device="cuda").result()
     assert_close(out, exact(*arrays)[0])
@@ -194,7 +197,7 @@ def test_an_error_midway_is_raised_and_leaves_nothing(folder, cover, error, wher
     from cqsa_arrays.engine.cuda.copy_threads import CopyThreads
     from cqsa_arrays.engine.cuda.transfer import Transfers
 
-    arrays = qkv(1, 3, 2000, 64, dtype="f2")
+    arrays = qkv(1, 3, TOKENS, 64, dtype="f2")
     if where == "map":
         elsewhere = tmp_path_factory.mktemp("maps")
         arrays = [as_map(elsewhere / f"{name}.raw", array) for name, array in zip("qkv", arrays, strict=True)]
@@ -227,7 +230,7 @@ def test_an_error_midway_is_raised_and_leaves_nothing(folder, cover, error, wher
 def test_an_error_in_the_first_read(folder, monkeypatch):
     from cqsa_arrays.engine.cuda.copy_threads import CopyThreads
 
-    arrays = qkv(1, 1, 2000, 64, dtype="f2")
+    arrays = qkv(1, 1, TOKENS, 64, dtype="f2")
     Midway(monkeypatch, CopyThreads, "send", cqsa.StorageError("gone"), at=1)
     with pytest.raises(cqsa.StorageError, match="gone"):
         cqsa.attention(*arrays, device="cuda", out="out.h5")
@@ -269,7 +272,7 @@ def test_progress_reaches_all_pairs(monkeypatch):
         def close(self) -> None:
             """Nothing to do."""
 
-    q, k, v = qkv(1, 3, 2000, 64, dtype="f2")
+    q, k, v = qkv(1, 3, TOKENS, 64, dtype="f2")
     for cover in ("cqs", "rectangular"):
         call = {"causal": True, "device": "cuda", "options": Options(cover=cover)}
         out, counter = np.empty(q.shape, "f2"), Counter()
@@ -281,7 +284,7 @@ def test_progress_reaches_all_pairs(monkeypatch):
 
 
 def test_maps_and_bfloat16_bits_are_streamed(folder):
-    arrays = qkv(1, 2, 1500, 64, dtype=ml_dtypes.bfloat16)
+    arrays = qkv(1, 2, QUERIES, 64, dtype=ml_dtypes.bfloat16)
     maps = [as_map(f"{name}.raw", array) for name, array in zip("qkv", arrays, strict=True)]
     call = {"causal": True, "device": "cuda"}
     out = cqsa.attention(*maps, memory=least_bytes(*maps, **call), **call)

@@ -23,7 +23,7 @@ DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]
 # Relative Frobenius error by type; of float32 more is asked than ``compare`` asks by itself.
 TOLERANCE = {name: 1e-6 if name == "float32" else bound.frobenius for name, bound in TOLERANCES.items()}
 # Steps in which the driver hands out memory.
-GRANULARITY = 2 << 20
+GRANULARITY = 512 if mock_cuda.enabled() else 2 << 20
 by_cover = pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 by_dtype = pytest.mark.parametrize("dtype", DTYPES, ids=lambda dtype: dtype.name)
 
@@ -69,7 +69,7 @@ def exact_where(q, k, v, seen: np.ndarray, scale: float) -> tuple[np.ndarray, np
         weights = np.exp(scores - np.where(largest == -np.inf, 0, largest))
         total = weights.sum(3, keepdims=True)
         # A key of no weight takes no part; where all are of that kind, inf * 0 of the values would make NaN.
-        out = np.einsum("bhrk,bhkd->bhrd", weights, np.where(np.isfinite(v), v, 0))
+        out = weights @ np.where(np.isfinite(v), v, 0)
         for b, h, key, column in np.argwhere(~np.isfinite(v)):
             on = weights[b, h, :, key] != 0
             out[b, h, on, column] += weights[b, h, on, key] * v[b, h, key, column]
@@ -135,6 +135,10 @@ def device_peak() -> Iterator[Callable[[], int]]:
     cupy = sys.modules["cupy"]
     device, done, least = cupy.cuda.Device(), threading.Event(), [device_free()]
     before = least[0]
+    if mock_cuda.enabled():  # it counts exactly
+        used = mock_cuda.peak_bytes[device.id] = device.mem_info[1] - before
+        yield lambda: mock_cuda.peak_bytes[device.id] - used
+        return
 
     def watch() -> None:
         with device:

@@ -10,13 +10,13 @@ import pytest
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.few import few_variant
-from cqsa_arrays.kernels.cuda.variants import choose_variant, simple_variant
+from cqsa_arrays.kernels.cuda.variants import HOPPER, choose_variant, simple_variant
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.mask import FAR
 from cqsa_arrays.scoring.masks import Full
 from cqsa_arrays.scoring.score import DotProduct
-from support.cases.gpu_cases import BFLOAT16, assert_close, assert_lse_close, exact_where, host, normal
+from support.cases.gpu_cases import BFLOAT16, assert_close, assert_lse_close, exact_where, host, normal, sized
 
 cupy = pytest.importorskip("cupy", reason="CuPy is not installed")
 packing = pytest.importorskip("cqsa_arrays.kernels.cuda.call")
@@ -45,6 +45,7 @@ FAMILIES = {
 by_family = pytest.mark.parametrize("family", FAMILIES)
 # First token and number of tokens of each piece: gaps, a single key, less and more than a tile.
 PIECES = ((0, 130), (200, 1), (300, 77), (1000, 311), (1311, 64))
+BATCH, HEADS = sized((2, 3), (1, 2))
 
 
 @dataclass
@@ -77,13 +78,21 @@ class Case:
         return Case(self.q, self.k[keys], self.v[keys], self.pieces[first:last], self.query_start, self.scale)
 
 
-def case(family: str, dim=64, value_dim=None, rows=200, heads=3, batch=2, pieces=PIECES, seed=0, **more) -> Case:
+def has_small_tiles(family: str) -> bool:
+    """These kernels take the emulator many steps for each row."""
+    return family.startswith(("few", "simple"))
+
+
+def case(
+    family: str, dim=64, value_dim=None, rows=None, heads=HEADS, batch=BATCH, pieces=PIECES, seed=0, **more
+) -> Case:
+    rows = rows or sized(200, 20 if has_small_tiles(family) else 70)
     dtype = FAMILIES[family][0]
     dtype = BFLOAT16 if dtype == "bfloat16" else np.dtype(dtype)
     keys = sum(count for _, count in pieces)
     shapes = ((rows, dim), (keys, dim), (keys, value_dim or dim))
     q, k, v = (normal(batch, heads, *shape, dtype=dtype, seed=3 * seed + i) for i, shape in enumerate(shapes))
-    return Case(q, k, v, tuple(pieces), scale=dim**-0.5, **more)
+    return Case(q, k, v, tuple(pieces), **{"scale": dim**-0.5, **more})
 
 
 def state_dtype(family: str) -> str:
@@ -97,6 +106,8 @@ def kernel_of(family: str, dim: int, value_dim: int):
     made = kernels.CudaKernel(dtype, head_dim=dim, value_dim=value_dim, attention=Attention(Full(), DotProduct(1.0)))
     capability = cupy.cuda.Device().compute_capability
     version = int(capability[:-1]), int(capability[-1])
+    if "hopper" in family and version != HOPPER:
+        pytest.skip("this kernel needs compute capability 9.0")
     variant = few_variant(dtype, dim, value_dim, 16) if "few" in family else None
     if variant is None:
         variant = (

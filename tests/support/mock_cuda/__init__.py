@@ -18,6 +18,7 @@ from pathlib import Path
 # Tests may read and clear these counts.
 calls = Counter()  # by the name of the CUDA function
 launches = Counter()  # by (device, name of the kernel)
+peak_bytes = Counter()  # the most memory in use, by device
 
 
 def enabled():

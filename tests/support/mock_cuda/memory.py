@@ -4,13 +4,15 @@ import ctypes
 import mmap
 import struct
 
+from support.mock_cuda import peak_bytes
 from support.mock_cuda.abi import Int, Status, libc, put, require
 from support.mock_cuda.devices import current, device_at, visible_devices
 from support.mock_cuda.streams import enqueue, finish, finish_device, legacy_stream, stream_of
 
 # Device addresses lie in a range that the host cannot access. Their bytes lie this much further on.
 BACKING_OFFSET = 1 << 38
-_BASE = _next_address = libc.mmap(0, 2 * BACKING_OFFSET, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
+_FLAGS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x4000  # MAP_NORESERVE
+_BASE = _next_address = libc.mmap(0, 2 * BACKING_OFFSET, 0, _FLAGS, -1, 0)
 _POISONED_BYTES = 64 << 20  # of a new allocation; the rest takes no RAM until it is used
 _PINNED, _PAGEABLE = -1, -2  # owners other than a device
 _TO_DEVICE, _TO_HOST, _ON_DEVICE, _INFERRED = 1, 2, 3, 4  # cudaMemcpyKind
@@ -23,8 +25,12 @@ def ranges_of(device):
     return [(start, start + size) for start, (size, owner) in _allocations.copy().items() if owner == device]
 
 
+def _used_bytes():
+    return sum(end - start for start, end in ranges_of(current.device))
+
+
 def _free_bytes():
-    return device_at(current.device).total_bytes - sum(end - start for start, end in ranges_of(current.device))
+    return device_at(current.device).total_bytes - _used_bytes()
 
 
 def _backing(address):
@@ -54,6 +60,7 @@ def _allocate(to, size, owner):
 def cudaMalloc(to, size):
     require(size <= _free_bytes(), Status.OUT_OF_MEMORY)
     _allocate(to, size, current.device)
+    peak_bytes[current.device] = max(peak_bytes[current.device], _used_bytes())
 
 
 def cudaHostAlloc(to, size):
