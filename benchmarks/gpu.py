@@ -25,6 +25,7 @@ import numpy as np
 from report import machine, store, table
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import repeated
 from cqsa_arrays.kernels.cuda import kernel
 from cqsa_arrays.kernels.cuda.variants import choose_variant
 
@@ -41,8 +42,8 @@ KERNELS = [
 TOKENS = {"float16": 131072, "bfloat16": 131072, "float32": 32768, "float64": 32768}
 
 
-def arrays(tokens: int, dim: int, dtype: str, xp=cupy) -> list:
-    rng = xp.random.default_rng(0)
+def arrays(tokens: int, dim: int, dtype: str) -> list[np.ndarray]:
+    rng = np.random.default_rng(0)
     wide = (rng.standard_normal((1, HEADS, tokens, dim), dtype="float32") for _ in range(3))
     return [x.astype(cqsa_dtype(dtype)) for x in wide]
 
@@ -69,12 +70,12 @@ def flops(tokens: int, dim: int, causal: bool) -> float:
     return 4 * HEADS * tokens**2 * dim * (0.5 if causal else 1)
 
 
-def kernel_rows(repeats: int) -> Iterator[dict[str, object]]:
+def kernel_rows(max_tokens: int, repeats: int) -> Iterator[dict[str, object]]:
     for kind, dim, backend, asked in KERNELS:
         dtype, plain = kind.split(",")[0], "plain" in kind
-        tokens = TOKENS[dtype]
+        tokens = min(TOKENS[dtype], max_tokens)
+        q, k, v = map(cupy.asarray, arrays(tokens, dim, dtype))
         for causal in (False, True):
-            q, k, v = arrays(tokens, dim, dtype)
             out = cupy.empty_like(q)
             with plain_float32() if plain else nullcontext():
                 ours = seconds(lambda: cqsa.attention(q, k, v, causal=causal, out=out), repeats)  # noqa: B023
@@ -95,10 +96,12 @@ def plain_float32() -> Iterator[None]:
     """float32 without tensor cores meanwhile, which no argument asks for."""
     usual = kernel.variant_for
     kernel.variant_for = lambda *problem, **_: choose_variant(*problem[:4], split=False)
+    repeated._KEPT.clear()  # a repeated call would launch the kernel of the earlier one
     try:
         yield
     finally:
         kernel.variant_for = usual
+        repeated._KEPT.clear()
 
 
 def peer_seconds(operands: tuple, backend: str, causal: bool, repeats: int) -> float | None:
@@ -121,14 +124,14 @@ def as_bfloat16(torch, array):
 
 
 def error_of(out, operands: tuple, rows: np.ndarray, causal: bool) -> float:
-    """Relative error of sampled rows of one head against float64 on the device."""
-    q, k, v = (x[0, 0].astype("float64") for x in operands)
+    """Relative error of sampled rows of one head against float64."""
+    q, k, v = (x[0, 0].get().astype("float64") for x in operands)
     scores = q[rows] @ k.T * q.shape[1] ** -0.5
     if causal:
-        scores[cupy.arange(k.shape[0])[None] > cupy.asarray(rows)[:, None]] = -np.inf
-    weights = cupy.exp(scores - scores.max(axis=1, keepdims=True))
+        scores[np.arange(k.shape[0])[None] > rows[:, None]] = -np.inf
+    weights = np.exp(scores - scores.max(axis=1, keepdims=True))
     exact = weights @ v / weights.sum(axis=1, keepdims=True)
-    return float(cupy.linalg.norm(out[0, 0, rows].astype("float64") - exact) / cupy.linalg.norm(exact))
+    return float(np.linalg.norm(out[0, 0].get()[rows].astype("float64") - exact) / np.linalg.norm(exact))
 
 
 @contextmanager
@@ -161,7 +164,7 @@ def resident_run(operands: list) -> tuple[float, np.ndarray]:
 
 
 def host_rows(tokens: int, dim: int, dtype: str, budgets: list[str], repeats: int) -> Iterator[dict[str, object]]:
-    operands = [x.get() for x in arrays(tokens, dim, dtype)]
+    operands = arrays(tokens, dim, dtype)
     kernel_s, expected = resident_run(operands)
     cupy.get_default_memory_pool().free_all_blocks()
     for budget in budgets:
@@ -186,7 +189,7 @@ def host_job(
     """
     result = np.empty_like(operands[0])
     result.fill(0)  # a page that is touched for the first time costs as much as its copy
-    call = {"causal": True, "memory": budget, "device": "cuda", "options": cqsa.Options(cover=cover), "out": result}
+    call = {"causal": True, "memory": budget, "device": "cuda:0", "options": cqsa.Options(cover=cover), "out": result}
     plan = cqsa.plan(*operands, **call)
     smaller = {**call, "out": np.empty_like(result[:, :, :4096])}
     cqsa.attention(*(x[:, :, :4096] for x in operands), **smaller)  # context, kernels, page-locked memory
@@ -207,7 +210,7 @@ def flat_rows(longest: int, dim: int, dtype: str) -> Iterator[dict[str, object]]
     Each run alone, on a device that has rested, as a job finds it; and one run after the other, when the device is at
     the limit of its power and runs at a lower clock the longer that lasts.
     """
-    operands = [x.get() for x in arrays(longest, dim, dtype)]
+    operands = arrays(longest, dim, dtype)
     first: dict[str, float] = {}
     for tokens in (longest >> shift for shift in range(4)):
         part = [np.ascontiguousarray(x[:, :, :tokens]) for x in operands]
@@ -224,7 +227,7 @@ def flat_rows(longest: int, dim: int, dtype: str) -> Iterator[dict[str, object]]
 
 def rival_rows(tokens: int) -> Iterator[dict[str, object]]:
     """Ours and the others from the memory of the host."""
-    operands = [x.get() for x in arrays(tokens, 64, "float16")]
+    operands = arrays(tokens, 64, "float16")
     cupy.get_default_memory_pool().free_all_blocks()
     job, _, _ = host_job(operands, "1GiB", "auto")
     rows = [("cqsa_arrays, 1 GiB", job["s"], job["peak"])]
@@ -250,7 +253,7 @@ def drop_from_cache(path: Path) -> None:
 def disk_rates(path: Path, size_bytes: int) -> tuple[float, float]:
     """Bytes a second: reading ``path`` cold, and writing and syncing as much beside it."""
     drop_from_cache(path)
-    block = bytearray(16 << 20)
+    block = bytearray(min(size_bytes, 16 << 20))
     start, done = time.perf_counter(), 0
     with open(path, "rb", buffering=0) as file:
         while (count := file.readinto(block)) and done < size_bytes:
@@ -270,7 +273,7 @@ def file_rows(tokens: int, dim: int, dtype: str, budget: str, directory: str, re
     """From a cold file to a new one, beside the kernel and the rates of the disk: all of them in turn."""
     path, out = Path(directory) / "qkv.h5", Path(directory) / "out.h5"
     out.unlink(missing_ok=True)
-    operands = [x.get() for x in arrays(tokens, dim, dtype)]
+    operands = arrays(tokens, dim, dtype)
     with h5py.File(path, "w") as file:
         for name, array in zip("qkv", operands, strict=True):
             file.create_dataset(name, data=array)
@@ -281,7 +284,7 @@ def file_rows(tokens: int, dim: int, dtype: str, budget: str, directory: str, re
     size = path.stat().st_size
     sources = [f"{path}:/{name}" for name in "qkv"]
     for cover in ("auto", "cqs", "rectangular"):
-        call = {"causal": True, "memory": budget, "device": "cuda", "out": out, "options": cqsa.Options(cover=cover)}
+        call = {"causal": True, "memory": budget, "device": "cuda:0", "out": out, "options": cqsa.Options(cover=cover)}
         plan = cqsa.plan(*sources, **call)
         with device_peak() as peak:  # apart, for it disturbs
             cqsa.attention(*sources, **call)
@@ -310,7 +313,7 @@ def file_rows(tokens: int, dim: int, dtype: str, budget: str, directory: str, re
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="*", default=["kernels", "host", "flat", "file", "rivals"])
-    parser.add_argument("--tokens", type=int, default=1 << 20, help="of the whole jobs")
+    parser.add_argument("--tokens", type=int, default=1 << 20, help="of the whole jobs, and at most of the kernels")
     parser.add_argument("--repeats", type=int, default=3, help="of which the median is taken")
     parser.add_argument("--budgets", nargs="*", default=["4GiB", "1GiB"])
     parser.add_argument("--directory", help="for the file; a qkv.h5 there is used (default: temporary)")
@@ -320,7 +323,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         directory = arguments.directory or temporary
         sections = {
-            "kernels": lambda: kernel_rows(arguments.repeats),
+            "kernels": lambda: kernel_rows(arguments.tokens, arguments.repeats),
             "host": lambda: host_rows(arguments.tokens, 64, "float16", arguments.budgets, arguments.repeats),
             "flat": lambda: flat_rows(arguments.tokens, 64, "float16"),
             "rivals": lambda: rival_rows(arguments.tokens),

@@ -96,23 +96,24 @@ def flex(dim: int, tokens: int, repeats: int) -> Iterator[dict[str, object]]:
         }
 
 
-def densities(repeats: int) -> Iterator[dict[str, object]]:
+def densities(tokens: int, repeats: int) -> Iterator[dict[str, object]]:
     """Log densities in 3 dimensions: pairs of points and samples in a second."""
     rng, synchronize = np.random.default_rng(0), cupy.cuda.Device().synchronize
+    count, length = min(tokens, 50_000), min(tokens, 32768)
     for dtype in ("f4", "f8"):
-        points, samples = (cupy.asarray(rng.standard_normal((n, 3)).astype(dtype)) for n in (50_000, 200_000))
+        points, samples = (cupy.asarray(rng.standard_normal((n, 3)).astype(dtype)) for n in (count, 4 * count))
         for name, score in (("gaussian", cqsa.gaussian(0.1)), ("laplacian", cqsa.laplacian(0.1))):
             call = lambda points=points, samples=samples, score=score: cqsa.log_sum_exp(points, samples, score=score)  # noqa: E731
             taken = median(one for (one,) in in_turn([call], repeats, synchronize))
-            yield {"score": f"log density, {name}, D = 3, {dtype}", "pairs/s": f"{1e10 / taken:.3g}"}
+            yield {"score": f"log density, {name}, D = 3, {dtype}", "pairs/s": f"{4 * count**2 / taken:.3g}"}
     for dim in (1, 8, 16, 64, 128):
-        x = cupy.asarray(rng.standard_normal((HEADS, 32768, dim)).astype("f4"))
+        x = cupy.asarray(rng.standard_normal((HEADS, length, dim)).astype("f4"))
         calls = [
             lambda x=x, more=more: cqsa.attention(x, x, x, **more) for more in ({}, {"score": cqsa.gaussian(dim**0.5)})
         ]
         taken = in_turn(calls, repeats, synchronize)
         plain, own = (median(column) for column in zip(*taken, strict=True))
-        pairs = HEADS * 32768**2
+        pairs = HEADS * length**2
         yield {
             "score": f"regression, gaussian, D = {dim}, f4",
             "pairs/s": f"{pairs / own:.3g}",
@@ -147,7 +148,7 @@ def main() -> None:
     ]
     rates += [*flex(64, tokens, repeats)] if has_torch else []
     found = table(rates)
-    pairs = table([*densities(repeats), *(torch_densities(repeats) if has_torch else ())])
+    pairs = table([*densities(tokens, repeats), *(torch_densities(repeats) if has_torch else ())])
     if arguments.json:
         store(arguments.json, {"machine": machine(), "tokens": tokens, "rows": found, "densities": pairs})
 
