@@ -3,6 +3,7 @@
 import ctypes
 import gc
 import os
+import re
 import signal
 import site
 import sys
@@ -58,12 +59,20 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--mock-ci needs --mock-gpus")
 
 
+@pytest.hookimpl(tryfirst=True)  # before -k removes cases
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--mock-ci"):
-        architecture = int(config.getoption("--mock-gpus").split(",")[0])
-        chosen = {
-            item for item in items for mark in item.iter_markers("mock_ci") if architecture in (mark.args or [90])
-        }
+        architecture, matches = int(config.getoption("--mock-gpus").split(",")[0]), {}
+        for item in items:
+            for mark in item.iter_markers("mock_ci"):
+                if architecture in (mark.args or [90]):
+                    test, _, case = item.nodeid.removesuffix("]").partition("[")
+                    cases = matches.setdefault(test, set())
+                    if re.fullmatch(mark.kwargs.get("cases", ".*"), case):
+                        cases.add(item)
+        if unmatched := [test for test, cases in matches.items() if not cases]:
+            raise pytest.UsageError(f"mock_ci matches no case of {', '.join(unmatched)}")
+        chosen = set().union(*matches.values())
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
         items[:] = [item for item in items if item in chosen]
 

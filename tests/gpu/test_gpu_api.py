@@ -25,6 +25,7 @@ from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout
 
 HEADS = sized(3, 1)
+needs_torch_on_a_gpu = pytest.mark.hardware("PyTorch has its own runtime of CUDA, and kernels in machine code")
 
 
 def on(xp, arrays):
@@ -119,6 +120,7 @@ def test_scales(xp, scale):
 
 
 @by_dtype
+@pytest.mark.mock_ci(80, 86, 90, cases="cupy-.*")
 def test_rows_that_see_no_key_are_zero_and_nan_reaches_the_rows_that_see_it(xp, dtype):
     q, k, v = qkv(1, 2, 300, 64, dtype=dtype)
     v[:, 1, 200, 7] = np.nan
@@ -134,6 +136,7 @@ def test_rows_that_see_no_key_are_zero_and_nan_reaches_the_rows_that_see_it(xp, 
 
 
 @pytest.mark.parametrize("way", ["every other token", "heads inside tokens", "one head for all", "offset by one"])
+@pytest.mark.mock_ci(cases="cupy-.*")
 def test_views_are_used_as_they_are(xp, way):
     q, k, v = on(xp, qkv(2, 4, 400, 33, dtype="f2"))
     views = {
@@ -153,6 +156,7 @@ def test_inputs_are_never_changed(xp):
     assert all(np.array_equal(host(one), array) for one, array in zip(given, arrays, strict=True))
 
 
+@pytest.mark.mock_ci
 def test_a_gpu_takes_arrays_of_both_kinds(gpu):
     import cupy
 
@@ -164,6 +168,7 @@ def test_a_gpu_takes_arrays_of_both_kinds(gpu):
         assert_close(out, expected)
 
 
+@pytest.mark.mock_ci
 def test_scattered_vectors_on_a_gpu_are_refused_with_a_remedy(gpu):
     import cupy
 
@@ -172,6 +177,7 @@ def test_scattered_vectors_on_a_gpu_are_refused_with_a_remedy(gpu):
         cqsa.attention(q, cupy.asfortranarray(k), v)
 
 
+@pytest.mark.mock_ci
 def test_arrays_on_a_gpu_are_not_computed_on_the_cpu_in_silence(gpu):
     import cupy
 
@@ -180,6 +186,7 @@ def test_arrays_on_a_gpu_are_not_computed_on_the_cpu_in_silence(gpu):
         cqsa.attention(q, k, v, device="cpu")
 
 
+@needs_torch_on_a_gpu
 def test_torch_tensors_come_back_as_tensors(gpu):
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     tensors = [torch.from_numpy(array).cuda() for array in qkv(1, 2, 300, 64)]
@@ -191,6 +198,7 @@ def test_torch_tensors_come_back_as_tensors(gpu):
 
 @pytest.mark.parametrize("wanted", DTYPES, ids=str)
 @by_dtype
+@needs_torch_on_a_gpu
 def test_torch_tensors_of_any_type_give_tensors_of_any_type(gpu, dtype, wanted):
     import cupy
 
@@ -203,6 +211,7 @@ def test_torch_tensors_of_any_type_give_tensors_of_any_type(gpu, dtype, wanted):
     assert np.array_equal(out.double().cpu().numpy(), host(expected).astype("f8"))
 
 
+@needs_torch_on_a_gpu
 def test_torch_tensors_that_require_a_gradient_are_refused_with_a_remedy(gpu):
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     q, k, v = (torch.from_numpy(array).cuda() for array in qkv(1, 1, 50, 8))
@@ -214,6 +223,7 @@ def test_torch_tensors_that_require_a_gradient_are_refused_with_a_remedy(gpu):
 
 
 @pytest.mark.parametrize("kind", ["same type", "float16", "float64", "every other row", "tokens outside heads"])
+@pytest.mark.mock_ci(cases="cupy-.*")
 def test_out_array_is_filled_and_handed_back(xp, kind):
     q, k, v = qkv(2, 3, 301, 40)
     full = xp.full((2, 3, 602, 40), 7, {"float16": "f2", "float64": "f8"}.get(kind, "f4"))
@@ -248,6 +258,7 @@ def test_any_dtype_and_any_number_of_rows_come_back_to_the_host(gpu, wanted, row
     )
 
 
+@pytest.mark.mock_ci
 def test_host_arrays_go_into_an_array_on_the_gpu_and_back(gpu):
     import cupy
 
@@ -261,6 +272,7 @@ def test_host_arrays_go_into_an_array_on_the_gpu_and_back(gpu):
     assert_close(back, expected)
 
 
+@pytest.mark.mock_ci
 def test_out_on_the_gpu_that_is_an_input_is_refused(gpu):
     import cupy
 
@@ -313,6 +325,7 @@ def test_statistics_of_the_gpu_merge_with_those_of_the_cpu(gpu, dtype):
         assert_lse_close(merged.lse(), lse)
 
 
+@pytest.mark.mock_ci
 def test_statistics_on_the_gpu_are_those_on_the_host(gpu):
     import cupy
 
@@ -326,6 +339,7 @@ def test_statistics_on_the_gpu_are_those_on_the_host(gpu):
 # ---- who computes
 
 
+@pytest.mark.mock_ci
 def test_auto_takes_the_gpu_that_holds_the_arrays_and_the_bits_do_not_depend_on_the_call(gpu):
     import cupy
 

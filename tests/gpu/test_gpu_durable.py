@@ -44,6 +44,7 @@ def data() -> tuple[bytes, bytes]:
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
 @pytest.mark.parametrize("kind", ["cqs", "tiles", "states elsewhere", "lanes"])
+@pytest.mark.mock_ci(cases="(cqs|lanes)-f2")
 def test_stopped_at_any_place(folder, kind, dtype) -> None:
     cover = "rectangular" if kind == "tiles" else "cqs"
     chunks = {"cqs": 7, "tiles": None, "states elsewhere": 13, "lanes": 7}[kind]

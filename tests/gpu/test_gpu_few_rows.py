@@ -49,9 +49,7 @@ def divided(monkeypatch):
 @pytest.mark.parametrize("kind", ["everything", "random", "some rows see nothing", "causal"])
 def test_parts_of_the_keys_are_merged(family, rows, kind, divided):
     divided(family)
-    one = case(
-        family, rows=rows, batch=1, heads=sized(2, 1 + (rows == 1)), pieces=((100, KEYS),), query_start=1300, seed=31
-    )
+    one = case(family, rows=rows, batch=1, heads=2, pieces=((100, KEYS),), query_start=1300, seed=31)
     if kind == "causal":
         out, lse = launch(family, one, mask=packing.Diagonals(-FAR, 3))
         return close(family, one, np.zeros(rows), one.rows + 4, out, lse)
@@ -72,6 +70,7 @@ def test_dimensions_of_few_rows(family, dim, value_dim, divided):
 @by_dtype
 @pytest.mark.parametrize("rows", [1, 7, 24, 100])
 @pytest.mark.parametrize("key_heads", [1, 2, 8])
+@pytest.mark.mock_ci(80, 86, 90, cases="2-1-float(16|32)")
 def test_attention_of_few_rows_to_many_keys(dtype, rows, key_heads):
     q, k, v = qkv(sized(2, 1), 8, rows, 64, keys=sized(20_000, KEYS), dtype=dtype, seed=33)
     k, v = k[:, :key_heads], v[:, :key_heads]

@@ -26,6 +26,7 @@ def written_out(arrays: list[np.ndarray]) -> list[np.ndarray]:
 @by_dtype
 @pytest.mark.parametrize("heads", sized([(8, 2), (8, 1)], [(4, 2), (4, 1)]), ids=str)
 @pytest.mark.parametrize("layout", ["bhnd", "bnhd"])
+@pytest.mark.mock_ci(cases="cupy-bnhd-.*-float16")
 def test_the_same_bits_as_with_keys_for_every_head(xp, dtype, layout, heads):
     """In the second layout each batch entry has a launch, unless there is one key head."""
     arrays = qkv(*heads, dtype=dtype)
@@ -51,6 +52,7 @@ def test_arrays_on_the_host_in_many_chunks(gpu, dtype, cover):
 
 
 @by_cover
+@pytest.mark.mock_ci
 def test_a_stopped_job_of_files_goes_on(gpu, folder, cover):
     arrays = qkv(6, 3, batch=1, dtype="f2")
     with h5py.File("in.h5", "w") as file:

@@ -182,6 +182,7 @@ def test_longer_vectors_in_spans(family, dims, span):
 
 @by_family
 @pytest.mark.parametrize("span", [128, SPAN])
+@pytest.mark.mock_ci(80, 86, 90, cases="128-(half|split|double)")
 def test_states_go_out_and_in_again(family, span):
     one = case(family, seed=8)
     low, high = intervals(one, "random", 2)
@@ -281,6 +282,7 @@ def test_one_head_of_keys_for_all_heads(family):
 
 
 @pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "simple, float16"])
+@pytest.mark.mock_ci(cases="hopper")
 def test_offsets_beyond_2_to_the_31_elements(family, large_device):
     """Every array of the call is spread over one large piece of memory: the last token is 1.2 * 2^31 elements off."""
     rows, dim, itemsize = 96, 64, np.dtype(state_dtype(family)).itemsize

@@ -47,6 +47,7 @@ def test_masks_from_arrays(xp, dtype, name):
 
 @by_cover
 @by_mask
+@pytest.mark.mock_ci(cases="(blocks of heads|documents that return)-.*")
 def test_masks_from_arrays_in_many_chunks(gpu, cover, name):
     arrays, mask = qkv(BATCH, HEADS, QUERIES, 64, keys=KEYS, dtype="f2"), MASKS[name]()
     call = {"mask": mask, "device": "cuda", "options": Options(cover=cover)}

@@ -48,6 +48,7 @@ LONG = [("cqs", "f2", None), ("rectangular", "f4", None)]
 
 @pytest.mark.parametrize(("cover", "dtype", "memory"), BOUNDS, ids=str)
 @pytest.mark.parametrize("to", ["array", "file", "statistics"])
+@pytest.mark.mock_ci(cases=".*-f2-.*")
 def test_device_memory_stays_within_the_plan_and_the_plan_is_near_it(folder, cover, dtype, memory, to):
     operands = [normal(1, 4, TOKENS, 64, dtype=dtype, seed=seed) for seed in range(3)]
     call = {"causal": True, "device": "cuda", "memory": memory, "options": Options(cover=cover, overwrite=True)}
@@ -119,6 +120,7 @@ def test_a_budget_that_is_too_small_is_refused_before_anything_is_taken():
     assert peak() <= 0
 
 
+@pytest.mark.mock_ci
 def test_an_error_midway_gives_the_memory_back(monkeypatch):
     from cqsa_arrays.engine.cuda.transfer import Transfers
 
@@ -140,6 +142,7 @@ def test_an_error_midway_gives_the_memory_back(monkeypatch):
 
 @by_dtype
 @pytest.mark.parametrize("states", ["host", "disk"])
+@pytest.mark.mock_ci(cases=".*-float16")
 def test_states_that_wait_elsewhere(folder, dtype, states):
     """In page-locked memory of the host where the device has no room, in a file where the host has none."""
     arrays = qkv(1, sized(2, 1), sized(5000, 2500), 64, dtype=dtype)
@@ -197,6 +200,7 @@ def test_a_device_that_has_too_little_for_any_plan_says_so(monkeypatch):
         cqsa.attention(*qkv(1, 2, 3000, 64, dtype="f2"), device="cuda")
 
 
+@pytest.mark.mock_ci
 def test_most_of_the_device_is_really_taken(caplog):
     import cupy
 

@@ -41,6 +41,7 @@ CASES = [
 @pytest.mark.parametrize("options", CASES, ids=str)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("shape", [(2, sized(4, 2), 70, 64, 70), (1, sized(8, 2), 3, 32, sized(5000, 1700))], ids=str)
+@pytest.mark.mock_ci(cases=".*-float16-{('causal': True)?}")
 def test_the_same_bits_as_the_first_call(dtype, shape, options) -> None:
     batch, heads, rows, dim, keys = shape
     first, second = (
@@ -65,6 +66,7 @@ def again_into(out, first, second, options):
     return cqsa.attention(*second, out=out, **options)
 
 
+@pytest.mark.mock_ci
 def test_an_output_that_is_an_input_is_still_refused() -> None:
     q, k, v = map(cupy.asarray, qkv(1, 2, 40, 32))
     out = cupy.empty_like(q)
@@ -74,6 +76,7 @@ def test_an_output_that_is_an_input_is_still_refused() -> None:
         cqsa.attention(q, k, v, out=q)
 
 
+@pytest.mark.mock_ci
 def test_work_is_on_the_current_stream() -> None:
     q, k, v = map(cupy.asarray, qkv(1, 2, 400, 64))
     expected = bits(again(q, k, v))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.cases.gpu_cases import DTYPES, TOLERANCE, assert_close, by_dtype, host, normal, sized
+from support.cases.gpu_cases import DTYPES, TOLERANCE, assert_close, assert_lse_close, by_dtype, host, normal, sized
 from support.effort import examples
 
 import cqsa_arrays as cqsa
@@ -64,11 +64,7 @@ def check(inputs: list[np.ndarray], **call) -> None:
     out = cqsa.attention(*given, **on_device)
     assert_close(host(out), cqsa.attention(*exact, **call, device="cpu"), inputs[0].dtype)
     lse, expected = host(cqsa.log_sum_exp(*given[:2], **on_device)), cqsa.log_sum_exp(*exact[:2], **call, device="cpu")
-    bound = 1e-13 if lse.dtype == np.float64 else 5e-6
-    assert np.array_equal(np.isneginf(lse), np.isneginf(expected))
-    assert (
-        np.abs(lse - expected)[~np.isneginf(expected)] <= bound * np.abs(expected).clip(1)[~np.isneginf(expected)]
-    ).all()
+    assert_lse_close(lse, expected)
 
 
 @pytest.mark.parametrize("score", SCORES)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import h5py
 import ml_dtypes
 import numpy as np
 import pytest
+from support import mock_cuda
 from support.cases.gpu_cases import (
     BFLOAT16,
     Midway,
@@ -27,6 +30,7 @@ from support.our_threads import ours_alive
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.storage import ArraySink, OutputFile
 from cqsa_arrays.storage.arrays import MemmapSource
 
@@ -82,6 +86,7 @@ def test_arrays_on_the_host_in_many_chunks(dtype, cover, offset, room):
 @by_cover
 @pytest.mark.parametrize("storage", ["contiguous", "chunked", "compressed"])
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
+@pytest.mark.mock_ci(cases="f2-(contiguous|compressed)-.*")
 def test_files_in_many_chunks(folder, cover, storage, dtype):
     arrays = qkv(1, 3, QUERIES, 64, keys=KEYS, dtype=dtype)
     names = store(arrays, storage)
@@ -111,6 +116,7 @@ def test_layouts_with_tokens_outside_heads(cover, layout):
 
 @pytest.mark.parametrize("order", ["heads outside tokens", "tokens outside heads"])
 @by_cover
+@pytest.mark.mock_ci
 def test_page_locked_arrays_are_copied_from_where_they_are(cover, order, monkeypatch):
     import cupyx
 
@@ -160,22 +166,30 @@ def test_bits_depend_neither_on_the_run_nor_on_reader_threads(cover, dtype, monk
     assert all(np.array_equal(runs[0], run) for run in runs[1:])
 
 
-@pytest.mark.hardware("only heads that are too long to emulate get this plan")
-def test_long_heads_begin_and_end_in_two_tiles(gpu):
+@pytest.mark.mock_ci
+def test_long_heads_begin_and_end_in_two_tiles(gpu, monkeypatch):
     """Three heads, each a launch; with all on the device it is one launch for all of them."""
     import cupy
 
-    arrays = qkv(1, 3, 1 << 17, 64, dtype="f2")
+    arrays = qkv(1, 3, sized(1 << 17, 1024), 64, dtype="f2")
     call = {"causal": True, "device": "cuda", "memory": "1GiB"}
+    if mock_cuda.enabled():  # the planner chooses this only for heads that are too long to emulate
+
+        def only(problem, machine, budget_bytes, lanes):
+            yield replace(rectangular_candidate(problem, machine, (1, 1), 1024, 1), edge_tiles=2)
+
+        monkeypatch.setattr(importlib.import_module("cqsa_arrays.planner.choose"), "rectangular_candidates", only)
+        call["options"] = Options(cover="rectangular")
     assert cqsa.plan(*arrays, **call).chosen.edge_tiles == 2
     there = cqsa.attention(*map(cupy.asarray, arrays), causal=True).get()
-    for _ in range(5):
+    for _ in range(sized(5, 1)):
         out = np.full_like(arrays[0], np.nan)
         cqsa.attention(*arrays, out=out, **call)
         assert np.array_equal(out[:, 1:], there[:, 1:])
         assert_close(out[:, :1], there[:, :1])  # its keys are two blocks
 
 
+@pytest.mark.mock_ci
 def test_a_thread_that_has_not_used_the_device(gpu):
     """It has no context there; compiled code needs one."""
     arrays = qkv(1, 2, TOKENS, 64, dtype="f2")
@@ -193,6 +207,7 @@ ERRORS = [cqsa.StorageError("the disk is gone"), OSError(5, "gone"), KeyboardInt
 @by_cover
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
 @pytest.mark.parametrize("where", ["source", "map", "array", "file", "lse"])
+@pytest.mark.mock_ci(cases=".*-OSError-cqs")
 def test_an_error_midway_is_raised_and_leaves_nothing(folder, cover, error, where, monkeypatch, tmp_path_factory):
     from cqsa_arrays.engine.cuda.copy_threads import CopyThreads
     from cqsa_arrays.engine.cuda.transfer import Transfers
@@ -237,6 +252,7 @@ def test_an_error_in_the_first_read(folder, monkeypatch):
     assert os.listdir() == []
 
 
+@pytest.mark.mock_ci
 def test_what_cuda_reports_becomes_an_error_that_names_the_device(monkeypatch):
     import cupy
     from cupy_backends.cuda.api.driver import CUDADriverError
@@ -283,6 +299,7 @@ def test_progress_reaches_all_pairs(monkeypatch):
         assert report.input_read_bytes >= q.nbytes + k.nbytes + v.nbytes
 
 
+@pytest.mark.mock_ci
 def test_maps_and_bfloat16_bits_are_streamed(folder):
     arrays = qkv(1, 2, QUERIES, 64, dtype=ml_dtypes.bfloat16)
     maps = [as_map(f"{name}.raw", array) for name, array in zip("qkv", arrays, strict=True)]

@@ -55,8 +55,17 @@ def library() -> ctypes.CDLL:
 
 def compile_cubin(source: str, arch: str, options: Sequence[str] = ()) -> Compiled:
     """Machine code for ``arch`` ("sm_90") and what compiler and assembler said; CompileError with the log otherwise."""
+    return Compiled(*_compile(source, "CUBIN", [f"--gpu-architecture={arch}", "--ptxas-options=-v", *options]))
+
+
+def compile_ptx(source: str, arch: str, options: Sequence[str] = ()) -> str:
+    """PTX for ``arch``, without running the assembler."""
+    ptx, _ = _compile(source, "PTX", [f"--gpu-architecture={arch.replace('sm_', 'compute_')}", *options])
+    return ptx.rstrip(b"\0").decode()
+
+
+def _compile(source: str, product: str, every: Sequence[str]) -> tuple[bytes, str]:
     nvrtc, program = library(), ctypes.c_void_p()
-    every = [f"--gpu-architecture={arch}", "--ptxas-options=-v", *options]
     given = (ctypes.c_char_p * len(every))(*(option.encode() for option in every))
     check(nvrtc.nvrtcCreateProgram(ctypes.byref(program), source.encode(), b"source.cu", 0, None, None))
     try:
@@ -64,7 +73,7 @@ def compile_cubin(source: str, arch: str, options: Sequence[str] = ()) -> Compil
         log = output(nvrtc.nvrtcGetProgramLogSize, nvrtc.nvrtcGetProgramLog, program).rstrip(b"\0").decode()
         if status:
             raise CompileError(log)
-        return Compiled(output(nvrtc.nvrtcGetCUBINSize, nvrtc.nvrtcGetCUBIN, program), log)
+        return output(nvrtc[f"nvrtcGet{product}Size"], nvrtc[f"nvrtcGet{product}"], program), log
     finally:
         check(nvrtc.nvrtcDestroyProgram(ctypes.byref(program)))
 

@@ -126,7 +126,7 @@ class _Assembler:
                 (kind, address, [self._slot(function, one) if isinstance(one, str) else one for one in operands])
                 for kind, address, operands in self._steps(function, instruction)
             ]
-        except (KeyError, ValueError):  # an error only if a thread gets there
+        except (LookupError, ValueError):  # an error only if a thread gets there
             return [_UNSUPPORTED]
 
     def _steps(self, function, instruction):

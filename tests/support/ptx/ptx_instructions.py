@@ -41,7 +41,7 @@ compute, operate = Step.compute, Step.operate
 
 
 def lower(instruction):
-    """Return the steps. They raise KeyError or ValueError for what the interpreter lacks."""
+    """Return the steps. Raises LookupError or ValueError for what the interpreter lacks."""
     name, *parts = instruction.name.split(".")
     if name in _LOWERINGS:
         return _LOWERINGS[name](parts, *instruction.operands)

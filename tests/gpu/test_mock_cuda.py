@@ -1,0 +1,100 @@
+"""The mock and its emulator show the faults that the other tests rely on them to show."""
+
+import numpy as np
+import pytest
+from support import mock_cuda
+from support.cases.gpu_cases import BFLOAT16
+
+if not mock_cuda.enabled():
+    pytest.skip("needs --mock-gpus", allow_module_level=True)
+
+import cupy
+
+pytestmark = pytest.mark.mock_ci
+CUDA_ERRORS = cupy.cuda.runtime.CUDARuntimeError, cupy.cuda.driver.CUDADriverError
+
+
+def kernel_of(body):
+    head = 'extern "C" __global__ void test(int *a) { extern __shared__ int shared[]; int i = threadIdx.x;'
+    return cupy.RawKernel(f"{head} {body} }}", "test")
+
+
+def run(body, array=None):
+    """Run 128 threads on an allocation of exactly 128 numbers."""
+    if array is None:
+        array = cupy.ndarray(128, "i4", cupy.cuda.MemoryPointer(cupy.cuda.Memory(512), 0))
+    kernel_of(body)((1,), (128,), (array,), shared_mem=512)
+    cupy.cuda.Device().synchronize()
+    return array.get()
+
+
+def test_work_that_is_not_waited_for_has_not_run():
+    array = cupy.zeros(128, "i4")
+    cupy.cuda.Device().synchronize()
+    with cupy.cuda.Stream(non_blocking=True) as stream:
+        kernel_of("a[i] = 1;")((1,), (128,), (array,))
+    assert not array.get().any()
+    cupy.cuda.get_current_stream().wait_event(stream.record())
+    assert array.get().all()
+
+
+def test_only_copies_reach_another_device(two_gpus, capsys):
+    array = cupy.asarray(np.arange(128, dtype="i4"))
+    cupy.cuda.Device().synchronize()
+    with cupy.cuda.Device(1):
+        assert np.array_equal(run("a[i] += 1;", array.copy()), np.arange(1, 129))
+        with pytest.raises(CUDA_ERRORS):
+            run("a[i] += 1;", np.uint64(array.data.ptr))
+    assert "no array has 4 bytes" in capsys.readouterr().err
+
+
+@pytest.mark.mock_ci(80, 86)
+def test_shared_memory_has_the_limit_of_the_architecture(gpu):
+    kernel, limit = kernel_of("shared[i] = i;"), cupy.cuda.Device().attributes["MaxSharedMemoryPerBlockOptin"]
+    with pytest.raises(CUDA_ERRORS, match="INVALID_VALUE"):
+        kernel((1,), (1,), (0,), shared_mem=limit)
+    with pytest.raises(CUDA_ERRORS, match="INVALID_VALUE"):
+        kernel.max_dynamic_shared_size_bytes = limit + 1
+    kernel.max_dynamic_shared_size_bytes = limit
+    kernel((1,), (1,), (0,), shared_mem=limit)
+    cupy.cuda.Device().synchronize()
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("a[i + 1] = 0;", "no array has 4 bytes"),
+        ("shared[i + 1] = 0;", "beyond the end of shared memory"),
+        ("*(int *)((char *)a + i) = 0;", "misaligned"),
+        ('asm volatile("bar.sync %0, 128;" :: "r"(i / 64));', "deadlock"),
+        ('asm volatile("pmevent 1;");', "lacks this instruction: pmevent"),
+    ],
+)
+def test_faults_of_a_kernel(body, message, capsys):
+    with pytest.raises(CUDA_ERRORS):
+        run(body)
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("missing", ["nothing", "__syncthreads();", "cp.async.wait_group 0;"])
+def test_a_missing_wait_gives_a_wrong_result(missing):
+    body = """
+        asm volatile("cp.async.ca.shared.global [%0], [%1], 4; cp.async.commit_group; cp.async.wait_group 0;"
+                     :: "r"((int)__cvta_generic_to_shared(shared + i)), "l"(a + i) : "memory");
+        __syncthreads();
+        a[i] = shared[127 - i];"""
+    numbers = np.arange(128, dtype="i4")
+    is_reversed = np.array_equal(run(body.replace(missing, ""), cupy.asarray(numbers)), numbers[::-1])
+    assert is_reversed == (missing == "nothing")
+
+
+@pytest.mark.parametrize(("name", "dtype"), [("f16", np.dtype("f2")), ("bf16", BFLOAT16)])
+def test_rounding_at_every_tie_is_that_of_numpy(name, dtype):
+    ties = np.arange(1 << 20, dtype="u4") << 12
+    numbers = np.concatenate([ties - 1, ties, ties + 1]).view("f4")
+    array = cupy.asarray(numbers)
+    there_and_back = f"{{.reg .b16 h; cvt.rn.{name}.f32 h, %0; cvt.f32.{name} %0, h;}}"
+    kernel = kernel_of(f'asm("{there_and_back}" : "+f"(((float *)a)[1024 * blockIdx.x + i]));')
+    kernel((len(numbers) // 1024,), (1024,), (array,))
+    with np.errstate(all="ignore"):
+        assert np.array_equal(array.get(), numbers.astype(dtype).astype("f4"), equal_nan=True)
