@@ -20,9 +20,9 @@ from ..calls.resumable import resumed, run_job
 from ..durable import Stop
 from ..scoring.score import Distance
 from ..storage import as_numpy
-from ..system.devices import Gpu, gpus, usable_gpus
+from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
-from ..system.gpu_health import cupy_obstacle
+from ..system.gpu_health import NO_CUPY, cupy_obstacle
 from ..system.gpu_scope import gpu_scope
 from .comparison import compare, compare_rows
 from .device_report import CaseResult, DeviceReport, Measurement
@@ -62,8 +62,7 @@ def check_devices(*, measure: bool = True) -> DeviceReport:
     """Compute ``CASES`` on the CPU and on one GPU of each model. With ``measure``, also find their rates."""
     models = sorted({gpu.kind: gpu for gpu in reversed(usable_gpus())}.values(), key=lambda gpu: gpu.name)
     results = [result for case in CASES for dtype in case.dtypes for result in _check(case, dtype, models, measure)]
-    obstacle = cupy_obstacle()
-    unusable = not models and (bool(gpus()) if obstacle is None else not obstacle.ordinary)
+    unusable = not models and cupy_obstacle() is not NO_CUPY
     return DeviceReport(examine(measure=False), tuple(results), gpu_unusable=unusable)
 
 

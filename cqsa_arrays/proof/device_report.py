@@ -56,7 +56,7 @@ class CaseResult:
 
 @dataclass(frozen=True, slots=True)
 class DeviceReport:
-    """The machine and all results. ``gpu_unusable``: CuPy or a GPU is there, but no GPU can compute."""
+    """The machine and all results. ``gpu_unusable``: CuPy is installed, but no GPU can compute."""
 
     machine: MachineReport
     results: tuple[CaseResult, ...]

@@ -15,6 +15,8 @@ from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, import_dlpack
 
 def is_on_gpu(array: Any) -> bool:
     """Whether ``array``, of any library, is in the memory of an NVIDIA GPU."""
+    if type(array) is np.ndarray:  # a view of managed memory reports a GPU, but is used as a host array
+        return False
     with suppress(*DLPACK_ERRORS):
         return array.__dlpack_device__()[0] in CUDA_DEVICES
     try:

@@ -116,6 +116,23 @@ def test_a_failure_is_remembered_until_its_file_is_deleted(probes, monkeypatch):
     assert len(probes) == 2
 
 
+def test_the_code_for_long_rows_is_tested(probes, monkeypatch):
+    sabotage(monkeypatch, "if (!first) join_totals", "if (false) join_totals", "split.cu")
+    with pytest.raises(cqsa.DeviceError, match=r"split\.cu for float32 fails"):
+        cqsa.attention(*qkv(1, 2, 70, 64))
+
+
+def test_the_stride_of_an_axis_of_length_one_does_not_change_the_kernel(probes):
+    """PyTorch exports such strides as one element."""
+    arrays = qkv(1, 2, 1, 64, keys=70, dtype="f2")
+    exported = [
+        cupy.ndarray(x.shape, x.dtype, x.data, [s if n > 1 else 2 for n, s in zip(x.shape, x.strides, strict=True)])
+        for x in map(cupy.asarray, arrays)
+    ]
+    assert_close(cqsa.attention(*exported), exact(*arrays)[0])
+    assert probes == ["few.cu"]
+
+
 def test_the_kernel_that_merges_is_tested(probes, monkeypatch):
     sabotage(monkeypatch, "call.merged", "(call.merged - 1)", "merge.cu")
     with pytest.raises(cqsa.DeviceError, match=r"few\.cu with merge\.cu"):

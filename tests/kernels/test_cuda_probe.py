@@ -45,3 +45,16 @@ def test_a_sound_kernel_passes_and_a_shifted_mask_fails(name, dtype):
     assert expected.is_conclusive
     assert expected.mismatch(*on_the_cpu(probe, visible)) == ""
     assert "rows differ" in expected.mismatch(*on_the_cpu(probe, np.roll(visible, 1, 1)))
+
+
+def test_a_tie_at_the_edge_of_a_formulas_support_is_no_failure():
+    """7 * 0.1 > 0.7 holds in float64, but not in float32."""
+    x = np.ones((3, 24), "f4")
+    plan = cqsa.plan(
+        x, x, x, score=lambda product, query, key: product + np.log(np.where(abs(key - query) * 0.1 > 0.7, 0, 1))
+    )
+    attention = plan.problem.attention
+    probe, expected = make_probe(
+        variant_for("float32", 24, 24, (8, 0), attention), 24, 24, attention, None, divided=False
+    )
+    assert expected.mismatch(*on_the_cpu(probe, probe.visible(Range(0, probe.q.shape[2])))) == ""

@@ -49,5 +49,5 @@ def test_a_wrong_result_fails(capsys, monkeypatch, factor):
 
 
 def test_a_gpu_that_cannot_be_used_fails(capsys, monkeypatch):
-    monkeypatch.setattr(device_check, "cupy_obstacle", lambda: Obstacle("broken", "Mend it."))
+    monkeypatch.setattr(device_check, "cupy_obstacle", lambda: Obstacle("no driver", "Install it.", ordinary=True))
     assert run_command(capsys, "doctor", "--check", "--quick").code == 1

@@ -19,7 +19,7 @@ from ...kernels.cuda.call import PART_UNIT, Finish
 from ...kernels.cuda.cubin import cache_file, load
 from ...kernels.cuda.few import merge_variant
 from ...kernels.cuda.kernel import CudaKernel
-from ...kernels.cuda.probe import HEADS, Probe, make_probe
+from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.variant import Variant
 from ...planner import Plan, Problem
@@ -124,12 +124,16 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
         bounds=[bounds], numbers=[numbers], part_keys=PART_UNIT if merged else None, partial=[parts],
     )  # fmt: skip
     for keys, mask in probe.launches:
-        kernel.accumulate(
+        calls, _copied = kernel.calls(
             q, 0, [KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice])], BlockStatistics(*state),
-            attention=replace(probe.attention, mask=mask), done=lambda _: None, bias=bias, fresh=not keys.start,
+            attention=replace(probe.attention, mask=mask), bias=bias, fresh=not keys.start,
             finish=Finish(out, lse) if keys.stop == k.shape[2] else None,
         )  # fmt: skip
-        kernel.synchronize()
+        for call in calls:
+            call["span_keys"] = SPAN_TILES * variant.block_keys
+            for launch in kernel.launches(call):
+                launch.start()
+        cupy.cuda.get_current_stream().synchronize()
     return out.get(), lse.get()
 
 

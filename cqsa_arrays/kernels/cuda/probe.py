@@ -25,9 +25,11 @@ from ...scoring.score import Distance, DotProduct
 from ...scoring.tables import table_of
 from .call import PART_UNIT
 from .score import hook_of
-from .variant import Variant
+from .variant import FEW, FEW_PLAIN, Variant
 
 HEADS = 2
+# Spans are cut to this many tiles, so that a probe runs the code that adds up the spans of long rows.
+SPAN_TILES = 3
 # Error of a sound kernel at most, relative to the weighted mean of the values' magnitudes. 16-bit kernels round weights
 # and result, which explains half of theirs. A false alarm would lock users out, and wrong code misses by far more.
 TOLERANCES = {"float16": 2.0**-9, "bfloat16": 2.0**-6, "float32": 1e-5, "float64": 1e-12}
@@ -68,6 +70,7 @@ class Expected:
 
     values: np.ndarray
     allowed: np.ndarray
+    is_peaked: bool  # in most rows one key has nearly all the weight, which hides faults at the others
 
     @property
     def is_conclusive(self) -> bool:
@@ -92,9 +95,10 @@ def make_probe(
 
     With ``divided``, the second launch has enough keys for two parts, which the merging kernel combines.
     """
-    rng, tile = np.random.default_rng(0), max(variant.block_keys, 32)
+    rng = np.random.default_rng(0)
+    tile = max(32, variant.block_keys * (variant.warps if variant.source in (FEW, FEW_PLAIN) else 1))
     rows, border = variant.block_rows + 7, tile + 5
-    keys = border + (PART_UNIT if divided else max(variant.stages, 3) * tile) + 13
+    keys = border + (PART_UNIT if divided else 2 * SPAN_TILES * tile) + 13
     low, high = border + rng.integers(0, 9, rows), keys - rng.integers(0, 21, rows)
     high[1] = low[1]
     launches = (
@@ -106,13 +110,16 @@ def make_probe(
     v = rng.standard_normal((1, 1, keys, value_dim)).astype(variant.element)
     bias = None if pairs is None else _bias(rng, (1, 1, rows, keys), pairs)
     # A formula may need another scale of its variable, or positive products.
+    fallback = None
     for factor, signs in product((1, 2.0**-3, 2.0**-7, 2.0**3), (np.positive, np.abs)):
         spread = factor * _spread(attention.score.vectors, head_dim)
         queries, points = (signs(spread * vectors).astype(variant.element) for vectors in (q, k))
         probe = Probe(queries, points, v, bias, attention, launches)
         if (expected := _expected(probe)).is_conclusive:
-            break
-    return probe, expected
+            if not expected.is_peaked:
+                return probe, expected
+            fallback = fallback or (probe, expected)
+    return fallback or (probe, expected)
 
 
 def _like(attention: Attention, head_dim: int, rows: int, keys: int) -> Attention:
@@ -164,7 +171,7 @@ def _bias(rng: np.random.Generator, shape: tuple[int, ...], dtype: str) -> np.nd
 
 @np.errstate(all="ignore")
 def _expected(probe: Probe) -> Expected:
-    values, allowed, v = [], [], probe.v[0].astype("f8")
+    values, allowed, peaks, v = [], [], [], probe.v[0].astype("f8")
     for rows in Range(0, probe.q.shape[2]).split(_ROWS_AT_ONCE):
         scores, errors = _scores(probe, rows)
         lse = np.logaddexp.reduce(scores, axis=2, keepdims=True)
@@ -175,9 +182,10 @@ def _expected(probe: Probe) -> Expected:
         tolerance = TOLERANCES[probe.q.dtype.name]
         of_output = tolerance * (weights @ np.abs(v)).max(2, keepdims=True, initial=0)
         of_output += 2 * uncertainty * np.abs(v).max(initial=0)
+        peaks.append(weights.max(2) > 0.9)
         values.append(np.dstack([weights @ v, lse]))
         allowed.append(np.dstack([np.repeat(of_output, v.shape[2], 2), tolerance + uncertainty]))
-    return Expected(np.hstack(values), np.hstack(allowed))
+    return Expected(np.hstack(values), np.hstack(allowed), bool(np.hstack(peaks).mean() > 0.5))
 
 
 def _scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
@@ -192,16 +200,21 @@ def _scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
         factor, tokens = 1 if score.variable == PRODUCT else -2, {"query": query, "key": key}
         tokens["head"] = np.arange(HEADS)[:, None, None]
         scores, errors = _formula_scores(score, factor * scores, factor * errors, tokens, probe.real)
-    errors += rounding * np.abs(scores)
+    errors += rounding * _finite_size(scores)
     if (by_distance := probe.attention.bias) is not None:
         added = by_distance.at(key - query)
         scores, errors = scores + added, errors + rounding * np.abs(added)
     if probe.bias is not None:
         added = probe.bias[0, :, rows.slice]
         added = np.where(added, 0, -np.inf) if added.dtype == bool else added.astype("f8")
-        scores, errors = scores + added, errors + rounding * np.abs(added)
-    scores = np.where(probe.visible(rows), scores, -np.inf)
-    return scores, np.where(scores == -np.inf, 0, errors)
+        scores, errors = scores + added, errors + rounding * _finite_size(added)
+    visible = probe.visible(rows)
+    return np.where(visible, scores, -np.inf), np.where(visible, errors, 0)
+
+
+def _finite_size(scores: np.ndarray) -> np.ndarray:
+    """Return the magnitudes that rounding errors scale with: -inf is exact."""
+    return np.where(scores == -np.inf, 0, np.abs(scores))
 
 
 def _formula_scores(
@@ -223,7 +236,7 @@ def _formula_scores(
     errors = np.zeros_like(variable)
     for end in (variable - error, variable + error):
         rounded = _evaluated(formula.node, {**tokens, formula.variable: end}, as_kernel)
-        errors = np.maximum(errors, 2 * np.abs(rounded - exact))
+        errors = np.maximum(errors, np.where(rounded == exact, 0, 2 * np.abs(rounded - exact)))
     return np.broadcast_to(exact, variable.shape), errors
 
 
