@@ -136,10 +136,13 @@ def _prepared(job: Job) -> Kept | None:
 
     heads = problem.batch * problem.key_heads * problem.heads_per_key
     bounds = layer.bounds(Range(0, problem.query_tokens))
-    kernel = SmallKernel(
-        problem.compute_dtype, (problem.head_dim, problem.value_dim), problem.key_tokens, bounds, score,
-        heads=heads, shared=problem.heads_per_key, threads=size.threads,
-    )  # fmt: skip
+    try:
+        kernel = SmallKernel(
+            problem.compute_dtype, (problem.head_dim, problem.value_dim), problem.key_tokens, bounds, score,
+            heads=heads, shared=problem.heads_per_key, threads=size.threads,
+        )  # fmt: skip
+    except NotImplementedError:
+        return None
     new_bytes = problem.output_bytes if problem.result.place == "new array" else 0
     if kernel.memory_bytes + new_bytes > plan.budget.memory_bytes:
         return None

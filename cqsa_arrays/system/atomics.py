@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from llvmlite import ir
 from numba import types
-from numba.core import cgutils
 from numba.extending import intrinsic
+
+from .llvm_target import target
 
 _I64, _I32 = ir.IntType(64), ir.IntType(32)
 
@@ -36,7 +37,6 @@ def store_atomic(typing_context, address, number):
 
     def codegen(context, builder, signature, values):
         builder.store_atomic(values[1], builder.inttoptr(values[0], _I64.as_pointer()), "seq_cst", 8)
-        return context.get_dummy_value()
 
     return types.void(types.int64, types.int64), codegen
 
@@ -58,11 +58,10 @@ def pause(typing_context):
     """Tell the processor that this thread waits for another one."""
 
     def codegen(context, builder, signature, values):
-        arm = context.codegen().magic_tuple()[0].startswith(("aarch64", "arm64"))
+        arm = target().triple.startswith(("aarch64", "arm64"))
         name, given = ("llvm.aarch64.hint", [_I32(1)]) if arm else ("llvm.x86.sse2.pause", [])
         kind = ir.FunctionType(ir.VoidType(), [_I32] * len(given))
-        builder.call(cgutils.get_or_insert_function(builder.module, kind, name), given)
-        return context.get_dummy_value()
+        builder.call(builder.module.globals.get(name) or ir.Function(builder.module, kind, name), given)
 
     return types.void(), codegen
 

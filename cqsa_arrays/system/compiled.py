@@ -1,6 +1,7 @@
 """Load functions that Numba compiles: from disk if an earlier process saved them, else compile them and log that.
 
-This module imports Numba, so it is imported only when compiled code is called.
+This module imports Numba, so it is imported only when compiled code is called. No other module uses private
+interfaces of Numba. If one is missing or has changed, a slower way is taken, with a warning.
 """
 
 from __future__ import annotations
@@ -20,20 +21,16 @@ import llvmlite
 import numba
 import numpy as np
 from numba.core import event
-from numba.core.caching import NullCache
-from numba.core.compiler import CompileResult
-from numba.core.serialize import dumps
-from numba.misc.appdirs import AppDirs
+from numba.extending import intrinsic, is_jitted
 
-from . import exponentials
 from .codefiles import CodeFile, home_folder
 from .errors import ArgumentError
 from .forks import once
+from .llvm_target import settings, target
 from .maps import allocate, check_address_space
 from .workers import Pool
 
 logger = logging.getLogger("cqsa_arrays")
-settings: Any = numba.config  # from the environment; Numba reads it when it is imported
 # Memory that LLVM needs to load and to compile a function. If the system refuses it memory, LLVM ends the process, so
 # this much is checked first.
 LOADING_BYTES, COMPILING_BYTES = 36 << 20, 128 << 20
@@ -41,11 +38,46 @@ LOADING_BYTES, COMPILING_BYTES = 36 << 20, 128 << 20
 LOADING_ADDRESSES = 256 << 20
 # Stack size that a compiler needs.
 COMPILER_STACK_BYTES = 8 << 20
+# Modules of this folder that compiled code depends on, besides those in its own folder.
+_SHARED_SOURCES = ("atomics.py", "compiled.py", "exponentials.py")
+_NO_CACHE = "each process compiles the kernels again"
+# What an interface raises that was removed, or takes or returns something else.
+_CHANGE_ERRORS = (ImportError, AttributeError, TypeError, ValueError, LookupError, numba.NumbaError)
+_warned: set[str] = set()
+
+
+@contextmanager
+def private_interface(consequence: str) -> Iterator[None]:
+    """Leave the block if Numba has changed, and warn once of the ``consequence``. The fallback follows the block."""
+    try:
+        yield
+    except _CHANGE_ERRORS as error:
+        _warn_of_change(error, consequence)
+
+
+def _warn_of_change(error: Exception, consequence: str) -> None:
+    if consequence not in _warned:
+        _warned.add(consequence)
+        logger.warning(
+            "Numba %s has changed an interface (%.200r): %s. Results are the same. Upgrade cqsa_arrays, or install an"
+            " older Numba.", numba.__version__, error, consequence,
+        )  # fmt: skip
+
+
+def _without_wrappers() -> dict[str, bool]:
+    """Return the options that leave out a function's wrappers. Numba would reject unknown ones only as it compiles."""
+    with private_interface("kernels take longer to compile"):
+        from numba.core.registry import cpu_target
+
+        return {name: True for name in ("no_cpython_wrapper", "no_cfunc_wrapper") if getattr(cpu_target.options, name)}
+    return {}
+
+
 # Decorators for functions that only compiled code calls. They halve the time that kernels take to compile, because
 # Numba makes machine code of each function and of all that it calls, and a wrapper for Python. ``inner`` leaves out the
 # wrapper. What is ``inlined`` becomes a part of its callers, so that long functions below it are optimised once.
 _njit: Any = numba.njit  # its types know fewer options
-inner = _njit(no_cpython_wrapper=True, no_cfunc_wrapper=True)
+inner = _njit(**_without_wrappers())
 inlined = _njit(inline="always")
 
 
@@ -54,8 +86,9 @@ def cached_on_disk(function: Any) -> Any:
 
     Used instead of ``cache=True``, which raises an error if no directory can be written or a cache file is damaged.
     """
-    if hasattr(function, "overloads"):  # else Numba compiles nothing, and ``entry_point`` raises
-        function._cache = _DiskCache(function.py_func)
+    if is_jitted(function):  # else Numba compiles nothing, and ``entry_point`` raises
+        with private_interface(_NO_CACHE):
+            function._cache = _DiskCache(function.py_func, function._cache)  # type: ignore[attr-defined]
     return function
 
 
@@ -68,7 +101,7 @@ def entry_point(function: Any, signature: Any, what: str) -> Callable[..., Any]:
     exception that a signal raises in the main thread, and the job would go on. Raises MemoryError if the system refuses
     the memory for this, and ArgumentError if Numba is set to compile nothing.
     """
-    if settings.DISABLE_JIT or not hasattr(function, "overloads"):
+    if settings.DISABLE_JIT or not is_jitted(function):
         remedy = f"The {what} runs only as compiled code: unset the variable."
         raise ArgumentError("NUMBA_DISABLE_JIT", "1", "0 or unset", remedy)
     allocate(LOADING_BYTES, np.uint8)
@@ -76,16 +109,67 @@ def entry_point(function: Any, signature: Any, what: str) -> Callable[..., Any]:
     with _compiler_stacks():
         pool = Pool(1, "load")
         try:
-            pool.submit(_load, function, signature, what).result()
+            compiled: Callable[..., Any] = pool.submit(_load, function, signature, what).result()
         finally:
             pool.close()
-    compiled: Callable[..., Any] = function.overloads[signature.args].entry_point
     return compiled
 
 
-def _load(function: Any, signature: Any, what: str) -> None:
-    with event.install_listener("numba:compile", _CompileListener(function, what)):
-        function.compile(signature)
+def _load(function: Any, signature: Any, what: str) -> Any:
+    try:
+        with event.install_listener("numba:compile", _CompileListener(function, what)):
+            function.compile(signature)
+        return function.overloads[signature.args].entry_point
+    except _CHANGE_ERRORS as error:
+        allocate(COMPILING_BYTES, np.uint8)
+        # With a signature, a dispatcher compiles no other. An error in the function itself is raised again here.
+        dispatcher = _njit(signature, nogil=True)(function.py_func)
+        _warn_of_change(error, _NO_CACHE)
+        return dispatcher
+
+
+def address_of(function: Any, signature: Any) -> int:
+    """Return where the machine code of a loaded ``function`` is, for ``call_compiled`` and ``fails``.
+
+    Call this, and compile what uses those two, in a block of ``private_interface``.
+    """
+    overload = function.overloads[signature.args]
+    if not (address := overload.library.get_pointer_to_function(overload.fndesc.llvm_func_name)):
+        raise LookupError(f"no machine code of {function.__name__}")
+    return int(address)
+
+
+def _call_address(given: Any, context: Any, builder: Any, values: Any) -> Any:
+    """Call the machine code of a function that Numba has compiled for the types of a tuple; return its status."""
+    kinds, convention = tuple(given), context.call_conv
+    function = builder.inttoptr(values[0], convention.get_function_type(numba.void, kinds).as_pointer())
+    arguments = [builder.extract_value(values[1], i) for i in range(len(kinds))]
+    return convention.call_function(builder, function, numba.void, kinds, arguments)[0]
+
+
+@intrinsic
+def call_compiled(typing_context: Any, address: Any, arguments: Any) -> Any:
+    """Call a function that Numba has compiled for the types of ``arguments``, a tuple, and that returns nothing.
+
+    Its machine code is at ``address``. An ordinary call would compile it a second time, together with the caller.
+    """
+
+    def codegen(context: Any, builder: Any, signature: Any, values: Any) -> None:
+        status = _call_address(arguments, context, builder, values)
+        with builder.if_then(status.is_error, likely=False):
+            context.call_conv.return_status_propagate(builder, status)
+
+    return numba.void(address, arguments), codegen
+
+
+@intrinsic
+def fails(typing_context: Any, address: Any, arguments: Any) -> Any:
+    """Make the same call, and return whether it has raised an error instead of raising it."""
+
+    def codegen(context: Any, builder: Any, signature: Any, values: Any) -> Any:
+        return _call_address(arguments, context, builder, values).is_error
+
+    return numba.boolean(address, arguments), codegen
 
 
 class _CompileListener(event.Listener):
@@ -106,31 +190,44 @@ class _CompileListener(event.Listener):
         """Nothing to do."""
 
 
-class _DiskCache(NullCache):
+class _DiskCache:
     """A disk cache for the machine code of one function, with a file for each signature and processor.
 
     Numba's own cache trusts the contents of its files, and has one index for all signatures: if two processes write at
     the same time, one may find the code of the other's signature under its own.
     """
 
-    def __init__(self, function: Any) -> None:
-        self._function = function
+    def __init__(self, function: Any, null_cache: Any) -> None:
+        self._function, self._null_cache = function, null_cache
 
-    def load_overload(self, signature: Any, target: Any) -> CompileResult | None:
-        """The function for ``signature``; None if it is not cached."""
-        target.refresh()
-        code = self._file(signature, target.codegen()).load()
-        return None if code is None else CompileResult._rebuild(target, *pickle.loads(code))
+    def __getattr__(self, name: str) -> Any:
+        """Leave all other requests to the cache that Numba had set, which keeps nothing."""
+        return getattr(self._null_cache, name)
 
-    def save_overload(self, signature: Any, compiled: CompileResult) -> None:
-        """Save ``compiled``, if a folder can be written."""
-        self._file(signature, compiled.codegen).save(dumps(compiled._reduce()))
+    def load_overload(self, *arguments: Any) -> Any:
+        """The function for a signature; None if it is not cached."""
+        with private_interface(_NO_CACHE):
+            from numba.core.compiler import CompileResult
 
-    def _file(self, signature: Any, processor: Any) -> CodeFile:
+            signature, context = arguments
+            context.refresh()
+            if (code := self._file(signature).load()) is not None:
+                return CompileResult._rebuild(context, *pickle.loads(code))
+        return None
+
+    def save_overload(self, *arguments: Any) -> None:
+        """Save the function for a signature, if a folder can be written."""
+        with private_interface(_NO_CACHE):
+            from numba.core.serialize import dumps
+
+            signature, compiled = arguments
+            self._file(signature).save(dumps(compiled._reduce()))
+
+    def _file(self, signature: Any) -> CodeFile:
         source = Path(self._function.__code__.co_filename)
-        named_by = (str(source), str(signature.args), processor.magic_tuple(), sys.implementation.cache_tag)
+        named_by = (str(source), str(signature.args), tuple(target()), sys.implementation.cache_tag)
         digest = hashlib.sha256(repr(named_by).encode()).hexdigest()
-        shared = Path(exponentials.__file__), Path(exponentials.__file__).with_name("atomics.py")
+        shared = map(Path(__file__).with_name, _SHARED_SOURCES)
         texts = _source_texts([*sorted(source.parent.glob("*.py")), *shared])
         versions = (sys.version, numba.__version__, llvmlite.__version__, np.__version__, texts)
         return CodeFile(
@@ -145,10 +242,10 @@ def _source_texts(modules: list[Path]) -> list[tuple[str, bytes]]:
 
 
 def _folders(package: Path) -> list[Path]:
-    """The cache folders for functions in the folder ``package``: the same places that Numba uses."""
+    """The cache folders for functions in the folder ``package``: the places that Numba uses on Linux."""
     if settings.CACHE_DIR:
         return [Path(settings.CACHE_DIR, "cqsa_arrays")]
-    users = home_folder(os.path.join(AppDirs("numba", False).user_cache_dir, "cqsa_arrays"))
+    users = home_folder(os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "numba", "cqsa_arrays"))
     return [package / "__pycache__", *users]
 
 

@@ -117,6 +117,7 @@ def test_code_is_never_loaded_by_the_main_thread(monkeypatch) -> None:
             loaded_by.append(threading.current_thread())
             self.overloads[wanted.args] = SimpleNamespace(entry_point="loaded")
 
+    monkeypatch.setattr("cqsa_arrays.system.compiled.is_jitted", lambda function: True)
     monkeypatch.setattr(kernel, "attend_group", Dispatcher())
     assert [kernel.load("float32"), kernel.load("float32"), kernel.load("float64")] == ["loaded"] * 3
     assert len(loaded_by) == 2

@@ -120,7 +120,7 @@ def test_an_error_in_any_thread_reaches_the_caller() -> None:
     signature = nb.void(nb.int64[::1], nb.types.Array(nb.from_dtype(board.CALL), 1, "C"), nb.int64)
     _refuse.compile(signature)
     for _ in range(20):
-        kernel._call["work_at"] = small._address(_refuse, signature.args)
+        kernel._call["work_at"] = small.address_of(_refuse, signature)
         with pytest.raises(MemoryError, match="small call"):
             result(kernel, inputs)
         kernel._call["work_at"] = address

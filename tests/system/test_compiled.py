@@ -3,18 +3,24 @@
 import importlib.util
 import logging
 import os
+import re
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 import numba
+import numpy as np
 import pytest
+from numba.core.compiler import CompileResult
+from numba.core.registry import CPUDispatcher, cpu_target
 
 import cqsa_arrays
+from cqsa_arrays.calls import repeated
 from cqsa_arrays.engine.cuda import native
+from cqsa_arrays.kernels.cpu import small
 from cqsa_arrays.kernels.cpu.attend import attend_group
-from cqsa_arrays.system import codefiles, compiled
+from cqsa_arrays.system import codefiles, compiled, llvm_target
 from cqsa_arrays.system.compiled import entry_point
 from cqsa_arrays.system.errors import ArgumentError
 from cqsa_arrays.system.forks import once
@@ -55,6 +61,7 @@ def process(tmp_path, monkeypatch, caplog) -> Process:
     caplog.set_level(logging.INFO, "cqsa_arrays")
     monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(compiled, "_warned", set())
     codefiles._warn.cache_clear()
     return Process(tmp_path)
 
@@ -149,6 +156,86 @@ def test_no_function_is_left_to_the_cache_of_numba() -> None:
     """Which raises where it cannot be written, when the module is imported."""
     for function in (attend_group, native.send, native.serve, native.post, native.receive):
         assert isinstance(function._cache, compiled._DiskCache)
+
+
+def warnings_of(caplog) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+
+
+def test_one_module_has_the_private_interfaces_of_numba() -> None:
+    private = re.compile(
+        r"\b(numba|nb)\.(core|misc|np|cpython|_[a-z])|\.(overloads|fndesc|call_conv|targetctx)\b|cgutils"
+        r"|\bcontext\.(codegen|get_)|no_c\w+_wrapper"
+    )
+    sources = Path(cqsa_arrays.__file__).parent.rglob("*.py")
+    assert [path for path in sources if private.search(path.read_text())] == [Path(compiled.__file__)]
+
+
+def test_the_installed_numba_needs_no_fallback() -> None:
+    assert small.load_small("float32", False) is not None
+    assert not compiled._warned
+    assert llvm_target.target() == cpu_target.target_context.codegen().magic_tuple()
+
+
+@pytest.mark.parametrize("avx", [False, True])
+def test_features_are_those_that_numba_finds(avx, monkeypatch) -> None:
+    monkeypatch.setattr(numba.config, "CPU_FEATURES", None)
+    monkeypatch.setattr(numba.config, "ENABLE_AVX", avx)
+    assert llvm_target.target.__wrapped__().features == numba.core.codegen.get_host_cpu_features()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda patch: patch.delattr(CompileResult, "_rebuild"),
+        lambda patch: patch.delattr(CompileResult, "_reduce"),
+        lambda patch: patch.setattr(CompileResult, "_rebuild", lambda context: None),
+        lambda patch: patch.setitem(sys.modules, "numba.core.serialize", None),
+    ],
+    ids=["no loading", "no saving", "other arguments", "module moved"],
+)
+def test_without_the_interfaces_of_the_cache_each_process_compiles(change, process, monkeypatch, caplog) -> None:
+    numba.njit(lambda x: x)(1)  # Numba imports its own modules
+    change(monkeypatch)
+    assert [process.call() for _ in range(3)] == [(42, False)] * 3
+    (warning,) = warnings_of(caplog)
+    assert numba.__version__ in warning
+    assert "compiles the kernels again" in warning
+
+
+@pytest.mark.parametrize("name", ["_cache", "compile", "overloads"])
+def test_a_dispatcher_without_a_private_attribute(name, process, monkeypatch, caplog) -> None:
+    def hidden_from_us(self, attribute):
+        if attribute == name and sys._getframe(1).f_globals is vars(compiled):
+            raise AttributeError(name)
+        return object.__getattribute__(self, attribute)
+
+    monkeypatch.setattr(CPUDispatcher, "__getattribute__", hidden_from_us)
+    assert process.call() == (42, False)
+    (warning,) = warnings_of(caplog)
+    assert name in warning
+
+
+def test_options_that_numba_does_not_know_are_left_out(process, monkeypatch, caplog) -> None:
+    assert len(compiled._without_wrappers()) == 2
+    monkeypatch.setattr(type(cpu_target), "options", object)
+    assert compiled._without_wrappers() == {}
+    assert len(warnings_of(caplog)) == 1
+
+
+def test_with_another_calling_convention_small_calls_take_the_general_path(monkeypatch, caplog) -> None:
+    x = np.random.default_rng(0).random((2, 70, 8), "f4")
+    expected = cqsa_arrays.attention(x, x, x, device="cpu")
+    monkeypatch.setattr(compiled, "_warned", set())
+    monkeypatch.setattr(compiled, "_call_address", lambda given, context, *rest: context.call_conv.renamed)
+    monkeypatch.setattr(small, "_attend_float32", numba.njit(lambda board, calls, at: small.call_compiled(at, (at,))))
+    monkeypatch.setattr(small, "load_small", once(small.load_small.__wrapped__))
+    monkeypatch.setattr(repeated, "_KEPT", {})
+    for _ in range(3):
+        assert np.array_equal(cqsa_arrays.attention(x, x, x, device="cpu"), expected)
+    assert [kept.compute for kept in repeated._KEPT.values()] == [None]
+    (warning,) = warnings_of(caplog)
+    assert "small calls take longer" in warning
 
 
 COLD = """

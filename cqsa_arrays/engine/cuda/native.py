@@ -58,7 +58,6 @@ def _memcpy(typing_context, to, source, size):
         memcpy = builder.module.globals.get("memcpy") or ir.Function(builder.module, kind, "memcpy")
         to, source, size = values
         builder.call(memcpy, [builder.inttoptr(to, _POINTER), builder.inttoptr(source, _POINTER), size])
-        return context.get_dummy_value()
 
     return types.void(types.int64, types.int64, types.int64), codegen
 

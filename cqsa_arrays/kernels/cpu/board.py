@@ -10,8 +10,7 @@ import numba as nb
 import numpy as np
 
 from ...system.atomics import add_atomic, call_c, load_atomic, pause, store_atomic
-from ...system.compiled import cached_on_disk, inner
-from .intrinsics import fails
+from ...system.compiled import cached_on_disk, fails, inner
 
 # What a thread needs to know about a call. Names that end in _at are addresses.
 _NUMBERS = (

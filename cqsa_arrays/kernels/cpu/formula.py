@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 from llvmlite import ir
-from numba.core.compiler_lock import global_compiler_lock
-from numba.core.registry import cpu_target
+from numba import cfunc, types
+from numba.extending import intrinsic
 
 from ...scoring.expression import DIFFERENCE, Array, Node, of_tokens, tables_of
 from ...scoring.formula import PRODUCT, Formula
@@ -18,6 +18,7 @@ from .intrinsics import host_tile
 # Rows past the last query of a panel read as many entries beyond a table.
 _PADDING = 128
 _NAME = "cqsa_formula"
+_SIGNATURE = types.void(types.voidptr, *[types.int64] * 4, types.voidptr, types.voidptr)
 
 
 class Compiled:
@@ -25,15 +26,23 @@ class Compiled:
 
     def __init__(self, node: Node, variable: str, dtype: str) -> None:
         self._tables = [_padded(index, np.array(numbers, dtype)) for _, index, numbers in tables_of(node)]
-        self._library = cpu_target.target_context.codegen().create_library(_NAME)
-        with global_compiler_lock:
-            module = self._library.create_ir_module(_NAME)
+        tile = host_tile(dtype)
+
+        def codegen(context: Any, builder: ir.IRBuilder, signature: Any, values: Any) -> None:
             kinds = [BYTES, I64, I64, I64, I64, BYTES, BYTES]
-            function = ir.Function(module, ir.FunctionType(ir.VoidType(), kinds), _NAME)
-            _Writer(Emitter(function, host_tile(dtype)), node, variable).write()
-            self._library.add_ir_module(module)
-            self._library.finalize()
-            self._address = self._library.get_pointer_to_function(_NAME)
+            function = ir.Function(builder.module, ir.FunctionType(ir.VoidType(), kinds), _NAME)
+            function.linkage = "internal"
+            function.attributes.add("noinline")  # else LLVM optimises it again in each of Numba's wrappers
+            _Writer(Emitter(function, tile), node, variable).write()
+            builder.call(function, values)
+
+        body: Any = intrinsic(lambda context, scores, count, head, query, key, tables, maxima: (_SIGNATURE, codegen))
+
+        def formula(scores: int, count: int, head: int, query: int, key: int, tables: int, maxima: int) -> None:
+            body(scores, count, head, query, key, tables, maxima)
+
+        self._function = cfunc(_SIGNATURE)(formula)
+        self._address = self._function.address
 
     def arguments(self, head: int, query: int) -> Array:
         """The argument ``formula`` of ``attend_group`` for a head and its first query: the code, both, the tables."""

@@ -12,39 +12,36 @@ from typing import Any
 
 from llvmlite import ir
 from numba import types
-from numba.core import cgutils
-from numba.core.registry import cpu_target
 from numba.extending import intrinsic
 
 from ...system.forks import once
+from ...system.llvm_target import target
 from .emitter import BYTES, I64
 from .tiles import Tile, instruction_set, tile_for
 from .vector_ir import vector_function
 
 
-def target_tile(context: Any, dtype: str) -> Tile:
-    """The tile for the processor that a Numba target ``context`` compiles for."""
-    triple, _, features = context.codegen().magic_tuple()
-    return tile_for(instruction_set(triple, features), dtype)
+def _target_tile(dtype: str) -> Tile:
+    """For the compiler's thread: the thread that waits for it holds the lock of ``once``."""
+    return tile_for(instruction_set(target().triple, target().features), dtype)
 
 
 @once
 def host_tile(dtype: str) -> Tile:
     """The tile of this machine."""
-    return target_tile(cpu_target.target_context, dtype)
+    return _target_tile(dtype)
 
 
 def _call(kind: str, scratch: Any, argument_count: int) -> tuple[Any, Any]:
     """Return the Numba signature and the code generator of the vector function ``kind``."""
 
-    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> ir.Value:
-        function = vector_function(builder.module, target_tile(context, str(scratch.dtype)), kind)
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> None:
+        function = vector_function(builder.module, _target_tile(str(scratch.dtype)), kind)
         values = [
             builder.inttoptr(value, kind) if isinstance(kind, ir.PointerType) else value
             for value, kind in zip(arguments[1:], function.function_type.args, strict=True)
         ]
         builder.call(function, values)
-        return context.get_dummy_value()
 
     return types.void(scratch, *[types.intp] * argument_count), codegen
 
@@ -53,7 +50,7 @@ def _size(name: str, scratch: Any) -> tuple[Any, Any]:
     """Return the same for the field ``name`` of the tile, which the compiled code has as a constant."""
 
     def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> ir.Value:
-        return context.get_constant(types.intp, getattr(target_tile(context, str(scratch.dtype)), name))
+        return I64(getattr(_target_tile(str(scratch.dtype)), name))
 
     return types.intp(scratch), codegen
 
@@ -151,14 +148,13 @@ def block_formula(typing_context, scratch, code, scores, count, head, query, key
     """Call the machine code of ``formula.Compiled`` at the address ``code``."""
     kinds = [BYTES, I64, I64, I64, I64, BYTES, BYTES]
 
-    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> ir.Value:
+    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> None:
         function = builder.inttoptr(arguments[1], ir.FunctionType(ir.VoidType(), kinds).as_pointer())
         values = [
             builder.inttoptr(value, kind) if kind is BYTES else value
             for value, kind in zip(arguments[2:], kinds, strict=True)
         ]
         builder.call(function, values)
-        return context.get_dummy_value()
 
     return types.void(scratch, *[types.intp] * 8), codegen
 
@@ -206,37 +202,3 @@ def block_totals(typing_context, scratch, sums, high, low, factors, columns):
 @intrinsic
 def block_checks(typing_context, scratch, high, columns, checks):
     return _call("checks", scratch, 3)
-
-
-def _call_address(given: Any, context: Any, builder: ir.IRBuilder, values: Any) -> Any:
-    """Call the machine code of a function that Numba has compiled for the types of a tuple; return its status."""
-    kinds, convention = tuple(given), context.call_conv
-    function = builder.inttoptr(values[0], convention.get_function_type(types.void, kinds).as_pointer())
-    arguments = [builder.extract_value(values[1], i) for i in range(len(kinds))]
-    return convention.call_function(builder, function, types.void, kinds, arguments)[0]
-
-
-@intrinsic
-def call_compiled(typing_context, address, arguments):
-    """Call a function that Numba has compiled for the types of ``arguments``, a tuple, and that returns nothing.
-
-    Its machine code is at ``address``. An ordinary call would compile it a second time, together with the caller.
-    """
-
-    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, values: Any) -> ir.Value:
-        status = _call_address(arguments, context, builder, values)
-        with cgutils.if_unlikely(builder, status.is_error):
-            context.call_conv.return_status_propagate(builder, status)
-        return context.get_dummy_value()
-
-    return types.void(address, arguments), codegen
-
-
-@intrinsic
-def fails(typing_context, address, arguments):
-    """Make the same call, and return whether it has raised an error instead of raising it."""
-
-    def codegen(context: Any, builder: ir.IRBuilder, signature: Any, values: Any) -> ir.Value:
-        return _call_address(arguments, context, builder, values).is_error
-
-    return types.boolean(address, arguments), codegen

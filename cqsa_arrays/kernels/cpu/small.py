@@ -11,12 +11,12 @@ import numpy as np
 
 from ...scoring.score import DotProduct
 from ...system.atomics import pointer
-from ...system.compiled import cached_on_disk, entry_point
+from ...system.compiled import address_of, cached_on_disk, call_compiled, entry_point, private_interface
 from ...system.forks import once
 from .attend import attend_group
 from .attend import signature as group_signature
 from .board import CALL, MOST_HELPERS, next_item, work_together
-from .intrinsics import call_compiled, host_tile
+from .intrinsics import host_tile
 from .kernel import load, score_arguments
 from .rows import attend_rows, load_rows, suits
 from .team import give_back, load_help, take_desk
@@ -101,30 +101,28 @@ def signature(dtype: str) -> Any:
     return nb.void(nb.int64[::1], call, call, nb.int64, given, given, given, real[::1])
 
 
-def _address(function: Any, arguments: tuple[Any, ...]) -> int:
-    """Where the machine code of a compiled function is."""
-    found = function.overloads[arguments]
-    address: int = found.library.get_pointer_to_function(found.fndesc.llvm_func_name)
-    return address
-
-
 @once
-def load_small(dtype: str, by_rows: bool) -> tuple[Callable[..., None], int, int]:
-    """The function that computes calls, and addresses of what threads call, and of ``attend_rows`` or the other one."""
+def load_small(dtype: str, by_rows: bool) -> tuple[Callable[..., None], int, int] | None:
+    """The function that computes calls, and addresses of what threads call, and of ``attend_rows`` or the other one.
+
+    None if this version of Numba cannot call functions by their addresses.
+    """
     load_rows(dtype) if by_rows else load(dtype)
-    group = _address(attend_rows if by_rows else attend_group, group_signature(dtype).args)
     work, what = _attend_float32 if dtype == "float32" else _attend_float64, f"{dtype} kernel for small problems"
     shared = nb.void(nb.int64[::1], nb.types.Array(nb.from_dtype(CALL), 1, "C"), nb.int64)
-    entry_point(work, shared, what)
-    load_help()
-    return entry_point(_attend, signature(dtype), what), _address(work, shared.args), group
+    with private_interface("repeated small calls take longer"):
+        group = address_of(attend_rows if by_rows else attend_group, group_signature(dtype))
+        entry_point(work, shared, what)
+        load_help()
+        return entry_point(_attend, signature(dtype), what), address_of(work, shared), group
+    return None
 
 
 class SmallKernel:
     """Computes problems of one shape, whose rows see those of ``keys`` keys that ``bounds`` (2, rows) say.
 
     There are ``heads`` in all batch entries together, of which ``shared`` use the same keys, and at most ``threads``
-    compute them.
+    compute them. Raises NotImplementedError if ``load_small`` has no code.
     """
 
     def __init__(
@@ -133,7 +131,9 @@ class SmallKernel:
     ) -> None:  # fmt: skip
         (head_dim, value_dim), rows = dims, bounds.shape[1]
         by_rows = score.is_product and suits(dtype, rows, head_dim, value_dim, keys)
-        self._attend, work_at, group_at = load_small(dtype, by_rows)
+        if (code := load_small(dtype, by_rows)) is None:
+            raise NotImplementedError("this version of Numba cannot call functions by their addresses")
+        self._attend, work_at, group_at = code
         tile = host_tile(dtype)
         scale, form, factors = score_arguments(score, np.dtype(dtype), head_dim)
         panels = -(-rows // tile.rows)
