@@ -45,6 +45,7 @@ KERNELS = {
     "simple": simple_variant("float32"),
     "simple, float64": simple_variant("float64"),
 }
+ONE_OF_EACH = (*(name for name in KERNELS if "," not in name), "few, bfloat16", "few, float32")
 # The largest error of an element, where values are at most 1.
 TOLERANCE = {"float16": 6e-4, "bfloat16": 5e-3, "float32": 2e-6, "float64": 1e-14}
 
@@ -147,7 +148,7 @@ def test_every_kernel_is_swept():
     assert {variant.source for variant in KERNELS.values()} == {variant.source for variant in VARIANTS.values()}
 
 
-@kernels("half", "few, bfloat16", "split", "double")
+@kernels(*ONE_OF_EACH)
 def test_biases(name):
     """Usual masks, the limits of the type, and the sizes at which rows get an origin (origin.cuh, state.cuh)."""
     largest = float(np.finfo(real_type(KERNELS[name])).max)
@@ -172,7 +173,7 @@ def check_products(variant, scale, size=1.0):
     check(variant, size * np.kron(np.eye(DIM), sizes), size * k, DotProduct(scale))
 
 
-@kernels("hopper", "split_wide", "few, float32")
+@kernels(*ONE_OF_EACH)
 def test_large_products(name):
     check_products(KERNELS[name], 5 * 2.0**30)
 
