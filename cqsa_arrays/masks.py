@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -17,7 +18,7 @@ from .scoring.mask import FAR, Mask
 from .scoring.masks import MAX_REACH, Causal, Window
 from .scoring.patterns import common_segments, first_tokens, visible_blocks
 from .scoring.ranges import Range
-from .storage import as_integers, as_numpy, as_whole
+from .storage import as_integers, as_numpy, as_whole, read_whole
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 
@@ -185,7 +186,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     ----------
     blocks : booleans, or a sparse matrix
         Which blocks are visible: (query blocks, key blocks), the same for all heads, or (heads, ...) or (batch, heads,
-        ...). A sparse matrix in compressed rows (``scipy.sparse.csr_array``) shows the blocks that it stores.
+        ...). A sparse matrix of SciPy, in any format, shows the blocks whose entries are not zero.
     block : int or (int, int)
         Number of tokens of a block, or of queries and of keys.
 
@@ -211,11 +212,17 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     """
     sides = block if isinstance(block, tuple) and len(block) == 2 else (block, block)
     rows, columns = (as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides)
+    if type(blocks).__module__.startswith("cupyx."):
+        blocks = blocks.get()
+    if hasattr(blocks, "tocsr") and blocks.ndim == 2:
+        blocks = blocks.tocsr(copy=True)
+        blocks.sum_duplicates()
+        blocks.eliminate_zeros()
     if hasattr(blocks, "indptr") and hasattr(blocks, "indices"):
         indptr, indices = (as_numpy(part, "blocks").astype(np.int64) for part in (blocks.indptr, blocks.indices))
         where = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr)), indices
         return visible_blocks(where, blocks.shape, (rows, columns))
-    visible = as_numpy(blocks, "blocks")
+    visible = read_whole(blocks, "blocks")
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"{visible.dtype} of shape {visible.shape}"
         expected = "booleans of shape (query blocks, key blocks), with heads and batch before it or not"
@@ -271,8 +278,8 @@ def _of_each(build: Callable[..., Mask], **values: Any) -> Mask:
 def _is_array(value: object) -> bool:
     """Whether ``value`` is an array of any kind, or the name of a data set."""
     if isinstance(value, str):
-        return ":" in value
-    return isinstance(value, (list, tuple, range)) or getattr(value, "ndim", 0) > 0
+        return ":" in value or os.path.exists(value)
+    return isinstance(value, (list, tuple, range, os.PathLike)) or getattr(value, "ndim", 0) > 0
 
 
 def _ids(ids: Any, argument: str) -> NDArray[np.int64]:

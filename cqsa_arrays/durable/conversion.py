@@ -103,7 +103,7 @@ def _new_dataset(name: str, source: TokenSource, dtype: np.dtype | None) -> NewD
 
 def _mark(sources: Mapping[str, TokenSource], new: Sequence[NewDataset]) -> str:
     """Identify a copy by its inputs, their times, and the blocks in which they are copied."""
-    content = [(describe_input(one).content, one.identity.get("mtime_ns")) for one in sources.values()]
+    content = [(one.content, one.hints and one.hints.mtime_ns) for one in map(describe_input, sources.values())]
     blocks = [(one.cell, one.token_major) for one in sources.values()]
     form = [(one.name, one.shape, one.dtype.name) for one in new]
     return sha256(json.dumps([content, blocks, BLOCK_BYTES, form]).encode()).hexdigest()[:16]

@@ -22,6 +22,7 @@ from ..storage import (
     TokenSource,
     full_hash,
     never_stop,
+    part_statuses,
     sampled_hash,
     split_reference,
 )
@@ -40,9 +41,13 @@ class Hints:
     mtime_ns: int
 
     @classmethod
-    def of(cls, found: os.stat_result) -> Hints:
-        """The hints in the result of ``os.stat``."""
-        return cls(found.st_ino, found.st_ctime_ns, found.st_mtime_ns)
+    def of(cls, path: str) -> Hints:
+        """The hints of the input in the file ``path``; a Zarr array has the times of its newest part."""
+        status = os.stat(path)
+        ctime_ns, mtime_ns = status.st_ctime_ns, status.st_mtime_ns
+        for part in part_statuses(path):
+            ctime_ns, mtime_ns = max(ctime_ns, part.st_ctime_ns), max(mtime_ns, part.st_mtime_ns)
+        return cls(status.st_ino, ctime_ns, mtime_ns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +128,7 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
     identity = source.identity
     path = identity.get("path")
     try:
-        hints = None if path is None else Hints.of(os.stat(str(path)))
+        hints = None if path is None else Hints.of(str(path))
     except OSError as error:
         raise StorageError(f"{path}: {error.strerror}. The file is gone since it was opened.") from error
     shape, size = identity["shape"], identity.get("size")

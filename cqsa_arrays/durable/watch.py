@@ -57,12 +57,12 @@ class InputWatch:
             identity = self._sources[name].identity
             path = str(identity["path"])
             try:
-                found = os.stat(path)
+                hints, size = Hints.of(path), os.path.getsize(path)
             except OSError as error:
                 raise StorageError(f"{name}: {path}: {error.strerror}, while it was read.") from error
-            if found.st_size != known.size:
+            if size != known.size:
                 raise _changed_error(name, path)
-            hints, what = Hints.of(found), (path, identity.get("dataset"), known.layout, known.sample)
+            what = (path, identity.get("dataset"), known.layout, known.sample)
             if hints != known.hints:
                 if what not in looked and not self._holds(name, known, hints):
                     raise _changed_error(name, path)

@@ -18,7 +18,7 @@ from .layout import LAYOUTS, LSE_LAYOUTS, Layout, Shape4, parse_layout
 from .opened import OpenedFile, open_file, open_raw
 from .output import ArraySink, OutputFile, Sink, output_staging_bytes, write_rows
 from .overlap import overlaps_itself, share_elements
-from .parameters import as_floats, as_integers, as_whole
+from .parameters import as_floats, as_integers, as_whole, read_whole
 from .partfile import JOB_SUFFIX, PART_SUFFIX, PartFile, check_name, check_target, remove_leftover, target_of
 from .rawfile import RawFile
 from .reserve import reserve
@@ -26,6 +26,7 @@ from .rows import Rows
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, NewDataset, place_of
 from .synthetic import InputSpec, make_inputs
+from .zarr_store import part_statuses
 
 __all__ = [
     "JOB_SUFFIX",
@@ -81,7 +82,9 @@ __all__ = [
     "output_staging_bytes",
     "overlaps_itself",
     "parse_layout",
+    "part_statuses",
     "place_of",
+    "read_whole",
     "refuse_mask",
     "remove_leftover",
     "reserve",

@@ -40,7 +40,7 @@ def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSour
         check_open(array, argument)
         return _dataset_source(array, argument, layout)
     if is_sliced(array):
-        elements = element_dtype(element_type(array), argument)
+        elements = element_dtype(element_type(array, argument), argument)
         return SlicedSource(array, elements, parse_layout(layout, len(array.shape), argument), argument)
     found = as_array(array, argument)
     element_dtype(np.dtype(found.dtype), argument)
@@ -105,7 +105,7 @@ def _host_array(array: object, argument: str) -> np.ndarray:
 def refuse_mask(array: object, argument: str) -> None:
     """Raise ArgumentError if ``array`` is a NumPy masked array."""
     if isinstance(array, np.ma.MaskedArray):
-        remedy = f"Pass {argument}.data, and select the visible keys with a mask of cqsa_arrays."
+        remedy = f"Pass a plain array, such as {argument}.filled(np.nan)."
         raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
 
 

@@ -1,11 +1,15 @@
-"""Refuse data sets whose attributes, written by other programs, change the meaning of their elements or axes.
+"""Refuse arrays whose attributes, written by other programs, change the meaning of their elements or axes.
 
-HDF5 does not interpret these attributes. netCDF and HDF-EOS decode values and mark missing ones; MATLAB and Octave show
+HDF5 and Zarr ignore these attributes. netCDF and HDF-EOS decode values and mark missing ones; MATLAB and Octave show
 the axes in reverse order. Ignoring this would silently give wrong results, so an error names the attribute.
 """
 
 from __future__ import annotations
 
+import base64
+import struct
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -23,6 +27,17 @@ _VALUE_ATTRIBUTES = {
 """Attributes of netCDF (scale_factor, _FillValue, ...) and HDF-EOS (ScaleFactor, ...), in lower case without
 underscores."""
 
+_MARKS_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
+    "fillvalue": np.isin,
+    "missingvalue": np.isin,
+    "validmin": lambda block, limits: block < limits[0],
+    "validmax": lambda block, limits: block > limits[-1],
+    "validrange": lambda block, limits: (block < limits[0]) | (block > limits[-1]),
+}
+"""The attributes that only mark elements as missing, each with a function that finds these elements."""
+
+_CF_SCALING, _CF_MISSING = ("scale_factor", "add_offset", "_Unsigned"), ("_FillValue", "missing_value")
+
 SHOWN_CHARACTERS = 40
 
 
@@ -31,21 +46,74 @@ def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -
 
     Attributes without effect are accepted: scale_factor 1, add_offset 0, a _FillValue of NaN, an infinite valid_range.
     """
-    active = []
-    for name in dataset.attrs:
-        plain_name = str(name).lower().replace("_", "")
-        if plain_name in _VALUE_ATTRIBUTES and not _has_no_effect(plain_name, value := dataset.attrs[name], dataset):
-            active.append(f"{name} = {shown(value)}")
-    if active:
+    _refuse(_unapplied_attributes(dataset), location, argument)
+    if "MATLAB_empty" in dataset.attrs and np.any(dataset.attrs["MATLAB_empty"]):
+        found = f"{location} with the attribute MATLAB_empty: an empty MATLAB array, stored as its shape only"
+        raise ArgumentError(argument, found, "an array with elements", "Save an array that is not empty.")
+
+
+def check_values(array: Any, block: np.ndarray, location: str, argument: str) -> None:
+    """Raise ArgumentError if attributes of ``array`` scale the elements in ``block``, or mark one as missing.
+
+    An empty block checks for scaling alone. Many arrays name a fill value and never use it.
+    """
+    attributes = _unapplied_attributes(array)
+    _refuse({name: value for name, value in attributes.items() if _affects(name, value, block)}, location, argument)
+
+
+def _affects(name: str, value: Any, block: np.ndarray) -> bool:
+    try:
+        with np.errstate(over="ignore"):  # a float64 attribute stands for the nearest number of the array's type
+            marks = np.asarray(value, block.dtype if block.dtype.kind == "f" else np.float64).reshape(-1)
+        return bool(_MARKS_MISSING[_plain(name)](block, marks).any())
+    except (LookupError, TypeError, ValueError):  # it scales the values, or is not a number
+        return True
+
+
+def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    if attributes:
         remedy = (
             "Pass the variable that xarray or netCDF4 opens: these decode the values. If no value is missing, or they"
             " are decoded already, delete the attribute."
         )
-        found = f"{location} with the attribute {' and '.join(active)}, which is not applied here"
+        listed = " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
+        found = f"{location} with the attribute {listed}, which is not applied here"
         raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
-    if "MATLAB_empty" in dataset.attrs and np.any(dataset.attrs["MATLAB_empty"]):
-        found = f"{location} with the attribute MATLAB_empty: an empty MATLAB array, stored as its shape only"
-        raise ArgumentError(argument, found, "an array with elements", "Save an array that is not empty.")
+
+
+def _unapplied_attributes(array: Any) -> dict[str, Any]:
+    """Return the attributes that change the values of ``array``, and that its library does not apply."""
+    library = library_of(array)
+    attributes = _zarr_attributes(array) if library == "zarr" else getattr(array, "attrs", None)
+    if library == "xarray":  # it removes those that it has applied, and leaves valid ranges in the stored units
+        attributes = {name: array.attrs[name] for name in _CF_SCALING + _CF_MISSING if name in array.attrs}
+    elif library == "netCDF4":
+        unapplied = (() if array.scale else _CF_SCALING) + (() if array.mask else _CF_MISSING)
+        attributes = {name: getattr(array, name) for name in unapplied if hasattr(array, name)}
+    if not isinstance(attributes, Mapping):
+        return {}
+    names = (name for name in attributes if _plain(name) in _VALUE_ATTRIBUTES)
+    return {name: attributes[name] for name in names if not _has_no_effect(_plain(name), attributes[name], array)}
+
+
+def _zarr_attributes(array: Any) -> dict[str, Any]:
+    """Return the attributes of a Zarr array, with the _FillValue that xarray would find."""
+    attributes = dict(array.attrs)
+    if isinstance(encoded := attributes.get("_FillValue"), str):  # version 3: the bytes of a float64
+        with suppress(ValueError, struct.error):
+            [attributes["_FillValue"]] = struct.unpack("<d", base64.b64decode(encoded))
+    if "_ARRAY_DIMENSIONS" in attributes and array.fill_value:  # version 2; 0 is only Zarr's default
+        attributes.setdefault("_FillValue", array.fill_value)
+    return attributes
+
+
+def library_of(array: object) -> str:
+    """The package that defines the type of ``array``, such as "xarray"."""
+    return type(array).__module__.partition(".")[0]
+
+
+def _plain(name: object) -> str:
+    return str(name).lower().replace("_", "")
 
 
 def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) -> None:

@@ -20,6 +20,7 @@ from ..system.wording import Choice, Phrase
 from . import flat, zarr_store
 from .contiguous import ContiguousSource
 from .layout import Layout
+from .sliced import read_slice
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, StoredArray
 
@@ -86,7 +87,7 @@ class DiskArray:
         self.stored.check_readable()
         self._check_unchanged()
         if self.stored.kind == zarr_store.KIND:
-            return np.asarray(zarr_store.open_array(self.stored.path, self.stored.label)[key])
+            return read_slice(zarr_store.open_array(self.stored.path, self.stored.label), key, self.stored.label)
         from .indexing import read_selection
         from .links import encoded
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from numbers import Integral, Real
 from typing import Any
 
@@ -10,10 +11,11 @@ from numpy.typing import NDArray
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
-from ..system.gpu_scope import to_host
 from . import flat, zarr_store
 from .adapters import as_array, check_open, is_dataset, type_name
+from .gpu_import import as_numpy, is_on_gpu
 from .hdf5 import opened, split_reference
+from .sliced import is_sliced, read_slice
 
 
 def as_whole(value: object, argument: str, allowed: Range, remedy: str) -> int:
@@ -33,7 +35,7 @@ def as_integers(values: Any, argument: str) -> NDArray[np.int64]:
     >>> as_integers([0, 0, 1], "query_ids")
     array([0, 0, 1])
     """
-    found = _loaded(values, argument)
+    found = read_whole(values, argument)
     remedy = "Convert them to int64."
     if found.dtype.kind not in "iu":
         raise ArgumentError(argument, f"{found.dtype} of shape {found.shape}", "integers", remedy)
@@ -50,7 +52,7 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
     >>> as_floats([1, 0.5], "slopes", 10.0)
     array([1. , 0.5])
     """
-    found = np.asarray(values) if isinstance(values, Real) else _loaded(values, argument)
+    found = np.asarray(values) if isinstance(values, Real) else read_whole(values, argument)
     if found.dtype.kind not in "iuf" and found.dtype.name != "bfloat16":
         remedy = "Convert them to float64."
         raise ArgumentError(argument, f"{found.dtype} of shape {found.shape}", "real numbers", remedy)
@@ -61,9 +63,10 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
     return floats
 
 
-def _loaded(values: Any, argument: str) -> np.ndarray:
-    if isinstance(values, str):
-        path, name = split_reference(values)
+def read_whole(values: Any, argument: str) -> np.ndarray:
+    """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
+    if isinstance(values, (str, os.PathLike)):
+        path, name = split_reference(os.fspath(values))
         for elements in (flat.elements, zarr_store.elements):
             if (loaded := elements(path, name, argument)) is not None:
                 return loaded
@@ -76,13 +79,15 @@ def _loaded(values: Any, argument: str) -> np.ndarray:
             found = find(file, name, argument)
             if isinstance(found, External):
                 raise ArgumentError(argument, f"{values}, an external link", "a data set", f"Name it in {found.file}.")
-            return np.asarray(found[()])
-    if is_dataset(values):
-        check_open(values, argument)
-        return np.asarray(values[()])
+            return read_slice(found, (), argument)
+    check_open(values, argument)
+    if is_dataset(values) or is_sliced(values):
+        return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
     if isinstance(values, (list, tuple, range)):
         try:
             return np.asarray(values)
         except ValueError as error:  # lists of different lengths
             raise ArgumentError(argument, type_name(values), "an array of numbers", f"{error}.") from error
-    return to_host(as_array(values, argument))
+    if is_on_gpu(values) or (hasattr(values, "__array__") and not hasattr(values, "__dlpack__")):
+        return as_numpy(values, argument)
+    return as_array(values, argument)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from numbers import Integral
 from typing import Any
 
@@ -14,8 +15,9 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ..scoring.ranges import Range
-from ..system.errors import ArgumentError, StorageError
+from ..system.errors import ArgumentError, CqsaError, StorageError
 from .chunk_grid import ChunkGrid
+from .conventions import check_values, library_of
 from .dtypes import SUPPORTED, check_widening, copy_elements
 from .layout import Layout, Shape4
 from .source import no_view
@@ -32,27 +34,68 @@ if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay 
 
 
 def is_sliced(array: Any) -> bool:
-    """Whether ``array`` can only be read by slicing: it has several axes, a type, slices, and no memory to share."""
+    """Whether ``array`` must be read by slicing: it has axes, a type, slices, and no plain memory to share."""
+    if isinstance(array, np.ma.MaskedArray) or _is_sparse(array):
+        return True
     if any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__")):
         return False
     named = all(hasattr(array, name) for name in ("shape", "dtype", "__getitem__"))
-    return named and isinstance(array.shape, tuple) and len(array.shape) > 1
+    return named and isinstance(array.shape, tuple) and len(array.shape) > 0
 
 
-def read_slice(array: Any, key: Any) -> np.ndarray:
-    """Return ``array[key]`` as a NumPy array, in which masked values are NaN."""
-    found = array[key]
-    if isinstance(found, np.ma.MaskedArray):  # netCDF4 masks missing values
-        return found.filled(np.nan) if found.dtype.kind == "f" else found.data
-    return np.asarray(found)
+def _is_sparse(array: object) -> bool:
+    sparse = sys.modules.get("scipy.sparse")
+    return sparse is not None and sparse.issparse(array)
 
 
-def element_type(array: Any) -> np.dtype:
-    """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values."""
+def _sliceable(array: Any) -> Any:
+    """Return ``array``; a sparse matrix whose format has no fast slices is copied to compressed rows."""
+    return array.tocsr() if _is_sparse(array) and array.format != "csc" else array
+
+
+def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    """Return the values of ``array[key]`` as a dense NumPy array, in which masked floats are NaN.
+
+    Raises ArgumentError for other masked elements, and if attributes give the elements another meaning.
+    """
+    block = _sliceable(array)[key]
+    if library_of(block) == "xarray":
+        block = block.data
+    if library_of(block) == "dask":  # np.asarray would drop the mask
+        block = block.compute()
+    if hasattr(block, "todense"):
+        block = block.todense()
+    if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
+        if block.dtype.name not in SUPPORTED:
+            remedy = "Say what they stand for: np.ma.filled(array[...], value)."
+            raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
+        block = np.where(block.mask, block.dtype.type(np.nan), block.data)
+    block = np.asarray(block)
+    check_values(array, block, "an array", argument)
+    return block
+
+
+def element_type(array: Any, argument: str) -> np.dtype:
+    """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values.
+
+    Raises ArgumentError if the values are scaled, and the library does not decode them.
+    """
+    check_values(array, np.empty(0), "an array", argument)
     with suppress(TypeError):  # a type of the library's own
         if (said := np.dtype(array.dtype)).name in SUPPORTED:
             return SUPPORTED[said.name]  # in this machine's byte order, to which slices are converted
-    return read_slice(array, (slice(0, 1),) * len(array.shape)).dtype
+    with _storage_errors(argument, key := (slice(0, 1),) * len(array.shape)):
+        return read_slice(array, key, argument).dtype
+
+
+@contextmanager
+def _storage_errors(label: str, key: object) -> Iterator[None]:
+    try:
+        yield
+    except CqsaError:
+        raise
+    except _READ_ERRORS as error:
+        raise StorageError(f"{label}: its slice {key} cannot be read: {error}") from error
 
 
 class SlicedSource:
@@ -67,7 +110,7 @@ class SlicedSource:
     def __init__(
         self, array: Any, dtype: np.dtype, layout: Layout, label: str, identity: dict[str, object] | None = None
     ) -> None:
-        self._array, self._label = array, label
+        self._array, self._label = _sliceable(array), label
         self.layout, self.dtype = layout, dtype
         if not all(isinstance(length, Integral) for length in array.shape):
             remedy = f"Compute its lengths first: {label}.compute_chunk_sizes()."
@@ -103,11 +146,8 @@ class SlicedSource:
     def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         key = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
-        try:
-            with self._lock:
-                block = read_slice(self._array, key)
-        except _READ_ERRORS as error:
-            raise StorageError(f"{self._label}: its slice {key} cannot be read: {error}") from error
+        with _storage_errors(self._label, key), self._lock:
+            block = read_slice(self._array, key, self._label)
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {key} has the shape {block.shape}, expected {expected}.")
         self.bytes_read += block.nbytes
@@ -122,7 +162,8 @@ class SlicedSource:
 
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
-        owner = read_slice(self._array, (slice(0, 1),) * len(self._array.shape))
+        unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
+        owner = read_slice(unmasked, (slice(0, 1),) * len(self._array.shape), self._label)
         while isinstance(owner.base, np.ndarray):
             owner = owner.base
         return np.may_share_memory(owner, array)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,7 @@ import numpy as np
 from ..system.errors import ArgumentError, StorageError
 from .dtypes import element_dtype
 from .layout import parse_layout
-from .sliced import SlicedSource, chunks_of, element_type
+from .sliced import SlicedSource, chunks_of, element_type, read_slice
 from .stored_array import WHOLE_FILE, StoredArray
 
 KIND = "zarr"
@@ -56,7 +57,7 @@ def enclosing_store(folder: str) -> str | None:
 def elements(path: str, name: str | None, argument: str) -> np.ndarray | None:
     """Read all elements of an array, of any type; None if ``path`` leads to no Zarr array."""
     file = metadata_file(path, name or WHOLE_FILE)
-    return None if file is None else np.asarray(open_array(file, argument)[...])
+    return None if file is None else read_slice(open_array(file, argument), ..., argument)
 
 
 def names(path: str) -> Iterator[str]:
@@ -67,6 +68,18 @@ def names(path: str) -> Iterator[str]:
         else:
             yield WHOLE_FILE if folder == path else os.path.relpath(folder, path)
             inner.clear()  # these hold chunks
+
+
+def part_statuses(path: str) -> Iterator[os.stat_result]:
+    """Yield the status of all folders and files of the Zarr array whose metadata file is ``path``; else nothing.
+
+    Writing or deleting a chunk leaves the metadata file as it is.
+    """
+    if os.path.basename(path) in _METADATA:
+        for folder, _, files in os.walk(os.path.dirname(path), followlinks=True):
+            for name in (os.curdir, *files):
+                with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
+                    yield os.stat(os.path.join(folder, name))
 
 
 def _is_of_array(file: str) -> bool:
@@ -94,7 +107,7 @@ def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArr
     return StoredArray(
         path=os.path.abspath(file), name=WHOLE_FILE, shape=tuple(array.shape),
         layout=parse_layout(layout or array.attrs.get("layout"), array.ndim, argument),
-        dtype=element_dtype(element_type(array), argument), kind=KIND, chunks=chunks_of(array), filters=(),
+        dtype=element_dtype(element_type(array, argument), argument), kind=KIND, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array),
     )  # fmt: skip
@@ -118,7 +131,7 @@ def open_array(file: str, argument: str) -> Any:
     try:
         import zarr
     except ImportError as error:
-        remedy = 'Install it: pip install "cqsa-arrays[zarr]".'
+        remedy = "Install it: pip install zarr."
         raise ArgumentError(argument, f"{folder}, a Zarr array", "the package zarr", remedy) from error
     try:
         found = zarr.open_array(folder, mode="r")

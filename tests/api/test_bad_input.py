@@ -105,7 +105,6 @@ CASES = [
     Case("Dv = 1025", {"v": shaped(2, 300, 1025)}, "v: found head_dim 1025; expected at most 1024"),
     Case("a list", {"q": [[1.0, 2.0]]}, "q: found builtins.list; expected a NumPy or CuPy array.*np.asarray"),
     Case("None", {"v": None}, "v: found builtins.NoneType; expected a NumPy or CuPy array"),
-    Case("a masked array", {"k": np.ma.masked_array(X)}, "k: found a masked array.*Pass k.data"),
     *(
         []  # CuPy would take it over
         if importlib.util.find_spec("cupy")

@@ -377,14 +377,13 @@ class Variable:
         return self._array[key]
 
 
-def test_masked_arrays_are_refused_by_every_function():
+def test_masked_arrays_are_nan_or_refused_by_every_function():
     masked = np.ma.masked_array(X[0], X[0] > 0)
-    for call in (cqsa.attention, cqsa.plan, cqsa.statistics):
-        for place in range(3):
-            inputs = [X[0]] * 3
-            inputs[place] = masked
-            with pytest.raises(ArgumentError, match=f"^{'qkv'[place]}: found a masked array"):
-                call(*inputs)
+    for place in range(3):
+        inputs, filled = [X[0]] * 3, [X[0]] * 3
+        inputs[place], filled[place] = masked, masked.filled(np.nan)
+        np.testing.assert_array_equal(cqsa.attention(*inputs), cqsa.attention(*filled))
+        np.testing.assert_array_equal(cqsa.statistics(*inputs).acc, cqsa.statistics(*filled).acc)
     with pytest.raises(ArgumentError, match=r"^out: found a masked array"):
         cqsa.compare(masked, X[0])
     with pytest.raises(ArgumentError, match=r"^reference: found a masked array"):

@@ -85,7 +85,6 @@ REFUSED = [
     pytest.param(np.zeros((5, 8), "g"), "dtype (longdouble|float128)", id="long-double"),
     pytest.param(np.zeros((5, 8), [("x", "f4")]), "dtype ", id="records"),
     pytest.param(np.zeros((5, 8), ">f4"), r"non-native byte order.*newbyteorder", id="big-endian"),
-    pytest.param(np.ma.masked_array(np.zeros((5, 8), "f4")), "masked array", id="masked"),
     pytest.param(_Cuda(None), r"on a GPU.*\.get\(\)", id="cuda-interface", marks=WITHOUT_CUPY),
     pytest.param(_DLPack(np.zeros((5, 8), "f4"), device=2), r"on a GPU.*\.get\(\)", id="cuda-dlpack"),
     pytest.param(_DLPack(np.zeros((5, 8), BFLOAT16)), "NumPy cannot convert", id="dlpack-of-an-unknown-type"),

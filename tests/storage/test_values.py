@@ -1,0 +1,112 @@
+"""Stored numbers that are not the values: masked, scaled, missing, sparse, or edited since."""
+
+from pathlib import Path
+
+import dask.array
+import h5netcdf
+import h5py
+import netCDF4
+import numpy as np
+import pytest
+import scipy.sparse
+import xarray
+import zarr
+from support.cases.dense import assert_close, assert_job, dense, stop_job
+from support.cases.storage_files import normal
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.storage.content import sample_blocks
+
+Q, K, V = normal((3, 24, 4))
+GAP = np.where(V[3, 0] == V, np.nan, V)
+IDS = np.arange(24) // 9
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def lazy(array):
+    return dask.array.from_array(array, asarray=False)
+
+
+@pytest.mark.parametrize("wrap", [np.ma.asarray, lazy, lambda array: xarray.DataArray(lazy(array))])
+def test_masked_floats_are_nan(wrap):
+    assert_close(cqsa.attention(Q, K, wrap(np.ma.array(V, mask=np.isnan(GAP)))), dense(Q, K, GAP))
+
+
+@pytest.mark.parametrize("wrap", [np.ma.asarray, lazy])
+def test_other_masked_elements_are_refused(wrap):
+    with pytest.raises(cqsa.ArgumentError, match="mask: found masked elements of type bool"):
+        cqsa.attention(Q, K, V, mask=wrap(np.ma.array(IDS < 2, mask=IDS == 1)))
+    with pytest.raises(cqsa.ArgumentError, match="query_ids: found masked elements"):
+        cqsa.segments(wrap(np.ma.masked_equal(IDS, 1)))
+
+
+ENCODINGS = [{"_FillValue": -9999.9}, {"scale_factor": 0.5, "dtype": "f4"}, {"add_offset": 3.0, "dtype": "f4"}]
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("encoding", ENCODINGS, ids=str)
+def test_encoded_zarr_arrays_are_refused_with_advice_that_works(version, encoding):
+    data = xarray.Dataset({"v": (("t", "f"), GAP)})
+    data.to_zarr("x.zarr", zarr_format=version, encoding={"v": encoding}, consolidated=False)
+    undecoded = xarray.open_zarr("x.zarr", consolidated=False, decode_cf=False).v
+    for v in ("x.zarr/v", zarr.open_array("x.zarr/v"), undecoded):
+        with pytest.raises(cqsa.ArgumentError, match=f"{next(iter(encoding))} = .*xarray"):
+            cqsa.attention(Q, K, v)
+    assert_close(cqsa.attention(Q, K, xarray.open_zarr("x.zarr", consolidated=False).v), dense(Q, K, GAP))
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS[:2], ids=str)
+def test_undecoded_netcdf_variables_are_refused(encoding):
+    xarray.Dataset({"v": (("t", "f"), GAP)}).to_netcdf("x.nc", encoding={"v": encoding})
+    with h5netcdf.File("x.nc") as first, netCDF4.Dataset("x.nc") as second:
+        second.set_auto_maskandscale(False)
+        for file in (first, second):
+            with pytest.raises(cqsa.ArgumentError, match=next(iter(encoding))):
+                cqsa.attention(Q, K, file["v"])
+
+
+def test_an_unused_fill_value_does_no_harm():
+    zarr.create_array("x.zarr", data=V, attributes={"_FillValue": -9999, "valid_range": [-9, 9]})
+    assert_job(dense(V, V, V), *["x.zarr"] * 3)
+
+
+def test_ids_and_lengths_follow_the_same_rules():
+    np.save("ids.npy", IDS)
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("whole", data=IDS).attrs["_FillValue"] = -1
+        file.create_dataset("gaps", data=IDS).attrs["_FillValue"] = 1
+    for ids in (Path("ids.npy"), "x.h5:/whole", lazy(IDS), zarr.array(IDS), xarray.DataArray(IDS)):
+        assert_close(cqsa.attention(Q, K, V, mask=cqsa.segments(ids)), dense(Q, K, V, IDS[:, None] == IDS))
+    with pytest.raises(cqsa.ArgumentError, match="_FillValue = 1"):
+        cqsa.segments("x.h5:/gaps")
+    np.save("lengths.npy", [5])
+    assert_close(cqsa.attention(Q, K, V, mask=cqsa.lengths("lengths.npy")), dense(Q, K[:5], V[:5]))
+
+
+@pytest.mark.parametrize("form", ["csr", "csc", "coo", "bsr", "dia", "lil", "dok"])
+def test_a_sparse_matrix_means_its_dense_form(form):
+    seen = scipy.sparse.csr_array(np.tri(24, dtype=bool))
+    seen.data[1] = False  # stored, but zero
+    k = scipy.sparse.csr_matrix(K * (K > 0))
+    for mask in (seen.asformat(form), cqsa.block_sparse(seen.asformat(form), 1)):
+        assert_close(cqsa.attention(Q, k.asformat(form), V, mask=mask), dense(Q, k.toarray(), V, seen.toarray()))
+    assert seen.nnz == 24 * 25 // 2
+
+
+@pytest.mark.parametrize("finished", [True, False])
+def test_an_edited_zarr_chunk_is_noticed(finished):
+    np.save("q.npy", Q)
+    array = zarr.create_array("x.zarr", data=normal((3000, 4)), chunks=(1500, 4))
+    inputs, durable = ("q.npy", "x.zarr", "x.zarr"), cqsa.Options(durable=True)
+    if finished:
+        cqsa.attention(*inputs, out="out.h5", options=durable)
+    else:
+        stop_job(*inputs)
+    sampled = {i for block in sample_blocks((1, 1, 3000, 4)) for i in range(block.tokens.start, block.tokens.stop)}
+    array[min(set(range(3000)) - sampled)] = 1000
+    with pytest.raises(cqsa.CqsaError, match="exists" if finished else "different: full"):
+        cqsa.attention(*inputs, out="out.h5", options=durable)

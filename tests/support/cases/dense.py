@@ -1,0 +1,35 @@
+"""Attention from its formula in float64, and a job that is checked against it at every stage."""
+
+import numpy as np
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls.job import Request, prepared
+from cqsa_arrays.calls.resumable import run_share
+from cqsa_arrays.durable import Share
+from cqsa_arrays.proof.recomputation import compare_with_device
+
+
+def dense(q, k, v, seen=True, bias=0.0):
+    q, k, v = (np.asarray(one, "f8") for one in (q, k, v))
+    scores = np.where(seen, q @ k.swapaxes(-1, -2) / np.sqrt(q.shape[-1]) + bias, -np.inf)
+    weights = np.exp(scores - scores.max(-1, keepdims=True))
+    return weights / weights.sum(-1, keepdims=True) @ v
+
+
+def assert_close(out, expected, tolerance=2e-5):
+    np.testing.assert_allclose(np.asarray(out, "f8"), expected, tolerance, tolerance, strict=True)
+
+
+def stop_job(q, k, v, **arguments):
+    """Leave an unfinished job of out.h5."""
+    options = cqsa.Options(durable=True, lanes=2, chunks=3, check_inputs="full")
+    with prepared(Request(q=q, k=k, v=v, **arguments, out="out.h5", options=options)) as job:
+        assert run_share(job, Share(most_lanes=1)).left
+
+
+def assert_job(expected, *inputs, **arguments):
+    """A job that is stopped and resumed from its record gives ``expected``, and is verified."""
+    stop_job(*inputs, **arguments)
+    assert_close(cqsa.resume("out.h5"), expected)
+    assert cqsa.verify("out.h5", check_inputs="full").passed
+    assert compare_with_device("out.h5", "cpu").passed
