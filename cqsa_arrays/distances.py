@@ -10,8 +10,8 @@ from .scoring.score import Distance
 from .storage import as_floats
 from .system.errors import ArgumentError
 
-# Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float32.
-_LEAST, _LARGEST = 2.0**-40, 2.0**40
+# Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float64.
+_LEAST, _LARGEST = 2.0**-400, 2.0**400
 
 
 def gaussian(bandwidth: Any) -> Distance:
@@ -32,7 +32,8 @@ def gaussian(bandwidth: Any) -> Distance:
     Raises
     ------
     ArgumentError
-        If a bandwidth is not a positive number from 2^-40 to 2^40.
+        If a bandwidth is not a positive number from 2^-400 to 2^400. A call with points that are not float64
+        raises it outside 2^-40 to 2^40.
 
     Notes
     -----
@@ -70,7 +71,8 @@ def laplacian(bandwidth: Any) -> Distance:
     Raises
     ------
     ArgumentError
-        If a bandwidth is not a positive number from 2^-40 to 2^40.
+        If a bandwidth is not a positive number from 2^-400 to 2^400. A call with points that are not float64
+        raises it outside 2^-40 to 2^40.
 
     Examples
     --------
@@ -84,7 +86,7 @@ def laplacian(bandwidth: Any) -> Distance:
 
 def _bandwidths(given: Any) -> tuple[float, ...]:
     found = as_floats(given, "bandwidth", np.inf)
-    expected = "positive numbers from 2^-40 to 2^40: one, or one for each coordinate"
+    expected = "positive numbers from 2^-400 to 2^400: one, or one for each coordinate"
     if found.ndim > 1 or not found.size:
         raise ArgumentError("bandwidth", f"an array of shape {found.shape}", expected, "Pass an array of shape (D,).")
     if (wrong := found[(found < _LEAST) | (found > _LARGEST)]).size:

@@ -22,9 +22,12 @@ from ..storage import (
     TokenSource,
     as_source,
     check_locking,
+    common_dtype,
+    converted,
     dataset,
     overlaps_itself,
     refuse_mask,
+    unconverted,
 )
 from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
@@ -63,13 +66,8 @@ def check_layout(layout: object) -> None:
         raise ArgumentError("layout", shown(layout), f"one of {', '.join(LAYOUTS)}", remedy)
 
 
-def check_inputs(inputs: Inputs) -> None:
-    """Raise ArgumentError unless the shapes and dtypes of q, k and v match."""
-    _check_shapes(inputs)
-    _check_types(inputs)
-
-
-def _check_shapes(inputs: Inputs) -> None:
+def check_shapes(inputs: Inputs) -> None:
+    """Raise ArgumentError unless the shapes of q, k and v match."""
     axes = ("batch", "heads", "tokens", "head_dim")
     shapes = {"q": inputs.q.shape, "k": inputs.k.shape, "v": inputs.v.shape}
     for name, shape in shapes.items():
@@ -94,11 +92,10 @@ def _check_shapes(inputs: Inputs) -> None:
             )  # fmt: skip
 
 
-def _check_types(inputs: Inputs) -> None:
-    names = [source.dtype.name for source in (inputs.q, inputs.k, inputs.v)]
-    if len(set(names)) > 1:
-        found = f"q {names[0]}, k {names[1]}, v {names[2]}"
-        raise ArgumentError("q, k, v", found, "one dtype", "Convert them to the same dtype.")
+def promoted(inputs: Inputs) -> Inputs:
+    """Return ``inputs`` with q, k and v of one float type. Raises ArgumentError if a GPU array has another."""
+    dtype = common_dtype({inputs.q.dtype, inputs.k.dtype, inputs.v.dtype})
+    return replace(inputs, **{name: converted(inputs.named[name], dtype, name) for name in "qkv"})
 
 
 def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
@@ -313,8 +310,8 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     read_as = source.dtype if gpu else np.dtype(compute)
     return Operand(
         source.shape, source.dtype.name, source.dtype.itemsize, in_place, source.token_major,
-        source.staging_bytes(read_as), source.held_bytes, source.description, not isinstance(source, HostSource),
-        source.touched_bytes,
+        source.staging_bytes(read_as), source.held_bytes, source.description,
+        not isinstance(unconverted(source), HostSource), source.touched_bytes,
     )  # fmt: skip
 
 

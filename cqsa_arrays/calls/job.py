@@ -193,7 +193,8 @@ def _opened(request: Request, stack: ExitStack) -> tuple[Inputs, Attention]:
         source = arguments.open_source(getattr(request, name), name, request.layout, request.options)
         sources.append(stack.enter_context(closing(source)))
     inputs = Inputs(sources[0], sources[1], sources[-1])  # keys are checked in the place of values that are not there
-    arguments.check_inputs(inputs)
+    arguments.check_shapes(inputs)
+    inputs = arguments.promoted(inputs)
     if not request.has_values:
         inputs = replace(inputs, v=scores.no_values(inputs.k))
     mask, bias = scores.sized(request.mask, inputs), request.bias
@@ -235,7 +236,7 @@ def _statistics_result(inputs: Inputs) -> Result:
 
 def _result(inputs: Inputs, request: Request) -> Result:
     """Describe the output to the planner: its type, and where it is written."""
-    shape, layout, out = arguments.result_shape(inputs), inputs.q.layout, request.out
+    shape, layout, out = arguments.result_shape(inputs), inputs.q.layout.of_result, request.out
     if isinstance(out, np.ndarray) or is_on_gpu(out):
         if not isinstance(out, np.ndarray) and not is_cupy(out):
             view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
@@ -263,7 +264,7 @@ def compute(job: Job) -> tuple[Any, RunReport]:
     A file appears under its name only when it is complete. After an error, nothing of it is left.
     """
     request, problem, inputs = job.request, job.plan.problem, job.inputs
-    layout, shape = inputs.q.layout, arguments.result_shape(inputs)
+    layout, shape = inputs.q.layout.of_result, arguments.result_shape(inputs)
     dtype = _dtype(job)
     make_ready(job.plan)
     if problem.result.place == "file":

@@ -55,6 +55,8 @@ def kind_of(arrays: tuple[Any, ...], out: Any, mask: Any, numbers: tuple[Any, ..
         kinds = tuple(map(_kind_of_device_array, every))
     else:
         return None
+    if arrays[0].ndim < 2 or not arrays[0].dtype == arrays[1].dtype == arrays[2].dtype:  # not used as they are
+        return None
     if None in kinds or (out is not None and any(_may_overlap(out, one) for one in arrays)):
         return None
     return kinds, mask, numbers, types

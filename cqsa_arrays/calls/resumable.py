@@ -124,8 +124,8 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     problem, inputs = job.plan.problem, job.inputs
     dtype = arguments.resolve_dtype(problem.result.dtype, inputs.q.dtype)
     return OutputSpec(
-        arguments.result_shape(inputs), dtype, inputs.q.layout, np.dtype(problem.compute_dtype), attributes,
-        tuple(input_paths(inputs)), output_dimensions(job),
+        arguments.result_shape(inputs), dtype, inputs.q.layout.of_result, np.dtype(problem.compute_dtype),
+        attributes, tuple(input_paths(inputs)), output_dimensions(job),
     )  # fmt: skip
 
 

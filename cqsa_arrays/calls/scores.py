@@ -22,13 +22,15 @@ from ..scoring.masks import Causal, Full
 from ..scoring.score import Distance, DotProduct
 from ..scoring.scores import Score
 from ..scoring.visible import Condition, Tokens
-from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats, is_on_gpu
+from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats, converted, is_on_gpu
 from ..system.errors import ArgumentError
 from .arguments import compute_dtype, open_source, shown
 from .options import Options
 
 # Scores q.k up to this size must stay finite when they are scaled: 1024 products of 2048 and 2048.
 MODERATE_SCORE = 2.0**32
+# Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float32.
+MAX_FLOAT32_BANDWIDTH = 2.0**40
 _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first three may be missing, or have length 1."
 
@@ -71,6 +73,10 @@ def _resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, i
     if len(score.bandwidth) not in (1, head_dim):
         remedy = "Pass one for each coordinate of the points, or one for all."
         raise ArgumentError("score", f"{len(score.bandwidth)} bandwidths", f"1 or {head_dim}", remedy)
+    extreme = [width for width in score.bandwidth if not 1 / MAX_FLOAT32_BANDWIDTH <= width <= MAX_FLOAT32_BANDWIDTH]
+    if extreme and inputs.q.dtype != np.float64:
+        expected = f"one from 2^-40 to 2^40 for {inputs.q.dtype} points"
+        raise ArgumentError("score", f"the bandwidth {extreme[0]:.6g}", expected, "Pass float64 points.")
     return score
 
 
@@ -224,18 +230,17 @@ def open_pairs(inputs: Inputs, mask: Any, bias: Any, options: Options) -> TokenS
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
     source = open_source(array, name, None, options)
     _check_fits(source, name, inputs)
-    return source
+    compute = np.dtype(compute_dtype(inputs.q.dtype))
+    usable = source.dtype.kind not in "iu" and source.dtype.isnative and np.can_cast(source.dtype, compute, "safe")
+    return source if usable else converted(source, compute, name)
 
 
 def _check_fits(source: TokenSource, name: str, inputs: Inputs) -> None:
-    """Raise ArgumentError unless the array broadcasts to all pairs and is no wider than the arithmetic."""
+    """Raise ArgumentError unless the array broadcasts to all pairs, and is boolean if it is a mask."""
     pairs = (*inputs.q.shape[:3], inputs.k.shape[2])
     if source.shape[3] != pairs[3] or any(n not in (1, all_of) for n, all_of in zip(source.shape, pairs, strict=True)):
         expected = f"one that broadcasts to {pairs}"
         raise ArgumentError(name, f"an array of shape {source.shape}", expected, _BROADCASTS)
     if name == "mask" and source.dtype != np.bool_:
-        remedy = "Numbers that are added to the scores are a bias."
+        remedy = "Numbers that are added to the scores are a bias. If 1 marks the keys that are seen, pass mask == 1."
         raise ArgumentError(name, f"{source.dtype} elements", "booleans, True where a key is seen", remedy)
-    compute = compute_dtype(inputs.q.dtype)
-    if not np.can_cast(source.dtype, compute, "safe"):
-        raise ArgumentError(name, f"{source.dtype}", f"{compute}, as scores have", f"Pass {name}.astype('{compute}').")

@@ -18,7 +18,20 @@ from itertools import product
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import PART_SUFFIX, Layout, NewDataset, PartFile, Rows, TokenSource, check_target, target_of, write_rows
+from ..storage import (
+    PART_SUFFIX,
+    SUPPORTED,
+    Layout,
+    NewDataset,
+    PartFile,
+    Rows,
+    TokenSource,
+    check_target,
+    common_dtype,
+    element_dtype,
+    target_of,
+    write_rows,
+)
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
 from .inputs import describe_input
@@ -74,7 +87,9 @@ def convert(
     if out.lower().endswith(".npy") and len(sources) > 1:
         remedy = "Name an HDF5 or safetensors file, or convert one array at a time."
         raise ArgumentError("out", f"{out} for {len(sources)} arrays", "a file that can hold them", remedy)
-    new = [_new_dataset(name, source, dtype) for name, source in sources.items()]
+    # Integers become the floats that attention would make of them.
+    common = common_dtype([element_dtype(one.dtype, "source") for one in sources.values()])
+    new = [_new_dataset(name, one, dtype or SUPPORTED.get(one.dtype.name, common)) for name, one in sources.items()]
     mark, record = _mark(sources, new), out + PART_SUFFIX + ".done"
     part, done = _opened(out, new, mark, record, overwrite=overwrite)
     total, copied, committed = sum(one.nbytes for one in new), 0, time.monotonic()
@@ -95,10 +110,10 @@ def convert(
         os.remove(record)
 
 
-def _new_dataset(name: str, source: TokenSource, dtype: np.dtype | None) -> NewDataset:
+def _new_dataset(name: str, source: TokenSource, dtype: np.dtype) -> NewDataset:
     layout = Layout(_BY_HEAD.get(source.layout.name, source.layout.name))
     shape = layout.physical_shape(source.shape)
-    return NewDataset(f"/{name}", shape, source.dtype if dtype is None else dtype, {"layout": layout.name})
+    return NewDataset(f"/{name}", shape, dtype, {"layout": layout.name})
 
 
 def _mark(sources: Mapping[str, TokenSource], new: Sequence[NewDataset]) -> str:

@@ -15,6 +15,7 @@ from typing import Any
 from ..engine import Inputs
 from ..planner import INPUTS
 from ..storage import (
+    INTEGERS,
     LAYOUTS,
     LSE_LAYOUTS,
     SUPPORTED,
@@ -25,6 +26,7 @@ from ..storage import (
     part_statuses,
     sampled_hash,
     split_reference,
+    unconverted,
 )
 from ..system.errors import START_OVER, StorageError
 
@@ -118,7 +120,7 @@ def describe_inputs(
         path, dataset = source.identity.get("path"), source.identity.get("dataset")
         at = name if path is None or dataset is None else (path, dataset, source.layout.name)
         if at not in seen:
-            seen[at] = describe_input(source, full=full, check=check)
+            seen[at] = describe_input(unconverted(source), full=full, check=check)
         found[name] = with_location(seen[at], source, out, given.get(name))
     return found
 
@@ -198,7 +200,7 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
     layout, shape = said.text("layout"), said.shape("shape")
     if layout not in (*LAYOUTS, *LSE_LAYOUTS, "d") or len(layout) != len(shape):
         raise said.wrong("layout")
-    if said.text("dtype") not in (*SUPPORTED, "bool"):
+    if said.text("dtype") not in (*SUPPORTED, *INTEGERS, "bool"):
         raise said.wrong("dtype")
     earlier = "sample" not in found
     if earlier and found.keys() & {"relative", "given", "inode"}:

@@ -8,7 +8,17 @@ from contextlib import closing
 from dataclasses import replace
 
 from ..engine import Inputs
-from ..storage import Check, Locking, TokenSource, dataset_in, full_hash, never_stop, place_of, sampled_hash
+from ..storage import (
+    Check,
+    Locking,
+    TokenSource,
+    dataset_in,
+    full_hash,
+    never_stop,
+    place_of,
+    sampled_hash,
+    unconverted,
+)
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Choice, Phrase
 from .inputs import Hints, KnownInput, differences
@@ -24,7 +34,7 @@ class InputWatch:
     def __init__(
         self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop
     ) -> None:
-        self._sources: dict[str, TokenSource] = inputs.named
+        self._sources = {name: unconverted(source) for name, source in inputs.named.items()}
         self.known = dict(known)
         self.locking, self._interrupted = locking, interrupted
         # The inodes of the files that the sources have open. Another file may replace one under the same name.

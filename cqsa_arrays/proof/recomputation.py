@@ -10,9 +10,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..calls.arguments import compute_dtype, whole_number
+from ..calls.arguments import compute_dtype, promoted, whole_number
 from ..calls.job import Request, prepared
 from ..calls.resumable import run_job
+from ..engine import Inputs
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource
 from ..system.tables import html_of_text
@@ -91,7 +92,7 @@ def compare_with_device(
     with ExitStack() as stack:
         found = opened_inputs(os.fspath(path), locking)
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = (sources[name] for name in "qkv")
+        q, k, v = promoted(Inputs(*(sources[name] for name in "qkv"))).named.values()
         out, lse = opened_outputs(os.fspath(path), q, v, locking)
         tokens = q.shape[2]
         start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))

@@ -115,7 +115,8 @@ class ScoreRounding:
         ``sizes`` are those of the numbers that were rounded on the way to the scores.
         """
         seen = scores > -np.inf
-        sizes = sizes + np.abs(scores) + np.abs(self._largest)
+        # A bias of finfo(float64).min hides a key: an overflow here would make it count.
+        sizes = np.minimum(sizes + np.abs(scores) + np.abs(self._largest), np.finfo(np.float64).max)
         error = np.where(seen, self._error * sizes, 0.0)
         grown = weights * (1 + error)
         if not error.max() < 0.5:  # also where it is NaN

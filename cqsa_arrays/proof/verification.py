@@ -12,8 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.arguments import check_depth, compute_dtype, whole_number
+from ..calls.arguments import check_depth, compute_dtype, promoted, whole_number
 from ..durable import Depth, Finder, read_inputs, require_finished
+from ..engine import Inputs
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, TokenSource, dataset_in, describe
@@ -94,7 +95,7 @@ def verify(
     found = opened_inputs(path, locking, named, "full" if check_inputs == "full" else "sampled")
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = (sources[name] for name in "qkv")
+        q, k, v = promoted(Inputs(*(sources[name] for name in "qkv"))).named.values()
         out, lse = opened_outputs(path, q, v, locking)
         tokens = q.shape[2]
         sampled = np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)

@@ -8,9 +8,10 @@ from .array_library import check_like, dlpack_importer, like
 from .arrays import HostSource
 from .computed import ComputedPairs
 from .content import Check, full_hash, never_stop, sampled_hash
+from .converted import converted, unconverted
 from .device import DeviceSource
 from .dimensions import file_dimensions, with_dimensions
-from .dtypes import SUPPORTED, copy_elements
+from .dtypes import INTEGERS, SUPPORTED, common_dtype, copy_elements, element_dtype
 from .gpu_import import as_numpy, is_on_gpu
 from .hdf5 import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
 from .info import FileInfo, describe
@@ -29,6 +30,7 @@ from .synthetic import InputSpec, make_inputs
 from .zarr_store import part_statuses
 
 __all__ = [
+    "INTEGERS",
     "JOB_SUFFIX",
     "LAYOUTS",
     "LSE_LAYOUTS",
@@ -66,11 +68,14 @@ __all__ = [
     "check_name",
     "check_open",
     "check_target",
+    "common_dtype",
+    "converted",
     "copy_elements",
     "dataset",
     "dataset_in",
     "describe",
     "dlpack_importer",
+    "element_dtype",
     "file_dimensions",
     "full_hash",
     "is_on_gpu",
@@ -92,6 +97,7 @@ __all__ = [
     "share_elements",
     "split_reference",
     "target_of",
+    "unconverted",
     "with_dimensions",
     "write_rows",
 ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -28,13 +29,14 @@ EXPECTED = (
 def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSource:
     """Return a token source for ``array``. ``layout`` defaults to the array's own, or to the usual one for its rank.
 
-    The elements are not copied. Raises ArgumentError, naming ``argument``, for lists, scalars, GPU arrays if CuPy is
-    not installed, elements that are not floats in this machine's byte order, and layouts that do not fit.
+    Only lists are copied. Raises ArgumentError, naming ``argument``, for scalars, GPU arrays if CuPy is not installed,
+    elements that are not real numbers, and layouts that do not fit.
 
     >>> as_source(np.zeros((2, 100, 64), "float32"), "q").shape
     (1, 2, 100, 64)
     """
     if isinstance(array, DiskArray):
+        element_dtype(array.dtype, argument)
         return _with_layout(array, layout, argument).source()
     if is_dataset(array):
         check_open(array, argument)
@@ -87,6 +89,8 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     refuse_mask(array, argument)
     if isinstance(array, np.ndarray):
         return array.view(np.ndarray)  # np.matrix does not support four axes
+    if isinstance(array, (list, tuple, range)):
+        return _list_array(array, argument)
     if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
         try:
             found = import_dlpack(array, np.from_dlpack) if array.__dlpack_device__()[0] in HOST_DEVICES else None
@@ -99,7 +103,17 @@ def _host_array(array: object, argument: str) -> np.ndarray:
         return found
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
-    raise ArgumentError(argument, type_name(array), EXPECTED, f"Convert it with np.asarray({argument}, 'float32').")
+    raise ArgumentError(argument, type_name(array), EXPECTED, f"Convert it with np.asarray({argument}).")
+
+
+def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
+    for row in values:
+        if np.ma.is_masked(row):
+            raise ArgumentError(argument, "a list with masked elements", "one array", f"Pass np.ma.stack({argument}).")
+    try:
+        return np.asarray(values)
+    except (TypeError, ValueError) as error:  # lists of different lengths, or of GPU arrays
+        raise ArgumentError(argument, type_name(values), "an array of numbers", f"{error}.") from error
 
 
 def refuse_mask(array: object, argument: str) -> None:
@@ -110,7 +124,9 @@ def refuse_mask(array: object, argument: str) -> None:
 
 
 def _with_layout(array: DiskArray, layout: str | None, argument: str) -> DiskArray:
-    return array if layout is None else array.in_layout(parse_layout(layout, array.ndim, argument))
+    if layout is None and array.ndim > 1:  # the axis of a vector depends on the argument
+        return array
+    return array.in_layout(parse_layout(layout, array.ndim, argument))
 
 
 def _dataset_source(dataset: object, argument: str, layout: str | None) -> TokenSource:

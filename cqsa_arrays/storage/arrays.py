@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.errors import ArgumentError
 from .dtypes import block_rows, check_widening, copy_elements
 from .layout import Layout, Shape4
 from .overlap import share_elements
 from .source import no_view
+from .strides import compact_slices
 
 WINDOW_BYTES = 2 << 20
 """Pages are released in units of this size. A page fault also maps the pages around it, up to a huge page if the page
@@ -97,9 +97,6 @@ class MemmapSource:
     def __init__(self, array: np.ndarray, layout: Layout, label: str, owner: np.memmap) -> None:
         self.layout = layout
         self._array = layout.logical(array)
-        if self._array.shape[3] > 1 and self._array.strides[3] != array.itemsize:
-            remedy = "Copy it, or name the layout that it has in the file."
-            raise ArgumentError(label, "a memory map whose vectors are not contiguous", "contiguous vectors", remedy)
         self._label = label
         self._pages = _Pages(owner)
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
@@ -159,16 +156,11 @@ class MemmapSource:
     def close(self) -> None:
         """Nothing to do: the caller owns the map."""
 
-    def _slices(
-        self, batch: Range, heads: Range, tokens: Range
-    ) -> Iterator[tuple[tuple[slice, slice, slice], np.ndarray]]:
+    def _slices(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], np.ndarray]]:
         """Yield slices of a block that are adjacent in the map, each with its position in the block."""
         block = self._array[batch.slice, heads.slice, tokens.slice]
-        for b in Range(0, len(batch)).split(1):
-            for h in Range(0, len(heads)).split(len(heads) if self._heads_adjacent else 1):
-                for t in Range(0, len(tokens)).split(block_rows(self._row_bytes)):
-                    where = b.slice, h.slice, t.slice
-                    yield where, block[where]
+        for where in compact_slices(block.shape, block.strides, block.itemsize):
+            yield where, block[where]
 
 
 class _Pages:

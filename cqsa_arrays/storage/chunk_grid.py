@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Self
 
+import numpy as np
+
 from ..scoring.ranges import Range
 from .dtypes import block_rows
 from .layout import Shape4
@@ -41,6 +43,14 @@ class ChunkGrid:
         """Yield the boxes that hold these tokens, clipped to the requested ranges."""
         batch_step, head_step, token_step, _ = self.box
         return itertools.product(_aligned(batch, batch_step), _aligned(heads, head_step), _aligned(tokens, token_step))
+
+    def targets(
+        self, batch: Range, heads: Range, tokens: Range, out: np.ndarray
+    ) -> Iterator[tuple[tuple[Range, Range, Range], np.ndarray]]:
+        """Yield each of the ``boxes`` with its part of ``out``, the block of these tokens."""
+        for box in self.boxes(batch, heads, tokens):
+            ranges = zip(box, (batch, heads, tokens), strict=True)
+            yield box, out[tuple(slice(part.start - whole.start, part.stop - whole.start) for part, whole in ranges)]
 
 
 def _aligned(wanted: Range, size: int) -> list[Range]:

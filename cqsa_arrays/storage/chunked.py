@@ -89,9 +89,8 @@ class ChunkedSource:
         check_widening(self.dtype, out.dtype, self._stored.label)
         most = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
         stage = allocate(most // self.dtype.itemsize, self.dtype)
-        for b, h, t in self._grid.boxes(batch, heads, tokens):
-            where = tuple(slice(r.start - o.start, r.stop - o.start) for r, o in ((b, batch), (h, heads), (t, tokens)))
-            copy_elements(out[where], self._read_box(b, h, t, stage))
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            copy_elements(target, self._read_box(*box, stage))
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""

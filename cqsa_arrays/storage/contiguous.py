@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate
-from .dtypes import check_widening, copy_elements
+from .dtypes import SLICE_BYTES, check_widening, copy_elements
 from .layout import Shape4
 from .rawfile import RawFile, coalesce
 from .rows import Run
 from .source import no_view
 from .stored_array import StoredArray
+from .strides import compact_slices
+
+# Reading this many unwanted bytes takes about as long as another call.
+MAX_GAP_BYTES = 32 << 10
+# Tokens whose vectors are filled together, column by column, so that they stay in the processor's cache.
+TRANSPOSED_TOKENS = 8192
 
 
 class ContiguousSource:
@@ -89,3 +95,39 @@ class ContiguousSource:
 
     def close(self) -> None:
         self._file.close()
+
+
+class TransposedSource(ContiguousSource):
+    """A ContiguousSource for axes in any order, such as Fortran's, in which the elements of a vector lie apart."""
+
+    def __init__(self, stored: StoredArray) -> None:
+        super().__init__(stored)
+        self._strides = stored.logical_strides
+        self.description += ", transposed block by block"
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """One buffer."""
+        return min(SLICE_BYTES, len(self._rows.place))
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._file.label)
+        stage = allocate(self.staging_bytes(out.dtype), np.uint8)
+        for part in tokens.split(TRANSPOSED_TOKENS):
+            block = out[:, :, part.start - tokens.start : part.stop - tokens.start]
+            for where, (start, stop) in self._spans(batch, heads, part):
+                self._file.read_into(stage[: stop - start], start)
+                copy_elements(block[where], np.ndarray(block[where].shape, self.dtype, stage, strides=self._strides))
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        return self._file.read_ahead(span for _, span in self._spans(batch, heads, tokens))
+
+    def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], tuple[int, int]]]:
+        """Yield the slices of a block that are read at once, each with its first and past-the-last byte."""
+        shape = len(batch), len(heads), len(tokens), self.shape[3]
+        origin = self._rows.offset + self._distance((batch.start, heads.start, tokens.start, 0))
+        for where in compact_slices(shape, self._strides, self.dtype.itemsize, MAX_GAP_BYTES):
+            first, last = self._distance(axis.start for axis in where), self._distance(axis.stop - 1 for axis in where)
+            yield where, (origin + first, origin + last + self.dtype.itemsize)
+
+    def _distance(self, index: Iterable[int]) -> int:
+        return sum(i * stride for i, stride in zip(index, self._strides, strict=True))

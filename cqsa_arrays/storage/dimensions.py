@@ -47,6 +47,8 @@ def result_dimensions(q: Any, v: Any, width: int) -> tuple[Any, ...] | None:
     """
     if (names := dimension_names(q)) is None:
         return None
+    if len(names) == 1:
+        return (*names, "value_dim")
     last = _owner_of_last(q, v)
     found = dimension_names(last)
     return (*names[:-1], found[-1] if found is not None and last.shape[-1] == width else "value_dim")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import ml_dtypes
 import numpy as np
 
@@ -11,32 +13,48 @@ BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SUPPORTED = {dtype.name: dtype for dtype in (np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8"))}
 NAMES = ", ".join(SUPPORTED)
 
-MAY_BE_BOOLEAN = ("mask", "bias")
-"""Arguments whose arrays may be boolean: they say which keys are visible. ``copy_elements`` turns them into biases."""
+INTEGERS = tuple(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
+
+VECTOR_INPUTS = ("q", "k", "v", "source")
+"""Arguments that cannot be boolean. Booleans say which keys are visible: ``copy_elements`` turns them into biases."""
 
 SLICE_BYTES = 1 << 20
 """Maximum bytes converted at a time, so that a type conversion never needs a large temporary array."""
 
 
 def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
-    """Return ``dtype`` if it is a supported element type of ``argument``.
+    """Return ``dtype`` if ``argument`` may have it: floats or integers in either byte order, or booleans of a mask.
 
-    Raises ArgumentError, naming ``argument``, for integers, booleans, complex numbers, objects and big-endian floats.
+    Raises ArgumentError, naming ``argument``, for other types, and for uint16, which is also how bfloat16 is stored.
 
     >>> element_dtype(np.dtype("float32"), "q")
     dtype('float32')
     """
-    if SUPPORTED.get(dtype.name) == dtype or (dtype == np.bool_ and argument in MAY_BE_BOOLEAN):
+    if dtype.name == "uint16" and argument in (*VECTOR_INPUTS, "bias"):
+        remedy = (
+            f"If it holds bfloat16 bits, pass {argument}.view(ml_dtypes.bfloat16), or give its HDF5 data set the"
+            f" attribute dtype='bfloat16'. If it holds integers, pass {argument}.astype('int32')."
+        )
+        raise ArgumentError(argument, "dtype uint16, which is ambiguous", f"{NAMES} or other integers", remedy)
+    if dtype.name in (*SUPPORTED, *INTEGERS) or (dtype == np.bool_ and argument not in VECTOR_INPUTS):
         return dtype
-    if dtype.newbyteorder("=") in SUPPORTED.values():
-        remedy = f"Convert it once: {argument}.astype({argument}.dtype.newbyteorder('='))."
-        found = f"{dtype.newbyteorder('=')} in non-native byte order ({dtype.str})"
-        raise ArgumentError(argument, found, NAMES, remedy)
-    if dtype == np.uint16:
-        remedy = f"If it holds bfloat16 bits, pass {argument}.view(ml_dtypes.bfloat16)."
-    else:
-        remedy = f"Convert it explicitly, for example {argument}.astype('float32')."
-    raise ArgumentError(argument, f"dtype {dtype}", NAMES, remedy)
+    remedy = {
+        "c": "Pass the real and imaginary parts as separate coordinates.",
+        "M": "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's').",
+        "m": "Choose a unit: durations / np.timedelta64(1, 's').",
+    }.get(dtype.kind, f"Convert it explicitly, for example {argument}.astype('float64').")
+    raise ArgumentError(argument, f"dtype {dtype}", f"{NAMES} or integers", remedy)
+
+
+def common_dtype(dtypes: Collection[np.dtype]) -> np.dtype:
+    """Return the narrowest float type that holds all ``dtypes``, as in NumPy. Integers alone give float64.
+
+    >>> [common_dtype([np.dtype("f2"), np.dtype(other)]).name for other in ("i1", BFLOAT16, ">f4", "i4")]
+    ['float16', 'float32', 'float32', 'float64']
+    """
+    if all(dtype.kind in "iu" for dtype in dtypes):
+        return SUPPORTED["float64"]
+    return next(wide for wide in SUPPORTED.values() if all(np.can_cast(dtype, wide, "safe") for dtype in dtypes))
 
 
 def check_widening(stored: np.dtype, compute: np.dtype, label: str) -> None:

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from ..system.wording import Choice, Phrase
 from . import flat, zarr_store
-from .contiguous import ContiguousSource
+from .contiguous import ContiguousSource, TransposedSource
 from .layout import Layout
 from .sliced import read_slice
 from .source import TokenSource
@@ -128,7 +128,7 @@ class DiskArray:
         self.stored.check_readable()
         self._check_unchanged()
         if self.stored.offset is not None:
-            return ContiguousSource(self.stored)
+            return TransposedSource(self.stored) if self.stored.fortran else ContiguousSource(self.stored)
         if self.stored.kind == zarr_store.KIND:
             return zarr_store.source(self.stored)
         from .chunked import open_chunked
@@ -140,8 +140,9 @@ class DiskArray:
         if self._map is None:
             self._check_unchanged()
             assert self.stored.offset is not None
+            order: Literal["C", "F"] = "F" if self.stored.fortran else "C"
             try:
-                self._map = np.memmap(self.stored.path, self.dtype, "r", self.stored.offset, self.shape)
+                self._map = np.memmap(self.stored.path, self.dtype, "r", self.stored.offset, self.shape, order)
             except OSError as error:
                 raise StorageError(f"{self.stored.label}: cannot be mapped: {error.strerror}.") from error
         return self._map

@@ -13,8 +13,8 @@ LOGICAL_AXES = "bhnd"
 LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
 LSE_LAYOUTS = ("bhn", "hn", "n")
 _BY_RANK = {4: "bhnd", 3: "hnd", 2: "nd"}
-# What one-dimensional arrays hold, by argument: a value for each token, or a number for each key of all queries.
-_OF_VECTORS = {"v": "n", "mask": "d", "bias": "d"}
+# Arguments whose one-dimensional arrays have a number for each key of all queries. Others have one for each token.
+PAIR_INPUTS = ("mask", "bias")
 _AXIS_NAMES = {"b": "batch", "h": "heads", "n": "tokens", "d": "head_dim"}
 
 Shape4 = tuple[int, int, int, int]
@@ -41,6 +41,11 @@ class Layout:
     def lse_name(self) -> str:
         """Layout of the log-sum-exp for an output in this layout: bhn, hn or n, with tokens always last."""
         return "".join(axis for axis in "bhn" if axis in self.name)
+
+    @property
+    def of_result(self) -> Layout:
+        """Layout of the output for queries in this layout."""
+        return Layout("nd") if self.name == "n" else self
 
     def logical(self, array: np.ndarray) -> np.ndarray:
         """View of ``array`` (in this layout) as (batch, heads, tokens, head_dim); nothing is copied.
@@ -110,11 +115,12 @@ def parse_layout(text: str | None, rank: int, argument: str) -> Layout:
     >>> parse_layout(None, 3, "q").name
     'hnd'
     """
-    if rank == 1 and argument in _OF_VECTORS and text in (None, "nd", _OF_VECTORS[argument]):
-        return Layout(_OF_VECTORS[argument])
+    vector = "d" if argument in PAIR_INPUTS else "n"
+    if rank == 1 and text in (None, "nd", vector):
+        return Layout(vector)
     if text is None and rank not in _BY_RANK:
         remedy = "Give it 2 (tokens, head_dim), 3 (heads, tokens, head_dim) or 4 axes."
-        raise ArgumentError(argument, f"{rank} dimensions", "2, 3 or 4 dimensions", remedy)
+        raise ArgumentError(argument, f"{rank} dimensions", "1 to 4 dimensions", remedy)
     name = _BY_RANK[rank] if text is None else text
     if name not in LAYOUTS:
         remedy = "b = batch, h = heads, n = tokens, d = head dim."

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Protocol, Self
 import numpy as np
 
 from ..scoring.ranges import Range
-from .dtypes import copy_elements, element_dtype
+from ..system.errors import ArgumentError
+from .dtypes import NAMES, SUPPORTED, copy_elements
 from .layout import Layout, Shape4
 from .partfile import PartFile, check_target
 from .rawfile import RawFile
@@ -133,7 +134,8 @@ class OutputFile:
         file.
         """
         check_target(path := os.fspath(path), inputs, overwrite=overwrite, of_job=part is not None)
-        element_dtype(dtype, "dtype")
+        if dtype not in SUPPORTED.values():
+            raise ArgumentError("dtype", dtype, NAMES, "Leave it out for that of the inputs.")
         new = _datasets(shape, dtype, layout, lse_dtype, dimensions)
         made = PartFile.create(path, new, attributes=attributes, links={}, overwrite=overwrite, part=part)
         return cls._over(made, shape, dtype, layout, lse_dtype)

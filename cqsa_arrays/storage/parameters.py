@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from . import flat, zarr_store
-from .adapters import as_array, check_open, is_dataset, type_name
+from .adapters import as_array, check_open, is_dataset
 from .gpu_import import as_numpy, is_on_gpu
 from .hdf5 import opened, split_reference
 from .sliced import is_sliced, read_slice
@@ -83,11 +83,6 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     check_open(values, argument)
     if is_dataset(values) or is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
-    if isinstance(values, (list, tuple, range)):
-        try:
-            return np.asarray(values)
-        except ValueError as error:  # lists of different lengths
-            raise ArgumentError(argument, type_name(values), "an array of numbers", f"{error}.") from error
     if is_on_gpu(values) or (hasattr(values, "__array__") and not hasattr(values, "__dlpack__")):
         return as_numpy(values, argument)
     return as_array(values, argument)

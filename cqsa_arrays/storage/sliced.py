@@ -139,9 +139,8 @@ class SlicedSource:
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
-        for b, h, t in self._grid.boxes(batch, heads, tokens):
-            where = tuple(slice(r.start - o.start, r.stop - o.start) for r, o in ((b, batch), (h, heads), (t, tokens)))
-            copy_elements(out[where], self._read_box(b, h, t))
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            copy_elements(target, self._read_box(*box))
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         key = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))

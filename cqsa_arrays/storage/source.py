@@ -23,7 +23,7 @@ class TokenSource(Protocol):
 
     @property
     def dtype(self) -> np.dtype:
-        """Element type as the user sees it: float16, bfloat16, float32 or float64."""
+        """Element type as the user sees it: floats, integers or booleans. The engine gets no integers."""
 
     @property
     def layout(self) -> Layout:

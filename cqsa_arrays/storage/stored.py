@@ -15,7 +15,7 @@ from h5py import h5d, h5t
 from ..system.errors import ArgumentError, StorageError
 from ..system.wording import Choice, Phrase
 from .conventions import refuse_decoded_values, refuse_reversed_axes, shown
-from .dtypes import BFLOAT16, MAY_BE_BOOLEAN, NAMES
+from .dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from .filters import missing_filters
 from .layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from .links import H5PY_ERRORS, decoded, storage_errors
@@ -23,7 +23,7 @@ from .stored_array import StoredArray
 
 _KINDS = {h5d.COMPACT: "compact", h5d.CONTIGUOUS: "contiguous", h5d.CHUNKED: "chunked", h5d.VIRTUAL: "virtual"}
 _CLASSES = {
-    h5t.INTEGER: "integers",
+    h5t.INTEGER: "integers of an unusual width",
     h5t.COMPOUND: "compound values (or complex numbers)",
     h5t.STRING: "strings",
     h5t.VLEN: "values of variable length",
@@ -32,6 +32,8 @@ _CLASSES = {
     h5t.REFERENCE: "references",
     h5t.ARRAY: "arrays",
 }
+_NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
+_NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
 _ON_DISK = ("sec2", "stdio", "direct", "mpio")
 """h5py drivers that read one file on disk, under its own name. Others read from memory, several files or elsewhere."""
 
@@ -43,7 +45,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | None) -> StoredA
     """Return the properties of ``dataset``.
 
     ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
-    for elements that are not floats in this machine's byte order, and if attributes of other programs change the
+    for elements that are not ordinary floats or integers, and if attributes of other programs change the
     meaning of values or axes (an explicit ``layout`` names the stored axes). Raises StorageError for external storage,
     virtual data sets and truncated files.
     """
@@ -135,17 +137,14 @@ def storage_kind(dataset: h5py.Dataset) -> str:
 
 
 def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
-    """Element type of ``dataset``, from its *stored* type. Raises ArgumentError if that is not a supported float.
+    """Element type of ``dataset``, from its *stored* type. Raises ArgumentError if that is not supported.
 
     bfloat16 is stored in one of three ways: as uint16 with the attribute dtype="bfloat16", which this package writes;
     as HDF5's own 2-byte float, which h5py reports as float32; and as 2-byte opaque values. These must have no tag (h5py
     stores ml_dtypes arrays so), the tag bfloat16, or the attribute.
     """
     stored = dataset.id.get_type()
-    for code in ("f2", "f4", "f8"):
-        if stored == h5t.py_create(np.dtype(code)):
-            return np.dtype(code)
-    if stored == h5t.py_create(np.dtype(bool)) and argument in MAY_BE_BOOLEAN:
+    if stored == h5t.py_create(np.dtype(bool)) and argument not in VECTOR_INPUTS:
         return np.dtype(bool)
     kind, size = stored.get_class(), stored.get_size()
     said = dataset.attrs.get("dtype") if size == 2 and kind in (h5t.INTEGER, h5t.OPAQUE) else None
@@ -156,6 +155,9 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     if kind == h5t.OPAQUE:
         _check_opaque(stored, said, dataset.name, argument)
         return BFLOAT16
+    for dtype in () if tagged else _NUMBERS:
+        if stored == h5t.py_create(dtype):
+            return element_dtype(dtype, argument)
     if tagged or own_float:
         if stored.get_order() == h5t.NATIVE_FLOAT.get_order():
             return BFLOAT16

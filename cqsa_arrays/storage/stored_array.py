@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -53,6 +54,8 @@ class StoredArray:
     """Files whose external links led here."""
     dimensions: tuple[str, ...] | None = None
     """Names of the dimensions, if all have one."""
+    fortran: bool = False
+    """Whether the first axis varies fastest in the file."""
 
     @property
     def label(self) -> str:
@@ -81,6 +84,12 @@ class StoredArray:
     def logical_shape(self) -> Shape4:
         """(batch, heads, tokens, head_dim)."""
         return self.layout.logical_shape(self.shape)
+
+    @property
+    def logical_strides(self) -> Shape4:
+        """Bytes between neighbours along (batch, heads, tokens, head_dim), if the elements are contiguous."""
+        inner = (self.shape[:axis] if self.fortran else self.shape[axis + 1 :] for axis in range(len(self.shape)))
+        return self.layout.logical_shape(tuple(math.prod(lengths) * self.dtype.itemsize for lengths in inner))
 
     @property
     def token_major(self) -> bool:

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import h5py
-import ml_dtypes
 import numpy as np
 import pytest
 from support.command_line import environment, run_command
@@ -78,7 +77,6 @@ OFFERED = "found {}; expected float16, bfloat16, float32, float64"
 BYTES = "expected a positive number of bytes.*For example, pass memory='2GiB'"
 CASES = [
     Case("rank 0", {"q": np.float32(1)}, "q: found numpy.float32; expected a NumPy or CuPy array.*Convert it with"),
-    Case("rank 1", same(shaped(5)), "q: found 1 dimensions; expected 2, 3 or 4 dimensions. Give it 2"),
     Case("rank 5", same(shaped(1, 1, 1, 1, 1)) | {"layout": "bhnd"}, "q: found 5 dimensions; expected 4"),
     Case("different ranks", {"q": shaped(300, 8)}, "k: found 2 heads; expected 1 heads, as q has"),
     Case("heads", {"q": shaped(3, 300, 8)}, "k: found 2 heads; expected 3 heads, as q has, or a number.* Shapes are q"),
@@ -86,15 +84,11 @@ CASES = [
     Case("batch", same(shaped(3, 1, 9, 8)) | {"q": shaped(2, 1, 9, 8)}, "k: found 3 batch; expected 2 batch"),
     Case("D", {"q": shaped(2, 300, 9)}, "k: found 8 head_dim; expected 9 head_dim, as q has"),
     Case("Nk", {"v": shaped(2, 299, 8)}, "v: found 299 tokens; expected 300 tokens, as k has"),
-    Case("mixed dtypes", {"k": X.astype("f8")}, "q, k, v: found q float32, k float64, v float32; expected one dtype"),
-    Case("mixed 16 bits", same(X.astype("f2")) | {"v": X.astype(ml_dtypes.bfloat16)}, "v bfloat16; expected one dtype"),
-    Case("integers", same(X.astype("i4")), f"q: {OFFERED.format('dtype int32')}. Convert it explicitly"),
     Case("bits of bfloat16", same(X.astype("u2")), "q: found dtype uint16.*bfloat16 bits"),
     Case("objects", same(X.astype(object)), f"q: {OFFERED.format('dtype object')}"),
     Case("booleans", same(X > 0), f"q: {OFFERED.format('dtype bool')}"),
     Case("complex", {"v": X.astype("c8")}, f"v: {OFFERED.format('dtype complex64')}"),
     Case("long double", same(X.astype(np.longdouble)), "q: found dtype float(128|96|64); expected float16"),
-    Case("big-endian", {"k": X.astype(">f4")}, "k: found float32 in non-native byte order .*Convert it once"),
     Case("zero query tokens", {"q": shaped(2, 0, 8)}, "q: found 0 tokens; expected at least 1 tokens"),
     Case("zero keys", {"k": shaped(2, 0, 8), "v": shaped(2, 0, 8)}, "k: found 0 tokens; expected at least 1"),
     Case("zero heads", same(shaped(0, 9, 8)), "q: found 0 heads; expected at least 1 heads"),
@@ -103,7 +97,7 @@ CASES = [
     Case("Dv = 0", {"v": shaped(2, 300, 0)}, "v: found 0 head_dim; expected at least 1 head_dim"),
     Case("D = 1025", same(shaped(1, 9, 1025)), "q: found head_dim 1025; expected at most 1024. Split"),
     Case("Dv = 1025", {"v": shaped(2, 300, 1025)}, "v: found head_dim 1025; expected at most 1024"),
-    Case("a list", {"q": [[1.0, 2.0]]}, "q: found builtins.list; expected a NumPy or CuPy array.*np.asarray"),
+    Case("a ragged list", {"q": [[1.0, 2.0], [3.0]]}, "q: found builtins.list; expected an array of numbers"),
     Case("None", {"v": None}, "v: found builtins.NoneType; expected a NumPy or CuPy array"),
     *(
         []  # CuPy would take it over
@@ -142,7 +136,7 @@ CASES = [
         "threads without an end", option(threads=10**400), "threads: found 10*; expected a whole number, at most 65536"
     ),
     Case("threads True", option(threads=True), "threads: found True; expected a whole number"),
-    Case("mask of numbers", {"mask": np.ones((300, 300), int)}, r"mask: found dtype int64"),
+    Case("mask of numbers", {"mask": np.ones((300, 300), int)}, "mask: found int64 .*pass mask == 1"),
     Case("mask text", {"mask": "causal"}, r"mask: found 'causal'; expected a mask, such as causal\(\), a boolean"),
     Case("causal and mask", {"causal": True, "mask": cqsa.causal()}, "causal: found both .*; expected one of them"),
     Case("causal 1", {"causal": 1}, r"causal: found 1; expected True or False. For an offset pass mask"),
@@ -279,13 +273,7 @@ def test_masks_that_do_not_fit_are_refused(make, says, folder):
         ),
         (lambda: cqsa.attention(X, X, X, bias=shaped(299, 1)), r"bias: found .* broadcasts to \(1, 2, 300, 300\)"),
         (lambda: cqsa.attention(X, X, X, bias=shaped(3, 1, 300)), "bias: found .* broadcasts to"),
-        (
-            lambda: cqsa.attention(X, X, X, bias=np.ones(300)),
-            r"bias: found float64; expected float32, .*astype\('float32",
-        ),
-        (lambda: cqsa.attention(X, X, X, bias=np.ones(300, int)), r"bias: found dtype int64; .*astype\('float32"),
         (lambda: cqsa.attention(X, X, X, bias=3.0), "bias: found builtins.float"),
-        (lambda: cqsa.attention(X, X, X, bias=[0.0] * 300), "bias: found builtins.list"),
         (lambda: cqsa.attention(X, X, X, mask=np.ones(300)), "mask: found float64 elements; expected booleans"),
         (lambda: cqsa.attention(X, X, X, mask=np.ones((300, 3), bool)), "mask: found .* broadcasts to"),
         (lambda: cqsa.attention(X, X, X, mask=cqsa.alibi(1)), "mask: found a bias; expected a mask, such as causal"),
@@ -423,16 +411,12 @@ FILE_CASES = [
     FileCase("empty", Path.touch, "in.h5 is not an HDF5 file; expected one with the data sets", StorageError),
     FileCase("truncated", cut_in_half, "in.h5 is truncated: copy or write it again", StorageError),
     FileCase("damaged chunk", with_a_damaged_chunk, "in.h5:/k: tokens .* cannot be read", StorageError),
-    FileCase("rank 1", writes(X[0, 0]), "q: found 1 dimensions; expected 2, 3 or 4"),
     FileCase("heads", writes(X[:1], X, X), "k: found 2 heads; expected 1 heads, as q has, or a number that divides it"),
     FileCase("Nk", writes(X, X, X[:, 1:]), "v: found 299 tokens; expected 300 tokens, as k has"),
     FileCase("D", writes(X, X[..., 1:], X), "k: found 7 head_dim; expected 8 head_dim, as q has"),
-    FileCase("mixed dtypes", writes(X, X.astype("f8"), X), "q, k, v: found q float32, k float64, v float32; expected"),
-    FileCase("integers", writes(X.astype("i4")), "q: found integers in /q; expected float16, .*Store floats"),
     FileCase("booleans", writes(X > 0), r"q: found enumerated values \(or booleans\) in /q; expected float16"),
     FileCase("complex", writes(X.astype("c8")), r"q: found compound values \(or complex numbers\) in /q; expected"),
     FileCase("text", writes(np.full((2, 9), b"abc")), "q: found strings in /q; expected float16"),
-    FileCase("big-endian", writes(X.astype(">f4")), "q: found a big-endian float of 4 bytes in /q; .*Convert it once"),
     FileCase("zero tokens", writes(X[:, :0]), "q: found 0 tokens; expected at least 1 tokens"),
     FileCase("zero heads", writes(X[:0]), "q: found 0 heads; expected at least 1 heads"),
     FileCase("D = 0", writes(X[..., :0]), "q: found 0 head_dim; expected at least 1 head_dim"),

@@ -251,7 +251,7 @@ def fail(error: Exception) -> None:
 
 
 def mistaken() -> None:
-    x = np.zeros((1, 10, 4), "i4")
+    x = np.zeros((1, 10, 4), "?")
     cqsa.attention(x, x, x)
 
 
@@ -325,5 +325,5 @@ def test_everything_goes_to_another_process_and_back(way, folder, tmp_path, monk
             assert (type(caught.value), str(caught.value)) == (type(error), str(error))
             for name, value in vars(error).items():
                 assert getattr(caught.value, name) == value, name
-        with pytest.raises(cqsa.ArgumentError, match=r"q: found dtype int32; expected .*q\.astype\('float32'\)"):
+        with pytest.raises(cqsa.ArgumentError, match=r"q: found dtype bool; expected .*q\.astype\('float64'\)"):
             call(mistaken)

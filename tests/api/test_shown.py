@@ -96,8 +96,8 @@ def test_a_file_gives_what_it_has(files) -> None:
         opened.q  # noqa: B018
     with pytest.raises(cqsa.ArgumentError, match="q: found /q"):
         opened.q  # noqa: B018
-    with pytest.raises(cqsa.ArgumentError, match="ids"):
-        opened.ids  # noqa: B018 - is there, and no input of attention
+    with h5py.File(f"{files}/kv.h5") as file:
+        np.testing.assert_array_equal(opened.ids[...], file["ids"][...], strict=True)
     found = cqsa.open(f"{files}/out.h5")
     assert found.out.shape == (2, 60, 8)
     assert found.lse.shape == (2, 60)

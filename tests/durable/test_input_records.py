@@ -115,7 +115,7 @@ def test_outputs_of_earlier_versions_are_verified(here) -> None:
 
 HOSTILE = [
     ("shape", 5), ("shape", []), ("shape", [1, 3, 2000, -1]), ("shape", [1, 3, 2000, True]), ("shape", [2**70] * 4),
-    ("shape", ["1"] * 4), ("dtype", "int8"), ("dtype", None), ("layout", "dnhb"), ("layout", "bhnd"), ("size", -1),
+    ("shape", ["1"] * 4), ("dtype", "int7"), ("dtype", None), ("layout", "dnhb"), ("layout", "bhnd"), ("size", -1),
     ("size", 1.5), ("size", True), ("sample", "x" * 64), ("sample", 5), ("sample", "ab"), ("full", 7), ("full", ""),
     ("relative", 5), ("relative", ""), ("relative", "a\0b"), ("relative", "\ud800"),
     ("path", 3), ("path", ""), ("given", ["x"]), ("given", "\0"), ("dataset", 5), ("dataset", "a\0"),

@@ -71,20 +71,18 @@ def test_disk_arrays_take_a_layout(tmp_path):
 
 WITHOUT_CUPY = pytest.mark.skipif(importlib.util.find_spec("cupy") is not None, reason="CuPy would take it over")
 REFUSED = [
-    pytest.param([[1.0, 2.0]], "found builtins.list.*np.asarray", id="list"),
+    pytest.param([np.ma.masked_all(2)], "a list with masked elements", id="masked-list"),
     pytest.param(1.5, "builtins.float", id="float"),
     pytest.param(np.float32(1.5), "numpy.float32", id="numpy-scalar"),
     pytest.param(np.array(1.5), "0 dimensions", id="zero-dimensional"),
     pytest.param("qkv.h5:/q", "builtins.str", id="text"),
     pytest.param(None, "NoneType", id="none"),
-    pytest.param(np.zeros((5, 8), "i4"), r"dtype int32.*astype\('float32'\)", id="integers"),
     pytest.param(np.zeros((5, 8), "u2"), r"dtype uint16.*view\(ml_dtypes.bfloat16\)", id="bfloat16-bits"),
     pytest.param(np.zeros((5, 8), "?"), "dtype bool", id="booleans"),
     pytest.param(np.zeros((5, 8), "c8"), "dtype complex64", id="complex"),
     pytest.param(np.zeros((5, 8), "O"), "dtype object", id="objects"),
     pytest.param(np.zeros((5, 8), "g"), "dtype (longdouble|float128)", id="long-double"),
     pytest.param(np.zeros((5, 8), [("x", "f4")]), "dtype ", id="records"),
-    pytest.param(np.zeros((5, 8), ">f4"), r"non-native byte order.*newbyteorder", id="big-endian"),
     pytest.param(_Cuda(None), r"on a GPU.*\.get\(\)", id="cuda-interface", marks=WITHOUT_CUPY),
     pytest.param(_DLPack(np.zeros((5, 8), "f4"), device=2), r"on a GPU.*\.get\(\)", id="cuda-dlpack"),
     pytest.param(_DLPack(np.zeros((5, 8), BFLOAT16)), "NumPy cannot convert", id="dlpack-of-an-unknown-type"),

@@ -130,9 +130,6 @@ def _entry(first: int, end: int, shape: object = (4, 4), dtype: str = "F32") -> 
 FLOATS = "{'descr': '<f4', 'fortran_order': False, 'shape': (4, 4)}"
 BAD = {
     "pickled objects.npy": (_npy(FLOATS.replace("<f4", "|O")), "elements that are not plain numbers"),
-    "Fortran order.npy": (_npy(FLOATS.replace("False", "True")), "an array in Fortran order"),
-    "integers.npy": (_npy(FLOATS.replace("f4", "i4")), "dtype int32"),
-    "big-endian.npy": (_npy(FLOATS.replace("<", ">")), "non-native byte order"),
     "truncated.npy": (_npy(FLOATS, bytes(63)), "is truncated"),
     "negative.npy": (_npy(FLOATS.replace("(4, 4)", "(-4, -4)")), "is damaged: its header is"),
     "huge.npy": (_npy(FLOATS.replace("(4, 4)", f"({10**17}, 4)")), "is truncated"),

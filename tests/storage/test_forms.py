@@ -206,17 +206,9 @@ def _circle(file, folder):
     file["q"] = h5py.SoftLink("/q")
 
 
-def _big_endian(file, folder):
-    file["q"] = normal((20, 8)).astype(">f4")
-
-
 def _big_endian_bfloat16(file, folder):
     file["q"] = np.zeros((20, 8), ">u2")
     file["q"].attrs["dtype"] = "bfloat16"
-
-
-def _integers(file, folder):
-    file["q"] = np.zeros((20, 8), "i4")
 
 
 def _unmarked_uint16(file, folder):
@@ -251,10 +243,6 @@ def _missing(file, folder):
     file["other"] = 1.0
 
 
-def _vector(file, folder):
-    file["q"] = np.zeros(20, "f4")
-
-
 def _odd_layout(file, folder):
     file["q"] = np.zeros((20, 8), "f4")
     file["q"].attrs["layout"] = "dn"
@@ -266,9 +254,7 @@ REFUSED = [
     pytest.param(_external_link, StorageError, "external link to other.h5:/q, which is missing", id="external-link"),
     pytest.param(_soft_to_external_link, StorageError, "external link to other.h5:/q,", id="soft-to-external-link"),
     pytest.param(_circle, StorageError, "soft links", id="circle-of-links"),
-    pytest.param(_big_endian, ArgumentError, "big-endian float of 4 bytes", id="big-endian"),
     pytest.param(_big_endian_bfloat16, ArgumentError, "big-endian float of 2 bytes", id="big-endian-bfloat16"),
-    pytest.param(_integers, ArgumentError, "integers in /q", id="integers"),
     pytest.param(_unmarked_uint16, ArgumentError, "dtype='bfloat16'", id="unmarked-uint16"),
     pytest.param(_complex, ArgumentError, "complex", id="complex"),
     pytest.param(_booleans, ArgumentError, "booleans", id="booleans"),
@@ -277,7 +263,6 @@ REFUSED = [
     pytest.param(_empty, ArgumentError, "without any elements", id="empty"),
     pytest.param(_group, ArgumentError, "/q in .* is a group", id="group"),
     pytest.param(_missing, ArgumentError, r"/q in .* is missing \(data sets present: /other\)", id="missing"),
-    pytest.param(_vector, ArgumentError, "1 dimensions", id="vector"),
     pytest.param(_odd_layout, ArgumentError, "the attribute layout = 'dn' of .*x.h5:/q", id="odd-layout"),
 ]
 

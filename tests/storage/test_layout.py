@@ -50,7 +50,6 @@ def test_log_sum_exp_has_tokens_last(name, shape):
         pytest.param("", 4, "unknown layout ''", id="empty"),
         pytest.param("bhn", 3, "unknown layout 'bhn'", id="log-sum-exp"),
         pytest.param("bhnd", 3, "found 3 dimensions; expected 4", id="rank"),
-        pytest.param(None, 1, "found 1 dimensions", id="vector"),
         pytest.param(None, 5, "found 5 dimensions", id="five"),
     ],
 )

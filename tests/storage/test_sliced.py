@@ -188,7 +188,7 @@ def test_a_slice_of_another_shape_is_an_error() -> None:
         cqsa.attention(Odd(), normal((50, 8)), normal((50, 8)))
 
 
-@pytest.mark.parametrize("array", [zarr.zeros((5, 8), dtype="i4"), dask.array.zeros((5, 8), dtype="c8")])
+@pytest.mark.parametrize("array", [zarr.zeros((5, 8), dtype="?"), dask.array.zeros((5, 8), dtype="c8")])
 def test_other_elements_are_refused(array) -> None:
     with pytest.raises(cqsa.ArgumentError, match="q: found dtype"):
         cqsa.attention(array, array, array)

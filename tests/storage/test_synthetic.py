@@ -178,13 +178,13 @@ def test_description_of_inputs(tmp_path):
 
 def test_description_says_why_data_are_not_mapped(tmp_path):
     with h5py.File(qkv(tmp_path / "x.h5", normal((100, 8)), chunks=(10, 8), compression="gzip"), "r+") as file:
-        file["counts"] = np.arange(3)
+        file["names"] = ["a", "b"]
         file.attrs["plan"] = json.dumps({"c": 7})
         file.attrs["version"] = np.float64(2)
     info = describe(tmp_path / "x.h5")
     found = {one.name: one for one in info.datasets}
     assert found["/q"].note == "chunked"
-    assert "integers in /counts" in found["/counts"].note
+    assert "strings in /names" in found["/names"].note
     text = str(info)
     assert "100 x 8" in text
     assert "no: chunked" in text

@@ -69,7 +69,7 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
 def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArray | None:
     """Return the properties of the array ``name`` as an input of attention; None if the file may be an HDF5 file.
 
-    Raises as ``flat_array`` does, and ArgumentError for elements that are not floats, and for a layout that does not
+    Raises as ``flat_array`` does, and ArgumentError for elements that are not numbers, and for a layout that does not
     fit.
     """
     found = flat_array(path, name, argument)
@@ -77,7 +77,7 @@ def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArr
         return None
     kind, array = found
     if array.unusable is not None:
-        raise ArgumentError(argument, f"{array.unusable} in {path}", "floats in C order", "Convert it once with NumPy.")
+        raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it once with NumPy.")
     element_dtype(array.dtype, argument)
     if array.nbytes == 0:
         raise ArgumentError(argument, f"{path} without any elements", "an array", "Write data to it.")
@@ -86,7 +86,7 @@ def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArr
         path=os.path.abspath(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
         layout=axes, dtype=array.dtype, kind=kind, chunks=None, filters=(),
         offset=array.offset, not_mapped=None, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        opaque=array.opaque,
+        opaque=array.opaque, fortran=array.fortran,
     )  # fmt: skip
 
 
@@ -105,8 +105,9 @@ def elements(path: str, name: str | None, argument: str) -> np.ndarray | None:
         return None
     array = found[1]
     if array.unusable is not None:
-        raise ArgumentError(argument, f"{array.unusable} in {path}", "numbers in C order", "Convert it with NumPy.")
-    return np.fromfile(path, array.dtype, math.prod(array.shape), offset=array.offset).reshape(array.shape)
+        raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it with NumPy.")
+    values = np.fromfile(path, array.dtype, math.prod(array.shape), offset=array.offset)
+    return values.reshape(array.shape, order="F" if array.fortran else "C")
 
 
 def _start(path: str) -> bytes | None:

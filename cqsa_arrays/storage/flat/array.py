@@ -19,9 +19,9 @@ ALIGNMENT = 4096
 
 @dataclass(frozen=True, slots=True)
 class FlatArray:
-    """An array whose elements lie in C order from byte ``offset`` of a file.
+    """An array whose elements lie in C or ``fortran`` order from byte ``offset`` of a file.
 
-    ``unusable`` says what it is if it cannot be an input at all, such as "an array in Fortran order". ``opaque``: the
+    ``unusable`` says what it is if it cannot be an input at all, such as "elements of type F4". ``opaque``: the
     elements are taken for bfloat16 only because of their size. ``layout`` is the order of the axes, if known.
     """
 
@@ -31,6 +31,7 @@ class FlatArray:
     unusable: str | None = None
     opaque: bool = False
     layout: str | None = None
+    fortran: bool = False
 
     @property
     def nbytes(self) -> int:

@@ -102,10 +102,9 @@ def _array(dtype: str, shape: tuple[int, ...], offset: int, *, fortran: bool) ->
         known = np.dtype("O")
     if known.hasobject:  # pickled: such elements are never loaded
         return FlatArray(shape, known, offset, "elements that are not plain numbers")
-    if fortran and sum(length > 1 for length in shape) > 1:
-        return FlatArray(shape, known, offset, "an array in Fortran order")
+    fortran = fortran and sum(length > 1 for length in shape) > 1
     opaque = known == np.dtype("V2")  # as NumPy stores the bfloat16 of ml_dtypes
-    return FlatArray(shape, BFLOAT16 if opaque else known, offset, opaque=opaque)
+    return FlatArray(shape, BFLOAT16 if opaque else known, offset, opaque=opaque, fortran=fortran)
 
 
 def new_file(arrays: Sequence[NewArray], record: str) -> NewFile:

@@ -1,0 +1,76 @@
+"""Inputs whose elements are converted to another float type, block by block."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from ..system.errors import ArgumentError
+from ..system.maps import allocate
+from .chunk_grid import ChunkGrid
+from .device import DeviceSource
+from .dtypes import copy_elements
+from .source import TokenSource, no_view
+
+
+class ConvertedSource:
+    """A TokenSource with the elements of ``original`` as ``dtype``. Finite numbers stay finite if that is narrower."""
+
+    in_place = False
+
+    def __init__(self, original: TokenSource, dtype: np.dtype) -> None:
+        self.original, self.dtype = original, dtype
+        self.shape, self.layout, self.cell = original.shape, original.layout, original.cell
+        self.token_major, self.identity = original.token_major, original.identity
+        self.held_bytes, self.touched_bytes = original.held_bytes, original.touched_bytes
+        order = "" if original.dtype.isnative else "byte-swapped "
+        self.description = f"{original.description}, {order}{original.dtype.name} read as {dtype.name}"
+        self._grid = ChunkGrid.of(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
+
+    @property
+    def bytes_read(self) -> int:
+        return self.original.bytes_read
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """That of the original. Rounding also needs a box of float64, and a flag for each of its elements."""
+        rounds = not np.can_cast(self.original.dtype, compute_dtype, "safe")
+        return self.original.staging_bytes(compute_dtype) + (self._grid.box_bytes * 9 // 8 if rounds else 0)
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        if np.can_cast(self.original.dtype, out.dtype, "safe"):
+            self.original.read(batch, heads, tokens, out)
+            return
+        stage, largest = allocate(self._grid.box, np.float64), np.finfo(out.dtype).max
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            wide = stage[tuple(map(slice, target.shape))]
+            self.original.read(*box, wide)
+            copy_elements(target, np.clip(wide, -largest, largest, out=wide, where=np.isfinite(wide)))
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        raise no_view(self)
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        return self.original.prefetch(batch, heads, tokens)
+
+    def overlaps(self, array: np.ndarray) -> bool:
+        return self.original.overlaps(array)
+
+    def close(self) -> None:
+        self.original.close()
+
+
+def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSource:
+    """Return ``source`` with elements of ``dtype``. Raises ArgumentError for a GPU array of another type."""
+    if source.dtype == dtype:
+        return source
+    if isinstance(source, DeviceSource):
+        remedy = f"Arrays on a GPU are used in place: pass {argument}.astype('{dtype.name}')."
+        raise ArgumentError(argument, f"{source.dtype.name} on a GPU", dtype.name, remedy)
+    return ConvertedSource(source, dtype)
+
+
+def unconverted(source: TokenSource) -> TokenSource:
+    """Return the source of the stored elements. Records describe these, whatever the other inputs of a call are."""
+    return source.original if isinstance(source, ConvertedSource) else source

@@ -1,0 +1,28 @@
+"""Split an array with any strides into slices whose elements are close together."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+
+from ..scoring.ranges import Range
+from .dtypes import SLICE_BYTES
+
+
+def compact_slices(
+    shape: Sequence[int], strides: Sequence[int], itemsize: int, max_gap_bytes: int = SLICE_BYTES
+) -> Iterator[tuple[slice, ...]]:
+    """Yield slices that each span at most SLICE_BYTES, without gaps over ``max_gap_bytes``, in the order of storage.
+
+    >>> list(compact_slices((100, 2), (4, 4_000_000), 4))
+    [(slice(0, 100, None), slice(0, 1, None)), (slice(0, 100, None), slice(1, 2, None))]
+    """
+    axes = sorted(range(len(shape)), key=lambda axis: -abs(strides[axis]))
+    steps, span_bytes = [1] * len(shape), itemsize
+    for axis in reversed(axes):
+        stride = abs(strides[axis])
+        if stride - span_bytes <= max_gap_bytes:
+            steps[axis] = max(1, min(shape[axis], 1 + (SLICE_BYTES - span_bytes) // max(1, stride)))
+            span_bytes += (steps[axis] - 1) * stride
+    for parts in itertools.product(*(Range(0, shape[axis]).split(steps[axis]) for axis in axes)):
+        yield tuple(parts[axes.index(axis)].slice for axis in range(len(shape)))
