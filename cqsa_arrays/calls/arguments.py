@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from numbers import Integral, Number
 from typing import Any
@@ -25,6 +25,7 @@ from ..storage import (
     common_dtype,
     converted,
     dataset,
+    match_arrays,
     overlaps_itself,
     refuse_mask,
     unconverted,
@@ -39,6 +40,7 @@ from ..system.wording import Choice, Phrase
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
+EXPECTED_MASK = "a mask, such as causal(), a boolean array, or a data set, such as file.h5:/mask"
 MAX_HEAD_DIM = 1024
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
@@ -57,6 +59,15 @@ def named_array(array: Any, argument: str, layout: str | None, options: Options)
     return dataset(
         os.fspath(array), layout=layout, argument=argument, locking=options.locking, follow_links=options.follow_links
     )
+
+
+def matched_arguments(given: Mapping[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
+    """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
+    if isinstance(mask := given["mask"], str) and ":" not in mask and not os.path.exists(mask):
+        raise ArgumentError("mask", repr(mask), EXPECTED_MASK, "Leave it out to see all keys.")
+    layouts = dict.fromkeys("qkv", layout)
+    arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
+    return match_arrays(arrays, layout)
 
 
 def check_layout(layout: object) -> None:

@@ -188,6 +188,9 @@ def _is_begun(request: Request) -> bool:
 
 def _opened(request: Request, stack: ExitStack) -> tuple[Inputs, Attention]:
     """Open and check the inputs, which ``stack`` closes, and check what is to be computed from them."""
+    if not request.resumes:  # else the record has the layouts
+        given = {name: getattr(request, name) for name in ("q", "k", "v", "mask", "bias")}
+        request = replace(request, **arguments.matched_arguments(given, request.layout, request.options))
     sources = []
     for name in "qkv" if request.has_values else "qk":
         source = arguments.open_source(getattr(request, name), name, request.layout, request.options)
@@ -281,7 +284,9 @@ def compute(job: Job) -> tuple[Any, RunReport]:
     plain = array if is_cupy(array) else array.view(np.ndarray)  # not an np.matrix
     accumulator = layout.logical(plain) if problem.result.holds_states else None
     report = _run(job, _output_results(job, ArraySink(plain, None, layout), accumulator))
-    return (array if given else with_dimensions(like(array, request.q), request.q, request.v)), report
+    if not given:
+        array = with_dimensions(like(array, request.q), request.q, request.v, inputs.q, inputs.v)
+    return array, report
 
 
 def collect_statistics(job: Job) -> BlockStatistics:

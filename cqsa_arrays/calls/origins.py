@@ -45,7 +45,7 @@ def output_dimensions(job: Job) -> tuple[str, ...]:
     """Return the names of the dimensions of the output; none if the queries have none."""
     request = job.request
     q, v = (arguments.named_array(getattr(request, name), name, request.layout, request.options) for name in "qv")
-    return file_dimensions(q, v, job.inputs.v.shape[3])
+    return file_dimensions(q, v, job.inputs.q, job.inputs.v)
 
 
 def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, object]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Mapping
 from numbers import Real
 from types import FunctionType
@@ -24,7 +23,7 @@ from ..scoring.scores import Score
 from ..scoring.visible import Condition, Tokens
 from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats, converted, is_on_gpu
 from ..system.errors import ArgumentError
-from .arguments import compute_dtype, open_source, shown
+from .arguments import EXPECTED_MASK, compute_dtype, open_source, shown
 from .options import Options
 
 # Scores q.k up to this size must stay finite when they are scaled: 1024 products of 2048 and 2048.
@@ -219,11 +218,8 @@ def open_pairs(inputs: Inputs, mask: Any, bias: Any, options: Options) -> TokenS
         remedy = "Hide keys in the bias: np.where(mask, bias, -np.inf)."
         raise ArgumentError("mask", "an array, and another as bias", "one of them", remedy)
     [(name, array)] = given.items()
-    expected = "a mask, such as causal(), a boolean array, or a data set, such as file.h5:/mask"
     if isinstance(array, DistanceBias):
-        raise ArgumentError("mask", "a bias", expected, "Pass it as the bias.")
-    if name == "mask" and isinstance(array, str) and ":" not in array and not os.path.exists(array):
-        raise ArgumentError("mask", repr(array), expected, "Leave it out to see all keys.")
+        raise ArgumentError("mask", "a bias", EXPECTED_MASK, "Pass it as the bias.")
     if isinstance(array, ComputedPairs):
         return array
     if isinstance(array, np.ndarray) and array.shape[-1:] == (1,):

@@ -10,7 +10,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Literal
 
-from ..storage import DiskArray, Locking, dataset_in, full_hash, place_of, split_reference
+from ..storage import DiskArray, Layout, Locking, dataset_in, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Choice
 from .inputs import KnownInput, describe_input, differences
@@ -76,7 +76,7 @@ class Finder:
         return list(dict.fromkeys(found))
 
     def _open(self, name: str, path: str, dataset: str, stored: KnownInput) -> DiskArray:
-        return dataset_in(path, dataset, layout=stored.layout, locking=self.locking, argument=name)
+        return dataset_in(path, dataset, layout=Layout(stored.layout), locking=self.locking, argument=name)
 
     def _named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""

@@ -16,8 +16,6 @@ from ..engine import Inputs
 from ..planner import INPUTS
 from ..storage import (
     INTEGERS,
-    LAYOUTS,
-    LSE_LAYOUTS,
     SUPPORTED,
     Check,
     TokenSource,
@@ -198,7 +196,7 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
     """
     said = _Fields(found)
     layout, shape = said.text("layout"), said.shape("shape")
-    if layout not in (*LAYOUTS, *LSE_LAYOUTS, "d") or len(layout) != len(shape):
+    if not len(set(layout) & set("bhnd")) == len(layout) == len(shape):
         raise said.wrong("layout")
     if said.text("dtype") not in (*SUPPORTED, *INTEGERS, "bool"):
         raise said.wrong("dtype")

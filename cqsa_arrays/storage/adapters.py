@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from .dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack
 from .dtypes import element_dtype
 from .gpu_import import as_cupy, is_on_gpu
 from .hdf5 import DiskArray
-from .layout import parse_layout
+from .layout import Layout, parse_layout
 from .sliced import SlicedSource, element_type, is_sliced
 from .source import TokenSource
 
@@ -26,7 +27,16 @@ EXPECTED = (
 )
 
 
-def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSource:
+@dataclass(frozen=True, slots=True)
+class MatchedArray:
+    """An array with the ``layout`` that its names give, and the ``positions`` on its axes that its labels give."""
+
+    array: Any
+    layout: Layout
+    positions: Mapping[str, np.ndarray]
+
+
+def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> TokenSource:
     """Return a token source for ``array``. ``layout`` defaults to the array's own, or to the usual one for its rank.
 
     Only lists are copied. Raises ArgumentError, naming ``argument``, for scalars, GPU arrays if CuPy is not installed,
@@ -35,6 +45,9 @@ def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSour
     >>> as_source(np.zeros((2, 100, 64), "float32"), "q").shape
     (1, 2, 100, 64)
     """
+    positions = None
+    if isinstance(array, MatchedArray):
+        array, layout, positions = array.array, array.layout, array.positions
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
         return _with_layout(array, layout, argument).source()
@@ -43,7 +56,8 @@ def as_source(array: Any, argument: str, layout: str | None = None) -> TokenSour
         return _dataset_source(array, argument, layout)
     if is_sliced(array):
         elements = element_dtype(element_type(array, argument), argument)
-        return SlicedSource(array, elements, parse_layout(layout, len(array.shape), argument), argument)
+        parsed = parse_layout(layout, len(array.shape), argument)
+        return SlicedSource(array, elements, parsed, argument, positions=positions)
     found = as_array(array, argument)
     element_dtype(np.dtype(found.dtype), argument)
     parsed = parse_layout(layout, found.ndim, argument)
@@ -123,13 +137,13 @@ def refuse_mask(array: object, argument: str) -> None:
         raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
 
 
-def _with_layout(array: DiskArray, layout: str | None, argument: str) -> DiskArray:
+def _with_layout(array: DiskArray, layout: str | Layout | None, argument: str) -> DiskArray:
     if layout is None and array.ndim > 1:  # the axis of a vector depends on the argument
         return array
     return array.in_layout(parse_layout(layout, array.ndim, argument))
 
 
-def _dataset_source(dataset: object, argument: str, layout: str | None) -> TokenSource:
+def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:
     """Return a token source for an open h5py data set.
 
     Contiguous data in a file that is open read-only are read by position. All others are read through h5py, which may

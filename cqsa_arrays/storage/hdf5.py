@@ -128,7 +128,8 @@ class DiskArray:
         self.stored.check_readable()
         self._check_unchanged()
         if self.stored.offset is not None:
-            return TransposedSource(self.stored) if self.stored.fortran else ContiguousSource(self.stored)
+            has_rows = self.layout.has_rows and not self.stored.fortran
+            return ContiguousSource(self.stored) if has_rows else TransposedSource(self.stored)
         if self.stored.kind == zarr_store.KIND:
             return zarr_store.source(self.stored)
         from .chunked import open_chunked
@@ -191,7 +192,7 @@ def dataset_in(
     path: str,
     name: str,
     *,
-    layout: str | None = None,
+    layout: str | Layout | None = None,
     locking: Locking = None,
     argument: str = "array",
     follow_links: bool = False,

@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """One of LAYOUTS or LSE_LAYOUTS: b = batch, h = heads, n = tokens, d = head_dim; axes left out have length 1."""
+    """An order of the axes b = batch, h = heads, n = tokens and d = head_dim; axes left out have length 1.
+
+    Users name one of LAYOUTS. The names of dimensions may give an input any other order.
+    """
 
     name: str
 
@@ -45,7 +48,14 @@ class Layout:
     @property
     def of_result(self) -> Layout:
         """Layout of the output for queries in this layout."""
-        return Layout("nd") if self.name == "n" else self
+        if self.name in LAYOUTS:
+            return self
+        return Layout("bhnd" if "b" in self.name else "hnd" if "h" in self.name else "nd")
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the axes are in the order of one of LAYOUTS, so that C order keeps the data of a token together."""
+        return any(self.name == "".join(axis for axis in order if axis in self.name) for order in LAYOUTS)
 
     def logical(self, array: np.ndarray) -> np.ndarray:
         """View of ``array`` (in this layout) as (batch, heads, tokens, head_dim); nothing is copied.
@@ -107,7 +117,7 @@ def default_layout(rank: int) -> Layout | None:
     return Layout(_BY_RANK[rank]) if rank in _BY_RANK else None
 
 
-def parse_layout(text: str | None, rank: int, argument: str) -> Layout:
+def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     """The layout named ``text``, or the default one for ``rank`` dimensions if ``text`` is None.
 
     Raises ArgumentError, naming ``argument``, for an unknown layout and for one that does not fit ``rank``.
@@ -115,6 +125,10 @@ def parse_layout(text: str | None, rank: int, argument: str) -> Layout:
     >>> parse_layout(None, 3, "q").name
     'hnd'
     """
+    if isinstance(text, Layout):
+        if len(text.name) == rank:
+            return text
+        text = text.name
     vector = "d" if argument in PAIR_INPUTS else "n"
     if rank == 1 and text in (None, "nd", vector):
         return Layout(vector)

@@ -6,7 +6,7 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from numbers import Integral
 from typing import Any
@@ -19,6 +19,7 @@ from ..system.errors import ArgumentError, CqsaError, StorageError
 from .chunk_grid import ChunkGrid
 from .conventions import check_values, library_of
 from .dtypes import SUPPORTED, check_widening, copy_elements
+from .frames import FrameArray, is_frame
 from .layout import Layout, Shape4
 from .source import no_view
 
@@ -35,7 +36,7 @@ if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay 
 
 def is_sliced(array: Any) -> bool:
     """Whether ``array`` must be read by slicing: it has axes, a type, slices, and no plain memory to share."""
-    if isinstance(array, np.ma.MaskedArray) or _is_sparse(array):
+    if isinstance(array, np.ma.MaskedArray) or _is_sparse(array) or is_frame(array):
         return True
     if any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__")):
         return False
@@ -48,8 +49,10 @@ def _is_sparse(array: object) -> bool:
     return sparse is not None and sparse.issparse(array)
 
 
-def _sliceable(array: Any) -> Any:
-    """Return ``array``; a sparse matrix whose format has no fast slices is copied to compressed rows."""
+def _sliceable(array: Any, argument: str) -> Any:
+    """Return ``array`` with NumPy's slicing. A sparse matrix without fast slices is copied to compressed rows."""
+    if is_frame(array):
+        return FrameArray(array, argument)
     return array.tocsr() if _is_sparse(array) and array.format != "csc" else array
 
 
@@ -58,7 +61,7 @@ def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
     Raises ArgumentError for other masked elements, and if attributes give the elements another meaning.
     """
-    block = _sliceable(array)[key]
+    block = _sliceable(array, argument)[key]
     if library_of(block) == "xarray":
         block = block.data
     if library_of(block) == "dask":  # np.asarray would drop the mask
@@ -80,6 +83,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
 
     Raises ArgumentError if the values are scaled, and the library does not decode them.
     """
+    array = _sliceable(array, argument)
     check_values(array, np.empty(0), "an array", argument)
     with suppress(TypeError):  # a type of the library's own
         if (said := np.dtype(array.dtype)).name in SUPPORTED:
@@ -101,16 +105,26 @@ def _storage_errors(label: str, key: object) -> Iterator[None]:
 class SlicedSource:
     """A TokenSource over an ``array`` that is read by slicing, of elements ``dtype``. Only slices are ever computed.
 
-    ``identity`` says where it is in a file, if that is known.
+    ``identity`` says where it is in a file, if that is known. ``positions`` reorders axes of an array of xarray or
+    pandas: it has the indices to read, by the letter of the axis.
     """
 
     in_place = False
-    held_bytes, touched_bytes = LIBRARY_BYTES, 0
+    touched_bytes = 0
 
     def __init__(
-        self, array: Any, dtype: np.dtype, layout: Layout, label: str, identity: dict[str, object] | None = None
+        self,
+        array: Any,
+        dtype: np.dtype,
+        layout: Layout,
+        label: str,
+        identity: dict[str, object] | None = None,
+        *,
+        positions: Mapping[str, np.ndarray] | None = None,
     ) -> None:
-        self._array, self._label = _sliceable(array), label
+        self._array, self._label = _sliceable(array, label), label
+        self._positions = positions or {}
+        self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self._positions.values())
         self.layout, self.dtype = layout, dtype
         if not all(isinstance(length, Integral) for length in array.shape):
             remedy = f"Compute its lengths first: {label}.compute_chunk_sizes()."
@@ -119,12 +133,13 @@ class SlicedSource:
         self.shape = layout.logical_shape(shape)
         self._lock = _NETCDF if type(array).__module__.startswith("netCDF4") else nullcontext()
         self.token_major = layout.tokens_outside_heads and self.shape[1] > 1
-        chunks = chunks_of(array)
+        chunks = chunks_of(self._array)
         chunk = None if chunks is None else layout.logical_shape(chunks)
         self._grid = ChunkGrid.of(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
         kind = type(array)
         how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
         self.description = f"{label}, {kind.__module__.partition('.')[0]}.{kind.__name__}{how}, sliced block by block"
+        self.description += ", reordered by its labels" if positions else ""
         self.identity: dict[str, object] = identity or {"shape": list(shape), "dtype": dtype.name}
         self.bytes_read = 0
 
@@ -143,12 +158,16 @@ class SlicedSource:
             copy_elements(target, self._read_box(*box))
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        key = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+        slices = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+        key = tuple(
+            self._positions[axis][part] if axis in self._positions else part
+            for axis, part in zip(self.layout.name, slices, strict=True)
+        )
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
-        with _storage_errors(self._label, key), self._lock:
+        with _storage_errors(self._label, slices), self._lock:
             block = read_slice(self._array, key, self._label)
         if block.shape != expected:
-            raise StorageError(f"{self._label}: its slice {key} has the shape {block.shape}, expected {expected}.")
+            raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
         self.bytes_read += block.nbytes
         return self.layout.logical(block)
 

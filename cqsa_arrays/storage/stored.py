@@ -41,7 +41,7 @@ _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
 """Position of the sign, position and size of the exponent, position and size of the mantissa, as HDF5 reports them."""
 
 
-def inspect(dataset: h5py.Dataset, argument: str, layout: str | None) -> StoredArray:
+def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None) -> StoredArray:
     """Return the properties of ``dataset``.
 
     ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
@@ -191,7 +191,7 @@ def _is_text(value: object, text: str) -> bool:
     return isinstance(value, (str, bytes)) and value in (text, text.encode())
 
 
-def _layout(said: object, asked: str | None, rank: int, argument: str, location: str) -> Layout:
+def _layout(said: object, asked: str | Layout | None, rank: int, argument: str, location: str) -> Layout:
     """The layout that the caller asked for, else that of the data set's attribute, else the default for its rank."""
     if asked is not None or said is None:
         return parse_layout(asked, rank, argument)

@@ -15,7 +15,7 @@ import numpy as np
 
 from ..system.errors import ArgumentError, StorageError
 from .dtypes import element_dtype
-from .layout import parse_layout
+from .layout import Layout, parse_layout
 from .sliced import SlicedSource, chunks_of, element_type, read_slice
 from .stored_array import WHOLE_FILE, StoredArray
 
@@ -91,7 +91,7 @@ def _is_of_array(file: str) -> bool:
     return isinstance(found, dict) and found.get("node_type", "array") == "array"
 
 
-def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArray | None:
+def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
     """Return the properties of a Zarr array as an input of attention; None if ``path`` is no Zarr store.
 
     Raises ArgumentError if it has no array ``name``, or one without floats, and StorageError if it cannot be opened.

@@ -66,7 +66,7 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
     raise ArgumentError(argument, f"{found_name} (present: {present or 'none'})", "an array", remedy)
 
 
-def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArray | None:
+def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
     """Return the properties of the array ``name`` as an input of attention; None if the file may be an HDF5 file.
 
     Raises as ``flat_array`` does, and ArgumentError for elements that are not numbers, and for a layout that does not
@@ -90,9 +90,9 @@ def stored(path: str, name: str, argument: str, layout: str | None) -> StoredArr
     )  # fmt: skip
 
 
-def _layout(name: str | None, rank: int, argument: str) -> Layout:
+def _layout(name: str | Layout | None, rank: int, argument: str) -> Layout:
     """The layout ``name``, which may be that of a log-sum-exp, or the default for ``rank`` axes."""
-    if name in LSE_LAYOUTS and len(name) == rank:
+    if isinstance(name, str) and name in LSE_LAYOUTS and len(name) == rank:
         return Layout(name)
     return parse_layout(name, rank, argument)
 

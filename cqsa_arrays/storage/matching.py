@@ -1,0 +1,153 @@
+"""Match the axes of the inputs by the names of their dimensions, and positions on these axes by their labels.
+
+Nothing is copied: names choose the layout in which an input is read, and labels the indices of each slice.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from ..system.errors import ArgumentError
+from ..system.wording import Choice, Phrase
+from .adapters import MatchedArray, as_source, check_open
+from .conventions import library_of
+from .dimensions import dimension_names
+from .frames import is_frame
+from .layout import PAIR_INPUTS, Layout
+
+logger = logging.getLogger("cqsa_arrays")
+
+# Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
+_GENERATED = re.compile(r"(phony_)?dim_\d+")
+_HEADS = re.compile(r"heads?", re.IGNORECASE)
+_TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
+
+# For each axis of an input, the input and axis whose order it must have.
+_PARTNERS = {
+    "k": {"b": "qb", "h": "qh", "d": "qd"},
+    "v": {"b": "kb", "h": "kh", "n": "kn"},
+    **{name: {"b": "qb", "h": "qh", "n": "qn", "d": "kn"} for name in PAIR_INPUTS},
+}
+
+
+@dataclass(slots=True)
+class _Axes:
+    """The axes of one input in their stored order: letters as in a layout, and any names and pandas indexes."""
+
+    letters: str = ""
+    names: tuple[Any, ...] = ()
+    labels: list[Any] = field(default_factory=list)
+
+    @property
+    def letter_by_name(self) -> dict[Any, str]:
+        pairs = zip(self.names, self.letters, strict=False)
+        return {name: axis for name, axis in pairs if self.names.count(name) == 1 and not _GENERATED.match(str(name))}
+
+    def name_of(self, letter: str) -> Any:
+        return next((name for name, axis in self.letter_by_name.items() if axis == letter), None)
+
+    def labels_of(self, letter: str) -> Any:
+        return dict(zip(self.letters, self.labels, strict=False)).get(letter)
+
+    def letters_for(self, letter_by_name: Mapping[Any, str]) -> str:
+        """Return the letters if these names have these axes. Other dimensions take the last free ones, in order."""
+        fixed = {name: letter_by_name[name] for name in self.letter_by_name if name in letter_by_name}
+        free = [letter for letter in self.letters if letter not in fixed.values()]
+        return "".join(fixed.get(name) or free.pop() for name in reversed(self.names))[::-1] or self.letters
+
+
+def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any]:
+    """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
+
+    Raises ArgumentError if names leave the token axis open, or if labels contradict each other.
+    """
+    axes = {name: _axes_of(array, name, None if name in PAIR_INPUTS else layout) for name, array in arrays.items()}
+    matched = dict(arrays)
+    if named := [name for name in ("q", *_PARTNERS) if axes[name].letters]:
+        if layout is None:
+            _choose_query_axes(axes["q"], axes["k"])
+        _match_names(axes)
+    for name in named:
+        matched[name] = MatchedArray(arrays[name], Layout(axes[name].letters), _match_labels(axes, name))
+    return matched
+
+
+def _axes_of(array: Any, argument: str, layout: str | None) -> _Axes:
+    check_open(array, argument)
+    names = dimension_names(array) or ()
+    labels = list(array.axes) if is_frame(array) else []
+    if library_of(array) == "xarray" and hasattr(array, "indexes"):
+        labels = [array.indexes.get(name) for name in names]
+    if not (names or labels):
+        return _Axes()
+    with closing(as_source(array, argument, layout)) as source:
+        return _Axes(source.layout.name, names, labels)
+
+
+def _choose_query_axes(q: _Axes, k: _Axes) -> None:
+    """Settle the axes of q in a call without a layout. If q and k disagree, only usual names tell which is right."""
+    for axes in (q, k):
+        heads = [name for name in axes.names if _HEADS.fullmatch(str(name))]
+        if heads and "h" in axes.letters:
+            axes.letters = axes.letters_for({heads[0]: "h"})
+    pairs = ({letter, k.letter_by_name.get(name, letter)} for name, letter in q.letter_by_name.items())
+    if all(len(letters) == 1 or letters == {"b", "h"} for letters in pairs):
+        return
+    q_fits, k_fits = (bool(_TOKENS.fullmatch(str(axes.name_of("n")))) for axes in (q, k))
+    if k_fits and not q_fits:
+        q.letters = q.letters_for(k.letter_by_name)
+    elif q_fits == k_fits:
+        remedy = Phrase.of("Name the axes of q with ", Choice("layout"), ": the other arrays are matched to it.")
+        raise ArgumentError("k", f"the dimensions {k.names}", f"the order of those of q, {q.names}", remedy)
+
+
+def _match_names(axes: Mapping[str, _Axes]) -> None:
+    q, k, v = (axes[name] for name in "qkv")
+    k.letters = k.letters_for(q.letter_by_name)
+    v.letters = v.letters_for(k.letter_by_name or q.letter_by_name)
+    of_pairs = {q.name_of(letter): letter for letter in "bh"}
+    queries, keys = q.name_of("n"), k.name_of("n")
+    if queries != keys and None not in (queries, keys):  # else the name may stand for either
+        of_pairs |= {queries: "n", keys: "d"}
+    for name in PAIR_INPUTS:
+        axes[name].letters = axes[name].letters_for(of_pairs)
+
+
+def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndarray]:
+    """Return the indices that give axes of ``argument`` the order of their partners, and note the new order."""
+    own, positions = axes[argument], {}
+    for letter, partner in _PARTNERS.get(argument, {}).items():
+        labels, wanted = own.labels_of(letter), axes[partner[0]].labels_of(partner[1])
+        if labels is None or wanted is None or len(labels) != len(wanted) or labels.equals(wanted):
+            continue
+        if (indices := _reordering(labels, wanted, argument, partner)) is not None:
+            positions[letter], own.labels[own.letters.index(letter)] = indices, wanted
+    return positions
+
+
+def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
+    """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
+    labels, wanted = labels.to_flat_index(), wanted.to_flat_index()
+    if labels.is_unique and wanted.is_unique:
+        indices = labels.get_indexer(wanted)
+        shared = np.flatnonzero(indices >= 0)
+        if len(shared) == len(wanted):
+            return indices
+        shifts = indices[shared] - shared
+        if not shifts.any():
+            return None
+        if partner[1] == "n" and (shifts == shifts[0]).all():  # keys x[:-1] with values x[1:] are a forecast
+            logger.warning("the labels of %s are those of %s, shifted: paired by position", argument, partner[0])
+            return None
+    elif labels.intersection(wanted).empty:
+        return None
+    found, expected = (f"{list(index[:5])}{' ...' * (len(index) > 5)}" for index in (labels, wanted))
+    remedy = f"Align the two first, or pass {argument}.values to pair them by position."
+    raise ArgumentError(argument, f"the labels {found}", f"those of {partner[0]}, each once: {expected}", remedy)

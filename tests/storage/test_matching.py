@@ -1,0 +1,113 @@
+"""Named dimensions and labels are matched by name: of xarray, pandas, netCDF and Zarr."""
+
+from itertools import permutations
+
+import numpy as np
+import pandas as pd
+import pytest
+import xarray
+from support.cases.dense import assert_close, assert_job, dense
+from support.cases.storage_files import normal
+
+import cqsa_arrays as cqsa
+
+# All axes have one length, so that no check of shapes notices a wrong order.
+N = 6
+DIMS = {
+    "q": ("head", "time", "feature"),
+    "k": ("head", "source", "feature"),
+    "v": ("head", "source", "color"),
+    "bias": ("head", "time", "source"),
+}
+ARRAYS = {
+    name: xarray.DataArray(normal((N, N, N), seed=seed), dims=dims, coords=dict.fromkeys(dims, range(N)))
+    for seed, (name, dims) in enumerate(DIMS.items())
+}
+EXPECTED = dense(**{name: array.values for name, array in ARRAYS.items()})
+SHUFFLED = [3, 0, 5, 1, 2, 4]
+FRAME = pd.DataFrame(normal((N, 3), "f8"), columns=["x", "y", "dims"])
+
+
+@pytest.mark.parametrize("name", ["k", "v", "bias"])
+def test_any_order_of_dimensions_and_labels(name):
+    shuffled = ARRAYS[name].isel(dict.fromkeys(DIMS[name], SHUFFLED))
+    for dims in permutations(DIMS[name]):
+        out = cqsa.attention(**ARRAYS | {name: shuffled.transpose(*dims)})
+        assert out.dims == ("head", "time", "color")
+        assert_close(out.sortby("color"), EXPECTED)
+
+
+@pytest.mark.parametrize("dims", list(permutations(DIMS["q"])), ids=str)
+def test_usual_names_settle_the_axes_of_the_queries(dims):
+    x = ARRAYS["q"]
+    assert_close(cqsa.attention(x.transpose(*dims), x, x).transpose(*x.dims), dense(x, x, x))
+
+
+def test_other_names_need_a_layout():
+    x = xarray.DataArray(normal((N, N, N)), dims=("a", "b", "c"))
+    turned = x.transpose("b", "a", "c")
+    with pytest.raises(cqsa.ArgumentError, match=r"\('a', 'b', 'c'\).*\('b', 'a', 'c'\).*layout"):
+        cqsa.attention(turned, x, x)
+    assert_close(cqsa.attention(turned, x, x, layout="nhd").transpose(*x.dims), dense(x, x, x))
+
+
+def test_a_mask_is_broadcast_by_name():
+    q, k, v, _ = ARRAYS.values()
+    seen = np.tri(N, dtype=bool)
+    assert_close(
+        cqsa.attention(q, k, v, mask=xarray.DataArray(seen, dims=("head", "source"))), dense(q, k, v, seen[:, None])
+    )
+
+
+def test_generated_names_mean_nothing():
+    x, seen = xarray.DataArray(normal((N, N, N))), np.tri(N, dtype=bool)
+    assert_close(cqsa.attention(x, x, x, mask=xarray.DataArray(seen)), dense(x, x, x, seen))
+
+
+@pytest.mark.parametrize("form", ["contiguous", "compressed", "zarr"])
+def test_names_in_files(form, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    data = xarray.Dataset({name: array if name == "q" else array.T for name, array in ARRAYS.items()})
+    if form == "zarr":
+        data.to_zarr("in", consolidated=False)
+    else:
+        data.to_netcdf("in", encoding={name: {"zlib": form == "compressed"} for name in ARRAYS})
+    assert_job(EXPECTED, "in:q", "in:k", "in:v", bias="in:bias")
+    assert cqsa.open("out.h5").out.stored.dimensions == ("head", "time", "color")
+
+
+def test_columns_and_rows_of_frames():
+    frame = FRAME.assign(count=np.arange(N), flag=FRAME.x > 0).astype({"count": "Int32", "y": "Float64"})
+    out = cqsa.attention(frame, frame.iloc[SHUFFLED, ::-1], frame.x, bias=frame.y[::-1])
+    assert_close(out, dense(frame, frame, frame[["x"]], bias=FRAME.y.values), 1e-13)
+    ids = np.arange(N) // 4
+    out = cqsa.attention(frame, frame, frame, mask=cqsa.segments(pd.Series(ids, index=SHUFFLED)))
+    assert_close(out, dense(frame, frame, frame, ids[:, None] == ids))
+
+
+def test_missing_cells_are_nan_or_refused():
+    v = FRAME.mask(FRAME.x[2] == FRAME).assign(count=1, flag=True)
+    for frame in (v, v.convert_dtypes()):
+        assert_close(cqsa.attention(FRAME, FRAME, frame), dense(FRAME, FRAME, v))
+    with pytest.raises(cqsa.ArgumentError, match="masked elements of type int64"):
+        cqsa.attention(FRAME, FRAME, pd.Series([1, 2, None, 4, 5, 6], dtype="Int64"))
+
+
+def test_unrelated_and_shifted_labels_pair_by_position(caplog):
+    k, v = FRAME[:-1].add_prefix("key_"), FRAME[1:]
+    assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
+    assert "shifted: paired by position" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("k", "v", "says"),
+    [
+        (FRAME.drop(1), FRAME.drop(3), r"v: found the labels \[0, 1, 2, 4, 5\]; expected those of k"),
+        (FRAME.iloc[[0, 0, 1]], FRAME.iloc[[1, 0, 0]], "v: found the labels .*each once"),
+        (FRAME.set_axis(["y", "dims", "z"], axis=1), FRAME, "k: found the labels"),
+        (FRAME.assign(y="text"), FRAME, "k: found the column 'y'"),
+    ],
+)
+def test_what_cannot_be_matched_is_named(k, v, says):
+    with pytest.raises(cqsa.ArgumentError, match=says):
+        cqsa.attention(FRAME, k, v)
