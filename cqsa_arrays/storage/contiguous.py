@@ -8,6 +8,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate
+from .archives import UnpackedFile
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
 from .layout import Shape4
 from .rawfile import RawFile, coalesce
@@ -34,11 +35,13 @@ class ContiguousSource:
     held_bytes = touched_bytes = 0
 
     def __init__(self, stored: StoredArray) -> None:
-        self._file = RawFile(stored.path, stored.label)
+        member = stored.compressed_member
+        self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
         self._rows = stored.rows
         self.layout = stored.layout
         self.identity = stored.identity
-        self.description = f"{stored.description}, contiguous, positioned reads"
+        form = "unpacked to a temporary file" if member else "contiguous"
+        self.description = f"{stored.description}, {form}, positioned reads"
 
     @property
     def shape(self) -> Shape4:

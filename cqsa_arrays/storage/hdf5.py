@@ -8,6 +8,7 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -18,17 +19,22 @@ from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from ..system.wording import Choice, Phrase
 from . import flat, zarr_store
+from .archives import open_data
 from .contiguous import ContiguousSource, TransposedSource
 from .layout import Layout
+from .signatures import refuse_other_format
 from .sliced import read_slice
 from .source import TokenSource
-from .stored_array import WHOLE_FILE, StoredArray
+from .stored_array import StoredArray
 
 if TYPE_CHECKING:
     import h5py
 
 Locking = bool | str | None
 """h5py's ``locking``: True, False, "best-effort", or None for HDF5's default. Locks hang on some network disks."""
+
+SPELLINGS = (("Q", "K", "V"), ("query", "key", "value"), ("queries", "keys", "values"))
+"""Other names of q, k and v. They count only as a whole set, in a file that has none of q, k and v."""
 
 
 class DiskArray:
@@ -86,8 +92,9 @@ class DiskArray:
             return self._mapped().view(np.ndarray)[key]
         self.stored.check_readable()
         self._check_unchanged()
-        if self.stored.kind == zarr_store.KIND:
-            return read_slice(zarr_store.open_array(self.stored.path, self.stored.label), key, self.stored.label)
+        if self.stored.kind in zarr_store.KINDS:
+            array = zarr_store.open_array(self.stored.path, self.stored.name, self.stored.label)
+            return read_slice(array, key, self.stored.label)
         from .indexing import read_selection
         from .links import encoded
 
@@ -130,7 +137,7 @@ class DiskArray:
         if self.stored.offset is not None:
             has_rows = self.layout.has_rows and not self.stored.fortran
             return ContiguousSource(self.stored) if has_rows else TransposedSource(self.stored)
-        if self.stored.kind == zarr_store.KIND:
+        if self.stored.kind in zarr_store.KINDS:
             return zarr_store.source(self.stored)
         from .chunked import open_chunked
 
@@ -143,7 +150,10 @@ class DiskArray:
             assert self.stored.offset is not None
             order: Literal["C", "F"] = "F" if self.stored.fortran else "C"
             try:
-                self._map = np.memmap(self.stored.path, self.dtype, "r", self.stored.offset, self.shape, order)
+                with open_data(self.stored.path, self.stored.compressed_member) as file:
+                    self._map = np.memmap(file, self.dtype, "r", self.stored.offset, self.shape, order)
+            except StorageError:
+                raise
             except OSError as error:
                 raise StorageError(f"{self.stored.label}: cannot be mapped: {error.strerror}.") from error
         return self._map
@@ -172,20 +182,46 @@ def dataset(
 
     >>> dataset("model.h5:/layers/0/q")                               # doctest: +SKIP
     """
+    path, name = resolve_reference(reference, argument)
+    return dataset_in(path, name, layout=layout, locking=locking, argument=argument, follow_links=follow_links)
+
+
+def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
+    """Return the file and the name of an array. Except in HDF5, the only array of a file needs no name."""
     path, name = split_reference(reference)
-    if name is None:
-        name = WHOLE_FILE if zarr_store.is_store(path) else flat.only_name(path)
-    if name is None and not os.path.exists(path):
+    if name is not None:
+        return path, name
+    if not os.path.exists(path):
         remedy = "Check the path, and name a data set after its file, such as file.h5:/q."
         raise ArgumentError(argument, f"{reference!r}, which does not exist", "an existing file", remedy)
-    if name is None and flat.flat_file(path) is not None:
-        name = ""  # the error names the arrays that are present
-    if name is None:
-        remedy = "Name the data set after the file, such as file.h5:/q, or say what a raw file holds: "
-        raise ArgumentError(
-            argument, repr(reference), "an existing file and a data set in it", f"{remedy}{flat.raw.EXAMPLE}."
-        )
-    return dataset_in(path, name, layout=layout, locking=locking, argument=argument, follow_links=follow_links)
+    if (names := array_names(path)) is not None:
+        return path, flat.only_name(path) or (names[0] if len(names) == 1 else "")  # the error for "" lists the names
+    refuse_other_format(path)
+    remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
+    raise ArgumentError(argument, repr(reference), "an existing file and a data set in it", remedy)
+
+
+def array_names(path: str) -> list[str] | None:
+    """Return the names of all arrays of a file; None if it may be an HDF5 file."""
+    if (shards := flat.read_index(path)) is not None:
+        return list(shards)
+    return zarr_store.names(path) if (header := flat.flat_file(path)) is None else list(header.arrays)
+
+
+def input_names(path: str, locking: Locking) -> dict[str, str]:
+    """Return the names that q, k and v have in the root of a file, as far as it has them."""
+    candidates = set("qkv").union(*SPELLINGS)
+    if zarr_store.is_group(path):  # its arrays may be symbolic links, which are not listed
+        names = [name for name in candidates if zarr_store.metadata_file(path, name) is not None]
+    elif (listed := array_names(path)) is not None:
+        names = listed
+    else:
+        with opened(path, locking) as file:
+            root = file["/"]
+            names = [name for name in candidates if root.id.links.exists(name.encode())]
+    usual = {name: name for name in "qkv" if name in names}
+    complete = [spelling for spelling in SPELLINGS if set(spelling) <= set(names)]
+    return usual if usual or len(complete) != 1 else dict(zip("qkv", complete[0], strict=True))
 
 
 def dataset_in(
@@ -198,10 +234,27 @@ def dataset_in(
     follow_links: bool = False,
 ) -> DiskArray:
     """Open the array ``name`` of the file ``path``, which may contain any characters. Raises as open_file does."""
+    open_array = partial(
+        _open_array, path, layout=layout, locking=locking, argument=argument, follow_links=follow_links
+    )
+    try:
+        return open_array(name)
+    except ArgumentError:
+        usual = name.lstrip("/")
+        if usual not in ("q", "k", "v") or (spelled := input_names(path, locking).get(usual, usual)) == usual:
+            raise
+    return open_array(f"/{spelled}")
+
+
+def _open_array(
+    path: str, name: str, *, layout: str | Layout | None, locking: Locking, argument: str, follow_links: bool
+) -> DiskArray:
+    visited: list[str] = []
+    if (shard := flat.shard_of(path, name, argument)) != path:
+        path, visited = shard, [os.path.abspath(path)]
     for find_stored in (flat.stored, zarr_store.stored):
         if (known := find_stored(path, name, argument, layout)) is not None:
-            return DiskArray(known, locking)
-    visited: list[str] = []
+            return DiskArray(replace(known, linked_from=tuple(visited)), locking)
     while True:
         with opened(path, locking) as file:
             from .links import MAX_LINKS, External, check_external, find
@@ -266,6 +319,7 @@ def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
     try:
         file = open_for_reading(path, locking)
     except OSError as error:
+        refuse_other_format(path)
         raise StorageError(why_not_opened(path, str(error))) from error
     try:
         with file:

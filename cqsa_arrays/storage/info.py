@@ -86,7 +86,7 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None) -> FileIn
     >>> print(describe("qkv.h5"))                                     # doctest: +SKIP
     """
     path = os.fspath(path)
-    if (known := _describe_flat(path) or _describe_zarr(path)) is not None:
+    if (known := _describe_shards(path) or _describe_flat(path) or _describe_zarr(path)) is not None:
         return known
     with opened(path, locking) as file:
         from .links import datasets, decoded
@@ -94,6 +94,19 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None) -> FileIn
         found = tuple(_describe(name, one) for name, one in datasets(file) if not _names_dimension(one))
         attributes = {decoded(name): _attribute(file, name) for name in file.attrs}
     return FileInfo(path, os.stat(path).st_size, found, attributes)
+
+
+def _describe_shards(path: str) -> FileInfo | None:
+    """Describe the arrays that an index of shards names; None for other files."""
+    if (shards := flat.read_index(path)) is None:
+        return None
+    files = [_describe_flat(shard) for shard in set(shards.values())]
+    present = {(file.path, row.name): row for file in files if file is not None for row in file.datasets}
+    rows = tuple(
+        present.get((shard, name)) or DatasetInfo(name, (), "-", "-", "-", None, 0, f"not found in the shard {shard}")
+        for name, shard in shards.items()
+    )
+    return FileInfo(path, sum(row.stored_bytes for row in rows), rows, {})
 
 
 def _describe_flat(path: str) -> FileInfo | None:
@@ -110,10 +123,10 @@ def _describe_flat(path: str) -> FileInfo | None:
 
 def _describe_zarr(path: str) -> FileInfo | None:
     """Describe a Zarr array or group; None if ``path`` is neither. Sizes are those of the elements, uncompressed."""
-    if not zarr_store.is_store(path):
+    if (names := zarr_store.names(path)) is None:
         return None
     rows = []
-    for name in zarr_store.names(path):
+    for name in names:
         try:
             found = zarr_store.stored(path, name, name, None)
             assert found is not None
@@ -130,11 +143,12 @@ def _describe_zarr(path: str) -> FileInfo | None:
 def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> DatasetInfo:
     dtype, size = array.dtype.name, array.nbytes
     try:
-        stored = flat.stored(path, name, "array" if name == WHOLE_FILE else name, None)
-        assert stored is not None
+        argument = "array" if name == WHOLE_FILE else name
+        stored = flat.stored_from(path, name, kind, array, argument=argument, layout=None)
     except CqsaError as error:
         return DatasetInfo(name, array.shape, "-", dtype, kind, array.offset, size, str(error))
-    return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, array.offset, size, None)
+    offset, note = (None, "compressed") if array.compressed_member else (array.offset, None)
+    return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, offset, size, note)
 
 
 def _names_dimension(found: Any) -> bool:

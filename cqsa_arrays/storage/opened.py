@@ -14,7 +14,7 @@ from ..system.errors import ArgumentError, MissingArrayError, one_line
 from ..system.tables import html_table
 from ..system.units import format_bytes
 from . import flat, zarr_store
-from .hdf5 import DiskArray, Locking, dataset, dataset_in, opened, split_reference
+from .hdf5 import DiskArray, Locking, dataset, dataset_in, input_names, split_reference
 from .stored_array import WHOLE_FILE
 
 
@@ -80,21 +80,11 @@ def open_file(
     path = os.fspath(path)
     if split_reference(path)[1] is not None:
         return dataset(path, layout=layout, locking=locking, argument="path", follow_links=follow_links)
-    if (found := flat.flat_file(path)) is not None:
-        if (name := flat.only_name(path)) is not None:
-            return dataset_in(path, name, layout=layout, argument="path")
-        present = [name for name in "qkv" if name in found.arrays]
-    elif zarr_store.metadata_file(path) is not None:
-        return dataset_in(path, WHOLE_FILE, layout=layout, argument="path")
-    elif zarr_store.is_group(path):
-        present = [name for name in "qkv" if zarr_store.metadata_file(path, name) is not None]
-    else:
-        with opened(path, locking) as file:
-            root = file["/"]
-            present = [name for name in "qkv" if root.id.links.exists(name.encode())]
+    if flat.only_name(path) is not None or (not zarr_store.is_group(path) and zarr_store.names(path) == [WHOLE_FILE]):
+        return dataset(path, layout=layout, argument="path")
     arrays = {
-        name: dataset_in(path, f"/{name}", layout=layout, locking=locking, argument=name, follow_links=follow_links)
-        for name in present
+        name: dataset_in(path, f"/{spelled}", layout=layout, locking=locking, argument=name, follow_links=follow_links)
+        for name, spelled in input_names(path, locking).items()
     }
     for reason, label in {one.stored.unreadable: one.stored.label for one in reversed(arrays.values())}.items():
         if reason is not None:

@@ -14,7 +14,7 @@ from ..system.errors import ArgumentError
 from . import flat, zarr_store
 from .adapters import as_array, check_open, is_dataset
 from .gpu_import import as_numpy, is_on_gpu
-from .hdf5 import opened, split_reference
+from .hdf5 import opened, resolve_reference
 from .sliced import is_sliced, read_slice
 
 
@@ -66,13 +66,10 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
 def read_whole(values: Any, argument: str) -> np.ndarray:
     """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
     if isinstance(values, (str, os.PathLike)):
-        path, name = split_reference(os.fspath(values))
+        path, name = resolve_reference(os.fspath(values), argument)
         for elements in (flat.elements, zarr_store.elements):
             if (loaded := elements(path, name, argument)) is not None:
                 return loaded
-        if name is None:
-            remedy = "Name the data set after the file, such as file.h5:/ids."
-            raise ArgumentError(argument, repr(values), "an existing file and a data set in it", remedy)
         with opened(path, None) as file:
             from .links import External, find
 

@@ -16,6 +16,7 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError, CqsaError, StorageError
+from .archives import READ_ERRORS
 from .chunk_grid import ChunkGrid
 from .conventions import check_values, library_of
 from .dtypes import SUPPORTED, check_widening, copy_elements
@@ -26,8 +27,6 @@ from .source import no_view
 # Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
 # threads rarely have so many at once.
 LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
-# What libraries raise for damaged data.
-_READ_ERRORS = (OSError, RuntimeError, ValueError)
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
 _NETCDF = threading.RLock()
 if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay locked in the child
@@ -98,7 +97,7 @@ def _storage_errors(label: str, key: object) -> Iterator[None]:
         yield
     except CqsaError:
         raise
-    except _READ_ERRORS as error:
+    except READ_ERRORS as error:
         raise StorageError(f"{label}: its slice {key} cannot be read: {error}") from error
 
 

@@ -51,11 +51,13 @@ class StoredArray:
     unreadable: str | None = None
     """Why the elements cannot be read here: filters that are not installed."""
     linked_from: tuple[str, ...] = ()
-    """Files whose external links led here."""
+    """Files whose external links, or index of shards, led here."""
     dimensions: tuple[str, ...] | None = None
     """Names of the dimensions, if all have one."""
     fortran: bool = False
     """Whether the first axis varies fastest in the file."""
+    compressed_member: str | None = None
+    """The member of a zip archive in which ``offset`` counts, once it is unpacked."""
 
     @property
     def label(self) -> str:

@@ -1,25 +1,31 @@
-"""Zarr arrays in folders, named by path: "store.zarr/q". They are read by the package zarr, an extra.
+"""Zarr arrays in folders and zip archives: "store.zarr/q", "store.zip:q". The package zarr, an extra, reads them.
 
-In records, a Zarr array is its metadata file, so that it can be found again like any other file.
+In records, a Zarr array is its metadata file or its archive, so that it can be found again like any other file.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import posixpath
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
-from ..system.errors import ArgumentError, StorageError
+from ..system.errors import ArgumentError
+from .archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from .dtypes import element_dtype
+from .flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from .layout import Layout, parse_layout
+from .signatures import first_bytes
 from .sliced import SlicedSource, chunks_of, element_type, read_slice
 from .stored_array import WHOLE_FILE, StoredArray
 
-KIND = "zarr"
+KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
+# Memory for the entry of one chunk in the directory of an open archive.
+_ZIP_ENTRY_BYTES = 700
 # Of version 3 and 2 of the format.
 _METADATA = ("zarr.json", ".zarray")
 _GROUP_METADATA = ("zarr.json", ".zgroup")
@@ -54,19 +60,40 @@ def enclosing_store(folder: str) -> str | None:
         folder = parent
 
 
-def elements(path: str, name: str | None, argument: str) -> np.ndarray | None:
-    """Read all elements of an array, of any type; None if ``path`` leads to no Zarr array."""
-    file = metadata_file(path, name or WHOLE_FILE)
-    return None if file is None else read_slice(open_array(file, argument), ..., argument)
+def elements(path: str, name: str, argument: str) -> np.ndarray | None:
+    """Read all elements of an array, of any type; None if ``path`` is no Zarr store."""
+    place = _locate(path, name, argument)
+    return None if place is None else read_slice(open_array(*place, argument), ..., argument)
 
 
-def names(path: str) -> Iterator[str]:
-    """Yield the names of all arrays in the folder ``path``, in order; ``WHOLE_FILE`` if it is itself an array."""
+def names(path: str) -> list[str] | None:
+    """Return the names of all arrays of a store, ``WHOLE_FILE`` if it is itself one; None if ``path`` is no store."""
+    if metadata_file(path) is not None:
+        return [WHOLE_FILE]
+    return list(_names_in_folder(path)) if is_group(path) else sorted(_zipped_arrays(path)) or None
+
+
+def _zipped_arrays(path: str) -> dict[str, str]:
+    """Return the folder of each array in a zip archive by name. Names start at the store, which may be in a folder."""
+    if not (first_bytes(path) or b"").startswith(ZIP_SIGNATURE):
+        return {}
+    with open_archive(path) as archive:
+        nodes = [name for name in archive.namelist() if posixpath.basename(name) in _METADATA + _GROUP_METADATA]
+        root, arrays = posixpath.commonpath([posixpath.dirname(node) for node in nodes] or [""]), {}
+        for node in nodes:
+            with archive.open(node) as file:
+                if node.endswith(_METADATA) and _describes_array(file, archive.getinfo(node).file_size, path):
+                    folder = posixpath.dirname(node)
+                    arrays[folder.removeprefix(root).strip("/") or WHOLE_FILE] = folder
+    return arrays
+
+
+def _names_in_folder(path: str) -> Iterator[str]:
     for folder, inner, _ in os.walk(path):
         if metadata_file(folder) is None:
             inner.sort()
         else:
-            yield WHOLE_FILE if folder == path else os.path.relpath(folder, path)
+            yield os.path.relpath(folder, path)
             inner.clear()  # these hold chunks
 
 
@@ -83,31 +110,53 @@ def part_statuses(path: str) -> Iterator[os.stat_result]:
 
 
 def _is_of_array(file: str) -> bool:
-    try:
-        with open(file, "rb") as opened:
-            found = json.load(opened)
-    except (OSError, ValueError, RecursionError):  # ValueError: not JSON, or a null character in the path
+    if first_bytes(file) is None:
         return False
-    return isinstance(found, dict) and found.get("node_type", "array") == "array"
+    with open(file, "rb") as opened:
+        return _describes_array(opened, os.path.getsize(file), file)
+
+
+def _describes_array(file: IO[bytes], size_bytes: int, path: str) -> bool:
+    """Whether these metadata are those of an array. Raises StorageError if they are past the limits."""
+    if size_bytes > MAX_HEADER_BYTES:
+        raise damaged(path, f"Zarr metadata have at most {MAX_HEADER_BYTES} bytes")
+    try:
+        metadata = json.load(file)
+    except (OSError, ValueError, RecursionError):
+        return False
+    if not isinstance(metadata, dict):
+        return False
+    if isinstance(shape := metadata.get("shape"), list) and len(shape) > MAX_AXES:
+        raise damaged(path, f"its array has more than {MAX_AXES} axes")
+    return metadata.get("node_type", "array") == "array"
+
+
+def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
+    """Return the file and the name by which records know an array; None if ``path`` is no store."""
+    if (file := metadata_file(path, name)) is not None:
+        return file, WHOLE_FILE
+    if (present := names(path)) is None:
+        return None
+    if (name := name.strip("/") or WHOLE_FILE) not in present:
+        found = f"{name.strip('/') or 'a group'} in {path} (arrays: {', '.join(present) or 'none'})"
+        raise ArgumentError(argument, found, "an array", f"Name one that is present: {path}:name.")
+    return path, name
 
 
 def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
     """Return the properties of a Zarr array as an input of attention; None if ``path`` is no Zarr store.
 
-    Raises ArgumentError if it has no array ``name``, or one without floats, and StorageError if it cannot be opened.
+    Raises ArgumentError if it has no array ``name``, or one without numbers, and StorageError if it cannot be opened.
     """
-    file = metadata_file(path, name)
-    if file is None and is_group(path):
-        found = f"{name.strip('/') or 'a group'} in {path} (arrays: {', '.join(names(path)) or 'none'})"
-        raise ArgumentError(argument, found, "an array", "Name one that is present: store.zarr/q.")
-    if file is None:
+    if (place := _locate(path, name, argument)) is None:
         return None
-    array = open_array(file, argument)
+    file, name = place
+    array, kind = open_array(file, name, argument), KIND if os.path.basename(file) in _METADATA else ZIPPED_KIND
     status = os.stat(file)
     return StoredArray(
-        path=os.path.abspath(file), name=WHOLE_FILE, shape=tuple(array.shape),
+        path=os.path.abspath(file), name=name, shape=tuple(array.shape),
         layout=parse_layout(layout or array.attrs.get("layout"), array.ndim, argument),
-        dtype=element_dtype(element_type(array, argument), argument), kind=KIND, chunks=chunks_of(array), filters=(),
+        dtype=element_dtype(element_type(array, argument), argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array),
     )  # fmt: skip
@@ -122,19 +171,30 @@ def dimensions(array: Any) -> tuple[str, ...] | None:
 
 def source(found: StoredArray) -> SlicedSource:
     """Return a token source for the array ``found``, which ``stored`` has described."""
-    return SlicedSource(open_array(found.path, found.label), found.dtype, found.layout, found.label, found.identity)
+    array = open_array(found.path, found.name, found.label)
+    sliced = SlicedSource(array, found.dtype, found.layout, found.label, found.identity)
+    if found.kind == ZIPPED_KIND:
+        with open_archive(found.path) as archive:
+            sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
+    return sliced
 
 
-def open_array(file: str, argument: str) -> Any:
-    """Open the array whose metadata are in ``file``."""
-    folder = os.path.dirname(file)
+def open_array(file: str, name: str, argument: str) -> Any:
+    """Open the array whose metadata are in ``file``, or the array ``name`` if that is an archive."""
+    zipped = os.path.basename(file) not in _METADATA
+    store = file if zipped else os.path.dirname(file)
     try:
         import zarr
     except ImportError as error:
         remedy = "Install it: pip install zarr."
-        raise ArgumentError(argument, f"{folder}, a Zarr array", "the package zarr", remedy) from error
+        raise ArgumentError(argument, f"{store}, a Zarr array", "the package zarr", remedy) from error
     try:
-        found = zarr.open_array(folder, mode="r")
-    except (OSError, ValueError, TypeError, KeyError) as error:
-        raise StorageError(f"{folder} is damaged: {error}. Copy or write it again.") from error
-    return found
+        if zipped:
+            array = zarr.open_array(zarr.storage.ZipStore(store, mode="r"), path=_zipped_arrays(store)[name], mode="r")
+        else:
+            array = zarr.open_array(store, mode="r")
+    except (*READ_ERRORS, TypeError, KeyError, ArithmeticError) as error:
+        raise damaged(store, error) from error
+    if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
+        raise damaged(store, "its chunks have an axis of length 0")
+    return array

@@ -257,7 +257,7 @@ def test_masks_that_do_not_fit_are_refused(make, says, folder):
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (lambda: cqsa.alibi("steep"), "slopes: found 'steep'; expected an existing file and a data set in it"),
+        (lambda: cqsa.alibi("steep"), "slopes: found 'steep', which does not exist; expected an existing file"),
         (lambda: cqsa.alibi(None), "slopes: found builtins.NoneType"),
         (lambda: cqsa.alibi([]), r"slopes: found an array of shape \(0,\)"),
         (lambda: cqsa.alibi([[1.0, 2.0]]), r"slopes: found an array of shape \(1, 2\)"),

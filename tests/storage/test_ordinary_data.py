@@ -147,4 +147,5 @@ def _excess_bytes(references):
 
 def test_nothing_is_converted_whole():
     zeros = np.zeros((1 << 18, 8), ">f8", order="F")
-    assert max(in_fresh_process(_excess_bytes, [in_npy("x", zeros)])) < 1 << 20
+    np.savez_compressed("x", x=zeros)
+    assert max(in_fresh_process(_excess_bytes, [in_npy("x", zeros), "x.npz:x"])) < 1 << 20

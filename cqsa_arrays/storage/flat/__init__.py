@@ -1,39 +1,54 @@
-"""Arrays that lie in a file without HDF5: .npy and safetensors files, and raw elements that a name describes.
+"""Arrays that lie in a file without HDF5: .npy, .npz and safetensors files, and raw elements that a name describes.
 
 They are read by position, like contiguous data sets. Another format of this kind is one more module like ``npy``.
 """
 
 from __future__ import annotations
 
-import math
 import os
-import stat
 
 import numpy as np
 
-from ...system.errors import ArgumentError
+from ...system.errors import ArgumentError, StorageError
+from ..archives import open_data
 from ..dtypes import element_dtype
 from ..layout import LSE_LAYOUTS, Layout, parse_layout
+from ..signatures import first_bytes, refuse_other_format
 from ..stored_array import WHOLE_FILE, StoredArray
-from . import npy, raw, safetensors
-from .array import FlatArray, FlatFile
+from . import npy, npz, raw, safetensors
+from .array import FlatArray, FlatFile, missing_array
+from .shards import read_index, shard_of
 
-__all__ = ["FlatArray", "FlatFile", "elements", "flat_array", "flat_file", "only_name", "stored"]
+__all__ = [
+    "FlatArray",
+    "FlatFile",
+    "elements",
+    "flat_array",
+    "flat_file",
+    "only_name",
+    "read_index",
+    "shard_of",
+    "stored",
+    "stored_from",
+]
 
 _HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
-_START_BYTES = 9
-_SHOWN_NAMES = 20
 
 
 def flat_file(path: str) -> FlatFile | None:
-    """Read the header of an .npy or safetensors file. Return None for other files, and for what is not a file.
+    """Read the header of an .npy, .npz or safetensors file. Return None for anything else.
 
     Raises StorageError if the header is damaged, or if an array does not lie within the file.
     """
-    start = _start(path)
-    for form in (npy, safetensors):
+    start = first_bytes(path)
+    for form in (npz, npy, safetensors):
         if start is not None and form.is_format(path, start):
-            return form.read(path)
+            try:
+                return form.read(path)
+            except StorageError:
+                if form is not npz:  # the others are also recognized by their extension
+                    refuse_other_format(path)
+                raise
     return None
 
 
@@ -51,7 +66,7 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
     found = flat_file(path)
     if found is None:
         described = raw.described(name)
-        if described is None or (_start(path) or _HDF5_SIGNATURE).startswith(_HDF5_SIGNATURE):
+        if described is None or (first_bytes(path) or _HDF5_SIGNATURE).startswith(_HDF5_SIGNATURE):
             return None
         return raw.KIND, raw.checked(described, path, argument)
     name = name if name == WHOLE_FILE else name.removeprefix("/")
@@ -60,10 +75,7 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
     if WHOLE_FILE in found.arrays:
         remedy = f"Name the file alone, as q, k or v: {path}."
         raise ArgumentError(argument, f"{name} in {path}", "no name, because the file holds a single array", remedy)
-    present = ", ".join(sorted(found.arrays)[:_SHOWN_NAMES]) + (", ..." if len(found.arrays) > _SHOWN_NAMES else "")
-    remedy = f"Name one that is present: {path}:name."
-    found_name = f"{name}, missing in {path}" if name else f"{path} without the name of an array"
-    raise ArgumentError(argument, f"{found_name} (present: {present or 'none'})", "an array", remedy)
+    raise missing_array(path, name, found.arrays, argument)
 
 
 def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
@@ -73,9 +85,13 @@ def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> 
     fit.
     """
     found = flat_array(path, name, argument)
-    if found is None:
-        return None
-    kind, array = found
+    return None if found is None else stored_from(path, name, *found, argument=argument, layout=layout)
+
+
+def stored_from(
+    path: str, name: str, kind: str, array: FlatArray, *, argument: str, layout: str | Layout | None
+) -> StoredArray:
+    """Like ``stored``, for an ``array`` of a header that is read already."""
     if array.unusable is not None:
         raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it once with NumPy.")
     element_dtype(array.dtype, argument)
@@ -86,7 +102,7 @@ def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> 
         path=os.path.abspath(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
         layout=axes, dtype=array.dtype, kind=kind, chunks=None, filters=(),
         offset=array.offset, not_mapped=None, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        opaque=array.opaque, fortran=array.fortran,
+        opaque=array.opaque, fortran=array.fortran, compressed_member=array.compressed_member,
     )  # fmt: skip
 
 
@@ -97,25 +113,16 @@ def _layout(name: str | Layout | None, rank: int, argument: str) -> Layout:
     return parse_layout(name, rank, argument)
 
 
-def elements(path: str, name: str | None, argument: str) -> np.ndarray | None:
+def elements(path: str, name: str, argument: str) -> np.ndarray | None:
     """Read all elements of an array, of any type; None if the file may be an HDF5 file. Raises as ``flat_array``."""
-    name = only_name(path) if name is None else name
-    found = None if name is None else flat_array(path, name, argument)
+    path = shard_of(path, name, argument)
+    found = flat_array(path, name, argument)
     if found is None:
         return None
     array = found[1]
     if array.unusable is not None:
         raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it with NumPy.")
-    values = np.fromfile(path, array.dtype, math.prod(array.shape), offset=array.offset)
+    with open_data(path, array.compressed_member) as file:
+        file.seek(array.offset)
+        values = np.frombuffer(file.read(array.nbytes), array.dtype)
     return values.reshape(array.shape, order="F" if array.fortran else "C")
-
-
-def _start(path: str) -> bytes | None:
-    """The first bytes of a file; None if ``path`` is not a file that can be read."""
-    try:
-        if not stat.S_ISREG(os.stat(path).st_mode):
-            return None
-        with open(path, "rb") as file:
-            return file.read(_START_BYTES)
-    except (OSError, ValueError):  # ValueError: a null character in the path
-        return None

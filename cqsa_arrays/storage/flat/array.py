@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
 
-from ...system.errors import StorageError
+from ...system.errors import ArgumentError, StorageError
 
 # The name, shape and element type of an array to be written.
 NewArray = tuple[str, tuple[int, ...], np.dtype]
 # Where the elements of new arrays begin: at multiples of this many bytes.
 ALIGNMENT = 4096
+# Limits for what a file says of its arrays: that of NumPy, and that of safetensors, which other JSON metadata share.
+MAX_AXES, MAX_HEADER_BYTES = 64, 100_000_000
+_SHOWN_NAMES = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +35,8 @@ class FlatArray:
     opaque: bool = False
     layout: str | None = None
     fortran: bool = False
+    compressed_member: str | None = None
+    """The member of a zip archive in which ``offset`` counts, once it is unpacked."""
 
     @property
     def nbytes(self) -> int:
@@ -58,6 +63,14 @@ class NewFile:
 def damaged(path: str, reason: object) -> StorageError:
     """The error for a header that cannot be true."""
     return StorageError(f"{path} is damaged: {reason}. Copy or write it again.")
+
+
+def missing_array(path: str, name: str, names: Collection[str], argument: str) -> ArgumentError:
+    """The error for a ``name`` that is empty, or not among the ``names`` of a file."""
+    present = ", ".join(sorted(names)[:_SHOWN_NAMES]) + (", ..." if len(names) > _SHOWN_NAMES else "")
+    remedy = f"Name one that is present: {path}:name."
+    found = f"{name}, missing in {path}" if name else f"{path} without the name of an array"
+    return ArgumentError(argument, f"{found} (present: {present or 'none'})", "an array", remedy)
 
 
 def check_end(array: FlatArray, path: str, size_bytes: int) -> None:

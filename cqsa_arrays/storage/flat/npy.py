@@ -14,14 +14,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import BinaryIO
+from typing import IO, BinaryIO
 
 import numpy as np
 
 from ...system.errors import StorageError
 from ..dtypes import BFLOAT16
 from ..stored_array import WHOLE_FILE
-from .array import ALIGNMENT, FlatArray, FlatFile, NewArray, NewFile, check_end, damaged, read_record
+from .array import ALIGNMENT, MAX_AXES, FlatArray, FlatFile, NewArray, NewFile, check_end, damaged, read_record
 
 KIND = "npy"
 _MAGIC = b"\x93NUMPY"
@@ -46,7 +46,7 @@ def read(path: str) -> FlatFile:
     """Read the header, and the record of an output. Raises StorageError if the header is damaged."""
     size = os.path.getsize(path)
     with open(path, "rb") as file:
-        first = _read_header(file, path)
+        first = read_header(file, path)
         if first.unusable is None:
             check_end(first, path, size)
         following = list(_following(file, first, path, size))
@@ -68,7 +68,7 @@ def _following(file: BinaryIO, first: FlatArray, path: str, size: int) -> Iterat
     with suppress(StorageError):
         while found[-1].unusable is None and found[-1].offset + found[-1].nbytes < size:
             file.seek(found[-1].offset + found[-1].nbytes)
-            found.append(_read_header(file, path))
+            found.append(read_header(file, path))
             check_end(found[-1], path, size)
             if found[-1].dtype == np.uint8 and found[-1].nbytes <= _MOST_RECORD_BYTES:
                 yield from found[1:]
@@ -77,7 +77,7 @@ def _following(file: BinaryIO, first: FlatArray, path: str, size: int) -> Iterat
                 return
 
 
-def _read_header(file: BinaryIO, path: str) -> FlatArray:
+def read_header(file: IO[bytes], path: str) -> FlatArray:
     """Read the header at the position of ``file``. Raises StorageError if it is damaged."""
     start = file.read(len(_MAGIC) + 2)
     length_bytes = _LENGTH_BYTES.get(start[-2]) if len(start) > len(_MAGIC) + 1 else None
@@ -89,6 +89,8 @@ def _read_header(file: BinaryIO, path: str) -> FlatArray:
     lengths = [_LENGTH.fullmatch(one) for one in "".join(facts[2]).strip().removesuffix(",").split(",") if one]
     if len(header) != length or any(len(found) != 1 for found in facts) or None in lengths:
         raise damaged(path, f"its header is {header.strip()!a:.80}")
+    if len(lengths) > MAX_AXES:
+        raise damaged(path, f"its array has more than {MAX_AXES} axes")
     [dtype], [order], _ = facts
     shape = tuple(int(one[1]) for one in lengths if one)
     return _array(dtype, shape, file.tell(), fortran=order == "True")

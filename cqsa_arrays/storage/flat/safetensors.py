@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,14 +12,14 @@ import ml_dtypes
 import numpy as np
 
 from ..dtypes import BFLOAT16
-from .array import ALIGNMENT, FlatArray, FlatFile, NewArray, NewFile, damaged, read_record
+from .array import ALIGNMENT, MAX_AXES, MAX_HEADER_BYTES, FlatArray, FlatFile, NewArray, NewFile, damaged, read_record
 
 KIND = "safetensors"
 _LENGTH_BYTES = 8
 # The name of an output's record in the metadata.
 _RECORD = "cqsa_arrays"
-# The limit of the format itself.
-_MAX_HEADER_BYTES = 100_000_000
+# Found before the header is parsed, which takes many times its size in memory.
+_TOO_MANY_AXES = re.compile(rb'"shape"\s*+:\s*+\[(?:[\s\d]*+,){%d}' % MAX_AXES)
 _DTYPES = {"F16": np.dtype("<f2"), "BF16": BFLOAT16, "F32": np.dtype("<f4"), "F64": np.dtype("<f8")}
 _DTYPES |= {"BOOL": np.dtype(bool), "C64": np.dtype("<c8")}
 _DTYPES |= {"F8_E4M3": np.dtype(ml_dtypes.float8_e4m3fn), "F8_E5M2": np.dtype(ml_dtypes.float8_e5m2)}
@@ -30,7 +31,7 @@ def is_format(path: str, start: bytes) -> bool:
     if path.lower().endswith(".safetensors"):
         return True
     length = int.from_bytes(start[:_LENGTH_BYTES], "little")
-    return start[_LENGTH_BYTES:] == b"{" and 2 <= length <= min(_MAX_HEADER_BYTES, os.path.getsize(path))
+    return start.startswith(b"{", _LENGTH_BYTES) and 2 <= length <= min(MAX_HEADER_BYTES, os.path.getsize(path))
 
 
 def read(path: str) -> FlatFile:
@@ -39,9 +40,11 @@ def read(path: str) -> FlatFile:
     with open(path, "rb") as file:
         length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
         data = _LENGTH_BYTES + length
-        if length > min(_MAX_HEADER_BYTES, size - _LENGTH_BYTES):
-            raise damaged(path, f"its header has {length} bytes, the file {size}")
+        if length > min(MAX_HEADER_BYTES, size - _LENGTH_BYTES):
+            raise damaged(path, f"its header has {length} bytes, the file {size}; the limit is {MAX_HEADER_BYTES}")
         text = file.read(length)
+    if _TOO_MANY_AXES.search(text):
+        raise damaged(path, f"an array has more than {MAX_AXES} axes")
     try:
         header = json.loads(text, object_pairs_hook=_without_repetition)
         if not isinstance(header, dict):
@@ -77,7 +80,8 @@ def _array(name: str, entry: Any, data: int, layout: str | None) -> FlatArray:
 
 
 def _are_sizes(values: Any) -> bool:
-    return isinstance(values, list) and all(type(value) is int and value >= 0 for value in values)
+    is_short_list = isinstance(values, list) and len(values) <= MAX_AXES
+    return is_short_list and all(type(value) is int and 0 <= value < 2**64 for value in values)
 
 
 def _check_places(arrays: dict[str, FlatArray], header: dict[str, Any], data: int, size: int) -> None:

@@ -1,0 +1,83 @@
+"""Members of zip archives, which hold the arrays of .npz files and zipped Zarr stores."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import struct
+import tempfile
+import threading
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import IO
+
+import numpy as np
+
+from ..system.errors import CqsaError, StorageError
+from .rawfile import RawFile
+
+ZIP_SIGNATURE = b"PK\x03\x04"
+# What zipfile, decompressors and array libraries raise for damaged data.
+READ_ERRORS = (OSError, RuntimeError, ValueError, EOFError, zipfile.BadZipFile, zlib.error, struct.error)
+# A member's local header ends with the lengths of its name and its extra field. These follow, then the data.
+_LOCAL_HEADER = struct.Struct("<26xHH")
+
+
+@contextmanager
+def open_archive(path: str) -> Iterator[zipfile.ZipFile]:
+    """Open the archive at ``path``. Errors of zipfile are raised as StorageError."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            yield archive
+    except CqsaError:
+        raise
+    except READ_ERRORS as error:
+        raise StorageError(f"{path} is a zip archive that cannot be read: {error}. Copy or write it again.") from error
+
+
+def data_offset(path: str, member: zipfile.ZipInfo) -> int:
+    """Return the position of the data of ``member`` in its archive."""
+    with open(path, "rb") as file:
+        file.seek(member.header_offset)
+        return member.header_offset + _LOCAL_HEADER.size + sum(_LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size)))
+
+
+def _unpack(path: str, member: str, target: IO[bytes]) -> None:
+    with open_archive(path) as archive, archive.open(member) as packed:
+        size_bytes, folder = archive.getinfo(member).file_size, tempfile.gettempdir()
+        if size_bytes > shutil.disk_usage(folder).free:
+            raise StorageError(
+                f"{path}: {folder} has no room to unpack {member}, {size_bytes} bytes. Set TMPDIR to a folder that has."
+            )
+        shutil.copyfileobj(packed, target)
+        target.flush()
+
+
+@contextmanager
+def open_data(path: str, member: str | None) -> Iterator[IO[bytes]]:
+    """Open the file at ``path``, or a temporary file with its unpacked ``member``."""
+    with open(path, "rb") if member is None else tempfile.TemporaryFile() as file:
+        if member is not None:
+            _unpack(path, member, file)
+        yield file
+
+
+class UnpackedFile(RawFile):
+    """A compressed ``member``, unpacked to a nameless temporary file by the first read: deflate cannot seek."""
+
+    def __init__(self, path: str, member: str, label: str) -> None:
+        with tempfile.TemporaryFile() as file:
+            self._attach(os.dup(file.fileno()), label)
+        self._path, self._member = path, member
+        self._unpacked, self._unpacking = False, threading.Lock()
+
+    def read_into(self, array: np.ndarray, position: int) -> None:
+        with self._unpacking:
+            if not self._unpacked:
+                with open(self.descriptor, "wb", closefd=False) as file:
+                    file.seek(0)  # an earlier attempt may have failed half-way
+                    _unpack(self._path, self._member, file)
+                self._unpacked = True
+        super().read_into(array, position)

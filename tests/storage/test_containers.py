@@ -1,0 +1,185 @@
+"""Archives and shards, other names for q, k and v, formats that are only named, and limits of headers."""
+
+import gzip
+import json
+import os
+import pickle
+import shutil
+import tracemalloc
+import zipfile
+from pathlib import Path
+from unittest import mock
+
+import h5py
+import numpy as np
+import pytest
+import safetensors.numpy
+import scipy.io
+import scipy.sparse
+import zarr
+from support.cases.dense import assert_close, assert_job, dense
+from support.cases.storage_files import normal
+from support.command_line import run_command
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.storage import describe, flat
+
+Q, K, V = normal((3, 200, 8))
+IDS = np.arange(200) // 90
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def npz(arrays, save=np.savez):
+    save("in.npz", **arrays)
+    return "in.npz"
+
+
+def compressed_npz(arrays):
+    return npz({name: np.asfortranarray(array) for name, array in arrays.items()}, np.savez_compressed)
+
+
+def zarr_folder(arrays, version=3):
+    group = zarr.open_group("in.zarr", mode="w", zarr_format=version)
+    for name, array in arrays.items():
+        group.create_array(name, data=array)
+    return "in.zarr"
+
+
+def zipped_zarr(arrays):
+    return shutil.make_archive("in.zarr", "zip", zarr_folder(arrays))
+
+
+def zipped_with_its_folder(arrays):
+    return shutil.make_archive("in.zarr", "zip", ".", zarr_folder(arrays, 2))
+
+
+def shards(arrays):
+    files = {name: f"in-{i}.safetensors" for i, name in enumerate(arrays)}
+    for name, file in files.items():
+        safetensors.numpy.save_file({name: arrays[name]}, file)
+    Path("in.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
+    return "in.safetensors.index.json"
+
+
+def hdf5(arrays):
+    with h5py.File("in.h5", "w") as file:
+        file.update(arrays)
+    return "in.h5"
+
+
+@pytest.mark.parametrize("write", [npz, compressed_npz, zipped_zarr, zipped_with_its_folder, shards])
+def test_containers_hold_every_argument(write):
+    arrays = {"bias": Q[:, 0].copy(), "ids": IDS, "k": K, "q": Q, "v": V}
+    path = write(arrays)
+    assert [one.name for one in describe(path).datasets] == list(arrays)
+    assert np.array_equal(cqsa.open(path).k[5:9], K[5:9])
+    inputs = [f"{path}:{name}" for name in "qkv"]
+    expected = dense(Q, K, V, IDS[:, None] == IDS, Q[:, 0])
+    assert_job(expected, *inputs, bias=f"{path}:bias", mask=cqsa.segments(f"{path}:ids"))
+    with pytest.raises(cqsa.ArgumentError, match="bias, ids, k, q, v"):
+        cqsa.attention(path, K, V)
+    write(arrays | {"v": -V})
+    with pytest.raises(cqsa.StorageError, match="has changed"):
+        cqsa.verify("out.h5")
+    assert_close(cqsa.attention(write({"only": Q}), K, V), dense(Q, K, V))
+
+
+@pytest.mark.parametrize(
+    ("write", "names"), [(hdf5, "Q K V"), (shards, "query key value"), (zarr_folder, "queries keys values")]
+)
+def test_other_spellings(write, names, capsys):
+    path = write(dict(zip(names.split(), (Q, K, V), strict=True)))
+    assert list(cqsa.open(path)) == ["q", "k", "v"]
+    assert run_command(capsys, "attend", path, "-o", "out.npy").code == 0
+    assert_close(np.load("out.npy"), dense(Q, K, V))
+
+
+@pytest.mark.parametrize("names", ["q k V", "q Q K V", "Q K V query key value"])
+def test_mixed_spellings_are_not_guessed(names):
+    with pytest.raises(cqsa.ArgumentError, match=r"is missing .*present: .*/V"):
+        cqsa.open(hdf5(dict.fromkeys(names.split(), Q)))["v"]
+
+
+@pytest.mark.parametrize("write", [compressed_npz, zipped_zarr])
+def test_damaged_archives(write):
+    path = Path(write({"q": Q}))
+    data, middle = path.read_bytes(), path.stat().st_size * 3 // 4
+    for damaged in (data[:middle], data[:middle] + bytes(8) + data[middle + 8 :]):
+        path.write_bytes(damaged)
+        with pytest.raises(cqsa.StorageError, match="cannot be read"):
+            cqsa.attention(f"{path}:q", K, V)
+
+
+def test_only_a_read_needs_room_to_unpack():
+    path = compressed_npz({"q": Q})
+    with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=0)):
+        assert "unpacked to a temporary file" in str(cqsa.plan(path, K, V))
+        with pytest.raises(cqsa.StorageError, match="Set TMPDIR"):
+            cqsa.attention(path, K, V)
+
+
+def _zip(path, member):
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr(member, "")
+
+
+def _index(shard):
+    return lambda path: path.write_text(json.dumps({"weight_map": {"q": shard}}))
+
+
+UNREADABLE = {
+    "x.safetensors": (lambda path: path.write_text("version https://git-lfs.github.com/spec/v1\n"), "git lfs pull"),
+    "x.nc": (lambda path: scipy.io.netcdf_file(path, "w").close(), "classic netCDF"),
+    "x.mat": (lambda path: scipy.io.savemat(path, {"q": Q}), "loadmat"),
+    "x.npz": (lambda path: scipy.sparse.save_npz(path, scipy.sparse.csr_array(Q)), "load_npz"),
+    "x.npy": (lambda path: path.write_bytes(pickle.dumps(Q)), "a pickle"),
+    "x.h5.gz": (lambda path: path.write_bytes(gzip.compress(b"")), "gzip"),
+    "x.csv": (lambda path: np.savetxt(path, Q), "read_csv"),
+    "x.pt": (lambda path: _zip(path, "x/data.pkl"), "torch.load"),
+    "x.zip": (lambda path: _zip(path, "x.h5"), "Unpack it"),
+    "lost.index.json": (_index("lost.safetensors"), "the shard with q, is missing"),
+    "outside.index.json": (_index("../x.safetensors"), "not a file in its folder"),
+}
+
+
+@pytest.mark.parametrize("name", UNREADABLE)
+def test_what_cannot_be_read_is_named(name):
+    write, says = UNREADABLE[name]
+    write(Path(name))
+    for call in (cqsa.open, cqsa.segments, lambda path: cqsa.attention(f"{path}:q", K, V)):
+        with pytest.raises(cqsa.StorageError, match=says):
+            call(name)
+
+
+def test_headers_past_the_limits_are_refused_in_little_memory():
+    header = json.dumps({"q": {"dtype": "F32", "shape": [999] * 300_000, "data_offsets": [0, 0]}}).encode()
+    Path("axes.safetensors").write_bytes(len(header).to_bytes(8, "little") + header)
+    with open("axes.npy", "wb") as file:
+        np.lib.format.write_array_header_1_0(file, {"descr": "<f4", "fortran_order": False, "shape": (999,) * 3000})
+    for name, change in {"axes": {"shape": [1] * 65}, "chunks": {"chunks": [0, 8]}, "long": {}}.items():
+        zarr.create_array(name, shape=Q.shape, dtype="f4", zarr_format=2)
+        metadata = Path(name, ".zarray")
+        metadata.write_text(json.dumps(json.loads(metadata.read_text()) | change))
+    Path("long.index.json").touch()
+    for name in ("long/.zarray", "long.index.json"):
+        os.truncate(name, 10**8 + 1)
+    says = {"axes": "more than 64 axes", "chunks": "is damaged", "long": "at most 100000000 bytes"}
+    tracemalloc.start()
+    try:
+        for name in os.listdir():
+            with pytest.raises(cqsa.StorageError, match=says[name.partition(".")[0]]):
+                cqsa.open(name)
+        assert tracemalloc.get_traced_memory()[1] < 2 * len(header)
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_description_reads_the_header_once():
+    safetensors.numpy.save_file({str(i): Q for i in range(20)}, "x.safetensors")
+    with mock.patch.object(flat.safetensors, "read", wraps=flat.safetensors.read) as read:
+        assert len(describe("x.safetensors").datasets) == 20
+    assert read.call_count == 1
