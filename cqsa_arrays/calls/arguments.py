@@ -45,6 +45,8 @@ MAX_HEAD_DIM = 1024
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5
+# The share of a large budget that threads may use to decode compressed chunks.
+DECODING_SHARE, LARGE_BUDGET_BYTES = 1 / 32, 1 << 30
 
 
 def open_source(array: object, argument: str, layout: str | None, options: Options) -> TokenSource:
@@ -249,6 +251,18 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     share = "half" if uses == 1 else f"1/{2 * uses}"
     origin = f"{share} of {gpus[0].name}'s {format_bytes(total_bytes)}"
     return Budget(int(total_bytes * DEFAULT_SHARE) // uses, origin, scratch, host_bytes, len(gpus))
+
+
+def share_threads(inputs: Inputs, memory: int | str | None, options: Options, *, begun: bool) -> None:
+    """Let compressed inputs of a job on the CPU decode on its threads. A GPU has reader threads of its own.
+
+    Only a new job with a large budget spends extra memory on this: a job that was ``begun`` has assigned all of it.
+    """
+    for source in map(unconverted, inputs.named.values()):
+        if hasattr(source, "use_threads"):
+            budget_bytes = 0 if begun else resolve_budget(memory, options, None, ()).memory_bytes
+            allowed_bytes = int(budget_bytes * DECODING_SHARE) if budget_bytes >= LARGE_BUDGET_BYTES else 0
+            source.use_threads(machine(options, None).threads, allowed_bytes)
 
 
 def _host_memory() -> tuple[int, str]:

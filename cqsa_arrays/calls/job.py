@@ -147,6 +147,8 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
         result = _locate(result, gpu, _stays_on_device(request))
         if request.options.lanes > 1:
             result = arguments.result_of_lanes(result)
+        if gpu is None:
+            arguments.share_threads(inputs, request.memory, request.options, begun=_is_begun(request))
         problem = arguments.build_problem(inputs, result, attention, gpu)
         if not as_statistics:  # those of a part of the keys may be empty
             arguments.check_visible(problem)

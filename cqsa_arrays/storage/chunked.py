@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator
+from functools import partial
 
 import h5py
 import numpy as np
@@ -15,8 +16,10 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..system.errors import StorageError
 from ..system.maps import allocate
+from ..system.workers import reusable_workers
 from .chunk_grid import ChunkGrid
 from .chunkmap import ChunkMap, chunk_count, chunk_map
+from .deflate import chunk_inflater
 from .dtypes import check_widening, copy_elements
 from .hdf5 import why_not_opened
 from .layout import Shape4
@@ -30,6 +33,8 @@ from .stored_array import StoredArray
 LIBRARY_BYTES = 1 << 20
 # In chunks: the stored chunk, and the decompressed one while its buffer is copied to one of twice the size.
 FILTER_COPIES = 4
+# Chunks that are handed to the decoding threads together.
+CHUNKS_PER_BATCH = 512
 
 
 class ChunkedSource:
@@ -43,6 +48,7 @@ class ChunkedSource:
         self._grid = ChunkGrid.of(stored.logical_shape, chunk, stored.dtype.itemsize, token_major=stored.token_major)
         self._file = RawFile(stored.path, stored.label) if stored.on_disk else None
         self._map: ChunkMap | None = None
+        self._inflater, self._threads = chunk_inflater(dataset, stored.dtype), 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
         self.layout = stored.layout
@@ -79,18 +85,59 @@ class ChunkedSource:
         """Memory that HDF5 allocates for the chunks touched by one read."""
         return CHUNKS_AT_ONCE * CHUNK_BYTES if self._stored.chunks else 0
 
+    def use_threads(self, threads: int, allowed_bytes: int) -> None:
+        """Decode gzip on at most ``threads`` threads: as many as fit in ``allowed_bytes``, or in what HDF5 needs."""
+        if self._inflater is not None:
+            room_bytes = max(allowed_bytes, self.staging_bytes(self.dtype))
+            self._threads = max(1, min(threads, room_bytes // self._inflater.thread_bytes))
+
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box, and the copies of a chunk that its filters make in buffers that grow by doubling."""
         if not self._stored.chunks:
             return self._grid.box_bytes
-        return self._grid.box_bytes + FILTER_COPIES * math.prod(self._stored.chunks) * self.dtype.itemsize
+        hdf5_bytes = self._grid.box_bytes + FILTER_COPIES * math.prod(self._stored.chunks) * self.dtype.itemsize
+        if self._inflater is None or self._threads == 1:
+            return hdf5_bytes
+        return max(hdf5_bytes, self._threads * self._inflater.thread_bytes)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._stored.label)
+        if self._inflater is not None and self._inflate((batch, heads, tokens), out):
+            return
         most = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
         stage = allocate(most // self.dtype.itemsize, self.dtype)
         for box, target in self._grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._read_box(*box, stage))
+
+    def _inflate(self, block: tuple[Range, Range, Range], out: np.ndarray) -> bool:
+        """Decode the chunks of ``block`` into ``out``. Return False if one needs HDF5: to fill it, or for its error."""
+        failed: list[tuple[int, ...]] = []
+        indices = self._chunk_indices(*block)
+        copy_chunk = partial(self._copy_chunk, block, self.layout.physical(out), failed)
+        while not failed and (chunks := list(itertools.islice(indices, CHUNKS_PER_BATCH))):
+            if self._threads == 1:
+                for index in chunks:
+                    copy_chunk(index)
+            else:
+                with reusable_workers(self._threads, "inflate") as workers:
+                    workers.run(chunks, copy_chunk)
+        self.bytes_read += 0 if failed else out.size * self.dtype.itemsize
+        return not failed
+
+    def _copy_chunk(
+        self, block: tuple[Range, Range, Range], out: np.ndarray, failed: list[tuple[int, ...]], index: tuple[int, ...]
+    ) -> None:
+        assert self._inflater is not None
+        sizes = self.layout.order(self._grid.chunk)
+        start = tuple(i * size for i, size in zip(index, sizes, strict=True))
+        in_chunk, in_block = [], []
+        wanted = self.layout.order((*block, Range(0, self.shape[3])))
+        for axis, first, size in zip(wanted, start, sizes, strict=True):
+            low, high = max(axis.start, first), min(axis.stop, first + size)
+            in_chunk.append(slice(low - first, high - first))
+            in_block.append(slice(low - axis.start, high - axis.start))
+        if failed or not self._inflater.copy(start, tuple(in_chunk), out[tuple(in_block)]):
+            failed.append(index)
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""

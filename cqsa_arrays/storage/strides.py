@@ -10,9 +10,13 @@ from .dtypes import SLICE_BYTES
 
 
 def compact_slices(
-    shape: Sequence[int], strides: Sequence[int], itemsize: int, max_gap_bytes: int = SLICE_BYTES
+    shape: Sequence[int],
+    strides: Sequence[int],
+    itemsize: int,
+    max_gap_bytes: int = SLICE_BYTES,
+    max_bytes: int = SLICE_BYTES,
 ) -> Iterator[tuple[slice, ...]]:
-    """Yield slices that each span at most SLICE_BYTES, without gaps over ``max_gap_bytes``, in the order of storage.
+    """Yield slices that span at most ``max_bytes``, without gaps over ``max_gap_bytes``, in the order of storage.
 
     >>> list(compact_slices((100, 2), (4, 4_000_000), 4))
     [(slice(0, 100, None), slice(0, 1, None)), (slice(0, 100, None), slice(1, 2, None))]
@@ -22,7 +26,7 @@ def compact_slices(
     for axis in reversed(axes):
         stride = abs(strides[axis])
         if stride - span_bytes <= max_gap_bytes:
-            steps[axis] = max(1, min(shape[axis], 1 + (SLICE_BYTES - span_bytes) // max(1, stride)))
+            steps[axis] = max(1, min(shape[axis], 1 + (max_bytes - span_bytes) // max(1, stride)))
             span_bytes += (steps[axis] - 1) * stride
     for parts in itertools.product(*(Range(0, shape[axis]).split(steps[axis]) for axis in axes)):
         yield tuple(parts[axes.index(axis)].slice for axis in range(len(shape)))
