@@ -21,7 +21,7 @@ from ..scoring.masks import Causal, Full
 from ..scoring.score import Distance, DotProduct
 from ..scoring.scores import Score
 from ..scoring.visible import Condition, Tokens
-from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats, converted, is_on_gpu
+from ..storage import ComputedPairs, HostSource, Layout, TokenSource, as_floats, converted, is_on_gpu, read_whole
 from ..system.errors import ArgumentError
 from .arguments import EXPECTED_MASK, compute_dtype, open_source, shown
 from .options import Options
@@ -223,6 +223,7 @@ def open_pairs(inputs: Inputs, mask: Any, bias: Any, options: Options) -> TokenS
     if isinstance(array, ComputedPairs):
         return array
     if isinstance(array, np.ndarray) and array.shape[-1:] == (1,):
+        array = read_whole(array, name)  # broadcasting would drop a mask
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
     source = open_source(array, name, None, options)
     _check_fits(source, name, inputs)

@@ -8,6 +8,7 @@ import secrets
 import shutil
 import threading
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ from distributed import Client, Future
 from ..calls.cluster import LOOK_S, Look, Run
 from ..calls.job import Request
 from ..durable import JobFolder
-from ..storage import DiskArray, check_target
+from ..storage import DiskArray, check_target, read_whole
 
 
 def run_on_dask(client: Client, retries: int, resources: Mapping[str, float]) -> Run:
@@ -92,7 +93,9 @@ class LazyInputs:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         unfinished = f"{path}.{secrets.token_hex(4)}"
         try:
-            written = array.rechunk(array.chunksize).to_zarr(unfinished, compute=False)  # Zarr needs equal blocks
+            plain = np.empty((0,) * array.ndim, array.dtype)
+            values = array.map_blocks(partial(read_whole, argument="array"), meta=plain)  # Zarr would drop a mask
+            written = values.rechunk(array.chunksize).to_zarr(unfinished, compute=False)  # Zarr needs equal blocks
             self._client.compute(written).result()
             if os.path.exists(path) and self._are_equal(path, unfinished):
                 return  # the output may be there already, and name that copy
@@ -120,4 +123,4 @@ def lazy_result(found: DiskArray, query: Any) -> Any:
     """Return the output as a Dask array with the blocks of ``query``, read when they are needed."""
     from dask import array
 
-    return array.from_array(found, chunks=(*query.chunks[:-1], found.shape[-1]))
+    return array.from_array(found, chunks=(*query.chunks[: found.ndim - 1], found.shape[-1]))

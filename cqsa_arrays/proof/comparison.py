@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu
+from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
 from ..system.errors import ArgumentError
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .reference import ReferenceRows
@@ -168,7 +168,8 @@ class _Block:
 
         Raises ArgumentError, naming ``argument``, if elements are masked, as those of netCDF4 variables may be.
         """
-        block = array[(*self.leading, self.part.slice)]
+        key = (*self.leading, self.part.slice)
+        block = masked_slice(array, key, argument) if is_sliced(array) else array[key]
         if np.ma.is_masked(block):
             remedy = "Compare only elements that are not masked, or fill the others."
             raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)

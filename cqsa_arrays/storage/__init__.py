@@ -25,6 +25,7 @@ from .partfile import JOB_SUFFIX, PART_SUFFIX, PartFile, check_name, check_targe
 from .rawfile import RawFile
 from .reserve import reserve
 from .rows import Rows
+from .sliced import is_sliced, masked_slice
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, NewDataset, place_of
 from .synthetic import InputSpec, make_inputs
@@ -80,8 +81,10 @@ __all__ = [
     "file_dimensions",
     "full_hash",
     "is_on_gpu",
+    "is_sliced",
     "like",
     "make_inputs",
+    "masked_slice",
     "match_arrays",
     "never_stop",
     "open_file",

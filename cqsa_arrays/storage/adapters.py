@@ -117,6 +117,8 @@ def _host_array(array: object, argument: str) -> np.ndarray:
         return found
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
+    if isinstance(array, Mapping):  # an open file, an archive or an xarray.Dataset
+        raise ArgumentError(argument, type_name(array), EXPECTED, f"Pass one of its arrays: {argument}[name].")
     raise ArgumentError(argument, type_name(array), EXPECTED, f"Convert it with np.asarray({argument}).")
 
 

@@ -26,7 +26,8 @@ class ConvertedSource:
         self.token_major, self.identity = original.token_major, original.identity
         self.held_bytes, self.touched_bytes = original.held_bytes, original.touched_bytes
         order = "" if original.dtype.isnative else "byte-swapped "
-        self.description = f"{original.description}, {order}{original.dtype.name} read as {dtype.name}"
+        how = original.description.replace("used in place", "copied block by block")
+        self.description = f"{how}, {order}{original.dtype.name} read as {dtype.name}"
         self._grid = ChunkGrid.of(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
 
     @property

@@ -76,6 +76,10 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
         _match_names(axes)
     for name in named:
         matched[name] = MatchedArray(arrays[name], Layout(axes[name].letters), _match_labels(axes, name))
+    reordered = matched["k"].positions.keys() & set("bh") if "k" in named and arrays["v"] is not None else ()
+    if any(not axes["k"].labels_of(letter).equals(axes["v"].labels_of(letter)) for letter in reordered):
+        found = "heads or batch entries without the labels of k, which are in another order than those of q"
+        raise ArgumentError("v", found, "labels that say which order it has", "Give it the coordinates of k.")
     return matched
 
 

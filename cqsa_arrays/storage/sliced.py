@@ -60,6 +60,17 @@ def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
     Raises ArgumentError for other masked elements, and if attributes give the elements another meaning.
     """
+    block = masked_slice(array, key, argument)
+    if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
+        if block.dtype.name not in SUPPORTED:
+            remedy = "Say what they stand for: np.ma.filled(array[...], value)."
+            raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
+        block = np.where(block.mask, block.dtype.type(np.nan), block.data)
+    return np.asarray(block)
+
+
+def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    """Like ``read_slice``, but masked elements stay masked."""
     block = _sliceable(array, argument)[key]
     if library_of(block) == "xarray":
         block = block.data
@@ -67,13 +78,8 @@ def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
         block = block.compute()
     if hasattr(block, "todense"):
         block = block.todense()
-    if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
-        if block.dtype.name not in SUPPORTED:
-            remedy = "Say what they stand for: np.ma.filled(array[...], value)."
-            raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
-        block = np.where(block.mask, block.dtype.type(np.nan), block.data)
-    block = np.asarray(block)
-    check_values(array, block, "an array", argument)
+    block = block if isinstance(block, np.ma.MaskedArray) else np.asarray(block)
+    check_values(array, np.asarray(block), "an array", argument)
     return block
 
 

@@ -147,3 +147,10 @@ def test_the_script_of_the_guide(here) -> None:
     assert done.returncode == 0, done.stderr
     assert "out.h5:/out" in done.stdout
     assert cqsa.compare(cqsa.open("out.h5:/out")[...], expected(8)).passed  # with another budget
+
+
+def test_a_lazy_vector_keeps_its_mask(here, client) -> None:
+    lazy = pytest.importorskip("dask.array")
+    x = lazy.arange(4, dtype="f4")
+    out = attend(client, 0 * x, x, lazy.ma.masked_equal(x, 3), causal=True, out="out.h5", lanes=1, memory="1GiB")
+    np.testing.assert_allclose(out.compute(), [[0], [0.5], [1], [np.nan]])

@@ -76,6 +76,7 @@ REFUSED = [
     pytest.param(np.float32(1.5), "numpy.float32", id="numpy-scalar"),
     pytest.param(np.array(1.5), "0 dimensions", id="zero-dimensional"),
     pytest.param("qkv.h5:/q", "builtins.str", id="text"),
+    pytest.param({"k": np.zeros(3)}, "one of its arrays", id="mapping"),
     pytest.param(None, "NoneType", id="none"),
     pytest.param(np.zeros((5, 8), "u2"), r"dtype uint16.*view\(ml_dtypes.bfloat16\)", id="bfloat16-bits"),
     pytest.param(np.zeros((5, 8), "?"), "dtype bool", id="booleans"),

@@ -111,3 +111,8 @@ def test_unrelated_and_shifted_labels_pair_by_position(caplog):
 def test_what_cannot_be_matched_is_named(k, v, says):
     with pytest.raises(cqsa.ArgumentError, match=says):
         cqsa.attention(FRAME, k, v)
+
+
+def test_values_without_labels_cannot_follow_reordered_keys():
+    with pytest.raises(cqsa.ArgumentError, match="v: found heads or batch entries without the labels of k"):
+        cqsa.attention(ARRAYS["q"], ARRAYS["k"][SHUFFLED], ARRAYS["v"][SHUFFLED].values)

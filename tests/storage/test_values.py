@@ -110,3 +110,12 @@ def test_an_edited_zarr_chunk_is_noticed(finished):
     array[min(set(range(3000)) - sampled)] = 1000
     with pytest.raises(cqsa.CqsaError, match="exists" if finished else "different: full"):
         cqsa.attention(*inputs, out="out.h5", options=durable)
+
+
+def test_broadcasting_and_comparing_keep_the_meaning():
+    bias = np.ma.masked_equal(IDS[:, None] * 1.0, 1)
+    assert_close(cqsa.attention(Q, K, V, bias=bias), dense(Q, K, V, bias=bias.filled(np.nan)))
+    with pytest.raises(cqsa.ArgumentError, match="masked elements"):
+        cqsa.compare(lazy(bias), bias.data)
+    with pytest.raises(cqsa.ArgumentError, match="scale_factor"):
+        cqsa.compare(zarr.create_array({}, data=Q, attributes={"scale_factor": 2}), Q)
