@@ -45,14 +45,15 @@ def attention(
     Parameters
     ----------
     q : array_like, shape (batch, heads, Nq, D)
-        Queries: float16, bfloat16, float32 or float64. A NumPy, CuPy or h5py array, a memory map, an array of
-        `cqsa_arrays.open`, an array of any library with DLPack (PyTorch, JAX), or a data set as "file.h5:/q". Arrays in
-        memory may have several batch axes.
+        Queries: floats or integers. An array of NumPy, CuPy, h5py, xarray or any library with DLPack or slices, a
+        DataFrame, a list, or an array in a file, such as "file.h5:/q". Arrays in memory may have several batch axes.
+        The types of ``q``, ``k`` and ``v`` are promoted as in NumPy; integers alone give float64. A vector (N,) stands
+        for (N, 1). Named dimensions and labels are matched by name.
     k : array_like, shape (batch, key_heads, Nk, D)
-        Keys, of the dtype of ``q``. ``heads`` must be a multiple of ``key_heads``: query head h uses key head
+        Keys. ``heads`` must be a multiple of ``key_heads``: query head h uses key head
         ``h // (heads // key_heads)``.
     v : array_like, shape (batch, key_heads, Nk, Dv)
-        Values, of the dtype of ``q``. Of a single head they may also have the shape (Nk,), which stands for (Nk, 1).
+        Values.
     causal : bool, default False
         Whether query i sees only the keys ``j <= i``.
     mask : Mask or array of bool, optional
@@ -69,7 +70,7 @@ def attention(
         ``abs``, and NumPy's minimum, maximum, where, exp, log, sqrt and tanh.
     bias : DistanceBias or array_like, optional
         What is added to the scores after scaling: `alibi`, `relative_bias`, or an array that broadcasts to (batch,
-        heads, Nq, Nk): float32 or narrower, or float64 if ``q`` is. It may be in a file, like ``q``.
+        heads, Nq, Nk), which is rounded to the precision of the scores. It may be in a file, like ``q``.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
         Order of the axes of ``q``, ``k`` and ``v``: b = batch, h = heads, n = tokens, d = head dimension. By default it
         is the attribute ``layout`` of a data set, or else "bhnd", "hnd" or "nd" by the number of dimensions.
@@ -82,7 +83,7 @@ def attention(
         "cuda:1"], or "cuda:0,cuda:1", names several that share the work. "auto" is the GPU that holds the arrays, or
         else the first GPU that can be used, or else the CPU.
     dtype : dtype_like, optional
-        Element type of the result. The default is that of ``q``.
+        Element type of the result. The default is the common type of the inputs.
     out : array or path, optional
         A NumPy or CuPy array to fill, or the path of a new HDF5 file. The file gets the result as /out and the natural
         log-sum-exp of the scores as /lse.
@@ -184,7 +185,7 @@ def plan(
         "auto", "cpu", "cuda" or "cuda:1", or a GPU model that this machine lacks, such as "cuda:h200". On a machine
         without a GPU, "cuda" plans for an H100.
     dtype : dtype_like, optional
-        Element type of the result. The default is that of ``q``.
+        Element type of the result. The default is the common type of the inputs.
     out : array or path, optional
         Where `attention` would write the result. Nothing is written.
     options : Options, optional

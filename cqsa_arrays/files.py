@@ -19,7 +19,7 @@ def open(
     dtype: Any = None,
     offset: int | None = None,
 ) -> Any:
-    """Open the arrays of an HDF5 or safetensors file by name: ``.q``, ``.k``, ``.v`` and any other array.
+    """Open the arrays of an HDF5, Zarr, .npz or safetensors file by name: ``.q``, ``.k``, ``.v`` and any other array.
 
     A file that holds a single array is that array: an .npy file, or a raw file, for which ``shape`` and ``dtype`` must
     be given. No data is read until an array is sliced or computed from, and no file stays open. Contiguous arrays are

@@ -74,7 +74,7 @@ def add_inputs(parser: Parser) -> None:
     )  # fmt: skip
     add(
         "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
-        help=f"element type of the output: {listed(FLOATS)} (default: that of q)",
+        help=f"element type of the output: {listed(FLOATS)} (default: that of the inputs)",
     )  # fmt: skip
 
 
