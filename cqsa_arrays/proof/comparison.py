@@ -170,6 +170,8 @@ class _Block:
         """
         key = (*self.leading, self.part.slice)
         block = masked_slice(array, key, argument) if is_sliced(array) else array[key]
+        if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
+            block = block.get()
         if np.ma.is_masked(block):
             remedy = "Compare only elements that are not masked, or fill the others."
             raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)

@@ -14,7 +14,7 @@ from hashlib import sha256
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.gpu_scope import to_host
+from ..system.gpu_scope import scope_of
 from ..system.maps import allocate
 from .device import DeviceSource
 from .dtypes import block_rows
@@ -151,7 +151,8 @@ def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) ->
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
     if isinstance(source, DeviceSource):
         # View them as unsigned integers: CuPy cannot copy every element type.
-        block = to_host(source.view(batch, heads, tokens).view(f"u{source.dtype.itemsize}"))
+        with scope_of(elements := source.view(batch, heads, tokens)):
+            block = elements.view(f"u{source.dtype.itemsize}").get(order="C")
     else:
         block = allocate((len(batch), len(heads), len(tokens), source.shape[3]), source.dtype)
         source.read(batch, heads, tokens, block)
