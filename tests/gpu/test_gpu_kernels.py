@@ -9,8 +9,10 @@ import numpy as np
 import pytest
 from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, sized
 from support.cases.kernel_launches import (
+    BATCH,
     EVERYTHING,
     FAMILIES,
+    HEADS,
     SPAN,
     Case,
     Guarded,
@@ -235,7 +237,7 @@ def test_more_pieces_than_one_launch_takes(family):
         queries, 0, blocks, state, attention=Attention(Causal(50), DotProduct(one.scale)), done=told.append
     )
     kernel.synchronize()
-    assert len(told) == 6
+    assert len(told) == BATCH * HEADS
     out, lse = host(state.output()), host(state.lse())
     close(family, one, np.zeros_like(one.rows), one.rows + 51, out, lse)
 
@@ -265,8 +267,8 @@ def test_any_strides_and_any_borders(family, gap, order, dim):
     low, high = intervals(one, "random", 5)
     out, lse = launch(family, one, low=low, high=high, view=inside(gap, order))
     close(family, one, low, high, out, lse)
-    # The same arithmetic, however elements are fetched; one kernel leaves what is not whole words to another.
-    if dim == 64 and ("hopper" not in family or gap % 8 == 0):
+    # The same arithmetic, however elements are fetched; some kernels leave what is not whole words to another.
+    if dim == 64 and (not kernel_of(family, dim, dim).variant.needs_alignment or gap % 8 == 0):
         assert np.array_equal(out, launch(family, one, low=low, high=high)[0])
 
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from cqsa_arrays.kernels.cuda.few import few_variant
 from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, simple_variant
-from support.ptx.emulated_gpu import compiled_text
+from support.ptx.compiled_kernels import compiled_text
 from support.ptx.ptx_machine import Machine
 
 AMPERE, HOPPER = (8, 0), (9, 0)
