@@ -169,7 +169,7 @@ class _Block:
         Raises ArgumentError, naming ``argument``, if elements are masked, as those of netCDF4 variables may be.
         """
         key = (*self.leading, self.part.slice)
-        block = masked_slice(array, key, argument) if is_sliced(array) else array[key]
+        block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
         if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
             block = block.get()
         if np.ma.is_masked(block):
