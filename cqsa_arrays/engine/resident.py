@@ -59,7 +59,7 @@ class StepBlocks:
     keys: list[KeyBlock]
 
     def of_rows(self, rows: slice) -> tuple[Any, Any]:
-        """Return some rows of the queries, and of the bias, if there is one. Its only row may be that of all."""
+        """Return some rows of the queries, and of the bias, if there is one. A bias with one row is broadcast."""
         shared = self.bias is None or self.bias.shape[2] == 1
         return self.queries[:, :, rows], self.bias if shared else self.bias[:, :, rows]
 

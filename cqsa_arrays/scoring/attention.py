@@ -50,7 +50,7 @@ class Attention:
     ) -> tuple[Array, Array]:
         """Return the scores (heads, rows, keys) from those that ``score.vectors`` has ``found`` for these tokens.
 
-        Also return the size of the numbers that are rounded for them, of which ``sizes`` are those so far.
+        Also return the updated ``sizes``: the magnitudes that bound the rounding error.
         """
         scores, sizes = self.score.of_pairs(found, sizes, rows, keys)
         if self.bias is None:

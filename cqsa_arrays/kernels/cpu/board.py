@@ -95,7 +95,7 @@ def next_item(board, calls, worker):
 def _leave_processor(board, allowed):
     """Go to another processor than the caller's, if this thread was woken there. ``allowed`` is working memory.
 
-    Linux may leave both on one for 100 ms in a virtual machine: it takes processors that the host has stopped for busy.
+    Linux treats descheduled virtual CPUs as busy, and may leave both threads on one processor for 100 ms.
     """
     if not board[PROCESSOR] or call_c(board[PROCESSOR], ()) != board[CALLER]:
         return
