@@ -5,15 +5,13 @@ from __future__ import annotations
 import math
 import sys
 import zlib
-from typing import TYPE_CHECKING
 
+import h5py
 import numpy as np
+from h5py._objects import phil as h5py_lock
 
 from .dtypes import copy_elements
 from .strides import compact_slices
-
-if TYPE_CHECKING:
-    import h5py
 
 _DEFLATE, _SHUFFLE = 1, 2
 # For smaller chunks, Python's work per chunk outweighs what threads gain.
@@ -39,7 +37,8 @@ class ChunkInflater:
         Return False if the chunk is unwritten, damaged, or has skipped a filter.
         """
         try:
-            skipped_filters, data = self._id.read_direct_chunk(start)
+            with h5py_lock:  # older releases of h5py do not take it here, and HDF5 is not thread-safe
+                skipped_filters, data = self._id.read_direct_chunk(start)
             data = b"" if skipped_filters else zlib.decompress(data, bufsize=self._chunk_bytes)
         except (OSError, RuntimeError, ValueError, MemoryError, zlib.error):
             return False

@@ -14,6 +14,7 @@ from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage.deflate import ChunkInflater
 
 X = normal((2048, 16))
 GZIP = {"chunks": (1024, 16), "compression": "gzip"}
@@ -50,6 +51,16 @@ def test_a_job_decodes_two_chunks_at_the_same_time(tmp_path):
         out = cqsa.attention(X[:4], k, X, memory="1GiB", options=cqsa.Options(threads=2, chunks=1))
     assert (calls.call_count, meeting.broken) == (2, False)
     assert_close(out, dense(X[:4], X, X))
+
+
+def test_chunks_are_fetched_under_the_lock_of_h5py():
+    def fetch(start):
+        assert h5py._objects.phil._is_owned()
+        return 0, zlib.compress(X.tobytes())
+
+    dataset, out = mock.Mock(id=mock.Mock(read_direct_chunk=fetch), chunks=X.shape), np.empty_like(X)
+    assert ChunkInflater(dataset, X.dtype, shuffled=False).copy((0, 0), np.s_[:, :], out)
+    assert np.array_equal(out, X)
 
 
 def test_unusual_chunks_are_left_to_hdf5(tmp_path):
