@@ -13,12 +13,14 @@ import numpy.ma  # NumPy imports it only on first use
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from .arrays import HostSource, MemmapSource, base_memmap
+from .conventions import missing_marks
 from .device import DeviceSource
 from .dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack
 from .dtypes import element_dtype
 from .gpu_import import as_cupy, is_on_gpu
 from .hdf5 import DiskArray
 from .layout import Layout, parse_layout
+from .missing import with_missing
 from .sliced import SlicedSource, element_type, is_sliced
 from .source import TokenSource
 
@@ -57,7 +59,8 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     if is_sliced(array):
         elements = element_dtype(element_type(array, argument), argument)
         parsed = parse_layout(layout, len(array.shape), argument)
-        return SlicedSource(array, elements, parsed, argument, positions=positions)
+        source = SlicedSource(array, elements, parsed, argument, positions=positions)
+        return with_missing(source, missing_marks(array, argument), argument)
     found = as_array(array, argument)
     element_dtype(np.dtype(found.dtype), argument)
     parsed = parse_layout(layout, found.ndim, argument)
@@ -158,7 +161,7 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None)
     if stored.offset is not None:
         return DiskArray(stored).source()
     stored.check_readable()
-    return ChunkedSource(dataset, stored, owns_file=False)
+    return with_missing(ChunkedSource(dataset, stored, owns_file=False), stored.missing_marks, argument)
 
 
 def type_name(array: object) -> str:

@@ -16,6 +16,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..system.gpu_scope import scope_of
 from ..system.maps import allocate
+from .converted import unconverted
 from .device import DeviceSource
 from .dtypes import block_rows
 from .layout import Shape4
@@ -149,6 +150,7 @@ def full_hash(source: TokenSource, check: Check = never_stop) -> str:
 
 def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
+    source = unconverted(source)
     if isinstance(source, DeviceSource):
         # View them as unsigned integers: CuPy cannot copy every element type.
         with scope_of(elements := source.view(batch, heads, tokens)):

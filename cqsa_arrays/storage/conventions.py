@@ -1,12 +1,13 @@
-"""Refuse arrays whose attributes, written by other programs, change the meaning of their elements or axes.
+"""Attributes, written by other programs, that change the meaning of the elements or axes of an array.
 
 HDF5 and Zarr ignore these attributes. netCDF and HDF-EOS decode values and mark missing ones; MATLAB and Octave show
-the axes in reverse order. Ignoring this would silently give wrong results, so an error names the attribute.
+the axes in reverse order. Ignoring this would silently give wrong results, so each is applied or named in an error.
 """
 
 from __future__ import annotations
 
 import base64
+import logging
 import struct
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -21,15 +22,17 @@ from .layout import default_layout
 if TYPE_CHECKING:
     import h5py
 
+logger = logging.getLogger("cqsa_arrays")
+
 _VALUE_ATTRIBUTES = {
     "scalefactor", "addoffset", "fillvalue", "missingvalue", "validmin", "validmax", "validrange", "unsigned",
 }  # fmt: skip
 """Attributes of netCDF (scale_factor, _FillValue, ...) and HDF-EOS (ScaleFactor, ...), in lower case without
 underscores."""
 
+_FILLS = ("fillvalue", "missingvalue")
 _MARKS_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
-    "fillvalue": np.isin,
-    "missingvalue": np.isin,
+    **dict.fromkeys(_FILLS, np.isin),
     "validmin": lambda block, limits: block < limits[0],
     "validmax": lambda block, limits: block > limits[-1],
     "validrange": lambda block, limits: (block < limits[0]) | (block > limits[-1]),
@@ -37,6 +40,12 @@ _MARKS_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
 """The attributes that only mark elements as missing, each with a function that finds these elements."""
 
 _CF_SCALING, _CF_MISSING = ("scale_factor", "add_offset", "_Unsigned"), ("_FillValue", "missing_value")
+
+# What netCDF writes for missing elements of a variable without a _FillValue. Bytes have no such value.
+_NETCDF_FILLS = {
+    "float32": 15 * 2.0**119, "float64": 15 * 2.0**119, "int16": 1 - 2**15, "int32": 1 - 2**31, "int64": 2 - 2**63,
+    "uint16": 2**16 - 1, "uint32": 2**32 - 1, "uint64": 2**64 - 2,
+}  # fmt: skip
 
 SHOWN_CHARACTERS = 40
 
@@ -52,22 +61,59 @@ def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -
         raise ArgumentError(argument, found, "an array with elements", "Save an array that is not empty.")
 
 
-def check_values(array: Any, block: np.ndarray, location: str, argument: str) -> None:
-    """Raise ArgumentError if attributes of ``array`` scale the elements in ``block``, or mark one as missing.
+def missing_marks(array: Any, argument: str) -> dict[str, Any]:
+    """Return the attributes that mark elements of ``array`` as missing, and that its library does not apply.
 
-    An empty block checks for scaling alone. Many arrays name a fill value and never use it.
+    Raises ArgumentError for attributes that change its other values.
     """
-    attributes = _unapplied_attributes(array)
-    _refuse({name: value for name, value in attributes.items() if _affects(name, value, block)}, location, argument)
+    marks = _unapplied_attributes(array)
+    _refuse({name: value for name, value in marks.items() if not _is_mark(name, value)}, "an array", argument)
+    if library_of(array) == "h5py" and (fill := netcdf_fill(array)) is not None:
+        marks["_FillValue"] = fill
+    return marks
 
 
-def _affects(name: str, value: Any, block: np.ndarray) -> bool:
+def netcdf_fill(dataset: h5py.Dataset) -> float | None:
+    """Return netCDF's default fill value if ``dataset`` has it. No attribute names it."""
+    fill = _NETCDF_FILLS.get(dataset.dtype.name) if "DIMENSION_LIST" in dataset.attrs else None
+    return fill if fill is not None and dataset.fillvalue == fill else None
+
+
+def decode_missing(block: np.ndarray, stored: np.dtype, marks: Mapping[str, Any], argument: str) -> None:
+    """Replace fill values by NaN in ``block``, whose elements were read from the type ``stored``.
+
+    Raises ArgumentError for missing integers, and for numbers outside a valid range, which is often in other units.
+    """
+    is_integer = stored.kind in "iu"
+    for name in sorted(marks, key=lambda name: _plain(name) not in _FILLS):  # fill values lie outside valid ranges
+        with np.errstate(over="ignore", invalid="ignore"):  # a float64 attribute stands for the nearest stored number
+            numbers = np.asarray(marks[name], np.float64).astype(np.float64 if is_integer else stored).reshape(-1)
+            missing = _MARKS_MISSING[_plain(name)](block, numbers)
+        if missing.any():
+            if is_integer or _plain(name) not in _FILLS:
+                _refuse({name: marks[name]}, "an array", argument)
+            block[missing] = np.nan
+
+
+def _is_mark(name: str, value: Any) -> bool:
     try:
-        with np.errstate(over="ignore"):  # a float64 attribute stands for the nearest number of the array's type
-            marks = np.asarray(value, block.dtype if block.dtype.kind == "f" else np.float64).reshape(-1)
-        return bool(_MARKS_MISSING[_plain(name)](block, marks).any())
-    except (LookupError, TypeError, ValueError):  # it scales the values, or is not a number
-        return True
+        return _plain(name) in _MARKS_MISSING and np.asarray(value, np.float64).size > 0
+    except (TypeError, ValueError):
+        return False
+
+
+def check_zero_fill(array: Any, argument: str) -> None:
+    """Report a Zarr 2 array whose zeros xarray takes for missing, though 0 is also Zarr's default fill value.
+
+    Raises ArgumentError for integers, where 0 often means "no data". Floats, which releases accepted, get a warning.
+    """
+    if library_of(array) != "zarr" or "_ARRAY_DIMENSIONS" not in array.attrs or array.fill_value != 0:
+        return
+    found = "a Zarr array with fill_value = 0, which xarray reads as _FillValue"
+    remedy = "Pass the variable that xarray opens if zeros are missing, and that variable.fillna(0) if they are data."
+    if array.dtype.kind in "iu":
+        raise ArgumentError(argument, found, "zeros with one meaning", remedy)
+    logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
 
 
 def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None:
@@ -76,6 +122,9 @@ def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None
             "Pass the variable that xarray or netCDF4 opens: these decode the values. If no value is missing, or they"
             " are decoded already, delete the attribute."
         )
+        has_default_fill = shown(attributes.get("_FillValue")) in map(repr, _NETCDF_FILLS.values())
+        if has_default_fill or any(_plain(name).startswith("valid") for name in attributes):
+            remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
         listed = " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
         found = f"{location} with the attribute {listed}, which is not applied here"
         raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
@@ -168,8 +217,8 @@ def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
         return False
     if name in ("scalefactor", "addoffset"):
         return bool((numbers == (1 if name == "scalefactor" else 0)).all())
-    if name in ("fillvalue", "missingvalue"):
-        return bool(np.isnan(numbers).all())
+    if name in _FILLS:
+        return dataset.dtype == np.bool_ or bool(np.isnan(numbers).all())
     low, high = (numbers[0], numbers[-1]) if name == "validrange" and numbers.size else (-np.inf, np.inf)
     low = numbers.max(initial=-np.inf) if name == "validmin" else low
     high = numbers.min(initial=np.inf) if name == "validmax" else high

@@ -74,4 +74,4 @@ def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSourc
 
 def unconverted(source: TokenSource) -> TokenSource:
     """Return the source of the stored elements. Records describe these, whatever the other inputs of a call are."""
-    return source.original if isinstance(source, ConvertedSource) else source
+    return unconverted(source.original) if isinstance(source, ConvertedSource) else source

@@ -22,6 +22,7 @@ from . import flat, zarr_store
 from .archives import open_data
 from .contiguous import ContiguousSource, TransposedSource
 from .layout import Layout
+from .missing import with_missing
 from .signatures import refuse_other_format
 from .sliced import read_slice
 from .source import TokenSource
@@ -134,6 +135,9 @@ class DiskArray:
         """Open a token source for this array; the caller closes it. Raises StorageError if the file has changed."""
         self.stored.check_readable()
         self._check_unchanged()
+        return with_missing(self._open_source(), self.stored.missing_marks, self.stored.label)
+
+    def _open_source(self) -> TokenSource:
         if self.stored.offset is not None:
             has_rows = self.layout.has_rows and not self.stored.fortran
             return ContiguousSource(self.stored) if has_rows else TransposedSource(self.stored)

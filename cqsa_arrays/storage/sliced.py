@@ -18,8 +18,8 @@ from ..scoring.ranges import Range
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from .archives import READ_ERRORS
 from .chunk_grid import ChunkGrid
-from .conventions import check_values, library_of
-from .dtypes import SUPPORTED, check_widening, copy_elements
+from .conventions import check_zero_fill, decode_missing, library_of, missing_marks
+from .dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from .frames import FrameArray, is_frame
 from .layout import Layout, Shape4
 from .source import no_view
@@ -56,14 +56,17 @@ def _sliceable(array: Any, argument: str) -> Any:
 
 
 def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
-    """Return the values of ``array[key]`` as a dense NumPy array, in which masked floats are NaN.
+    """Return the values of ``array[key]`` as a dense NumPy array, in which missing floats are NaN.
 
-    Raises ArgumentError for other masked elements, and if attributes give the elements another meaning.
+    Raises ArgumentError for other missing elements, and if attributes give the elements another meaning.
     """
-    block = masked_slice(array, key, argument)
+    return _filled(masked_slice(array, key, argument), argument)
+
+
+def _filled(block: np.ndarray, argument: str) -> np.ndarray:
     if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
         if block.dtype.name not in SUPPORTED:
-            remedy = "Say what they stand for: np.ma.filled(array[...], value)."
+            remedy = "Say what they stand for: np.ma.filled(array[...], value), or fillna(value) in pandas."
             raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
         block = np.where(block.mask, block.dtype.type(np.nan), block.data)
     return np.asarray(block)
@@ -71,6 +74,13 @@ def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
 def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
+    block = _stored_slice(array, key, argument)
+    if marks := missing_marks(array, argument):
+        decode_missing(block := block.copy(), block.dtype, marks, argument)
+    return block
+
+
+def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     block = _sliceable(array, argument)[key]
     if library_of(block) == "xarray":
         block = block.data
@@ -78,9 +88,7 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
         block = block.compute()
     if hasattr(block, "todense"):
         block = block.todense()
-    block = block if isinstance(block, np.ma.MaskedArray) else np.asarray(block)
-    check_values(array, np.asarray(block), "an array", argument)
-    return block
+    return block if isinstance(block, np.ma.MaskedArray) else np.asarray(block)
 
 
 def element_type(array: Any, argument: str) -> np.dtype:
@@ -89,12 +97,14 @@ def element_type(array: Any, argument: str) -> np.dtype:
     Raises ArgumentError if the values are scaled, and the library does not decode them.
     """
     array = _sliceable(array, argument)
-    check_values(array, np.empty(0), "an array", argument)
+    missing_marks(array, argument)
+    if argument in VECTOR_INPUTS:
+        check_zero_fill(array, argument)
     with suppress(TypeError):  # a type of the library's own
         if (said := np.dtype(array.dtype)).name in SUPPORTED:
             return SUPPORTED[said.name]  # in this machine's byte order, to which slices are converted
     with _storage_errors(argument, key := (slice(0, 1),) * len(array.shape)):
-        return read_slice(array, key, argument).dtype
+        return _stored_slice(array, key, argument).dtype
 
 
 @contextmanager
@@ -170,7 +180,7 @@ class SlicedSource:
         )
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
         with _storage_errors(self._label, slices), self._lock:
-            block = read_slice(self._array, key, self._label)
+            block = _filled(_stored_slice(self._array, key, self._label), self._label)
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
         self.bytes_read += block.nbytes
@@ -186,7 +196,7 @@ class SlicedSource:
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
         unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
-        owner = read_slice(unmasked, (slice(0, 1),) * len(self._array.shape), self._label)
+        owner = _stored_slice(unmasked, (slice(0, 1),) * len(self._array.shape), self._label)
         while isinstance(owner.base, np.ndarray):
             owner = owner.base
         return np.may_share_memory(owner, array)

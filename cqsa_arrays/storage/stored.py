@@ -14,7 +14,7 @@ from h5py import h5d, h5t
 
 from ..system.errors import ArgumentError, StorageError
 from ..system.wording import Choice, Phrase
-from .conventions import refuse_decoded_values, refuse_reversed_axes, shown
+from .conventions import netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
 from .dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from .filters import missing_filters
 from .layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
@@ -60,7 +60,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None) -
         shape, chunks = dataset.shape, dataset.chunks
         filters = tuple(properties.get_filter(i)[3].decode() for i in range(properties.get_nfilters()))
         said_layout = dataset.attrs.get("layout") if layout is None else None
-        unreadable, named = missing_filters(dataset), dimensions(dataset)
+        unreadable, named, fill = missing_filters(dataset), dimensions(dataset), netcdf_fill(dataset)
     if shape is None:
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
     found = _file_on_disk(dataset.file)
@@ -88,6 +88,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None) -
         opaque=_is_unmarked_opaque(dataset),
         unreadable=unreadable,
         dimensions=named,
+        netcdf_fill=fill,
     )
 
 

@@ -58,6 +58,13 @@ class StoredArray:
     """Whether the first axis varies fastest in the file."""
     compressed_member: str | None = None
     """The member of a zip archive in which ``offset`` counts, once it is unpacked."""
+    netcdf_fill: float | None = None
+    """The default fill value of netCDF, if that marks missing elements."""
+
+    @property
+    def missing_marks(self) -> dict[str, float]:
+        """``netcdf_fill`` as the attribute that it stands for."""
+        return {} if self.netcdf_fill is None else {"_FillValue": self.netcdf_fill}
 
     @property
     def label(self) -> str:

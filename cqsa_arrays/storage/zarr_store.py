@@ -16,11 +16,14 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from .archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
+from .conventions import missing_marks
 from .dtypes import element_dtype
 from .flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from .layout import Layout, parse_layout
+from .missing import with_missing
 from .signatures import first_bytes
 from .sliced import SlicedSource, chunks_of, element_type, read_slice
+from .source import TokenSource
 from .stored_array import WHOLE_FILE, StoredArray
 
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
@@ -169,14 +172,14 @@ def dimensions(array: Any) -> tuple[str, ...] | None:
     return tuple(names) if named and len(names) == array.ndim else None
 
 
-def source(found: StoredArray) -> SlicedSource:
+def source(found: StoredArray) -> TokenSource:
     """Return a token source for the array ``found``, which ``stored`` has described."""
     array = open_array(found.path, found.name, found.label)
     sliced = SlicedSource(array, found.dtype, found.layout, found.label, found.identity)
     if found.kind == ZIPPED_KIND:
         with open_archive(found.path) as archive:
             sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
-    return sliced
+    return with_missing(sliced, missing_marks(array, found.label), found.label)
 
 
 def open_array(file: str, name: str, argument: str) -> Any:

@@ -15,7 +15,8 @@ from support.cases.dense import assert_close, assert_job, dense, stop_job
 from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.content import sample_blocks
+from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage.content import sample_blocks, sampled_hash
 
 Q, K, V = normal((3, 24, 4))
 GAP = np.where(V[3, 0] == V, np.nan, V)
@@ -47,26 +48,67 @@ def test_other_masked_elements_are_refused(wrap):
 ENCODINGS = [{"_FillValue": -9999.9}, {"scale_factor": 0.5, "dtype": "f4"}, {"add_offset": 3.0, "dtype": "f4"}]
 
 
+def assert_decoded_or_refused(v, encoding):
+    if "_FillValue" in encoding:
+        assert_close(cqsa.attention(Q, K, v), dense(Q, K, GAP))
+    else:
+        with pytest.raises(cqsa.ArgumentError, match=f"{next(iter(encoding))} = .*xarray"):
+            cqsa.attention(Q, K, v)
+
+
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("encoding", ENCODINGS, ids=str)
-def test_encoded_zarr_arrays_are_refused_with_advice_that_works(version, encoding):
+def test_encoded_zarr_arrays_are_decoded_or_refused_with_advice_that_works(version, encoding):
     data = xarray.Dataset({"v": (("t", "f"), GAP)})
     data.to_zarr("x.zarr", zarr_format=version, encoding={"v": encoding}, consolidated=False)
     undecoded = xarray.open_zarr("x.zarr", consolidated=False, decode_cf=False).v
     for v in ("x.zarr/v", zarr.open_array("x.zarr/v"), undecoded):
-        with pytest.raises(cqsa.ArgumentError, match=f"{next(iter(encoding))} = .*xarray"):
-            cqsa.attention(Q, K, v)
+        assert_decoded_or_refused(v, encoding)
     assert_close(cqsa.attention(Q, K, xarray.open_zarr("x.zarr", consolidated=False).v), dense(Q, K, GAP))
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS[:2], ids=str)
-def test_undecoded_netcdf_variables_are_refused(encoding):
+def test_undecoded_netcdf_variables_are_decoded_or_refused(encoding):
     xarray.Dataset({"v": (("t", "f"), GAP)}).to_netcdf("x.nc", encoding={"v": encoding})
     with h5netcdf.File("x.nc") as first, netCDF4.Dataset("x.nc") as second:
         second.set_auto_maskandscale(False)
         for file in (first, second):
-            with pytest.raises(cqsa.ArgumentError, match=next(iter(encoding))):
-                cqsa.attention(Q, K, file["v"])
+            assert_decoded_or_refused(file["v"], encoding)
+
+
+@pytest.mark.parametrize("zlib", [False, True])
+def test_the_default_fill_value_of_netcdf_has_no_attribute(zlib):
+    with netCDF4.Dataset("x.nc", "w") as file:
+        dims = file.createDimension("t", 24), file.createDimension("f", 4)
+        file.createVariable("v", "f4", dims, zlib=zlib)[:] = np.ma.masked_invalid(GAP)
+        file.createVariable("ids", "i4", dims[:1], zlib=zlib)[:20] = IDS[:20]
+    with h5py.File("x.nc") as file:
+        for v in ("x.nc:v", file["v"]):
+            assert_close(cqsa.attention(Q, K, v), dense(Q, K, GAP))
+    for use in (cqsa.segments, lambda v: cqsa.attention(Q, K, v)):
+        with pytest.raises(cqsa.ArgumentError, match=r"_FillValue = -2147483647.*where"):
+            use("x.nc:ids")
+
+
+def test_hidden_fill_values_do_no_harm_and_are_hashed_as_stored():
+    np.save("q.npy", Q)
+    padded = np.where(IDS[:, None] < 2, V, -9999)
+    zarr.create_array("x.zarr", data=padded, attributes={"valid_range": [-9, 9], "_FillValue": -9999})
+    assert_job(dense(Q, V[:18], V[:18]), "q.npy", "x.zarr", "x.zarr", mask=cqsa.lengths(18))
+    assert sampled_hash(cqsa.open("x.zarr").source()) == sampled_hash(as_source(padded, "v"))
+
+
+def test_numbers_outside_a_valid_range_are_refused():
+    with pytest.raises(cqsa.ArgumentError, match=r"valid_max = 1.*where"):
+        cqsa.attention(Q, K, zarr.create_array({}, data=V, attributes={"valid_max": 1}))
+
+
+def test_a_fill_value_of_zero_in_zarr_2_is_ambiguous(caplog):
+    named = {"zarr_format": 2, "fill_value": 0, "attributes": {"_ARRAY_DIMENSIONS": ["t", "f"]}}
+    with pytest.raises(cqsa.ArgumentError, match="fill_value = 0"):
+        cqsa.attention(Q, K, zarr.create_array({}, data=V.astype("i2"), **named))
+    assert_close(cqsa.attention(Q, K, zarr.create_array({}, data=V.round(), **named)), dense(Q, K, V.round()))
+    assert "zeros are used as data" in caplog.text
 
 
 def test_an_unused_fill_value_does_no_harm():
