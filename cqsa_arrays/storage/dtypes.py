@@ -25,17 +25,11 @@ SLICE_BYTES = 1 << 20
 def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
     """Return ``dtype`` if ``argument`` may have it: floats or integers in either byte order, or booleans of a mask.
 
-    Raises ArgumentError, naming ``argument``, for other types, and for uint16, which is also how bfloat16 is stored.
+    Raises ArgumentError, naming ``argument``, for other types.
 
     >>> element_dtype(np.dtype("float32"), "q")
     dtype('float32')
     """
-    if dtype.name == "uint16" and argument in (*VECTOR_INPUTS, "bias"):
-        remedy = (
-            f"If it holds bfloat16 bits, pass {argument}.view(ml_dtypes.bfloat16), or give its HDF5 data set the"
-            f" attribute dtype='bfloat16'. If it holds integers, pass {argument}.astype('int32')."
-        )
-        raise ArgumentError(argument, "dtype uint16, which is ambiguous", f"{NAMES} or other integers", remedy)
     if dtype.name in (*SUPPORTED, *INTEGERS) or (dtype == np.bool_ and argument not in VECTOR_INPUTS):
         return dtype
     remedy = {

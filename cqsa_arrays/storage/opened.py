@@ -102,7 +102,7 @@ def open_raw(
 ) -> DiskArray:
     """Open a file of plain elements, in C order from byte ``offset`` on.
 
-    Raises ArgumentError unless they are an array of that ``shape`` and float ``dtype``, and StorageError if the file is
+    Raises ArgumentError unless they are an array of that ``shape`` and ``dtype``, and StorageError if the file is
     shorter.
     """
     lengths = (shape,) if isinstance(shape, int) else tuple(shape or ())
@@ -111,6 +111,6 @@ def open_raw(
     name = flat.raw.name_of(lengths, str(dtype), offset or 0)
     if flat.raw.described(name) is None:
         found = f"shape {shape}, dtype {dtype!r}, offset {offset!r}"
-        expected = "lengths, the name of a float type such as 'float16', and bytes to skip"
+        expected = "lengths, the name of a type such as 'float16', and bytes to skip"
         raise ArgumentError("shape", found, expected, "They say what a raw file holds. Leave them out for others.")
     return dataset_in(os.fspath(path), name, layout=layout, argument="path")

@@ -104,7 +104,12 @@ def element_type(array: Any, argument: str) -> np.dtype:
         if (said := np.dtype(array.dtype)).name in SUPPORTED:
             return SUPPORTED[said.name]  # in this machine's byte order, to which slices are converted
     with _storage_errors(argument, key := (slice(0, 1),) * len(array.shape)):
-        return _stored_slice(array, key, argument).dtype
+        dtype = _stored_slice(array, key, argument).dtype
+    attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
+    if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
+        remedy = f"Pass an HDF5 data set by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
+        raise ArgumentError(argument, "integers with the attribute dtype='bfloat16'", "numbers, not their bits", remedy)
+    return dtype
 
 
 @contextmanager

@@ -84,7 +84,6 @@ CASES = [
     Case("batch", same(shaped(3, 1, 9, 8)) | {"q": shaped(2, 1, 9, 8)}, "k: found 3 batch; expected 2 batch"),
     Case("D", {"q": shaped(2, 300, 9)}, "k: found 8 head_dim; expected 9 head_dim, as q has"),
     Case("Nk", {"v": shaped(2, 299, 8)}, "v: found 299 tokens; expected 300 tokens, as k has"),
-    Case("bits of bfloat16", same(X.astype("u2")), "q: found dtype uint16.*bfloat16 bits"),
     Case("objects", same(X.astype(object)), f"q: {OFFERED.format('dtype object')}"),
     Case("booleans", same(X > 0), f"q: {OFFERED.format('dtype bool')}"),
     Case("complex", {"v": X.astype("c8")}, f"v: {OFFERED.format('dtype complex64')}"),

@@ -78,7 +78,6 @@ REFUSED = [
     pytest.param("qkv.h5:/q", "builtins.str", id="text"),
     pytest.param({"k": np.zeros(3)}, "one of its arrays", id="mapping"),
     pytest.param(None, "NoneType", id="none"),
-    pytest.param(np.zeros((5, 8), "u2"), r"dtype uint16.*view\(ml_dtypes.bfloat16\)", id="bfloat16-bits"),
     pytest.param(np.zeros((5, 8), "?"), "dtype bool", id="booleans"),
     pytest.param(np.zeros((5, 8), "c8"), "dtype complex64", id="complex"),
     pytest.param(np.zeros((5, 8), "O"), "dtype object", id="objects"),

@@ -175,7 +175,7 @@ RAW = {
     "2x4:float32": "is truncated: its data end at byte 32, but the file ends at byte 24",
     "1x4:float32": "found .*x.bin of 24 bytes; expected 16 bytes",
     "1x4:float32:9": "is truncated",
-    "1x6:int32": "missing|is not an HDF5 file",
+    "1x3:complex64": "missing|is not an HDF5 file",
     "x6:float32": "is not an HDF5 file",
 }
 

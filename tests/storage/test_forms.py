@@ -211,10 +211,6 @@ def _big_endian_bfloat16(file, folder):
     file["q"].attrs["dtype"] = "bfloat16"
 
 
-def _unmarked_uint16(file, folder):
-    file["q"] = np.zeros((20, 8), "u2")
-
-
 def _complex(file, folder):
     file["q"] = np.zeros((20, 8), "c8")
 
@@ -255,7 +251,6 @@ REFUSED = [
     pytest.param(_soft_to_external_link, StorageError, "external link to other.h5:/q,", id="soft-to-external-link"),
     pytest.param(_circle, StorageError, "soft links", id="circle-of-links"),
     pytest.param(_big_endian_bfloat16, ArgumentError, "big-endian float of 2 bytes", id="big-endian-bfloat16"),
-    pytest.param(_unmarked_uint16, ArgumentError, "dtype='bfloat16'", id="unmarked-uint16"),
     pytest.param(_complex, ArgumentError, "complex", id="complex"),
     pytest.param(_booleans, ArgumentError, "booleans", id="booleans"),
     pytest.param(_strings, ArgumentError, "strings", id="strings"),

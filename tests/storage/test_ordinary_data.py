@@ -103,6 +103,15 @@ def test_a_vector_has_one_number_for_each_token(wrap):
         assert_close(cqsa.attention(y, y, V), dense(column, column, V))
 
 
+def test_uint16_holds_integers_unless_it_is_marked():
+    pixels = (9000 * abs(V) % 65536).astype("u2")
+    pixels.tofile("v.bin")
+    for v in (pixels, "v.bin:24x4:uint16", *(write(name, pixels) for name, write in FORMATS.items())):
+        assert_close(cqsa.attention(Q, K, v), dense(Q, K, pixels))
+    with pytest.raises(cqsa.ArgumentError, match=r"view\(ml_dtypes.bfloat16\)"):
+        cqsa.attention(Q, K, xarray.DataArray(pixels, attrs={"dtype": "bfloat16"}))
+
+
 def test_a_job_of_vectors():
     y = np.arange(24) % 5
     assert_job(dense(*[y[:, None]] * 3), *[in_npy("y", y)] * 3)

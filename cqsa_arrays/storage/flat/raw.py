@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ...system.errors import ArgumentError
-from ..dtypes import SUPPORTED
+from ..dtypes import INTEGERS, SUPPORTED
 from .array import FlatArray, check_end
 
 KIND = "raw"
@@ -26,9 +26,9 @@ def described(name: str) -> FlatArray | None:
     if found is None:
         return None
     shape, dtype, offset = found.groups()
-    if dtype not in SUPPORTED and dtype != "bool":
+    if dtype not in (*SUPPORTED, *INTEGERS, "bool"):
         return None
-    return FlatArray(tuple(map(int, shape.split("x"))), SUPPORTED.get(dtype, np.dtype(bool)), int(offset or 0))
+    return FlatArray(tuple(map(int, shape.split("x"))), np.dtype(dtype), int(offset or 0))
 
 
 def name_of(shape: Sequence[int], dtype: str, offset: int) -> str:
