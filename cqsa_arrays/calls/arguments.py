@@ -106,7 +106,7 @@ def check_shapes(inputs: Inputs) -> None:
 
 
 def promoted(inputs: Inputs) -> Inputs:
-    """Return ``inputs`` with q, k and v of one float type. Raises ArgumentError if a GPU array has another."""
+    """Return ``inputs`` with q, k and v of one float type."""
     dtype = common_dtype({inputs.q.dtype, inputs.k.dtype, inputs.v.dtype})
     return replace(inputs, **{name: converted(inputs.named[name], dtype, name) for name in "qkv"})
 
@@ -132,7 +132,7 @@ def computing_devices(device: object, inputs: Inputs, out: Any, *, dry_run: bool
 
     In a ``dry_run`` it may be a GPU model that this machine lacks.
     """
-    sources = (source for source in inputs.named.values() if isinstance(source, DeviceSource))
+    sources = (source for source in map(unconverted, inputs.named.values()) if isinstance(source, DeviceSource))
     here = next((source.device_index for source in sources), None)
     if is_cupy(out):
         here = out.device.id

@@ -14,10 +14,8 @@ from hashlib import sha256
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.gpu_scope import scope_of
 from ..system.maps import allocate
 from .converted import unconverted
-from .device import DeviceSource
 from .dtypes import block_rows
 from .layout import Shape4
 from .source import TokenSource
@@ -151,11 +149,6 @@ def full_hash(source: TokenSource, check: Check = never_stop) -> str:
 def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
     source = unconverted(source)
-    if isinstance(source, DeviceSource):
-        # View them as unsigned integers: CuPy cannot copy every element type.
-        with scope_of(elements := source.view(batch, heads, tokens)):
-            block = elements.view(f"u{source.dtype.itemsize}").get(order="C")
-    else:
-        block = allocate((len(batch), len(heads), len(tokens), source.shape[3]), source.dtype)
-        source.read(batch, heads, tokens, block)
+    block = allocate((len(batch), len(heads), len(tokens), source.shape[3]), source.dtype)
+    source.read(batch, heads, tokens, block)
     return block.view(np.uint8)

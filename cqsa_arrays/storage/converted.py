@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
 from .device import DeviceSource
 from .dtypes import copy_elements
 from .source import TokenSource, no_view
+
+logger = logging.getLogger("cqsa_arrays")
 
 
 class ConvertedSource:
@@ -63,12 +65,12 @@ class ConvertedSource:
 
 
 def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSource:
-    """Return ``source`` with elements of ``dtype``. Raises ArgumentError for a GPU array of another type."""
+    """Return ``source`` with elements of ``dtype``."""
     if source.dtype == dtype:
         return source
-    if isinstance(source, DeviceSource):
-        remedy = f"Arrays on a GPU are used in place: pass {argument}.astype('{dtype.name}')."
-        raise ArgumentError(argument, f"{source.dtype.name} on a GPU", dtype.name, remedy)
+    if isinstance(source, DeviceSource):  # a converted copy on the GPU would be outside the budget
+        logger.warning("%s is converted through the host; it is faster to pass %s on the GPU", argument, dtype.name)
+        source.synchronize()
     return ConvertedSource(source, dtype)
 
 

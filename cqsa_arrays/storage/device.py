@@ -9,7 +9,9 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
-from ..system.gpu_scope import is_cupy
+from ..system.gpu_scope import is_cupy, scope_of
+from .chunk_grid import ChunkGrid
+from .dtypes import copy_elements
 from .layout import Layout, Shape4
 from .overlap import share_elements
 
@@ -47,11 +49,25 @@ class DeviceSource:
         return 1, 1, 1, self.shape[3]
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        """0: nothing is read."""
-        return 0
+        """One box on the host if the elements are converted. Otherwise nothing is read."""
+        return 0 if compute_dtype == self.dtype else self._grid.box_bytes
+
+    @property
+    def _grid(self) -> ChunkGrid:
+        return ChunkGrid.of(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
+
+    def synchronize(self) -> None:
+        """Wait for the caller's stream, which computes the array, so that other threads can ``read`` it."""
+        import cupy
+
+        with scope_of(self._array):
+            cupy.cuda.get_current_stream().synchronize()
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        raise TypeError(f"{self.description}: use view() instead of read()")
+        with scope_of(self._array):
+            for box, target in self._grid.targets(batch, heads, tokens, out):
+                bits = self.view(*box).view(f"u{self.dtype.itemsize}")  # CuPy cannot copy every element type
+                copy_elements(target, bits.get(order="C").view(self.dtype))
 
     @property
     def in_order(self) -> bool:

@@ -1,7 +1,6 @@
-"""Inputs of the host are converted on their way to the GPU; those on it are used as they are."""
+"""Inputs of other types are converted block by block, whether they are on the host or on the GPU."""
 
 import numpy as np
-import pytest
 from support.cases.dense import assert_close, dense
 from support.cases.storage_files import normal
 
@@ -15,8 +14,16 @@ def test_mixed_types(gpu, folder):
     v, bias = (9 * v).astype("i2"), normal((40, 40), "f8")
     np.save("k.npy", np.asfortranarray(k, ">f4"))
     assert_close(cqsa.attention(cupy.asarray(q), "k.npy", v, bias=bias).get(), dense(q, k, v, bias=bias))
-    with pytest.raises(cqsa.ArgumentError, match=r"v: found int16 on a GPU.*astype\('float32'\)"):
-        cqsa.attention(q, k, cupy.asarray(v))
+    with cupy.cuda.Stream(non_blocking=True):
+        out = cqsa.attention(q, k, cupy.asarray(v).copy(), bias=cupy.asarray(bias).copy())
+    assert_close(out, dense(q, k, v, bias=bias))
+
+
+def test_integers(gpu):
+    import cupy
+
+    for x in normal((2, 20, 4)).astype("i4"):  # repeated calls take a shorter path
+        assert_close(cqsa.attention(*[cupy.asarray(x)] * 3).get(), dense(x, x, x), 1e-13)
 
 
 def test_vectors(gpu):
