@@ -41,11 +41,11 @@ class Hints:
     mtime_ns: int
 
     @classmethod
-    def of(cls, path: str) -> Hints:
-        """The hints of the input in the file ``path``; a Zarr array has the times of its newest part."""
+    def of(cls, path: str, *, parts: bool = True) -> Hints:
+        """The hints of the input in the file ``path``; with ``parts``, a Zarr array has its newest times."""
         status = os.stat(path)
         ctime_ns, mtime_ns = status.st_ctime_ns, status.st_mtime_ns
-        for part in part_statuses(path):
+        for part in part_statuses(path) if parts else ():
             ctime_ns, mtime_ns = max(ctime_ns, part.st_ctime_ns), max(mtime_ns, part.st_mtime_ns)
         return cls(status.st_ino, ctime_ns, mtime_ns)
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
+from functools import cache
 
 from ..engine import Inputs
 from ..storage import (
@@ -14,6 +15,7 @@ from ..storage import (
     TokenSource,
     dataset_in,
     full_hash,
+    is_cheaper_to_sample,
     never_stop,
     place_of,
     sampled_hash,
@@ -61,23 +63,25 @@ class InputWatch:
     def check(self) -> None:
         """Raise StorageError if a file is gone, or its content has changed since the run began."""
         looked: set[object] = set()
+        hints_of = cache(Hints.of)
         for name, known in self.known.items():
             if known.hints is None:
                 continue
             identity = self._sources[name].identity
             path = str(identity["path"])
+            resamples = known.full is None and is_cheaper_to_sample(self._sources[name])
             try:
-                hints, size = Hints.of(path), os.path.getsize(path)
+                hints, size = hints_of(path, parts=not resamples), os.path.getsize(path)
             except OSError as error:
                 raise StorageError(f"{name}: {path}: {error.strerror}, while it was read.") from error
             if size != known.size:
                 raise _changed_error(name, path)
             what = (path, identity.get("dataset"), known.layout, known.sample)
-            if hints != known.hints:
+            if resamples or hints != known.hints:
                 if what not in looked and not self._holds(name, known, hints):
                     raise _changed_error(name, path)
                 looked.add(what)
-                self.known[name] = replace(known, hints=hints)
+                self.known[name] = known if resamples else replace(known, hints=hints)
 
     def _holds(self, name: str, known: KnownInput, hints: Hints) -> bool:
         """Whether the file that now has the input's path has the ``known`` content."""

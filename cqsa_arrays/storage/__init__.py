@@ -29,7 +29,7 @@ from .sliced import is_sliced, masked_slice
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, NewDataset, place_of
 from .synthetic import InputSpec, make_inputs
-from .zarr_store import part_statuses
+from .zarr_store import is_cheaper_to_sample, part_statuses
 
 __all__ = [
     "INTEGERS",
@@ -80,6 +80,7 @@ __all__ = [
     "element_dtype",
     "file_dimensions",
     "full_hash",
+    "is_cheaper_to_sample",
     "is_on_gpu",
     "is_sliced",
     "like",

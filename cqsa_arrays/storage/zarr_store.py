@@ -6,6 +6,7 @@ In records, a Zarr array is its metadata file or its archive, so that it can be 
 from __future__ import annotations
 
 import json
+import math
 import os
 import posixpath
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from .archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
+from .content import BLOCKS
 from .conventions import missing_marks
 from .dtypes import element_dtype
 from .flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
@@ -29,6 +31,8 @@ from .stored_array import WHOLE_FILE, StoredArray
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
 # Memory for the entry of one chunk in the directory of an open archive.
 _ZIP_ENTRY_BYTES = 700
+# Rough costs on a network disk: of reading a small chunk, in calls of stat, and of one such call, in bytes decoded.
+_STATS_PER_READ, _BYTES_PER_STAT = 16, 64 << 10
 # Of version 3 and 2 of the format.
 _METADATA = ("zarr.json", ".zarray")
 _GROUP_METADATA = ("zarr.json", ".zgroup")
@@ -110,6 +114,15 @@ def part_statuses(path: str) -> Iterator[os.stat_result]:
             for name in (os.curdir, *files):
                 with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
                     yield os.stat(os.path.join(folder, name))
+
+
+def is_cheaper_to_sample(source: TokenSource) -> bool:
+    """Whether ``source`` is a Zarr array of so many chunks that its sampled hash costs less than ``part_statuses``."""
+    if os.path.basename(str(source.identity.get("path"))) not in _METADATA:
+        return False
+    chunks = math.prod(-(-length // step) for length, step in zip(source.shape, source.cell, strict=True))
+    sample_bytes = math.prod(source.cell[:3]) * source.shape[3] * source.dtype.itemsize
+    return chunks > BLOCKS * (_STATS_PER_READ + sample_bytes // _BYTES_PER_STAT)
 
 
 def _is_of_array(file: str) -> bool:

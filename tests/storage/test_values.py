@@ -15,6 +15,8 @@ from support.cases.dense import assert_close, assert_job, dense, stop_job
 from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.durable import InputWatch, describe_inputs
+from cqsa_arrays.engine import Inputs
 from cqsa_arrays.storage import as_source
 from cqsa_arrays.storage.content import sample_blocks, sampled_hash
 
@@ -152,6 +154,17 @@ def test_an_edited_zarr_chunk_is_noticed(finished):
     array[min(set(range(3000)) - sampled)] = 1000
     with pytest.raises(cqsa.CqsaError, match="exists" if finished else "different: full"):
         cqsa.attention(*inputs, out="out.h5", options=durable)
+
+
+def test_commits_do_not_list_a_million_chunks(monkeypatch):
+    array = zarr.create_array("x.zarr", shape=(10**8, 1), chunks=(100, 1), dtype="f4")
+    inputs = Inputs(*[cqsa.open("x.zarr").source()] * 3)
+    watch = InputWatch(inputs, describe_inputs(inputs, "out.h5", given={}), locking=None)
+    monkeypatch.setattr("cqsa_arrays.durable.inputs.part_statuses", pytest.fail)
+    watch.check()
+    array[0] = 1
+    with pytest.raises(cqsa.StorageError, match="has changed"):
+        watch.check()
 
 
 def test_broadcasting_and_comparing_keep_the_meaning():
