@@ -5,10 +5,9 @@ Nothing is copied: names choose the layout in which an input is read, and labels
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,11 +17,11 @@ from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
 from .adapters import MatchedArray, as_source, check_open
 from .conventions import library_of
+from .coordinates import stored_coordinates
 from .dimensions import dimension_names
 from .frames import is_frame
+from .labels import check_positions, first_difference, permutation
 from .layout import PAIR_INPUTS, Layout
-
-logger = logging.getLogger("cqsa_arrays")
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
@@ -39,7 +38,7 @@ _PARTNERS = {
 
 @dataclass(slots=True)
 class _Axes:
-    """The axes of one input in their stored order: letters as in a layout, and any names and pandas indexes."""
+    """The axes of one input in their stored order: letters as in a layout, and any names and labels."""
 
     letters: str = ""
     names: tuple[Any, ...] = ()
@@ -68,7 +67,13 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
 
     Raises ArgumentError if names leave the token axis open, or if labels contradict each other.
     """
-    axes = {name: _axes_of(array, name, None if name in PAIR_INPUTS else layout) for name, array in arrays.items()}
+    layouts = dict.fromkeys("qkv", layout)
+    with ExitStack() as stack:
+        axes = {name: _axes_of(array, name, layouts.get(name), stack) for name, array in arrays.items()}
+        return _matched(arrays, axes, layout)
+
+
+def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str | None) -> dict[str, Any]:
     matched = dict(arrays)
     if named := [name for name in ("q", *_PARTNERS) if axes[name].letters]:
         if layout is None:
@@ -83,7 +88,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
     return matched
 
 
-def _axes_of(array: Any, argument: str, layout: str | None) -> _Axes:
+def _axes_of(array: Any, argument: str, layout: str | None, stack: ExitStack) -> _Axes:
     check_open(array, argument)
     names = dimension_names(array) or ()
     labels = list(array.axes) if is_frame(array) else []
@@ -92,19 +97,20 @@ def _axes_of(array: Any, argument: str, layout: str | None) -> _Axes:
     if not (names or labels):
         return _Axes()
     with closing(as_source(array, argument, layout)) as source:
-        return _Axes(source.layout.name, names, labels)
+        return _Axes(source.layout.name, names, labels or stored_coordinates(array, names, stack))
 
 
 def _choose_query_axes(q: _Axes, k: _Axes) -> None:
     """Settle the axes of q in a call without a layout. If q and k disagree, only usual names tell which is right."""
+    agreed = _agree(q, k)
     for axes in (q, k):
-        heads = [name for name in axes.names if _HEADS.fullmatch(str(name))]
-        if heads and "h" in axes.letters:
-            axes.letters = axes.letters_for({heads[0]: "h"})
-    pairs = ({letter, k.letter_by_name.get(name, letter)} for name, letter in q.letter_by_name.items())
-    if all(len(letters) == 1 or letters == {"b", "h"} for letters in pairs):
+        head = next((name for name in axes.letter_by_name if _HEADS.fullmatch(str(name))), None)
+        # Batch entries and heads are computed alike, and beside usual tokens "head" may be the head dimension.
+        if head and "h" in axes.letters and axes.name_of("b") != head and not (agreed and _has_usual_tokens(axes)):
+            axes.letters = axes.letters_for({head: "h"})
+    if _agree(q, k):
         return
-    q_fits, k_fits = (bool(_TOKENS.fullmatch(str(axes.name_of("n")))) for axes in (q, k))
+    q_fits, k_fits = _has_usual_tokens(q), _has_usual_tokens(k)
     if k_fits and not q_fits:
         q.letters = q.letters_for(k.letter_by_name)
     elif q_fits == k_fits:
@@ -112,16 +118,33 @@ def _choose_query_axes(q: _Axes, k: _Axes) -> None:
         raise ArgumentError("k", f"the dimensions {k.names}", f"the order of those of q, {q.names}", remedy)
 
 
+def _agree(q: _Axes, k: _Axes) -> bool:
+    pairs = ({letter, k.letter_by_name.get(name, letter)} for name, letter in q.letter_by_name.items())
+    return all(len(letters) == 1 or letters == {"b", "h"} for letters in pairs)
+
+
+def _has_usual_tokens(axes: _Axes) -> bool:
+    return bool(_TOKENS.fullmatch(str(axes.name_of("n"))))
+
+
 def _match_names(axes: Mapping[str, _Axes]) -> None:
     q, k, v = (axes[name] for name in "qkv")
     k.letters = k.letters_for(q.letter_by_name)
     v.letters = v.letters_for(k.letter_by_name or q.letter_by_name)
     of_pairs = {q.name_of(letter): letter for letter in "bh"}
-    queries, keys = q.name_of("n"), k.name_of("n")
+    queries, keys = q.name_of("n"), k.name_of("n") or v.name_of("n")
     if queries != keys and None not in (queries, keys):  # else the name may stand for either
         of_pairs |= {queries: "n", keys: "d"}
     for name in PAIR_INPUTS:
         axes[name].letters = axes[name].letters_for(of_pairs)
+        if not axes[name].names and _has_labels(axes[name], k, q) and not _has_labels(axes[name], q, k):
+            axes[name].letters = "dn"  # a DataFrame with a row for each key
+
+
+def _has_labels(pairs: _Axes, rows: _Axes, columns: _Axes) -> bool:
+    """Whether a bias or mask has the token labels of these two inputs, in any order."""
+    sides = zip("nd", (rows, columns), strict=True)
+    return all(permutation(pairs.labels_of(letter), side.labels_of("n")) is not None for letter, side in sides)
 
 
 def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndarray]:
@@ -129,29 +152,10 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
     own, positions = axes[argument], {}
     for letter, partner in _PARTNERS.get(argument, {}).items():
         labels, wanted = own.labels_of(letter), axes[partner[0]].labels_of(partner[1])
-        if labels is None or wanted is None or len(labels) != len(wanted) or labels.equals(wanted):
+        if labels is None or wanted is None or len(labels) != len(wanted) or first_difference(labels, wanted) is None:
             continue
-        if (indices := _reordering(labels, wanted, argument, partner)) is not None:
+        if (indices := permutation(labels, wanted)) is None:
+            check_positions(labels, wanted, argument, partner[0], may_shift=partner[1] == "n")
+        else:
             positions[letter], own.labels[own.letters.index(letter)] = indices, wanted
     return positions
-
-
-def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
-    """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
-    labels, wanted = labels.to_flat_index(), wanted.to_flat_index()
-    if labels.is_unique and wanted.is_unique:
-        indices = labels.get_indexer(wanted)
-        shared = np.flatnonzero(indices >= 0)
-        if len(shared) == len(wanted):
-            return indices
-        shifts = indices[shared] - shared
-        if not shifts.any():
-            return None
-        if partner[1] == "n" and (shifts == shifts[0]).all():  # keys x[:-1] with values x[1:] are a forecast
-            logger.warning("the labels of %s are those of %s, shifted: paired by position", argument, partner[0])
-            return None
-    elif labels.intersection(wanted).empty:
-        return None
-    found, expected = (f"{list(index[:5])}{' ...' * (len(index) > 5)}" for index in (labels, wanted))
-    remedy = f"Align the two first, or pass {argument}.values to pair them by position."
-    raise ArgumentError(argument, f"the labels {found}", f"those of {partner[0]}, each once: {expected}", remedy)

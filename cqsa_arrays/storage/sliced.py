@@ -28,9 +28,11 @@ from .source import no_view
 # threads rarely have so many at once.
 LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
-_NETCDF = threading.RLock()
+NETCDF_LOCK = threading.RLock()
 if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay locked in the child
-    os.register_at_fork(before=_NETCDF.acquire, after_in_parent=_NETCDF.release, after_in_child=_NETCDF.release)
+    os.register_at_fork(
+        before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release
+    )
 
 
 def is_sliced(array: Any) -> bool:
@@ -103,7 +105,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
     with suppress(TypeError):  # a type of the library's own
         if (said := np.dtype(array.dtype)).name in SUPPORTED:
             return SUPPORTED[said.name]  # in this machine's byte order, to which slices are converted
-    with _storage_errors(argument, key := (slice(0, 1),) * len(array.shape)):
+    with read_errors(argument, key := (slice(0, 1),) * len(array.shape)):
         dtype = _stored_slice(array, key, argument).dtype
     attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
     if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
@@ -113,7 +115,8 @@ def element_type(array: Any, argument: str) -> np.dtype:
 
 
 @contextmanager
-def _storage_errors(label: str, key: object) -> Iterator[None]:
+def read_errors(label: str, key: object) -> Iterator[None]:
+    """Raise the errors of a library that reads the slice ``key`` as StorageError."""
     try:
         yield
     except CqsaError:
@@ -151,7 +154,7 @@ class SlicedSource:
             raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy)
         shape = tuple(map(int, array.shape))
         self.shape = layout.logical_shape(shape)
-        self._lock = _NETCDF if type(array).__module__.startswith("netCDF4") else nullcontext()
+        self._lock = NETCDF_LOCK if type(array).__module__.startswith("netCDF4") else nullcontext()
         self.token_major = layout.tokens_outside_heads and self.shape[1] > 1
         chunks = chunks_of(self._array)
         chunk = None if chunks is None else layout.logical_shape(chunks)
@@ -184,7 +187,7 @@ class SlicedSource:
             for axis, part in zip(self.layout.name, slices, strict=True)
         )
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
-        with _storage_errors(self._label, slices), self._lock:
+        with read_errors(self._label, slices), self._lock:
             block = _filled(_stored_slice(self._array, key, self._label), self._label)
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")

@@ -1,11 +1,14 @@
 """Named dimensions and labels are matched by name: of xarray, pandas, netCDF and Zarr."""
 
+from contextlib import nullcontext
 from itertools import permutations
 
+import netCDF4
 import numpy as np
 import pandas as pd
 import pytest
 import xarray
+import zarr
 from support.cases.dense import assert_close, assert_job, dense
 from support.cases.storage_files import normal
 
@@ -97,6 +100,9 @@ def test_unrelated_and_shifted_labels_pair_by_position(caplog):
     k, v = FRAME[:-1].add_prefix("key_"), FRAME[1:]
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
     assert "shifted: paired by position" in caplog.text
+    assert "k has the labels [key_x, key_y, key_dims], but q has [x, y, dims]" in caplog.text
+    k, v = FRAME.iloc[[3, 0, 2, 1]], FRAME.iloc[[4, 1, 3, 2]]  # sampled states, and their successors
+    assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
 
 
 @pytest.mark.parametrize(
@@ -116,3 +122,39 @@ def test_what_cannot_be_matched_is_named(k, v, says):
 def test_values_without_labels_cannot_follow_reordered_keys():
     with pytest.raises(cqsa.ArgumentError, match="v: found heads or batch entries without the labels of k"):
         cqsa.attention(ARRAYS["q"], ARRAYS["k"][SHUFFLED], ARRAYS["v"][SHUFFLED].values)
+
+
+@pytest.mark.parametrize("dims", [("head", "batch", "time", "feature"), ("batch", "time", "head")], ids=str)
+def test_inputs_that_agree_on_usual_tokens_keep_their_axes(dims):
+    x = xarray.DataArray(normal((N,) * len(dims)), dims=dims)
+    assert_close(cqsa.attention(x, x, x), dense(x, x, x))
+
+
+def test_labels_in_two_precisions():
+    k = FRAME.set_axis(np.arange(N) + 0.1)
+    assert_close(cqsa.attention(k, k, k.set_axis(k.index.astype("f4"))[::-1]), dense(k, k, k))
+
+
+def test_a_frame_with_a_row_for_each_key():
+    k = FRAME.set_axis(list("abcdef"))
+    bias = pd.DataFrame(normal((N, N)), FRAME.index, k.index)
+    assert_close(cqsa.attention(FRAME, k, k, bias=bias.T[::-1]), dense(FRAME, k, k, bias=bias.values))
+
+
+@pytest.mark.parametrize("form", ["nc", "zarr"])
+@pytest.mark.parametrize("labels", [pd.date_range("2020-03-01", periods=N), list("abcdef")], ids=["times", "text"])
+def test_coordinates_of_files(form, labels, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cqsa_arrays.storage.labels.WINDOW", 2)
+    x = xarray.DataArray(normal((N, 3)), {"site": labels}, ("site", "feature"), "x")
+    for name, array in {"k": x, "same": x, "reversed": x[::-1]}.items():
+        array.to_netcdf(name) if form == "nc" else array.to_zarr(name, zarr_format=2)
+    for v in ("same:x", x):
+        assert_close(cqsa.attention(x, "k:x", v), dense(x, x, x))
+    assert "paired by position" not in caplog.text
+    with netCDF4.Dataset("reversed") if form == "nc" else nullcontext(zarr.open_group("reversed")) as file:
+        for v in ("reversed:x", file["x"], x[::-1]):
+            with pytest.raises(cqsa.ArgumentError, match=r"v: found the labels .* xarray opens"):
+                cqsa.attention(x, "k:x", v)
+    with xarray.open_dataarray("reversed", engine="netcdf4" if form == "nc" else form) as v:
+        assert_close(cqsa.attention(x, x, v), dense(x, x, x))

@@ -1,0 +1,104 @@
+"""Labels in files: the coordinate variables of netCDF and Zarr, and the dimension scales of HDF5.
+
+They can be as long as the tokens, so they are only read in slices.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from ..system.errors import StorageError
+from . import zarr_store
+from .adapters import is_dataset
+from .conventions import library_of
+from .hdf5 import DiskArray, opened
+from .sliced import NETCDF_LOCK, read_errors
+
+_TIME_UNITS = re.compile(r"(\w+?)s? since (\d+)-(\d+)-(\d+)(?:[ T](\d+):(\d+)(?::([\d.]+))?)?(?:Z| UTC|\+00:00)?")
+_MICROSECONDS = {
+    "day": 864e8, "hour": 36e8, "minute": 6e7, "second": 1e6, "millisecond": 1e3, "microsecond": 1.0,
+    "nanosecond": 1e-3,
+}  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Coordinate:
+    """The labels of one axis: the ``variable`` at ``place``, with its ``attributes``."""
+
+    place: str
+    variable: Any
+    attributes: Mapping[str, Any]
+
+    def __len__(self) -> int:
+        return self.variable.shape[0]
+
+    def __getitem__(self, part: slice) -> np.ndarray:
+        with read_errors(self.place, part), NETCDF_LOCK:
+            labels = np.asarray(self.variable[part])
+        if labels.dtype.kind not in "iufMm":
+            return np.array([_text(label) for label in labels], object)
+        # Each file counts its times from an origin of its own.
+        if units := _TIME_UNITS.fullmatch(_text(self.attributes.get("units"))):
+            unit, year, month, day, hour, minute, second = units.groups("0")
+            with suppress(KeyError, ValueError), np.errstate(invalid="ignore"):
+                origin = np.datetime64(f"{year:0>4}-{month:0>2}-{day:0>2}T{hour:0>2}:{minute:0>2}", "us")
+                elapsed = labels.astype(np.float64) * _MICROSECONDS[unit] + float(second) * 1e6
+                return origin + elapsed.round().astype("m8[us]")
+        return labels
+
+
+def _text(value: object) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+
+
+def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> list[Coordinate | None]:
+    """Return the coordinate that the file of ``array`` has for each of its dimensions ``names``; ``stack`` closes it."""
+    coordinates: list[Coordinate | None] = []
+    if isinstance(array, DiskArray) and array.stored.kind not in zarr_store.KINDS:
+        from .links import encoded
+
+        array = stack.enter_context(opened(array.stored.path, array.locking))[encoded(array.stored.name)]
+    if isinstance(array, DiskArray):
+        coordinates = [_in_zarr(array.stored.path, array.stored.name, name) for name in names]
+    elif library_of(array) == "zarr" and hasattr(array.store, "root"):
+        file = os.path.abspath(os.path.join(array.store.root, array.path, "zarr.json"))
+        coordinates = [_in_zarr(file, "", name) for name in names]
+    elif is_dataset(array):
+        coordinates = [_of_scale(axis[0]) for axis in array.dims]
+    elif library_of(array) == "netCDF4":
+        with NETCDF_LOCK:
+            coordinates = [_in_netcdf(axis.group(), axis.name) for axis in array.get_dims()]
+    pairs = zip(coordinates, array.shape, strict=False)
+    return [labels if labels is not None and labels.variable.shape == (length,) else None for labels, length in pairs]
+
+
+def _of_scale(scale: Any) -> Coordinate | None:
+    from .create import DIMENSION_MARK
+
+    # Other files are not opened unasked.
+    if scale.external or scale.is_virtual or _text(scale.attrs.get("NAME")).startswith(DIMENSION_MARK):
+        return None
+    return Coordinate(f"{scale.file.filename}:{scale.name}", scale, scale.attrs)
+
+
+def _in_netcdf(group: Any, name: str) -> Coordinate | None:
+    if (variable := group.variables.get(name)) is None:
+        return None
+    return Coordinate(f"{group.filepath()}:{posixpath.join(group.path, name)}", variable, variable.__dict__)
+
+
+def _in_zarr(file: str, array_name: str, name: str) -> Coordinate | None:
+    if (place := zarr_store.sibling(file, array_name, name)) is None:
+        return None
+    with suppress(StorageError):  # zarr does not read every type of labels, such as pickled objects
+        variable = zarr_store.open_array(*place, name)
+        return Coordinate(":".join(place), variable, variable.attrs)
+    return None
