@@ -60,7 +60,7 @@ def _text(value: object) -> str:
 
 
 def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> list[Coordinate | None]:
-    """Return the coordinate that the file of ``array`` has for each of its dimensions ``names``; ``stack`` closes it."""
+    """Return the coordinate that the file of ``array`` has for each dimension in ``names``; ``stack`` closes it."""
     coordinates: list[Coordinate | None] = []
     if isinstance(array, DiskArray) and array.stored.kind not in zarr_store.KINDS:
         from .links import encoded

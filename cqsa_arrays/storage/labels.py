@@ -43,10 +43,10 @@ def first_difference(labels: Any, wanted: Any) -> Range | None:
     return None
 
 
-def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, may_shift: bool) -> None:
+def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
     """Check axes that are paired by position. Warn if their labels differ; raise ArgumentError if they contradict it.
 
-    With ``may_shift``, a constant lag is no contradiction: keys x[:-1] with values x[1:] are a forecast.
+    A constant lag is no contradiction, except in the names of features: keys x[:-1] with values x[1:] are a forecast.
     """
     if (window := first_difference(labels, wanted)) is None:
         return
@@ -57,7 +57,7 @@ def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, ma
     found, expected = (f"[{', '.join(map(str, index[:5]))}{', ...' * (len(index) > 5)}]" for index in (own, other))
     if shifts <= {0}:
         logger.warning("%s has the labels %s, but %s has %s: paired by position", argument, found, partner, expected)
-    elif may_shift and (len(shifts) == 1 or _has_constant_lag(own, other)):
+    elif (len(shifts) == 1 and not (of_features and own.dtype == object)) or _has_constant_lag(own, other):
         logger.warning("the labels of %s are those of %s, shifted: paired by position", argument, partner)
     else:
         remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."

@@ -155,7 +155,7 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
         if labels is None or wanted is None or len(labels) != len(wanted) or first_difference(labels, wanted) is None:
             continue
         if (indices := permutation(labels, wanted)) is None:
-            check_positions(labels, wanted, argument, partner[0], may_shift=partner[1] == "n")
+            check_positions(labels, wanted, argument, partner[0], of_features=partner == "qd")
         else:
             positions[letter], own.labels[own.letters.index(letter)] = indices, wanted
     return positions

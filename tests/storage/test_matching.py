@@ -130,6 +130,12 @@ def test_inputs_that_agree_on_usual_tokens_keep_their_axes(dims):
     assert_close(cqsa.attention(x, x, x), dense(x, x, x))
 
 
+@pytest.mark.parametrize("axis", ["head", "feature"])
+def test_a_lag_on_any_axis_pairs_by_position(axis):
+    q, k = (ARRAYS["q"].isel({axis: part}) for part in np.s_[1:, :-1])
+    assert_close(cqsa.attention(q, k, k), dense(q, k, k))
+
+
 def test_labels_in_two_precisions():
     k = FRAME.set_axis(np.arange(N) + 0.1)
     assert_close(cqsa.attention(k, k, k.set_axis(k.index.astype("f4"))[::-1]), dense(k, k, k))
