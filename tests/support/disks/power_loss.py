@@ -21,7 +21,7 @@ from support.cases.durable_cases import is_heartbeat
 PAGE = 4096
 ROOT = 0  # the number of the working directory
 _PATCHED = (
-    "open", "close", "pwrite", "write", "fsync", "rename", "replace", "link", "remove", "unlink", "mkdir", "rmdir",
+    "open", "pwrite", "write", "fsync", "rename", "replace", "link", "remove", "unlink", "mkdir", "rmdir",
     "posix_fallocate",
 )  # fmt: skip
 
@@ -99,7 +99,7 @@ class Recorder:
 
     def __init__(self, told: Callable[[tuple], None], before: Recording | None = None) -> None:
         self._told, self._count = told, 0
-        self._numbers, self._offsets = {os.stat(".").st_ino: ROOT}, dict[int, int]()
+        self._numbers = {os.stat(".").st_ino: ROOT}
         self._written, self._lock = set[int](), threading.RLock()
         for event in before.events if before else ():
             self._count += 1
@@ -158,19 +158,14 @@ class Recorder:
         usual(path, *more, **named)
         self._made(os.stat(path).st_ino, path, True)
 
-    def close(self, usual, descriptor):
-        self._offsets.pop(descriptor, None)
-        usual(descriptor)
-
     def pwrite(self, usual, descriptor, data, position):
         done = usual(descriptor, data, position)
         self._say("write", self._number(descriptor), bytes(data[:done]), position)
         return done
 
     def write(self, usual, descriptor, data):
-        done, position = usual(descriptor, data), self._offsets.get(descriptor, 0)
+        position, done = os.lseek(descriptor, 0, os.SEEK_CUR), usual(descriptor, data)
         self._say("write", self._number(descriptor), bytes(data[:done]), position)
-        self._offsets[descriptor] = position + done
         return done
 
     def posix_fallocate(self, usual, descriptor, offset, size):
