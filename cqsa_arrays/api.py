@@ -85,8 +85,9 @@ def attention(
     dtype : dtype_like, optional
         Element type of the result. The default is the common type of the inputs.
     out : array or path, optional
-        A NumPy or CuPy array to fill, or the path of a new HDF5 file. The file gets the result as /out and the natural
-        log-sum-exp of the scores as /lse.
+        A NumPy or CuPy array to fill, or the path of a new file. The extension chooses its format: .npy, .safetensors,
+        .zarr (not for bfloat16), or else HDF5. The file gets the result as /out and the natural log-sum-exp of the
+        scores as /lse.
     options : Options, optional
         Less common settings, such as jobs that can be resumed.
 

@@ -51,6 +51,7 @@ from ..storage import (
     output_staging_bytes,
     target_of,
     with_dimensions,
+    zarr_output,
 )
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
@@ -259,6 +260,7 @@ def _result(inputs: Inputs, request: Request) -> Result:
         holds_states = dtype.name == arguments.compute_dtype(inputs.q.dtype)
         return Result(dtype.name, dtype.itemsize, "new array", 0, 0, "a new array in memory", holds_states)
     arguments.check_out_path(out)
+    zarr_output.check_writable(os.fspath(out), dtype)
     staging = output_staging_bytes(shape, dtype, layout)
     return Result(dtype.name, dtype.itemsize, "file", 1, staging, f"{os.path.basename(os.fspath(out))}:/out and /lse")
 

@@ -23,7 +23,7 @@ def attend(parser: Parser) -> None:
     _problem(parser)
     parser.add_argument(
         "-o", "--out", required=True, metavar="OUT.h5",
-        help="HDF5 file to write: /out, and the log-sum-exp as /lse (required)",
+        help="HDF5, .npy, .safetensors or .zarr output: /out, and the log-sum-exp as /lse (required)",
     )  # fmt: skip
     parser.add_argument("--overwrite", action="store_true", help="replace an existing output file")
     parser.add_argument(

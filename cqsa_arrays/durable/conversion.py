@@ -31,6 +31,7 @@ from ..storage import (
     element_dtype,
     target_of,
     write_rows,
+    zarr_output,
 )
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
@@ -83,7 +84,10 @@ def convert(
     ``inputs`` are the paths of their files. The new file gets its name when it is complete. Raises ArgumentError for a
     path that cannot be an output, and StorageError if an input cannot be read or the disk is full.
     """
-    check_target(out := target_of(out), inputs, overwrite=overwrite)
+    if zarr_output.is_zarr_name(out := target_of(out)):
+        found = f"{out}, which has the extension of Zarr files"
+        raise ArgumentError("out", found, "a format with contiguous arrays", "Name an HDF5, .npy or safetensors file.")
+    check_target(out, inputs, overwrite=overwrite)
     if out.lower().endswith(".npy") and len(sources) > 1:
         remedy = "Name an HDF5 or safetensors file, or convert one array at a time."
         raise ArgumentError("out", f"{out} for {len(sources)} arrays", "a file that can hold them", remedy)

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Never
 
-from ..storage import PART_SUFFIX, OutputFile, describe
-from ..system.errors import ArgumentError, StorageError
+from ..storage import PART_SUFFIX, OutputFile, describe, zarr_output
+from ..system.errors import START_OVER, ArgumentError, StorageError
 from .claims import BEAT_S, STALE_S, Observer, read_worker
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
 from .migration import discard
-from .record_file import exists_now, link_once, read_record, sync_directory
+from .record_file import GONE, exists_now, link_once, read_record, sync_directory
 from .state_files import remove_states
 from .stop import Stop
 
@@ -32,11 +32,11 @@ class JobEnded(Exception):
 
 def was_finished(out: str, job: JobRecord) -> bool:
     """Whether the file ``out`` is the finished output of the job."""
-    if not os.path.isfile(out):
+    if not (os.path.isfile(out) or os.path.isdir(out)):
         return False
     try:
         return describe(out, locking=job.locking).attributes.get("job") == job.mark
-    except StorageError:  # another file
+    except (StorageError, FileNotFoundError):  # another file, or a store that is being replaced
         return False
 
 
@@ -83,7 +83,9 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
                 raise JobEnded from None
             raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
     try:
-        if overwrite:
+        if zarr_output.is_zarr_name(folder.out):
+            _publish_store(folder, job, overwrite=overwrite)
+        elif overwrite:
             os.replace(paths.finished, folder.out)
         elif not link_once(paths.finished, folder.out):
             raise StorageError(f"{folder.out} has appeared meanwhile. Move it away, and resume the job.")
@@ -99,6 +101,20 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
             raise
         raise StorageError(f"{paths.finished} cannot be renamed to {folder.out}: {error.strerror}.") from error
     sync_directory(os.path.dirname(folder.out))
+
+
+def _publish_store(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> None:
+    """Rename the Zarr store of a finished job to its final name, unless that was done already."""
+    folder.refresh()
+    try:
+        if not zarr_output.publish_store(job.paths(folder).directory, folder.out, overwrite=overwrite):
+            raise StorageError(f"{folder.out} has appeared meanwhile. Move it away, and resume the job.")
+    except OSError as error:
+        if error.errno not in GONE:
+            raise
+        folder.refresh()
+        if not was_finished(folder.out, job):
+            raise StorageError(f"{folder.out} was finished, and then moved or removed. ", START_OVER) from None
 
 
 def remove_job(folder: JobFolder, job: JobRecord) -> None:
@@ -244,7 +260,7 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
     paths = job.paths(folder)
     with suppress(FileNotFoundError):
         os.rename(paths.output, paths.dropped)
-    if os.path.exists(paths.finished):
+    if os.path.exists(paths.finished) and (not zarr_output.is_zarr_name(folder.out) or exists_now(paths.store)):
         with suppress(JobEnded):
             publish_output(folder, job, overwrite=overwrite or job.overwrite)
     if not os.path.isdir(paths.directory):

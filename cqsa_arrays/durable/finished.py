@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 
 from ..scoring.attention import Attention
-from ..storage import describe
+from ..storage import describe, target_of, zarr_output
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
 from .folder import JobFolder
@@ -18,7 +18,7 @@ from .status import status
 
 def require_finished(out: str) -> None:
     """Raise ArgumentError, with the progress, if ``out`` does not exist yet because its job is unfinished."""
-    if os.path.lexists(out) or not JobFolder(out).exists:
+    if os.path.lexists(out) or not JobFolder(out := target_of(out)).exists:
         return
     found = status(out)
     share = found.done_pairs / max(1, found.pairs)
@@ -33,8 +33,10 @@ def is_result_of(setup: Setup) -> bool:
     A process that starts after the job has finished, or was killed just before its end, finds only the output. Sampled
     hashes can miss a change, so each input must also be in its recorded file, unmodified since the output was written.
     """
+    # The time of a folder changes with any file that is put in it.
+    last_written = os.path.join(setup.out, zarr_output.METADATA) if os.path.isdir(setup.out) else setup.out
     try:
-        found, written = describe(setup.out, locking=setup.watch.locking), os.stat(setup.out)
+        found, written = describe(setup.out, locking=setup.watch.locking), os.stat(last_written)
         stored = read_inputs(json.loads(str(found.attributes.get("inputs"))))
     except (OSError, ValueError, RecursionError):
         return False

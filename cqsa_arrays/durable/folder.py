@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
+from ..storage.zarr_output import NEW_STORE, REPLACED_STORE
 from ..system.errors import ArgumentError, StorageError
 from ..system.wording import Call, Phrase
 from .record_file import refresh_names
@@ -33,7 +35,7 @@ FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.
 LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}|setup\.lock")
 JOB_FILE = re.compile(
     rf"(job|void|ended|output|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
-    rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}"
+    rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}|{NEW_STORE}|{REPLACED_STORE}|chunk\.new-{NAME}"
 )
 # Names that jobs of format 1 created.
 LEDGER = "ledger.sqlite"
@@ -171,6 +173,11 @@ class JobPaths:
         """The output of a job that is being dropped."""
         return os.path.join(self.directory, "dropped")
 
+    @property
+    def store(self) -> str:
+        """The folder of a Zarr output, from the beginning of the job until it is published."""
+        return os.path.join(self.directory, NEW_STORE)
+
     def moved(self, number: int) -> str:
         return os.path.join(self.directory, f"moved-{number}")
 
@@ -215,7 +222,7 @@ def look(directory: str) -> Listing:
 
 
 def remove_files(directory: str, own: re.Pattern[str]) -> None:
-    """Remove the files in ``directory`` whose names match ``own``, then the directory if it is empty.
+    """Remove the files and Zarr stores in ``directory`` whose names match ``own``, then the directory if empty.
 
     Links are removed, not followed. Raises OSError.
     """
@@ -228,6 +235,8 @@ def remove_files(directory: str, own: re.Pattern[str]) -> None:
         if own.fullmatch(name) and (os.path.islink(path) or not os.path.isdir(path)):
             with suppress(FileNotFoundError):
                 os.remove(path)
+        elif own.fullmatch(name) and name in (NEW_STORE, REPLACED_STORE):
+            shutil.rmtree(path, ignore_errors=True)  # other processes may be removing it too
     with suppress(OSError):  # it contains foreign files
         os.rmdir(directory)
 

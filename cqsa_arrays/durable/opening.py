@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..planner import Plan
-from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
+from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover, zarr_output
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
@@ -235,6 +235,9 @@ def _create_job_directory(setup: Setup, folder: JobFolder, job: JobRecord) -> No
                 attributes={**spec.attributes, "job": job.mark}, dimensions=spec.dimensions,
                 overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
             ).keep()  # fmt: skip
+            if zarr_output.is_zarr_name(setup.out):
+                with suppress(FileExistsError):
+                    os.mkdir(new.store)
             require_space(job.states or new.directory, setup.plan)
             write_record(new.record, job.to_dict())
             sync_directory(new.directory)

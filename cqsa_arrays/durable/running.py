@@ -6,7 +6,7 @@ import os
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
-from ..storage import check_target
+from ..storage import check_target, zarr_output
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError, StorageError
 from .claims import Claims, Observer, Worker
 from .ending import (
@@ -154,6 +154,8 @@ def _finish(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
     if not opened.output.file.is_at(opened.paths.finished):
         with opened.detecting_end():
             _assemble_output(opened, stop)
+            if zarr_output.is_zarr_name(opened.folder.out):
+                zarr_output.write_store(opened.paths.output, opened.paths.directory, stop.check)
     publish_output(opened.folder, opened.job, overwrite=opened.setup.overwrite or opened.job.overwrite)
     remove_job(opened.folder, opened.job)
     return ()

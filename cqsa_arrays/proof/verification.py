@@ -187,6 +187,9 @@ def _locking(stored: Mapping[str, object], asked: Locking) -> Locking:
 
 def read_rows(array: DiskArray, rows: np.ndarray, stack: ExitStack) -> np.ndarray:
     """Return the chosen tokens of all batches and heads, (B, H, R, dim), in float64."""
+    if array.stored.chunks is not None:  # in one selection, which reads each chunk once
+        key = tuple(rows if axis == "n" else slice(None) for axis in array.layout.name)
+        return array.layout.logical(array[key]).astype(np.float64)
     return rows_of(stack.enter_context(closing(array.source())), rows)
 
 

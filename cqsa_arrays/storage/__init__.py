@@ -3,6 +3,7 @@
 This package does not depend on attention. It imports h5py only when a file is opened.
 """
 
+from . import zarr_output
 from .adapters import as_array, as_source, check_comparable, check_open, refuse_mask
 from .array_library import check_like, dlpack_importer, like
 from .arrays import HostSource
@@ -106,4 +107,5 @@ __all__ = [
     "unconverted",
     "with_dimensions",
     "write_rows",
+    "zarr_output",
 ]

@@ -137,7 +137,7 @@ def _describe_zarr(path: str) -> FileInfo | None:
         rows.append(
             DatasetInfo(name, found.shape, found.layout.name, found.dtype.name, found.kind, None, size, "in chunks")
         )
-    return FileInfo(path, sum(row.stored_bytes for row in rows), tuple(rows), {})
+    return FileInfo(path, sum(row.stored_bytes for row in rows), tuple(rows), zarr_store.root_attributes(path))
 
 
 def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> DatasetInfo:

@@ -143,3 +143,10 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
         remedy = f"Name the layout that it has, or reshape it to {len(name)} dimensions."
         raise ArgumentError(argument, f"{rank} dimensions", f"{len(name)}, for layout {name!r}", remedy)
     return Layout(name)
+
+
+def stored_layout(name: str | Layout | None, rank: int, argument: str) -> Layout:
+    """The layout ``name``, which may be that of a log-sum-exp, or the default for ``rank`` axes."""
+    if isinstance(name, str) and name in LSE_LAYOUTS and len(name) == rank:
+        return Layout(name)
+    return parse_layout(name, rank, argument)

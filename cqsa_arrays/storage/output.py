@@ -95,7 +95,7 @@ class OutputFile:
 
     The whole file is allocated as ``path + ".part"``. Blocks are then written by position, without changes to the
     structure of the file, and ``finish`` renames the file: an unfinished file never has the final name. As a context
-    manager it discards the file unless it was finished.
+    manager it discards the file unless it was finished. A Zarr store is copied from such a file at the end.
 
     >>> with OutputFile.create(                                       # doctest: +SKIP
     ...     "out.h5", shape=(1, 8, 4096, 64), dtype=np.dtype("f2"), layout=Layout("bhnd"), lse_dtype=np.dtype("f4"),
@@ -127,7 +127,7 @@ class OutputFile:
         """Allocate the file for an output of logical ``shape``, stored in ``layout``.
 
         /lse has the axes ``layout.lse_name``. ``attributes`` are stored in the file's root, nested ones as JSON text;
-        an HDF5 file also keeps the names of the ``dimensions`` of /out. ``inputs`` are paths that must not be
+        HDF5 and Zarr also keep the names of the ``dimensions`` of /out. ``inputs`` are paths that must not be
         overwritten. An existing file is refused without ``overwrite``, and is not changed before ``finish``. ``part``
         is the name of the unfinished file of a job that can be resumed. Raises ArgumentError for a path that cannot be
         an output, or that has an unfinished job if ``part`` is not given; StorageError if the disk is full, leaving no

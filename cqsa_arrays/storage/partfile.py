@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import glob
 import os
+import secrets
+import shutil
 import stat
 from collections.abc import Mapping, Sequence
 from types import TracebackType
@@ -11,7 +14,9 @@ from typing import TYPE_CHECKING, Self
 from ..system.errors import ArgumentError, StorageError
 from ..system.forks import preload
 from ..system.wording import Call, Choice, Phrase
+from . import zarr_output
 from .rawfile import RawFile
+from .zarr_output import is_zarr_name
 from .zarr_store import enclosing_store
 
 if TYPE_CHECKING:
@@ -53,6 +58,9 @@ class PartFile:
         preload("cqsa_arrays.storage.create")
         part = part or path + PART_SUFFIX
         remove_leftover(part)
+        if is_zarr_name(path):
+            zarr_output.require_space(part, sum(new.nbytes for new in datasets))
+            attributes = {**attributes, zarr_output.DIMENSIONS: datasets[0].dimensions}
         if (extension := flat_extension(path)) is None:
             from .create import create_contiguous
 
@@ -90,7 +98,7 @@ class PartFile:
             self._close()
 
     def finish(self) -> None:
-        """Flush the file to disk and rename it to ``path``.
+        """Flush the file to disk and rename it to ``path``, or copy it there if that names a Zarr store.
 
         Raises StorageError, leaving the ``.part`` file, if another run has replaced that file, or if ``path`` exists by
         now and must not be overwritten.
@@ -98,8 +106,10 @@ class PartFile:
         from .create import sync_directory
 
         self.file.sync()
-        if not self.file.is_at(self.part):
-            raise StorageError(f"{self.part} was replaced during the run. Do two runs have the same output?")
+        self._require_own_part()
+        if is_zarr_name(self.path):
+            self._finish_store()
+            return
         if os.path.exists(self.path) and not self._overwrite:
             self._close()
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
@@ -109,6 +119,31 @@ class PartFile:
             raise StorageError(f"{self.part} cannot be renamed to {self.path}: {error.strerror}.") from error
         self._close()
         sync_directory(self.path)
+
+    def _require_own_part(self) -> None:
+        if not self.file.is_at(self.part):
+            raise StorageError(f"{self.part} was replaced during the run. Do two runs have the same output?")
+
+    def _finish_store(self) -> None:
+        """Copy the file to a Zarr store, publish that, and remove the file. It stays if the disk fails or is full."""
+        from .create import sync_directory
+
+        staging = f"{self.part}.new-{secrets.token_hex(4)}"
+        try:
+            os.makedirs(os.path.join(staging, zarr_output.NEW_STORE))
+            zarr_output.write_store(self.part, staging)
+            self._require_own_part()
+            if not zarr_output.publish_store(staging, self.path, overwrite=self._overwrite):
+                raise StorageError("something else was put there during the run")
+            sync_directory(self.path)
+        except OSError as error:
+            self._require_own_part()
+            self._close()
+            remedy = f"The result is {self.part}, an .npy file: rename it."
+            raise StorageError(f"{self.path} cannot be written: {error.strerror or error}. {remedy}") from error
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+        self.abandon()
 
     def abandon(self) -> None:
         """Close and remove the unfinished file. Does nothing if it is finished or abandoned already."""
@@ -130,7 +165,7 @@ class PartFile:
 
 
 _OTHER_FORMATS = {
-    ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".zarr": "Zarr", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
+    ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
     ".gguf": "GGUF", ".onnx": "ONNX", ".nc": "netCDF", ".nc4": "netCDF",
     ".cdf": "netCDF", ".mat": "MATLAB", ".h5ad": "AnnData", ".csv": "text", ".tsv": "text", ".txt": "text",
     ".json": "JSON", ".jsonl": "JSON", ".yaml": "YAML", ".yml": "YAML", ".xml": "XML", ".parquet": "Parquet",
@@ -142,14 +177,13 @@ _OTHER_FORMATS = {
     ".tgz": "tar",
 }  # fmt: skip
 """File name extensions of formats in which outputs cannot be written."""
-_FLAT_EXTENSIONS = (".npy", ".safetensors")
+_FLAT_EXTENSIONS = {".npy": ".npy", ".safetensors": ".safetensors", ".zarr": ".npy"}
 _HDF5_EXTENSIONS = (".h5", ".hdf5", ".hdf", ".he5")
 
 
 def flat_extension(path: str) -> str | None:
-    """The extension of ``path`` if it names an .npy or safetensors file; None for HDF5 files."""
-    extension = os.path.splitext(path)[1].lower()
-    return extension if extension in _FLAT_EXTENSIONS else None
+    """The format of the unfinished file of the output ``path``: ".npy", ".safetensors", or None for HDF5."""
+    return _FLAT_EXTENSIONS.get(os.path.splitext(path)[1].lower())
 
 
 def names_other_format(path: str) -> bool:
@@ -162,6 +196,7 @@ def target_of(path: str) -> str:
 
     Raises ArgumentError if links form a cycle.
     """
+    path = path.rstrip(os.sep) if is_zarr_name(path) else path
     if not os.path.islink(path):
         return path
     found = os.path.realpath(path)
@@ -172,7 +207,7 @@ def target_of(path: str) -> str:
 
 def check_name(path: str) -> None:
     """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a data set in a file."""
-    expected = "the name of a new HDF5, .npy or safetensors file"
+    expected = "the name of a new HDF5, .npy or safetensors file, or Zarr store"
     try:
         unusable = b"\0" in os.fsencode(path)
     except UnicodeEncodeError:
@@ -212,7 +247,9 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
         restart = Choice("restart", True, rare=True)
         remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
         raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy)
-    for name in (path, path + PART_SUFFIX):
+    if is_zarr_name(path):
+        zarr_output.check_replaceable(path, inputs)
+    for name in (path + PART_SUFFIX,) if is_zarr_name(path) else (path, path + PART_SUFFIX):
         if os.path.isdir(name):
             raise ArgumentError("out", f"{name}, a directory", "the name of a file", "Name a file in it.")
         if os.path.exists(name) and any(os.path.exists(one) and os.path.samefile(name, one) for one in inputs):
@@ -225,10 +262,12 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
 
 
 def remove_leftover(part: str) -> None:
-    """Remove the unfinished file that an earlier run left at ``part``."""
+    """Remove the unfinished file that an earlier run left at ``part``, and any Zarr store begun from it."""
     if os.path.lexists(part):
         if not stat.S_ISREG(os.lstat(part).st_mode):
             remedy = "Remove it, or choose another name."
             found = f"{part}, which is not a regular file"
             raise ArgumentError("out", found, "nothing or an unfinished output", remedy)
         os.remove(part)
+        for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
+            shutil.rmtree(staging, ignore_errors=True)

@@ -164,6 +164,8 @@ class SlicedSource:
         self.description = f"{label}, {kind.__module__.partition('.')[0]}.{kind.__name__}{how}, sliced block by block"
         self.description += ", reordered by its labels" if positions else ""
         self.identity: dict[str, object] = identity or {"shape": list(shape), "dtype": dtype.name}
+        if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
+            self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
         self.bytes_read = 0
 
     @property

@@ -21,7 +21,7 @@ from .content import BLOCKS
 from .conventions import missing_marks
 from .dtypes import element_dtype
 from .flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
-from .layout import Layout, parse_layout
+from .layout import Layout, stored_layout
 from .missing import with_missing
 from .signatures import first_bytes
 from .sliced import SlicedSource, chunks_of, element_type, read_slice
@@ -55,6 +55,14 @@ def is_group(path: str) -> bool:
 def is_store(path: str) -> bool:
     """Whether the folder ``path`` is a Zarr array or group."""
     return metadata_file(path) is not None or is_group(path)
+
+
+def root_attributes(path: str) -> dict[str, object]:
+    """Return the attributes of the Zarr 3 store in the folder ``path``; none if it has no readable ones."""
+    if is_store(path) and os.path.isfile(file := os.path.join(path, "zarr.json")):  # is_store limits its size
+        with suppress(OSError, ValueError, RecursionError, LookupError, TypeError), open(file, "rb") as opened:
+            return dict(json.load(opened, parse_constant=str)["attributes"])
+    return {}
 
 
 def enclosing_store(folder: str) -> str | None:
@@ -181,7 +189,7 @@ def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> 
     status = os.stat(file)
     return StoredArray(
         path=os.path.abspath(file), name=name, shape=tuple(array.shape),
-        layout=parse_layout(layout or array.attrs.get("layout"), array.ndim, argument),
+        layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
         dtype=element_dtype(element_type(array, argument), argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array),

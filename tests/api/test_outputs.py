@@ -129,7 +129,7 @@ def test_a_job_is_found_through_its_link(capsys):
 
 # ---- names
 
-OTHERS = ["out.npz", "OUT.NPZ", "out.zarr", "out.zarr/", "out.pt", "out.nc", "out.mat", "out.csv", "out.parquet",
+OTHERS = ["out.npz", "OUT.NPZ", "out.n5", "out.n5/", "out.pt", "out.nc", "out.mat", "out.csv", "out.parquet",
           "out.txt", "out.json", "out.h5.gz", "out.pkl", "out.tif"]  # fmt: skip
 
 
@@ -144,7 +144,7 @@ def test_names_of_other_formats_are_refused(name):
     assert names() == ["in.h5"]
 
 
-@pytest.mark.parametrize("name", ["out.npz", "out.zarr/", "out.h5.gz"])
+@pytest.mark.parametrize("name", ["out.npz", "out.n5/", "out.h5.gz"])
 def test_commands_refuse_them_too(name, capsys):
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):
         done = run_without_trial(capsys, *command, name)
@@ -153,7 +153,7 @@ def test_commands_refuse_them_too(name, capsys):
     assert names() == ["in.h5"]
 
 
-@pytest.mark.parametrize("name", ["new.npy", "new.safetensors"])
+@pytest.mark.parametrize("name", ["new.npy", "new.safetensors", "new.zarr"])
 def test_inputs_are_made_in_hdf5_files_only(name, capsys):
     done = run_without_trial(capsys, "make", name, "--tokens", 9)
     assert (done.code, "which has the extension of another format" in done.err) == (2, True)

@@ -12,7 +12,7 @@ import numpy as np
 from ...system.errors import ArgumentError, StorageError
 from ..archives import open_data
 from ..dtypes import element_dtype
-from ..layout import LSE_LAYOUTS, Layout, parse_layout
+from ..layout import Layout, stored_layout
 from ..signatures import first_bytes, refuse_other_format
 from ..stored_array import WHOLE_FILE, StoredArray
 from . import npy, npz, raw, safetensors
@@ -97,20 +97,13 @@ def stored_from(
     element_dtype(array.dtype, argument)
     if array.nbytes == 0:
         raise ArgumentError(argument, f"{path} without any elements", "an array", "Write data to it.")
-    status, axes = os.stat(path), _layout(layout or array.layout, len(array.shape), argument)
+    status, axes = os.stat(path), stored_layout(layout or array.layout, len(array.shape), argument)
     return StoredArray(
         path=os.path.abspath(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
         layout=axes, dtype=array.dtype, kind=kind, chunks=None, filters=(),
         offset=array.offset, not_mapped=None, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         opaque=array.opaque, fortran=array.fortran, compressed_member=array.compressed_member,
     )  # fmt: skip
-
-
-def _layout(name: str | Layout | None, rank: int, argument: str) -> Layout:
-    """The layout ``name``, which may be that of a log-sum-exp, or the default for ``rank`` axes."""
-    if isinstance(name, str) and name in LSE_LAYOUTS and len(name) == rank:
-        return Layout(name)
-    return parse_layout(name, rank, argument)
 
 
 def elements(path: str, name: str, argument: str) -> np.ndarray | None:
