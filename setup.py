@@ -51,7 +51,7 @@ setup(
         "cuda13": ["cupy-cuda13x[ctk]>=14,<15"],
         "plot": PLOT,
         "zarr": ZARR,
-        "dask": DASK,
+        "dask": [*DASK, *ZARR],  # lazy inputs are written as Zarr
         "ray": RAY,
         "test": TEST,
         "docs": DOCS,

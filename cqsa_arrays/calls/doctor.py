@@ -102,11 +102,13 @@ def _packages() -> Iterator[Finding]:
     except PackageNotFoundError:
         yield Finding("installation", "a folder of sources that is not installed", "pip install . in that folder")
         return
+    listed = set()
     for extra, purpose in EXTRAS.items():
         for line in wanted:
-            if f'extra == "{extra}"' not in line:
-                continue
             name = re.split(r"[^\w.-]", line)[0]
+            if f'extra == "{extra}"' not in line or name in listed:
+                continue
+            listed.add(name)
             try:
                 yield Finding(name, f"{version(name)}, for {purpose}")
             except PackageNotFoundError:

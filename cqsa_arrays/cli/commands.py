@@ -77,7 +77,7 @@ def _prepare(arguments: Namespace) -> bool:
         elif not arguments.quiet:
             out = one_line(arguments.out)
             to_do = f"{counted(left, 'lane')} to compute" if left else "all lanes are done"
-            hint = "" if finished(arguments.out) else f"; each worker runs: cqsa lane {out}"
+            hint = "" if finished(arguments.out) else f"; each worker runs: cqsa resume {out}"
             print(f"{out}: {to_do}{hint}")
     return True
 

@@ -231,7 +231,7 @@ def _select(
         return rectangular, f"cqs would write {written} of states for {output} of output"
     if (ratio := priced.seconds / other.seconds) > slowdown:
         return rectangular, f"cqs is priced {f'{ratio - 1:.0%} slower' if ratio < 2 else f'{ratio:.3g} times as slow'}"
-    return cqs, f"the default; not priced over {100 * (slowdown - 1):.0f} % slower than the other"
+    return cqs, f"the default; the other would save less than {100 * (slowdown - 1):.0f} %"
 
 
 def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str, chunks: int | None) -> BudgetError:

@@ -120,12 +120,12 @@ def compare_rows(
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
     determined, lse_error = allowed.out_determined, None
     if lse is not None:
-        lse_error = _lse_error(_array(lse, "lse"), reference, allowed)
+        lse_error = _lse_error(_array(lse, "lse"), reference, allowed, limits.lse)
         determined = determined & allowed.lse_determined
     row_norms, element = norms(difference), _argmax(difference)
     size = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())
     with np.errstate(over="ignore"):  # an overflow is an infinite error
-        row = _worst_row(row_norms / allowed.size, allowed.row, reference.rows)
+        row = _worst_row(row_norms / allowed.size, allowed.row, limits.row, reference.rows)
     return ErrorReport(
         frobenius=_ratio(float(norms(row_norms.ravel())), float(size)),
         worst_row=row,
@@ -145,9 +145,9 @@ def compare_rows(
     )
 
 
-def _worst_row(errors: np.ndarray, inherent: np.ndarray, rows: np.ndarray) -> RowError:
-    """Return the row whose error exceeds ``inherent`` the most, with its token number."""
-    worst = _argmax(errors - inherent)
+def _worst_row(errors: np.ndarray, inherent: np.ndarray, tolerance: float, rows: np.ndarray) -> RowError:
+    """Return the row that fails by the most, or else the one with the largest error, with its token number."""
+    worst = _argmax(errors if (errors <= tolerance + inherent).all() else errors - inherent)
     return RowError(_at_token(worst, rows), float(errors[worst]), float(inherent[worst]))
 
 
@@ -255,11 +255,13 @@ def _difference(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.n
     return np.where(mismatch, np.inf, difference), mismatch
 
 
-def _lse_error(lse: Any, reference: ReferenceRows, allowed: Allowance) -> RowError:
+def _lse_error(lse: Any, reference: ReferenceRows, allowed: Allowance, tolerance: float) -> RowError:
     _check_shape("lse", lse.shape, reference.lse.shape)
     difference, mismatch = _difference(as_numpy(lse, "lse").astype(np.float64), reference.lse)
     difference = np.where(allowed.lse_determined | mismatch, difference, 0.0)
-    return _worst_row(difference / np.maximum(1.0, np.abs(finite(reference.lse))), allowed.lse, reference.rows)
+    return _worst_row(
+        difference / np.maximum(1.0, np.abs(finite(reference.lse))), allowed.lse, tolerance, reference.rows
+    )
 
 
 def _ratio(error: float, size: float) -> float:

@@ -19,7 +19,7 @@ class RowError:
     """The worst row, (batch, head, row) for attention outputs, and its error.
 
     ``inherent`` is allowed in addition to the tolerance: the error that rounding the row's scores can cause in any
-    kernel of that precision. The worst row is the one whose error exceeds it the most.
+    kernel of that precision. The worst row fails by the most; if all pass, it has the largest error.
     """
 
     index: Index

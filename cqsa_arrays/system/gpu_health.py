@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from textwrap import shorten
 
 from . import cupy_internals
 from .errors import one_line
@@ -95,7 +96,7 @@ def driver_version() -> str:
 
 
 def _summary(error: BaseException) -> str:
-    """Return the first line of the original error: CuPy wraps it in a page of text."""
+    """Return the start of the original error: CuPy wraps it in a page of text."""
     while error.__cause__ is not None:
         error = error.__cause__
-    return one_line(str(error).strip().partition("\n")[0]) or type(error).__name__
+    return shorten(one_line(str(error).strip().partition("\n")[0]), 100) or type(error).__name__

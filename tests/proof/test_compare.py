@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
 
+import cqsa_arrays as cqsa
 import cqsa_arrays.proof.comparison as compare_module
 from cqsa_arrays.proof.comparison import TOLERANCES, RowError, Tolerance, compare, compare_rows
 from cqsa_arrays.proof.reference import ReferenceRows
@@ -323,3 +324,12 @@ def test_reports_read_well_and_travel_as_strict_json():
     assert fields["worst_element"]["got"] == "nan"
     assert fields["tolerance"] == {"frobenius": 2e-6, "row": pytest.approx(2e-5), "lse": 5e-6}
     assert json.loads(good.to_json())["lse"]["error"] == 0
+
+
+def test_the_worst_row_of_a_right_result_is_not_an_exact_one(tmp_path):
+    """The first causal row has neither an error nor an allowance, so it is the nearest to its limit."""
+    np.save(path := tmp_path / "x.npy", np.random.default_rng(0).standard_normal((3, 200, 64), "f4"))
+    cqsa.attention(path, path, path, causal=True, scale=0.03, out=tmp_path / "out.h5")
+    report = cqsa.verify(tmp_path / "out.h5")
+    assert report.passed
+    assert report.worst_row.error >= report.frobenius > 0
