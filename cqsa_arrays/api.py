@@ -57,17 +57,17 @@ def attention(
     causal : bool, default False
         Whether query i sees only the keys ``j <= i``.
     mask : Mask or array of bool, optional
-        The keys that each query sees, such as ``cqsa.causal(offset=2)``. By default it sees all of them. A boolean
-        array that broadcasts to (batch, heads, Nq, Nk) is True where a key is seen. It takes as much time as no mask,
-        and may be combined with ``causal``.
+        The keys that each query sees, such as ``cqsa.causal(offset=2)``. By default it sees all of them. An array of
+        booleans, or of the integers 0 and 1, that broadcasts to (batch, heads, Nq, Nk) is true where a key is seen.
+        Masks and arrays combine by ``&`` and ``|``, and with ``causal``, ``score`` and ``bias``.
     scale : float or (heads,) floats, optional
         Factor of the scores, of all heads or of each. The default is ``1 / sqrt(D)``.
     softcap : float, optional
         Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
     score : Distance or function, optional
         What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use ``+ - * /``,
-        ``abs``, and NumPy's minimum, maximum, where, exp, log, sqrt and tanh.
+        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
+        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
     bias : DistanceBias or array_like, optional
         What is added to the scores after scaling: `alibi`, `relative_bias`, or an array that broadcasts to (batch,
         heads, Nq, Nk), which is rounded to the precision of the scores. It may be in a file, like ``q``.
@@ -174,8 +174,8 @@ def plan(
         Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
     score : Distance or function, optional
         What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use ``+ - * /``,
-        ``abs``, and NumPy's minimum, maximum, where, exp, log, sqrt and tanh.
+        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
+        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
     bias : DistanceBias or array_like, optional
         What is added to the scores after scaling, as for `attention`.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
@@ -250,8 +250,8 @@ def statistics(
         Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
     score : Distance or function, optional
         What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use ``+ - * /``,
-        ``abs``, and NumPy's minimum, maximum, where, exp, log, sqrt and tanh.
+        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
+        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
     bias : DistanceBias or array_like, optional
         What is added to the scores after scaling, as for `attention`.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
@@ -333,8 +333,8 @@ def log_sum_exp(
         Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
     score : Distance or function, optional
         What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use ``+ - * /``,
-        ``abs``, and NumPy's minimum, maximum, where, exp, log, sqrt and tanh.
+        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
+        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
     bias : DistanceBias or array_like, optional
         What is added to the scores, as for `attention`. Logarithms of the weights of keys are a bias of shape (Nk,).
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional

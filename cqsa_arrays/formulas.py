@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from .scoring.condition import condition_of
+from .scoring.condition import Condition
 from .scoring.expression import Table
-from .scoring.visible import Condition
-from .storage import as_floats
+from .scoring.mask import Mask
+from .scoring.tracing import trace_condition
+from .storage import as_floats, read_whole
 from .system.errors import ArgumentError
 
 _LARGEST = 2.0**64
@@ -19,13 +20,14 @@ def table(values: Any) -> Table:
 
     Parameters
     ----------
-    values : (n,) floats
-        One number for each head, each query or each key. All tables of a formula may have 65536 numbers.
+    values : (n,) numbers or booleans
+        One number for each head, each query or each key. All tables of a score may have 65536 numbers.
 
     Returns
     -------
     Table
-        To be indexed by ``head``, ``query`` or ``key`` in a function that is passed as ``score``.
+        To be indexed by ``head``, ``query``, ``key`` or ``key - query`` in a score function or in a condition of
+        `visible`, there also by ``batch``.
 
     Raises
     ------
@@ -41,30 +43,32 @@ def table(values: Any) -> Table:
     >>> bool(np.allclose(out, cqsa.attention(q, k, v, bias=cqsa.alibi([0.5, 0.25]))))
     True
     """
-    found = as_floats(values, "values", _LARGEST)
+    found = read_whole(values, "values")
+    if found.dtype != bool:
+        found = as_floats(found, "values", _LARGEST)
     if found.ndim != 1 or not found.size:
         remedy = "Pass an array that broadcasts to all pairs as a bias."
         raise ArgumentError("values", f"an array of shape {found.shape}", "numbers in one axis", remedy)
-    return Table(tuple(map(float, found)))
+    return Table(found)
 
 
-def visible(function: Callable[..., Any]) -> Condition:
+def visible(function: Callable[..., Any]) -> Mask:
     """Return the mask of the pairs for which ``function`` holds: ``cqsa.visible(lambda query, key: key <= query)``.
 
     The function is called once, with symbols. What each query sees becomes intervals of keys, so that hidden keys are
-    neither read nor computed. Where a query may see more than 1024 of them, as by ``(query - key) % 2 == 0``, the
-    condition is computed for every pair instead, and nothing is skipped.
+    neither read nor computed. Where these would be many, as for ``(query - key) % 2 == 0``, the condition is
+    computed tile by tile, and empty tiles are skipped.
 
     Parameters
     ----------
     function : callable
         Its parameters are some of ``query``, ``key``, ``head`` and ``batch``, the numbers of each from 0. It returns a
-        condition, made with ``+ - *``, ``//`` and ``%`` by positive constants, comparisons, ``& | ~``, ``abs``,
-        ``np.minimum``, ``np.maximum`` and tables of whole numbers, such as ids: see `table`.
+        condition, made with ``+ - *``, ``// % **`` by positive constants, comparisons, ``& | ^ ~``, ``abs``,
+        ``np.minimum``, ``np.maximum``, ``np.clip``, ``np.where`` and tables of whole numbers: see `table`.
 
     Returns
     -------
-    Condition
+    Mask
         For the ``mask`` argument of `attention`, `plan` and `statistics`. ``&`` and ``|`` combine it with masks.
 
     Raises
@@ -84,4 +88,4 @@ def visible(function: Callable[..., Any]) -> Condition:
     >>> cqsa.attention(q, k, v, mask=mask).ravel()
     array([1., 2., 2., 3., 4.])
     """
-    return Condition(condition_of(function))
+    return Condition(trace_condition(function))

@@ -13,6 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .scoring import masks
+from .scoring.algebra import per_head
+from .scoring.condition import Condition
+from .scoring.expression import Node, Table
 from .scoring.head_masks import head_masks
 from .scoring.mask import FAR, Mask
 from .scoring.masks import MAX_REACH, Causal, Window
@@ -155,13 +158,12 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     -------
     Mask
         For the ``mask`` argument of `attention`, `plan` and `statistics`. Time and reads are proportional to the pairs
-        within segments, if the tokens of a segment are neighbours; each further place of an id costs another pass.
+        within segments, if the tokens of a segment are neighbours. Scattered ids take about as long as no mask.
 
     Raises
     ------
     ArgumentError
-        If ids are not integers, or one of them is in more than 1024 separate places. A call with the mask raises it
-        if it has another number of tokens.
+        If ids are not integers. A call with the mask raises it if it has another number of tokens.
 
     Examples
     --------
@@ -176,7 +178,18 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
     batch = _batch(query_ids=queries, key_ids=keys)
-    return head_masks([[common_segments(queries[b % len(queries)], keys[b % len(keys)])] for b in range(batch)])
+    intervals, is_exact = per_head(
+        lambda b, _: common_segments(queries[b % len(queries)], keys[b % len(keys)]), batch, 1
+    )
+    if is_exact:
+        return intervals
+    every = np.union1d(queries, keys)
+
+    def label(ids: NDArray[np.int64], token: str) -> Node:  # the rank of an id, which a float holds exactly
+        index = token if len(ids) == 1 else ("add", token, ("multiply", "batch", float(ids.shape[1])))
+        return "table", index, Table(np.searchsorted(every, ids.ravel()))
+
+    return Condition(("equal", label(queries, "query"), label(keys, "key")), intervals)
 
 
 def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:

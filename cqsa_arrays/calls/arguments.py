@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ..engine import Inputs
-from ..planner import COVERS, MAX_LANES, Budget, Machine, Operand, Problem, Rates, Result
+from ..planner import COVERS, MASKS, MAX_LANES, Budget, Machine, Operand, Problem, Rates, Result
 from ..scoring.attention import Attention
 from ..storage import (
     LAYOUTS,
@@ -40,7 +40,6 @@ from ..system.wording import Choice, Phrase
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
-EXPECTED_MASK = "a mask, such as causal(), a boolean array, or a data set, such as file.h5:/mask"
 MAX_HEAD_DIM = 1024
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
@@ -65,8 +64,6 @@ def named_array(array: Any, argument: str, layout: str | None, options: Options)
 
 def matched_arguments(given: Mapping[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
-    if isinstance(mask := given["mask"], str) and ":" not in mask and not os.path.exists(mask):
-        raise ArgumentError("mask", repr(mask), EXPECTED_MASK, "Leave it out to see all keys.")
     layouts = dict.fromkeys("qkv", layout)
     arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
     return match_arrays(arrays, layout)
@@ -105,10 +102,11 @@ def check_shapes(inputs: Inputs) -> None:
             )  # fmt: skip
 
 
-def promoted(inputs: Inputs) -> Inputs:
+def promoted(inputs: Inputs, *least: np.dtype) -> Inputs:
     """Return ``inputs`` with q, k and v of one float type."""
-    dtype = common_dtype({inputs.q.dtype, inputs.k.dtype, inputs.v.dtype})
-    return replace(inputs, **{name: converted(inputs.named[name], dtype, name) for name in "qkv"})
+    dtype = common_dtype({inputs.q.dtype, inputs.k.dtype, inputs.v.dtype, *least})
+    q, k, v = (converted(inputs.named[name], dtype, name) for name in "qkv")
+    return replace(inputs, q=q, k=k, v=v)
 
 
 def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
@@ -292,7 +290,8 @@ def build_problem(inputs: Inputs, result: Result, attention: Attention, gpu: Gpu
     """Return the problem for the planner. The arithmetic is float64 for float64 inputs, otherwise float32."""
     compute = compute_dtype(inputs.q.dtype)
     operands = {name: _operand(source, compute, gpu) for name, source in inputs.named.items()}
-    return Problem(**operands, result=result, compute_dtype=compute, attention=attention)
+    masks = tuple(operands.pop(name) for name in MASKS[: len(inputs.masks)])
+    return Problem(**operands, masks=masks, result=result, compute_dtype=compute, attention=attention)
 
 
 def check_visible(problem: Problem) -> None:
@@ -316,7 +315,8 @@ def shared_problem(inputs: Inputs, problem: Problem) -> Problem:
     assert v is not None
     for source in inputs.named.values():
         check_copied(source)
-    return replace(problem, q=q, k=k, v=v, bias=bias, result=result_of_lanes(problem.result))
+    masks = tuple(named[name] for name in MASKS if name in named)
+    return replace(problem, q=q, k=k, v=v, bias=bias, masks=masks, result=result_of_lanes(problem.result))
 
 
 def check_copied(source: TokenSource) -> None:
@@ -331,8 +331,8 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     on_gpu = isinstance(source, DeviceSource) and gpu is not None and source.device_index == gpu.index
     if gpu is not None and not on_gpu:
         check_copied(source)
-    in_place = on_gpu if gpu else source.in_place and source.dtype.name == compute
-    read_as = source.dtype if gpu else np.dtype(compute)
+    read_as = source.dtype if gpu or source.dtype == np.bool_ else np.dtype(compute)
+    in_place = on_gpu if gpu else source.in_place and source.dtype == read_as
     return Operand(
         source.shape, source.dtype.name, source.dtype.itemsize, in_place, source.token_major,
         source.staging_bytes(read_as), source.held_bytes, source.description,

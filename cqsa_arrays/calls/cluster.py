@@ -18,6 +18,7 @@ from .arguments import named_array
 from .job import Job, Request, prepared
 from .jobs import finished, output_path, status
 from .lanes import take_lane
+from .masks import with_arrays
 from .options import Options
 from .resumable import plan_of, run_share
 
@@ -74,15 +75,13 @@ def _for_workers(request: Request, write: Write) -> Request:
     check_target(out, (), overwrite=True, of_job=True)
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     request = replace(request, out=out, options=replace(options, scratch=scratch))
-    arrays = {name: write(getattr(request, name), request) for name in ("q", "k", "v", "mask", "bias")}
+    arrays = {name: write(getattr(request, name), request) for name in "qkv"}
     inputs = {name: named_array(arrays[name], name, request.layout, options) for name in "qkv"}
     for name, array in inputs.items():
         if not isinstance(array, DiskArray):
             raise _not_in_a_file(name, type(array).__name__)
-    for name in ("mask", "bias"):
-        found = arrays[name]
-        inputs[name] = named_array(found, name, None, options) if isinstance(found, (str, os.PathLike)) else found
-    return replace(request, **inputs)
+    mask = with_arrays(request.mask, lambda array: named_array(write(array, request), "mask", None, options))
+    return replace(request, **inputs, mask=mask, bias=named_array(write(request.bias, request), "bias", None, options))
 
 
 def _not_in_a_file(argument: str, found: str) -> ArgumentError:
@@ -98,7 +97,7 @@ def _begin(request: Request) -> tuple[int, int] | CqsaError:
         with prepared(request) as job:
             for name, operand in job.plan.problem.named.items():
                 if not operand.on_disk:  # other workers could not read it
-                    argument = "mask" if name == "bias" and request.bias is None else name
+                    argument = "mask" if name.startswith("mask") else name
                     raise _not_in_a_file(argument, "an array in memory")
             left = run_share(job, Share(most_lanes=0), Stop(None, time.monotonic())).left
             return left, _merge_parts(request.out, job)

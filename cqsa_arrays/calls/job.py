@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ..durable import JobFolder, require_hdf5_name, require_job
+from ..durable.job_record import JobRecord, read_job_record
 from ..engine import (
     Inputs,
     OutputResults,
@@ -33,8 +34,9 @@ from ..planner import (
 )
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
+from ..scoring.condition import GivenArray
 from ..scoring.distance import DistanceBias
-from ..scoring.mask import Mask
+from ..scoring.formula import needs_float64
 from ..storage import (
     ArraySink,
     DeviceSource,
@@ -42,6 +44,7 @@ from ..storage import (
     Locking,
     OutputFile,
     Sink,
+    TokenSource,
     check_like,
     check_name,
     dataset_in,
@@ -58,8 +61,9 @@ from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import gpu_scope, is_cupy
 from ..system.maps import allocate
 from ..system.trace import recorded
-from . import arguments, scores
+from . import arguments, masks, scores
 from .calibration import learn
+from .earlier_masks import adopt_mask
 from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
 from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
@@ -84,7 +88,9 @@ class Request:
     softcap: float | None = None
     score: Any = None
     bias: Any = None
-    pairs: Any = None  # the array of a job that is resumed, beside its mask and its bias by distance
+    # A stored attention replaces the arguments above, but for a bias array. ``mask_arrays`` are those of its mask.
+    attention: Attention | None = None
+    mask_arrays: tuple[Any, ...] = ()
     layout: str | None = None
     memory: int | str | None = None
     device: str | Sequence[str] = "auto"
@@ -137,7 +143,7 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
             require_hdf5_name(request.out)
         check_name(request.out)
     with ExitStack() as stack:
-        inputs, attention = _opened(request, stack)
+        request, inputs, attention = _opened(request, stack)
         if request.layout is None:
             _warn_of_many_heads(*inputs.q.shape[1:3])
         if request.options.durable:
@@ -189,29 +195,74 @@ def _is_begun(request: Request) -> bool:
     return JobFolder(os.path.realpath(request.out)).exists
 
 
-def _opened(request: Request, stack: ExitStack) -> tuple[Inputs, Attention]:
+def _earlier_job(request: Request) -> JobRecord | None:
+    """Return the unfinished job that the request continues, if another release began it."""
+    if request.options.restart or not _is_begun(request):
+        return None
+    record = read_job_record(JobFolder(request.out))
+    return record if record is not None and record.is_of_another_release else None
+
+
+def _opened(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
     """Open and check the inputs, which ``stack`` closes, and check what is to be computed from them."""
-    if not request.resumes:  # else the record has the layouts
-        given = {name: getattr(request, name) for name in ("q", "k", "v", "mask", "bias")}
-        request = replace(request, **arguments.matched_arguments(given, request.layout, request.options))
+    options, stored = request.options, request.attention
+    by_distance = request.bias if isinstance(request.bias, DistanceBias) else None
+    given = {
+        "q": request.q,
+        "k": request.k,
+        "v": request.v,
+        "mask": None,
+        "bias": None if by_distance else request.bias,
+    }
+    arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
     sources = []
     for name in "qkv" if request.has_values else "qk":
-        source = arguments.open_source(getattr(request, name), name, request.layout, request.options)
-        sources.append(stack.enter_context(closing(source)))
+        sources.append(stack.enter_context(closing(arguments.open_source(arrays[name], name, request.layout, options))))
     inputs = Inputs(sources[0], sources[1], sources[-1])  # keys are checked in the place of values that are not there
     arguments.check_shapes(inputs)
-    inputs = arguments.promoted(inputs)
+    unpromoted, inputs = inputs, arguments.promoted(inputs)
+    score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
+    if score.formula is not None and needs_float64(score.formula, inputs.lengths):
+        request, inputs = _in_float64(request, unpromoted, inputs)
     if not request.has_values:
         inputs = replace(inputs, v=scores.no_values(inputs.k))
-    mask, bias = scores.sized(request.mask, inputs), request.bias
-    array = bias if request.pairs is None else request.pairs
-    if (pairs := scores.open_pairs(inputs, mask, array, request.options)) is not None:
-        inputs = replace(inputs, bias=stack.enter_context(closing(pairs)))
-    attention = scores.resolve_attention(
-        inputs, causal=request.causal, mask=mask if isinstance(mask, Mask) else None, scale=request.scale,
-        softcap=request.softcap, score=request.score, bias=bias if isinstance(bias, DistanceBias) else None,
-    )  # fmt: skip
-    return inputs, attention
+
+    def opened(array: Any, name: str, transposed: bool = False) -> TokenSource:
+        source = stack.enter_context(closing(masks.open_pairs(array, name, inputs, transposed=transposed)))
+        return masks.usable_pairs(source, name, inputs)
+
+    def opened_mask(one: GivenArray) -> TokenSource:
+        if one.is_transposed:  # its labels are those of the other axis
+            return opened(arguments.named_array(one.array, "mask", None, options), "mask", transposed=True)
+        return opened(arguments.matched_arguments(given | {"mask": one.array}, request.layout, options)["mask"], "mask")
+
+    mask, bias = masks.checked_mask(request.mask), None if given["bias"] is None else opened(arrays["bias"], "bias")
+    if stored is not None:
+        masks.check_sizes(stored.mask, inputs)
+        return (
+            request,
+            replace(inputs, bias=bias, masks=tuple(opened(one, "mask") for one in request.mask_arrays)),
+            stored,
+        )
+    if bias is not None and bias.dtype == np.bool_:  # releases took it for a mask
+        mask, bias = mask & request.bias, None
+    mask_arrays = masks.given_arrays(mask)
+    inputs = replace(inputs, bias=bias, masks=tuple(map(opened_mask, mask_arrays)))
+    resolved = masks.resolve_mask(request.causal, mask, inputs)
+    if request.mask is not None and (record := _earlier_job(request)) is not None:
+        resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
+    attention = Attention(resolved, score, scores.checked_bias(by_distance, inputs.q.shape[1]))
+    return replace(request, mask_arrays=tuple(one.array for one in mask_arrays)), inputs, attention
+
+
+def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[Request, Inputs]:
+    """Return the request and inputs for a formula whose numbers float32 cannot hold. The result keeps its type."""
+    record = _earlier_job(request)
+    if inputs.q.dtype == np.float64 or (record is not None and record.problem["q"][1] != "float64"):
+        return request, inputs
+    if request.dtype is None and not hasattr(request.out, "dtype"):
+        request = replace(request, dtype=inputs.q.dtype)
+    return request, arguments.promoted(unpromoted, np.dtype(np.float64))
 
 
 def _warn_of_many_heads(heads: int, tokens: int) -> None:

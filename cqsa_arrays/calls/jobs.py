@@ -72,6 +72,7 @@ def resume(
     k: Any = None,
     v: Any = None,
     bias: Any = None,
+    mask: Any = None,
 ) -> DiskArray:
     """Continue an unfinished durable job from its last commit, with the settings that it was started with.
 
@@ -95,6 +96,8 @@ def resume(
     q, k, v, bias : str or DiskArray, optional
         Where an input is now, as "file.h5:/q" or an array of `cqsa_arrays.open`. By default it is looked for first at
         its old place relative to ``out``, then at the path that was given, relative to the working directory.
+    mask : str, DiskArray or list of them, optional
+        Likewise for the arrays of the mask, in the order in which they were combined.
 
     Returns
     -------
@@ -127,7 +130,7 @@ def resume(
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
     check_depth(check_inputs)
     options = Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
     if finished(path) is None:
         try:
             with prepared(resumed(path, device=device, memory=memory, options=options, named=named)) as job:

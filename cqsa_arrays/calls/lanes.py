@@ -33,6 +33,7 @@ def run_lane(
     k: Any = None,
     v: Any = None,
     bias: Any = None,
+    mask: Any = None,
 ) -> int | None:
     """Compute one lane of an unfinished durable job to its end. If no lane is left then, finish the output.
 
@@ -48,7 +49,7 @@ def run_lane(
         The number of the lane, from 0. By default the first that nobody computes.
     device : str, optional
         Where to compute: another GPU of the same kind as that of the job. By default the device of the job.
-    memory, max_time, progress, check_inputs, q, k, v, bias
+    memory, max_time, progress, check_inputs, q, k, v, bias, mask
         As for `resume`.
 
     Returns
@@ -82,7 +83,7 @@ def run_lane(
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
     check_depth(check_inputs)
     options = Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
     ended = take_lane(path, Share(1, lane), device=device, memory=memory, options=options, named=named)
     if (done := lane_of(ended, lane)) is None and lane is not None:
         raise JobBusyError(f"{path}: {processes(ended)}")

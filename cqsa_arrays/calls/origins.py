@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from ..durable import KnownInput, describe_inputs
 from ..engine import Inputs
+from ..planner import MASKS
 from ..storage import Check, file_dimensions, never_stop
 from ..version import __version__
 from . import arguments
@@ -33,10 +34,8 @@ def input_paths(inputs: Inputs) -> list[str]:
 def known_inputs(job: Job, check: Check = never_stop) -> dict[str, KnownInput]:
     """Return the records by which the inputs are recognized later. ``check`` may raise to stop long reads."""
     request = job.request
-    pairs = next(
-        (one for one in (request.pairs, request.bias, request.mask) if isinstance(one, (str, os.PathLike))), None
-    )
-    given = {"q": request.q, "k": request.k, "v": request.v, "bias": pairs}
+    given = {"q": request.q, "k": request.k, "v": request.v, "bias": request.bias}
+    given |= dict(zip(MASKS, request.mask_arrays, strict=False))
     full = request.options.check_inputs == "full"
     return describe_inputs(job.inputs, os.fspath(request.out), given=given, full=full, check=check)
 

@@ -15,7 +15,7 @@ import numpy as np
 from .. import durable
 from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
 from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
-from ..planner import Plan
+from ..planner import MASKS, Plan
 from ..scoring.attention import Attention
 from ..storage import dataset_in, target_of
 from ..system.devices import Gpu, gpus
@@ -199,7 +199,7 @@ def resumed(
     stored, known, overwrite = stored_request(out := target_of(out))
     moves = device is not None if moves is None else moves
     try:
-        named = {name: one for name, one in named.items() if one is not None}
+        named = durable.named_inputs(named, known)
         if any(one.dataset is None and name not in named for name, one in known.items()):
             remedy = "Repeat the call that started it, with the same arrays."
             raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
@@ -215,8 +215,8 @@ def resumed(
             **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
         )  # fmt: skip
         return Request(
-            q=arrays["q"], k=arrays["k"], v=arrays["v"], pairs=arrays.get("bias"),
-            **Attention.from_dict(stored).arguments,
+            q=arrays["q"], k=arrays["k"], v=arrays["v"], bias=arrays.get("bias"), attention=Attention.from_dict(stored),
+            mask_arrays=tuple(arrays[name] for name in MASKS if name in arrays),
             memory=stored["memory"] if memory is None and not moves and alike else memory,
             device=device or _device_here(stored["device"]), dtype=stored["dtype"], out=out, options=chosen,
             moves=moves, resumes=True,

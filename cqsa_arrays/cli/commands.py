@@ -115,7 +115,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
         progress=not arguments.quiet, locking=arguments.locking, check_inputs=arguments.check_inputs,
         trace=arguments.trace,
     )  # fmt: skip
-    named = {name: getattr(arguments, name) for name in INPUTS}
+    named = {name: getattr(arguments, name) for name in (*INPUTS, "mask")}
     return {"device": arguments.device, "memory": arguments.memory, "options": options, "named": named}
 
 
@@ -193,7 +193,7 @@ def verify(arguments: Namespace) -> Verdict:
     report = check(
         arguments.path, rows=arguments.rows, seed=arguments.seed, tolerance=arguments.tolerance,
         locking=arguments.locking, check_inputs=arguments.check_inputs,
-        **{name: getattr(arguments, name) for name in INPUTS},
+        **{name: getattr(arguments, name) for name in (*INPUTS, "mask")},
     )  # fmt: skip
     print(report.to_json() if arguments.json else report)
     return report.verdict

@@ -40,7 +40,7 @@ def add_inputs(parser: Parser) -> None:
     )  # fmt: skip
     add(
         "--mask", metavar="FILE.h5:/PATH",
-        help="boolean data set (batch, heads, queries, keys), True where a key is seen (default: all keys)",
+        help="booleans or 0/1 (batch, heads, queries, keys), true where a key is seen (default: all keys)",
     )  # fmt: skip
     add("--scale", type=values.number, metavar="X", help="factor of the scores q.k (default: 1/sqrt(head dim))")
     add(

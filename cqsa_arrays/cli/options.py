@@ -324,6 +324,8 @@ def _moved_inputs(parser: Parser) -> None:
     for name in ("q", "k", "v", "bias"):
         text = f"where {name} is now (default: the same place relative to OUT.h5, or the path given to attend)"
         parser.add_argument(f"--{name}", metavar="FILE.h5:/PATH", help=text)
+    text = "where an array of the mask is now; repeat it for several, in their order (default: as for --q)"
+    parser.add_argument("--mask", action="append", metavar="FILE.h5:/PATH", help=text)
 
 
 def _check_inputs(parser: Parser, text: str) -> None:

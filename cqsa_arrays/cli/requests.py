@@ -11,6 +11,7 @@ from ..calls.arguments import whole_number
 from ..calls.job import Request
 from ..calls.options import Options
 from ..planner import LANES_OF_WORKER, MAX_LANES
+from ..scoring.condition import as_mask
 from ..scoring.distance import DistanceBias
 from ..scoring.mask import Mask
 from ..scoring.score import Distance
@@ -29,7 +30,7 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
     )  # fmt: skip
     q, k, v = input_references(arguments).values()
     return Request(
-        q=q, k=k, v=v, causal=arguments.causal and arguments.mask is not None, mask=_mask(arguments),
+        q=q, k=k, v=v, mask=_mask(arguments),
         scale=arguments.scale, softcap=arguments.softcap, score=_score(arguments), bias=_bias(arguments),
         layout=arguments.layout, memory=arguments.memory, device=arguments.device, dtype=arguments.dtype,
         out=arguments.out, options=options, dry_run=arguments.command == "plan",
@@ -45,14 +46,13 @@ def _lanes(arguments: Namespace) -> int:
     return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, remedy, most)
 
 
-def _mask(arguments: Namespace) -> Mask | str | None:
-    """Return the mask that shows what all options show, or the data set of --mask; None without any."""
-    if arguments.causal and arguments.window is not None:
-        raise ArgumentError("causal", "both --causal and --window", "one of them", "--window LEFT,0 is causal.")
+def _mask(arguments: Namespace) -> Mask | None:
+    """Return the mask that shows what all options show; None without any."""
     found = []
     if arguments.window is not None:
         found.append(masks.window(*arguments.window, offset=arguments.offset or 0))
-    elif arguments.causal or (arguments.offset is not None and arguments.slopes is None and arguments.table is None):
+    shifts_nothing = arguments.window is None and arguments.slopes is None and arguments.table is None
+    if arguments.causal or (arguments.offset is not None and shifts_nothing):
         found.append(masks.causal(arguments.offset or 0))
     if arguments.keys is not None:
         found.append(masks.lengths(arguments.keys))
@@ -60,9 +60,9 @@ def _mask(arguments: Namespace) -> Mask | str | None:
         found.append(masks.segments(arguments.query_ids, arguments.key_ids))
     elif arguments.key_ids is not None:
         raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", "Pass --segments.")
-    if arguments.mask is not None and (len(found) > arguments.causal or (arguments.causal and arguments.offset)):
-        raise ArgumentError("mask", "another mask beside it", "--mask alone, or with --causal", "Store what both show.")
-    return arguments.mask or (reduce(and_, found) if found else None)
+    if arguments.mask is not None:
+        found.append(as_mask(arguments.mask))
+    return reduce(and_, found) if found else None
 
 
 def _score(arguments: Namespace) -> Distance | None:

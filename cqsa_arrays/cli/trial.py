@@ -43,9 +43,10 @@ def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], objec
     if arguments.command == "info":
         yield arguments.path, lambda: describe(arguments.path, locking=arguments.locking)
     elif arguments.command == "verify":
+        named["mask"] = arguments.mask
         yield arguments.path, lambda: opened_inputs(arguments.path, arguments.locking, named, "structure")
     elif arguments.command in ("resume", "lane"):
-        yield from (first_read(one) for one in named.values() if one is not None)
+        yield from (first_read(one) for one in (*named.values(), *(arguments.mask or ())) if one is not None)
     elif arguments.command == "compare" and arguments.device is not None:
         yield arguments.result, lambda: opened_inputs(arguments.result, arguments.locking, depth="structure")
     elif arguments.command == "compare":

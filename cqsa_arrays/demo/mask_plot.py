@@ -7,7 +7,9 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from ..scoring.condition import Condition
 from ..scoring.distance import DistanceBias
+from ..scoring.integers import values
 from ..scoring.mask import Mask
 from ..scoring.ranges import Range
 from .plots import ACCENT, INK, new_figure, save
@@ -44,6 +46,9 @@ def shown(mask: Mask, queries: Range, keys: np.ndarray) -> np.ndarray:
     for layer in mask.of(0, 0).layers:
         low, high = layer.bounds(queries)[..., None]
         found |= (low <= keys) & (keys < high)
+    if isinstance(own := mask.of(0, 0), Condition) and not own.arrays:
+        for column, key in enumerate(keys.tolist()):
+            found[:, column : column + 1] &= values(own.node, queries, Range(key, key + 1)) != 0
     return found
 
 

@@ -94,7 +94,7 @@ def _draw_mask(axes: Axes, mask: Mask, problem: Mapping[str, Any]) -> None:
     queries, keys = problem["q"]["shape"][2], problem["k"]["shape"][2]
     axes.set(xlabel="keys", ylabel="queries", title="what the first head sees")
     axes.set(xlim=(0, keys), ylim=(queries, 0))
-    if (problem.get("bias") or {}).get("dtype") == "bool":
+    if "mask1" in problem or (problem.get("bias") or {}).get("dtype") == "bool":
         axes.text(keys / 2, queries / 2, "an array, which is\nnot in the plan", ha="center", va="center", color=INK)
         return
     rows, columns = (np.linspace(0, n - 1, min(n, _CELLS)).astype(int) for n in (queries, keys))

@@ -7,7 +7,7 @@ from .ending import remove_remains
 from .finding import Depth, Finder
 from .finished import require_finished
 from .folder import JobFolder, Listing
-from .inputs import KnownInput, describe_inputs, read_inputs
+from .inputs import KnownInput, describe_inputs, named_inputs, read_inputs, upgraded
 from .job_record import JobRecord
 from .lanes import Ended
 from .migration import require_hdf5_name
@@ -39,6 +39,7 @@ __all__ = [
     "Stop",
     "describe_inputs",
     "finished_status",
+    "named_inputs",
     "read_inputs",
     "remove_remains",
     "require_finished",
@@ -49,4 +50,5 @@ __all__ = [
     "status",
     "stopped_by",
     "stored_request",
+    "upgraded",
 ]

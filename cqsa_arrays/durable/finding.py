@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from dataclasses import dataclass
+from string import digits
 from typing import Literal
 
 from ..storage import DiskArray, Layout, Locking, dataset_in, full_hash, place_of, split_reference
@@ -43,9 +44,8 @@ class Finder:
                 raise self._another(name, array.stored.label, different)
             return array
         if stored.dataset is None:
-            what = "the mask or bias" if name == "bias" else name
             raise ArgumentError(
-                "path", f"{what} was an array in memory", "inputs in files", "Compare with compare instead."
+                "path", f"{name} was an array in memory", "inputs in files", "Compare with compare instead."
             )
         return self._looked_for(name, stored)
 
@@ -102,7 +102,7 @@ class Finder:
         return self.command == "resume"
 
     def _naming(self, name: str) -> Call:
-        return Call(self.command, self.out, (Choice(name, ...),))
+        return Call(self.command, self.out, (Choice(name.rstrip(digits), ...),))
 
     def _missing(self, name: str, stored: KnownInput) -> StorageError:
         places = " or ".join(self._candidates(stored))

@@ -11,7 +11,7 @@ from ..storage import describe, target_of, zarr_output
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
 from .folder import JobFolder
-from .inputs import KnownInput, differences, read_inputs
+from .inputs import KnownInput, differences, read_inputs, upgraded
 from .setup import Setup
 from .status import status
 
@@ -37,12 +37,13 @@ def is_result_of(setup: Setup) -> bool:
     last_written = os.path.join(setup.out, zarr_output.METADATA) if os.path.isdir(setup.out) else setup.out
     try:
         found, written = describe(setup.out, locking=setup.watch.locking), os.stat(last_written)
-        stored = read_inputs(json.loads(str(found.attributes.get("inputs"))))
+        stored = read_inputs(inputs := json.loads(str(found.attributes.get("inputs"))))
+        mask = upgraded({"mask": json.loads(str(found.attributes.get("mask")))}, inputs)
     except (OSError, ValueError, RecursionError):
         return False
     now = setup.watch.known
     return (
-        _facts(found.attributes) == _facts(setup.output.attributes)
+        _facts({**found.attributes, **mask}) == _facts(setup.output.attributes)
         and stored.keys() == now.keys()
         and any(one.name.strip("/") == "out" and one.dtype == setup.output.dtype.name for one in found.datasets)
         and not any(differences(stored[name], one) for name, one in now.items())

@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from ..engine import Inputs
-from ..planner import INPUTS
+from ..planner import INPUTS, MASKS
 from ..storage import (
     INTEGERS,
     SUPPORTED,
@@ -180,13 +180,33 @@ def read_inputs(found: object) -> dict[str, KnownInput]:
     """Read the inputs from a job's record or an output. Raises ValueError if q, k or v is missing or one is invalid."""
     if not isinstance(found, dict) or not all(isinstance(found.get(name), dict) for name in "qkv"):
         raise ValueError("it does not name q, k and v")
-    known = {}
-    for name in (name for name in INPUTS if name in found):
+    known, found = {}, upgraded(found, found)
+    for name in (name for name in (*INPUTS, *MASKS) if name in found):
         try:
             known[name] = read_known(found[name])
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from error
     return known
+
+
+def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
+    """Return a stored problem, request, attention or the ``inputs`` themselves in today's form.
+
+    Releases stored the array of a mask as a boolean bias.
+    """
+    match inputs:
+        case {"bias": {"dtype": "bool"}}:
+            facts = {MASKS[0] if name == "bias" else name: value for name, value in facts.items()}
+            if isinstance(facts.get("mask"), dict) and facts["mask"].get("kind") != "condition":
+                facts["mask"] = {"kind": "condition", "node": ["array", 0], "intervals": facts["mask"]}
+    return dict(facts)
+
+
+def named_inputs(named: Mapping[str, Any], known: Mapping[str, KnownInput]) -> dict[str, Any]:
+    """Return the places that arguments name, by input. ``mask`` may list several; releases named it by ``bias``."""
+    places = {name: place for name, place in named.items() if place is not None}
+    masks = places.pop("mask", () if "bias" in known else places.get("bias", ()))
+    return places | dict(zip(MASKS, masks if isinstance(masks, (list, tuple)) else [masks], strict=False))
 
 
 def read_known(found: Mapping[str, object]) -> KnownInput:

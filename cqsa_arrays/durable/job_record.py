@@ -13,6 +13,7 @@ from ..storage import Locking
 from ..system.errors import START_OVER, StorageError
 from ..version import __version__
 from .folder import KEY, JobFolder, JobPaths
+from .inputs import upgraded
 from .record_file import Fields, read_record
 from .versions import VERSION
 
@@ -119,7 +120,7 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
             job = _parse_moved(job, read_record(moved))
         except FileNotFoundError:  # the job has just ended
             break
-    return job
+    return replace(job, problem=upgraded(job.problem, job.inputs), request=upgraded(job.request, job.inputs))
 
 
 def parse_job(fields: Fields) -> JobRecord:

@@ -10,6 +10,7 @@ import numpy as np
 
 from ..kernels.cpu.tiles import SMALL_FLOPS
 from ..planner import Plan, Problem
+from ..scoring.condition import Condition
 from ..system import maps
 from ..system.forks import preload
 from ..system.trace import span
@@ -63,6 +64,7 @@ def _by_rows(problem: Problem) -> bool:
 
     attention, shape = problem.attention, (problem.query_tokens, problem.head_dim, problem.value_dim)
     is_plain = attention.score.is_product and attention.bias is None and problem.bias is None
+    is_plain &= not isinstance(attention.mask, Condition)
     return is_plain and suits(problem.compute_dtype, *shape, problem.key_tokens)
 
 

@@ -8,8 +8,9 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from ..cover import Step
 from ..kernels.base import Kernel, KeyBlock
+from ..kernels.selection import part_of
 from ..planner import Group, Problem
-from ..planner.problem import INPUTS, KEYS, OPERANDS, QUERIES
+from ..planner.problem import INPUTS, KEYS, MASKS, OPERANDS, QUERIES
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..storage import TokenSource
@@ -28,11 +29,18 @@ class Inputs:
     k: TokenSource
     v: TokenSource
     bias: TokenSource | None = None
+    masks: tuple[TokenSource, ...] = ()
+
+    @property
+    def lengths(self) -> dict[str, int]:
+        """The lengths of the axes of all pairs, by the names of their indices."""
+        return dict(zip(("batch", "head", "query", "key"), (*self.q.shape[:3], self.k.shape[2]), strict=True))
 
     @property
     def named(self) -> dict[str, TokenSource]:
         """The sources by the names that plans use."""
-        return {name: source for name in INPUTS if (source := getattr(self, name)) is not None}
+        named = {name: source for name in INPUTS if (source := getattr(self, name)) is not None}
+        return named | dict(zip(MASKS, self.masks, strict=False))
 
     @property
     def bytes_read(self) -> int:
@@ -52,16 +60,17 @@ class Blocks(ahead.Blocks, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StepBlocks:
-    """The blocks that a step needs: ``queries`` (batch, heads, rows, D), their ``bias`` if there is one, and keys."""
+    """The blocks that a step needs: ``queries`` (batch, heads, rows, D), any ``bias`` and ``masks``, and keys."""
 
     queries: Any
     bias: Any
     keys: list[KeyBlock]
+    masks: list[Any]
 
-    def of_rows(self, rows: slice) -> tuple[Any, Any]:
-        """Return some rows of the queries, and of the bias, if there is one. A bias with one row is broadcast."""
-        shared = self.bias is None or self.bias.shape[2] == 1
-        return self.queries[:, :, rows], self.bias if shared else self.bias[:, :, rows]
+    def of_rows(self, rows: slice) -> tuple[Any, Any, list[Any]]:
+        """Return some rows of the queries, the bias and the masks."""
+        bias = None if self.bias is None else part_of(self.bias, rows)
+        return self.queries[:, :, rows], bias, [part_of(mask, rows) for mask in self.masks]
 
 
 AnyBlocks = TypeVar("AnyBlocks", bound=Blocks)
@@ -84,8 +93,9 @@ class Operands(Generic[AnyBlocks]):
     def load(self, step: Step) -> StepBlocks:
         """Return the blocks of ``step``. Those that are not resident are read."""
         queries, bias = (self.named[name].load(step.queries) if name in self.named else None for name in ("q", "bias"))
+        masks = [blocks.load(step.queries) for name, blocks in self.named.items() if name in MASKS]
         keys, values = self.named["k"], self.named["v"]
-        return StepBlocks(queries, bias, [KeyBlock(r.start, keys.load(r), values.load(r)) for r in step.keys])
+        return StepBlocks(queries, bias, [KeyBlock(r.start, keys.load(r), values.load(r)) for r in step.keys], masks)
 
     def of(self, step: Step) -> Iterator[tuple[AnyBlocks, Range]]:
         """Iterate over the blocks of ``step`` as (input, token range)."""
@@ -165,10 +175,10 @@ class HostResident:
         state = self.states.load(step.queries)
         rows = slice(work.rows.start - step.queries.start, work.rows.stop - step.queries.start)
         part = BlockStatistics(state.acc[:, :, rows], state.m[:, :, rows], state.l[:, :, rows])
-        queries, bias = blocks.of_rows(rows)
+        queries, bias, masks = blocks.of_rows(rows)
         self.kernel.accumulate(
             queries, work.rows.start, blocks.keys, part,
-            attention=work.group.share(self.problem.attention), done=done, bias=bias,
+            attention=work.group.share(self.problem.attention), done=done, bias=bias, masks=masks,
         )  # fmt: skip
         if work.ends_step:
             self.states.store(step.queries, state)

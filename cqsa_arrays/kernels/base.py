@@ -20,6 +20,15 @@ class KeyBlock:
     keys: Any
     values: Any
 
+    @property
+    def tokens(self) -> Range:
+        return Range(self.start, self.start + self.keys.shape[2])
+
+    def part(self, tokens: Range) -> KeyBlock:
+        """Return the block of some of its ``tokens``."""
+        at = tokens.within(self.tokens)
+        return KeyBlock(tokens.start, self.keys[:, :, at], self.values[:, :, at])
+
 
 def in_token_order(blocks: Sequence[KeyBlock]) -> list[KeyBlock]:
     """Return ``blocks`` in token order, the order in which every kernel processes them.
@@ -37,8 +46,7 @@ def live_layers(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> tuple[In
     """
     if len(mask.layers) == 1:
         return mask.layers
-    keys = [Range(block.start, block.start + block.keys.shape[2]) for block in blocks]
-    live = tuple(layer for layer in mask.layers if any(layer.live(rows, each) for each in keys))
+    live = tuple(layer for layer in mask.layers if any(layer.live(rows, block.tokens) for block in blocks))
     return live or mask.layers[:1]
 
 
@@ -55,6 +63,7 @@ class Kernel(Protocol):
         attention: Attention,
         done: Callable[[Range], None],
         bias: Any = None,
+        masks: Sequence[Any] = (),
     ) -> None:
         """Update ``state`` (acc (batch, heads, rows, Dv), m and l (batch, heads, rows)) in place.
 
@@ -63,8 +72,8 @@ class Kernel(Protocol):
         the state's dtype and a contiguous last axis. ``acc`` is not read for rows that have seen no key yet.
         ``done(rows)`` is called, from any thread, each time one head has finished some of the rows.
 
-        ``bias`` (batch, heads, rows, all keys) is added to the scores, whatever the score itself adds. An axis of
-        length 1 is that of all batch entries, heads or rows.
+        ``bias`` (batch, heads, rows, all keys) is added to the scores, whatever the score itself adds. ``masks`` are
+        the boolean arrays of ``attention.mask``, with the same axes. An axis of length 1 is broadcast.
         """
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from .lanes import LANES_OF_WORKER, MAX_LANES, lanes_of, lanes_read_bytes, longe
 from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
 from .plan import Budget, Plan
-from .problem import INPUTS, Operand, Problem, Result
+from .problem import INPUTS, MASKS, Operand, Problem, Result
 
 __all__ = [
     "COVERS",
@@ -21,6 +21,7 @@ __all__ = [
     "HOST_PART_S",
     "INPUTS",
     "LANES_OF_WORKER",
+    "MASKS",
     "MAX_LANES",
     "MEMORY",
     "Budget",

@@ -13,8 +13,10 @@ from ..kernels.cpu.tiles import largest_scratch_bytes
 from ..kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
 from ..kernels.cuda.parts import part_keys, value_slice
 from ..kernels.cuda.score import layout_of
+from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
+from ..scoring.condition import is_computed
 from ..scoring.state_layout import StateLayout
-from .problem import KEYS, QUERIES, Problem
+from .problem import KEYS, MASKS, QUERIES, Problem
 
 # Arrays on the device begin at multiples of this many bytes.
 DEVICE_ALIGNMENT = 512
@@ -29,6 +31,7 @@ OUTPUT_SLOTS = 4
 MEMORY, HOST, DISK = "memory", "host", "disk"
 # The memory table's names for chunks of inputs; a CPU holds one query chunk at a time.
 _HOST_TERMS = {"q": "query chunk", "k": "key chunks", "v": "value chunks", "bias": "bias of the query chunk"}
+_HOST_TERMS |= {name: f"{name} of the query chunk" for name in MASKS}
 _DEVICE_TERMS = {**_HOST_TERMS, "q": "query chunks"}
 
 
@@ -91,9 +94,10 @@ def needs_no_state(problem: Problem, key_parts: int) -> bool:
     """Whether a single GPU launch computes and finishes its rows, so that their state stays in registers.
 
     Never for output files: a job that is saved in the middle of a chunk needs the state of its rows. Each layer of the
-    mask is a launch.
+    mask is a launch, and so is each computed tile.
     """
-    return problem.result.row_scalars == 0 and key_parts == 1 and len(problem.attention.mask.layers) == 1
+    mask = problem.attention.mask
+    return problem.result.row_scalars == 0 and key_parts == 1 and len(mask.layers) == 1 and not is_computed(mask)
 
 
 def cpu_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
@@ -110,7 +114,7 @@ def cpu_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
 def device_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
     """Return the device buffers of a run on a GPU. Inputs and results that are device arrays belong to the caller."""
     r = residency
-    launched = _bounds(problem, r), _numbers(problem, r), _partial(problem, r)
+    launched = _bounds(problem, r), _mask_tiles(problem, r), _numbers(problem, r), _partial(problem, r)
     return *_chunks(problem, r, _DEVICE_TERMS), *_state_slots(r), *launched, *_output(problem, r)
 
 
@@ -159,7 +163,8 @@ def _chunks(problem: Problem, r: Residency, terms: Mapping[str, str], dtype: str
         for name, operand in problem.along(along).items():
             batch, own_heads, own_tokens, dim = operand.shape  # of a bias, an axis of length 1 is that of all
             shape = min(heads, batch * own_heads), min(tokens, own_tokens), dim
-            yield Buffer(name, terms[name], MEMORY, (0 if operand.in_place else slots, *shape), dtype or operand.dtype)
+            element = dtype if dtype and name not in MASKS else operand.dtype
+            yield Buffer(name, terms[name], MEMORY, (0 if operand.in_place else slots, *shape), element)
 
 
 def _state_rows(name: str, term: str, place: str, r: Residency, rows: int) -> Iterator[Buffer]:
@@ -182,6 +187,16 @@ def _bounds(problem: Problem, r: Residency) -> Buffer:
     own = mask.by_batch or mask.by_head  # the mask of a single head may need bounds where the whole mask does not
     layers = sum(own or diagonals_of(layer) is None for layer in mask.layers)
     return Buffer("bounds", "bounds of the rows", MEMORY, (BOUND_SLOTS * layers, 2, rows), "int64")
+
+
+def mask_tile_bytes(problem: Problem, r: Residency, rows: int) -> int:
+    """Return the size of a computed tile of at most ``rows`` rows; 0 if the mask is not computed."""
+    return min(r.query_chunk, rows) * min(r.key_chunk, TILE_KEYS) * is_computed(problem.attention.mask)
+
+
+def _mask_tiles(problem: Problem, r: Residency) -> Buffer:
+    size = mask_tile_bytes(problem, r, DEVICE_TILE_ROWS)
+    return Buffer("mask tiles", "mask tiles", MEMORY, (BOUND_SLOTS if size else 0, 1, size), "bool")
 
 
 def _numbers(problem: Problem, r: Residency) -> Buffer:

@@ -43,12 +43,12 @@ class AccessPattern:
 def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffic:
     """Return the bytes moved. ``access`` already leaves out blocks that the mask hides.
 
-    A bias that ``query_heads`` heads share is read for each group of as many heads.
+    A bias or mask that ``query_heads`` heads share is read for each group of as many heads.
     """
     query_bytes, key_bytes = (sum(o.file_bytes for o in problem.along(t).values()) for t in (QUERIES, KEYS))
-    if problem.bias is not None:
-        own, groups = math.prod(problem.bias.shape[:2]), problem.batch * problem.query_heads / query_heads
-        query_bytes += int(problem.bias.file_bytes * (max(1.0, groups * min(query_heads, own) / own) - 1))
+    for shared in filter(None, (problem.bias, *problem.masks)):
+        own, groups = math.prod(shared.shape[:2]), problem.batch * problem.query_heads / query_heads
+        query_bytes += int(shared.file_bytes * (max(1.0, groups * min(query_heads, own) / own) - 1))
     state_bytes = problem.batch * problem.query_heads * problem.query_tokens * problem.state.row_bytes
     moves = max(0.0, access.state_moves)
     return Traffic(

@@ -8,6 +8,7 @@ from itertools import islice, product
 from math import gcd
 
 from ..cover import perfect_sizes
+from ..scoring.condition import is_computed
 from .buffers import DISK, HOST, MEMORY, Residency
 from .candidates import (
     Candidate,
@@ -40,9 +41,11 @@ def head_groups(problem: Problem) -> list[tuple[int, int]]:
     All heads of a group see the same keys. Query heads that use the same key head stay together if the mask allows it.
     """
     heads, mask = problem.key_heads, problem.attention.mask
-    if mask.by_head:
+    shapes = [array.shape for array in problem.masks if is_computed(mask)]  # a group shares its computed tiles
+    by_batch = mask.by_batch or any(shape[0] > 1 for shape in shapes)
+    if mask.by_head or any(shape[1] > 1 for shape in shapes):
         return [(1, 1)]
-    groups = [(1 if mask.by_batch else problem.batch, heads), (1, heads)]
+    groups = [(1 if by_batch else problem.batch, heads), (1, heads)]
     while heads > 1 and not problem.token_major:
         heads = -(-heads // 2)
         groups.append((1, heads))

@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from .buffers import HOST, MEMORY, OUTPUT_SLOTS, Buffer, Residency, aligned, cpu_buffers, device_buffers
+from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, TEMPORARY_BYTES
+from .buffers import (
+    HOST,
+    MEMORY,
+    OUTPUT_SLOTS,
+    Buffer,
+    Residency,
+    aligned,
+    cpu_buffers,
+    device_buffers,
+    mask_tile_bytes,
+)
 from .problem import Problem
 
 READER_THREADS = 6
@@ -39,6 +50,7 @@ def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer])
         MemoryTerm("read and write staging", _staging_bytes(problem, 1, r.threads)),
         MemoryTerm("threads", (2 * r.threads + 1) * THREAD_BYTES),
         *_input_terms(problem),
+        MemoryTerm("mask tiles", r.threads * _tile_bytes(problem, r, HOST_TILE_ROWS, 0)),
         MemoryTerm("cover", r.cover_bytes),
         MemoryTerm("result", _new_array_bytes(problem)),
     )
@@ -56,6 +68,7 @@ def host_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer]
         MemoryTerm("read and write staging", _staging_bytes(problem, READER_THREADS, OUTPUT_SLOTS)),
         MemoryTerm("threads", (READER_THREADS + OUTPUT_SLOTS + 1) * THREAD_BYTES),
         *_input_terms(problem),
+        MemoryTerm("mask tiles", _tile_bytes(problem, residency, DEVICE_TILE_ROWS, 2 * len(problem.masks))),
         MemoryTerm("cover", residency.cover_bytes),
         MemoryTerm("result", 0 if problem.result.on_device else _new_array_bytes(problem)),
     )
@@ -76,6 +89,12 @@ def needed_bytes(problem: Problem, residency: Residency, *, gpu: bool) -> int:
 def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
     """Return ``terms`` without those of 0 bytes."""
     return tuple(term for term in terms if term.size_bytes)
+
+
+def _tile_bytes(problem: Problem, residency: Residency, rows: int, copies: int) -> int:
+    """Return the memory of a thread that computes tiles of a mask, and holds so many ``copies`` of tiles of arrays."""
+    size = mask_tile_bytes(problem, residency, rows)
+    return size and (1 + copies) * size + TEMPORARY_BYTES
 
 
 def _staging_bytes(problem: Problem, readers: int, writers: int) -> int:

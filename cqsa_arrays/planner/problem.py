@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import asdict, dataclass
 from functools import lru_cache
 from itertools import product
@@ -9,6 +10,7 @@ from itertools import product
 import numpy as np
 
 from ..scoring.attention import Attention
+from ..scoring.condition import MAX_ARRAYS, intervals_of
 from ..scoring.mask import Mask
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
@@ -16,7 +18,8 @@ from ..system.deprecation import warn_deprecated
 
 # The token axis of each input: blocks of an input are chunks of these tokens. Not every problem has a bias.
 QUERIES, KEYS = "queries", "keys"
-OPERANDS = {QUERIES: ("q", "bias"), KEYS: ("k", "v")}
+MASKS = tuple(f"mask{number + 1}" for number in range(MAX_ARRAYS))
+OPERANDS = {QUERIES: ("q", "bias", *MASKS), KEYS: ("k", "v")}
 INPUTS = ("q", "k", "v", "bias")
 
 
@@ -65,8 +68,8 @@ class Result:
 class Problem:
     """Exact attention of ``q`` (B, Hq, Nq, D) over ``k`` (B, Hk, Nk, D) and ``v`` (B, Hk, Nk, Dv).
 
-    Query head h uses key head ``h // heads_per_key``. ``bias`` (B, Hq, Nq, Nk) is added to the scores; each of its
-    first three axes may also have length 1.
+    Query head h uses key head ``h // heads_per_key``. ``bias`` (B, Hq, Nq, Nk) is added to the scores, and the boolean
+    ``masks`` of that shape are the arrays of ``attention.mask``. Each of their axes may also have length 1.
     """
 
     q: Operand
@@ -76,15 +79,17 @@ class Problem:
     compute_dtype: str
     attention: Attention
     bias: Operand | None = None
+    masks: tuple[Operand, ...] = ()
 
     def along(self, tokens: str) -> dict[str, Operand]:
         """The inputs whose token axis is ``QUERIES`` or ``KEYS``, by name."""
-        return {name: self.named[name] for name in OPERANDS[tokens] if name in self.named}
+        return {name: operand for name, operand in self.named.items() if name in OPERANDS[tokens]}
 
     @property
     def named(self) -> dict[str, Operand]:
         """All inputs by name."""
-        return {name: operand for name in INPUTS if (operand := getattr(self, name)) is not None}
+        named = {name: operand for name in INPUTS if (operand := getattr(self, name)) is not None}
+        return named | dict(zip(MASKS, self.masks, strict=False)) if self.masks else named
 
     @property
     def operands(self) -> tuple[Operand, ...]:
@@ -215,5 +220,6 @@ class Problem:
 @lru_cache(maxsize=64)  # needed by every price estimate of a problem
 def _visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
     masks = batch if mask.by_batch else 1, heads if mask.by_head else 1
-    visible = sum(mask.of(*each).work(Range(0, queries), Range(0, keys)) for each in product(*map(range, masks)))
+    distinct = Counter(intervals_of(mask).of(*each) for each in product(*map(range, masks)))
+    visible = sum(count * one.work(Range(0, queries), Range(0, keys)) for one, count in distinct.items())
     return batch * heads // (masks[0] * masks[1]) * visible

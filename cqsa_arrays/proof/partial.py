@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import os
 import time
-from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -15,18 +15,14 @@ from ..calls.job import Job, prepared
 from ..calls.options import Options
 from ..calls.resumable import output_spec, plan_of, resumed
 from ..durable import Depth, Listing, Place, SavedJob, SavedLane
-from ..planner import Group
-from ..scoring.attention import Attention
-from ..scoring.mask import Mask, joined
 from ..scoring.ranges import Range
-from ..scoring.scores import Score
 from ..storage import Locking, target_of
 from ..system.errors import ArgumentError, StorageError
 from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
 from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
-from .reference import TokenBlocks, reference_rows
+from .reference import reference_rows
 from .verification import rows_of, tolerance_dtype
 
 # Largest number of lanes that are checked, and of places in each lane.
@@ -112,6 +108,7 @@ def verify_partial(
     k: Any = None,
     v: Any = None,
     bias: Any = None,
+    mask: Any = None,
 ) -> PartialReport:
     """Compare sampled rows of the unfinished job of ``path`` with float64 attention over the keys that they have seen.
 
@@ -126,7 +123,7 @@ def verify_partial(
         rows = whole_number(rows, "rows", 1, "256 find any systematic error.")
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     path = target_of(os.fspath(path))
-    named = {"q": q, "k": k, "v": v, "bias": bias}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
     depth: Depth = "full" if check_inputs == "full" else "sampled"
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
     with prepared(request) as job:
@@ -213,24 +210,19 @@ class _Check:
     def _finished_rows(self, lane: SavedLane, place: Place, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return output and log-sum-exp of finished rows, from the unfinished file and the journals."""
         output, sources = self.saved.rows(lane.record, output_spec(self.job, {}))
-        everything = [Range(0, self.job.plan.problem.query_tokens)]
         try:
-            group = place.group
-            views = (_SourceView(source, group.batch, group.query_heads, everything) for source in sources)
-            out, lse = (rows_of(view, rows) for view in views)
+            out, lse = (rows_of(source, rows, place.group) for source in sources)
         finally:
             output.keep()
         return out.astype(sources[0].dtype), lse[..., 0]
 
     def _compared(self, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray) -> ErrorReport:
         """Return the errors of some rows of one place."""
-        inputs, problem, group, keys = self.job.inputs, self.job.plan.problem, place.group, sorted(place.keys)
-        q = _SourceView(inputs.q, group.batch, group.query_heads, [Range(0, problem.query_tokens)])
-        k, v = (_SourceView(source, group.batch, group.key_heads, keys) for source in (inputs.k, inputs.v))
-        same_keys = group.share(problem.attention)
-        attention: Any = _SeenAttention(same_keys, keys, problem.key_tokens)
-        bias = None if inputs.bias is None else _BiasView(inputs.bias, group, keys)
-        reference = reference_rows(q, k, v, rows, attention=attention, bias=bias, arithmetic=problem.compute_dtype)
+        inputs, problem = self.job.inputs, self.job.plan.problem
+        reference = reference_rows(
+            inputs.q, inputs.k, inputs.v, rows, attention=problem.attention, bias=inputs.bias, masks=inputs.masks,
+            only=(place.group, place.keys), arithmetic=problem.compute_dtype,
+        )  # fmt: skip
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
         return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=self.tolerance)
@@ -244,92 +236,3 @@ def require_unfinished(saved: SavedJob) -> None:
 def _sampled(place: Place, count: int, rng: np.random.Generator) -> np.ndarray:
     count = min(len(place.rows), count)
     return np.sort(rng.choice(len(place.rows), count, replace=False)) + place.rows.start
-
-
-class _SourceView:
-    """A view of a source that has only some of its batch entries, heads and token ranges, numbered from 0."""
-
-    def __init__(self, source: TokenBlocks, batch: Range, heads: Range, ranges: list[Range]) -> None:
-        self._source, self._batch, self._heads, self._ranges = source, batch, heads, ranges
-        self.shape = (len(batch), len(heads), sum(map(len, ranges)), source.shape[3])
-
-    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        first = 0
-        for part in self._ranges:
-            common = Range(first, first + len(part)) & tokens
-            if len(common):
-                where = Range(common.start - first + part.start, common.stop - first + part.start)
-                into = out[:, :, common.start - tokens.start : common.stop - tokens.start]
-                source_heads = _shifted(batch, self._batch.start), _shifted(heads, self._heads.start)
-                self._source.read(*source_heads, where, into)
-            first += len(part)
-
-
-def _shifted(part: Range, by: int) -> Range:
-    return Range(part.start + by, part.stop + by)
-
-
-class _BiasView:
-    """A view of a bias for the heads of a group, and for the keys of ``ranges``, numbered from 0."""
-
-    def __init__(self, source: TokenBlocks, group: Group, ranges: list[Range]) -> None:
-        self._source, self._ranges = source, ranges
-        self._batch, self._heads, _ = group.block_of("bias", Range(0, source.shape[2]), source.shape)
-        self.shape = (len(self._batch), len(self._heads), source.shape[2], sum(map(len, ranges)))
-
-    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        whole = np.empty((*out.shape[:3], self._source.shape[3]), out.dtype)
-        self._source.read(_shifted(batch, self._batch.start), _shifted(heads, self._heads.start), tokens, whole)
-        np.concatenate([whole[..., part.slice] for part in self._ranges], axis=3, out=out)
-
-
-@dataclass(frozen=True, slots=True)
-class _SeenMask:
-    """A view of a mask that has only the keys of ``ranges``, which are ascending, numbered from 0."""
-
-    mask: Mask
-    ranges: list[Range]
-    key_tokens: int
-    by_head: ClassVar[bool] = False
-
-    def of(self, batch: int, head: int) -> _SeenMask:
-        """Return this mask: all heads of a place see the same keys."""
-        return self
-
-    def keys_of(self, row: int, key_tokens: int) -> tuple[Range, ...]:
-        """Return those of the keys that ``row`` sees."""
-        seen, first, found = self.mask.keys_of(row, self.key_tokens), 0, []
-        for part in self.ranges:
-            found += [_shifted(part & run, first - part.start) for run in seen]
-            first += len(part)
-        return joined(found)
-
-
-@dataclass(frozen=True, slots=True)
-class _SeenAttention:
-    """A view of an attention that has only the keys of ``ranges``, as the reference uses it."""
-
-    attention: Attention
-    ranges: list[Range]
-    key_tokens: int
-
-    @property
-    def mask(self) -> _SeenMask:
-        return _SeenMask(self.attention.mask, self.ranges, self.key_tokens)
-
-    @property
-    def score(self) -> Score:
-        return self.attention.score
-
-    def of(self, batch: int, heads: Range) -> _SeenAttention:
-        """Return the attention of some heads: all heads of a place see the same keys."""
-        one = self.attention
-        return replace(self, attention=replace(one, score=one.score.of(heads), bias=one.bias and one.bias.of(heads)))
-
-    def of_pairs(
-        self, found: np.ndarray, sizes: np.ndarray, rows: np.ndarray, keys: np.ndarray
-    ) -> tuple[np.ndarray, np.ndarray]:
-        starts, lengths = (np.array([get(part) for part in self.ranges]) for get in (lambda part: part.start, len))
-        firsts = np.cumsum(lengths) - lengths
-        part = np.searchsorted(firsts, keys, side="right") - 1
-        return self.attention.of_pairs(found, sizes, rows, keys - firsts[part] + starts[part])

@@ -14,6 +14,7 @@ from ..calls.arguments import compute_dtype, promoted, whole_number
 from ..calls.job import Request, prepared
 from ..calls.resumable import run_job
 from ..engine import Inputs
+from ..planner import MASKS
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource
 from ..system.tables import html_of_text
@@ -92,19 +93,21 @@ def compare_with_device(
     with ExitStack() as stack:
         found = opened_inputs(os.fspath(path), locking)
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = promoted(Inputs(*(sources[name] for name in "qkv"))).named.values()
+        q, k, v = promoted(Inputs(sources["q"], sources["k"], sources["v"])).named.values()
         out, lse = opened_outputs(os.fspath(path), q, v, locking)
         tokens = q.shape[2]
         start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))
         chosen = Range(start, min(start + rows, tokens))
         indices = np.arange(chosen.start, chosen.stop)
-        arithmetic = compute_dtype(q.dtype)
-        bias = sources.get("bias")
-        reference = reference_rows(q, k, v, indices, attention=found.attention, bias=bias, arithmetic=arithmetic)
+        arithmetic = compute_dtype(lse.dtype)
+        bias, masks = sources.get("bias"), [sources[name] for name in MASKS if name in sources]
+        reference = reference_rows(
+            q, k, v, indices, attention=found.attention, bias=bias, masks=masks, arithmetic=arithmetic
+        )
         request = Request(
             q=_read(q, chosen), k=found.arrays["k"], v=found.arrays["v"],
-            pairs=None if bias is None else _read(bias, chosen if bias.shape[2] > 1 else Range(0, 1)),
-            **found.attention.shifted(start).arguments, device=device, dtype=out.dtype,
+            bias=None if bias is None else _read(bias, chosen), mask_arrays=tuple(_read(one, chosen) for one in masks),
+            attention=found.attention.shifted(start), device=device, dtype=out.dtype,
         )  # fmt: skip
         with prepared(request) as job:
             again = run_job(job)[0]
@@ -120,7 +123,8 @@ def compare_with_device(
 
 def _read(source: TokenSource, tokens: Range) -> np.ndarray:
     """Return some tokens of all batches and heads, in the element type of ``source``."""
-    batch, heads, _, dim = source.shape
+    batch, heads, rows, dim = source.shape
+    tokens = tokens if rows > 1 else Range(0, 1)  # a broadcast axis
     found = np.empty((batch, heads, len(tokens), dim), source.dtype)
     source.read(Range(0, batch), Range(0, heads), tokens, found)
     return found

@@ -8,20 +8,23 @@ blocks of ``block_tokens`` tokens plus the chosen rows, however long the sequenc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields
-from functools import partial
 from itertools import product
 from typing import Protocol
 
 import numpy as np
 
+from ..kernels.selection import part_of
+from ..planner import Group
 from ..scoring.attention import Attention
+from ..scoring.condition import Condition, intervals_of
+from ..scoring.integers import values as condition_values
 from ..scoring.mask import joined
 from ..scoring.ranges import Range
-from ..scoring.score import Distance, DotProduct
 from ..system.errors import ArgumentError
 from .rounding import RepeatedKeys, Rounding, ScoreRounding, score_sizes
+from .tolerance import SCORE_ERROR
 
 # Number of query rows, times query heads of a key head, computed together: 256 x 4096 float64 scores are 8 MiB.
 _ROWS_AT_ONCE = 256
@@ -88,14 +91,17 @@ def reference_rows(
     *,
     attention: Attention,
     bias: TokenBlocks | None = None,
+    masks: Sequence[TokenBlocks] = (),
+    only: tuple[Group, Sequence[Range]] | None = None,
     arithmetic: str | None = None,
     block_tokens: int = 4096,
 ) -> ReferenceRows:
     """Return the softmax attention of ``rows`` of every batch and head, in float64.
 
     ``q`` is (B, H, Nq, D), ``k`` (B, Hkv, Nk, D), ``v`` (B, Hkv, Nk, Dv), H a multiple of Hkv: query head h uses key
-    head ``h // (H // Hkv)``. ``rows`` are token numbers below Nq. ``bias`` (B, H, Nq, Nk), of which each of the first
-    three axes may also have length 1, is added to the scores.
+    head ``h // (H // Hkv)``. ``rows`` are token numbers below Nq. ``bias`` (B, H, Nq, Nk) is added to the scores, and
+    ``masks`` are the arrays of ``attention.mask``; their axes may also have length 1. ``only`` restricts the result to
+    a group of heads, and all rows to some keys.
 
     NaN and infinities follow the formula: a row that sees a NaN or +inf score is NaN, a visible weight 0 times a value
     inf is NaN, and keys that the mask hides have no effect, whatever they hold. One exception: a row without a visible
@@ -120,27 +126,28 @@ def reference_rows(
     rows = _checked_rows(rows, q.shape[2])
     if block_tokens < 1:
         raise ArgumentError("block_tokens", block_tokens, "at least 1 token", "Leave it out for the default.")
-    batches, heads, group = q.shape[0], q.shape[1], q.shape[1] // k.shape[1]
-    out = np.empty((batches, heads, len(rows), v.shape[3]))
-    lse = np.empty(out.shape[:3])
-    at_once = max(1, min(_ROWS_AT_ONCE, _ROWS_AT_ONCE if bias is None else _BIASES_AT_ONCE // bias.shape[3]) // group)
+    shared, arrays = q.shape[1] // k.shape[1], [*masks, *([] if bias is None else [bias])]
+    whole = Group(Range(0, q.shape[0]), Range(0, q.shape[1]), Range(0, k.shape[1]))
+    group, keys = only or (whole, [Range(0, k.shape[2])])
+    out = np.empty((len(group.batch), len(group.query_heads), len(rows), v.shape[3]))
+    lse, keys = np.empty(out.shape[:3]), joined(keys)
+    at_once = max(1, min(_ROWS_AT_ONCE, _BIASES_AT_ONCE // max(1, sum(array.shape[3] for array in arrays))) // shared)
     rounding = None if arithmetic is None else Rounding(*(np.empty(lse.shape) for _ in fields(Rounding)))
-    for b in range(batches):
-        for key_head in range(k.shape[1]):
-            parts = Range(0, len(rows)).split(at_once)
-            same = Range(key_head * group, (key_head + 1) * group).split(1 if attention.mask.by_head else group)
-            for query_heads, part in product(same, parts):
-                these, same_keys = rows[part.slice], attention.of(b, query_heads)
-                queries = _read_rows(q, b, query_heads, these)
-                seen = [same_keys.mask.keys_of(row, k.shape[2]) for row in these.tolist()]
-                pairs = partial(_of_pairs, same_keys, these, _rows_of_bias(bias, b, query_heads, these))
-                visible = _VisibleKeys(k, v, b, key_head, seen, same_keys.score.vectors, pairs)
-                target = (b, query_heads.slice, part.slice)
-                found = visible.results(queries, block_tokens, arithmetic)
-                out[target], lse[target] = found.out, found.lse
-                if rounding is not None and found.rounding is not None:
-                    for field in fields(Rounding):
-                        getattr(rounding, field.name)[target] = getattr(found.rounding, field.name)
+    together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
+    batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
+    for b, heads, part in product(batches, group.query_heads.split(together), parts):
+        these, own = rows[part.slice], attention.of(b, heads)
+        runs = (intervals_of(own.mask).keys_of(row, k.shape[2]) for row in these.tolist())
+        seen = [joined(run & some for run in of_row for some in keys) for of_row in runs]
+        shown = [_rows_of_pairs(mask, b, heads, these)[0] != 0 for mask in masks]
+        added = None if bias is None else _rows_of_pairs(bias, b, heads, these)
+        visible = _VisibleKeys(k, v, b, heads.start // shared, these, seen, own, shown, added)
+        target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
+        found = visible.results(_read_rows(q, b, heads, these), block_tokens, arithmetic)
+        out[target], lse[target] = found.out, found.lse
+        if rounding is not None and found.rounding is not None:
+            for field in fields(Rounding):
+                getattr(rounding, field.name)[target] = getattr(found.rounding, field.name)
     return ReferenceRows(rows, out, lse, rounding, arithmetic)
 
 
@@ -161,9 +168,19 @@ class _VisibleKeys:
     v: TokenBlocks
     batch: int
     head: int
+    rows: np.ndarray
     seen: list[tuple[Range, ...]]
-    score: DotProduct | Distance  # of the vectors
-    of_pairs: Callable[..., tuple[np.ndarray, np.ndarray]]  # ``Attention.of_pairs`` for these rows
+    attention: Attention
+    masks: list[np.ndarray]  # of these rows
+    bias: np.ndarray | None
+
+    def _scores(self, base: np.ndarray, sizes: np.ndarray, keys: Range, unit: float) -> tuple[np.ndarray, np.ndarray]:
+        """Return ``Attention.of_pairs`` with the bias array added."""
+        scores, sizes = self.attention.of_pairs(base, sizes, self.rows, np.arange(keys.start, keys.stop), unit)
+        if self.bias is None:
+            return scores, sizes
+        added = part_of(self.bias, slice(None), keys.slice)
+        return scores + added, sizes + np.abs(added)
 
     def results(self, queries: np.ndarray, block_tokens: int, arithmetic: str | None) -> _Results:
         """Return the results of ``queries`` (g, R, D)."""
@@ -171,25 +188,25 @@ class _VisibleKeys:
         repeats = RepeatedKeys()
         for tokens, visible in self._visible_blocks(block_tokens):
             keys = self._read(self.k, tokens)
-            found = self.score.of_vectors(queries, keys)
-            scores, _ = self.of_pairs(found, np.zeros(1), np.arange(tokens.start, tokens.stop))
+            found = self.attention.score.of_vectors(queries, keys)
+            scores, _ = self._scores(found, np.zeros(1), tokens, 0.0)
             largest = np.maximum(largest, np.where(visible, scores, -np.inf).max(axis=2))
             if arithmetic is not None:
                 repeats.add(keys)
         nothing = largest == -np.inf
         weight_sum = np.zeros(queries.shape[:2])
         value_sum = np.zeros((*queries.shape[:2], self.v.shape[3]))
-        shift, rounding, size_of = np.where(nothing, 0.0, largest), None, score_sizes(self.score, queries)
+        shift, rounding, size_of = np.where(nothing, 0.0, largest), None, score_sizes(self.attention.score, queries)
         if arithmetic is not None:
             rounding = ScoreRounding(shift, value_sum.shape[2], arithmetic, repeats=repeats.found)
         for tokens, visible in self._visible_blocks(block_tokens):
             keys, values = self._read(self.k, tokens), self._read(self.v, tokens)
             for piece in Range(0, len(tokens)).split(_PIECE_TOKENS):
                 part = piece.slice
-                found = self.score.of_vectors(queries, keys[part])
+                found = self.attention.score.of_vectors(queries, keys[part])
                 sizes = np.zeros(1) if rounding is None else size_of(keys[part], found)
-                these = np.arange(tokens.start + piece.start, tokens.start + piece.stop)
-                scores, sizes = self.of_pairs(found, sizes, these)
+                these = Range(tokens.start + piece.start, tokens.start + piece.stop)
+                scores, sizes = self._scores(found, sizes, these, SCORE_ERROR[arithmetic] if arithmetic else 0.0)
                 scores = np.where(visible[:, part], scores, -np.inf)
                 weights = np.exp(scores - shift[..., None])
                 weight_sum += weights.sum(axis=2)
@@ -213,6 +230,11 @@ class _VisibleKeys:
                     for run in runs:
                         common = run & tokens
                         row[common.start - tokens.start : common.stop - tokens.start] = True
+                if isinstance(mask := self.attention.mask, Condition):
+                    for i in np.flatnonzero(visible.any(axis=1)).tolist():
+                        token, at = int(self.rows[i]), slice(i, i + 1)
+                        arrays = [part_of(array, at, tokens.slice) for array in self.masks]
+                        visible[at] &= condition_values(mask.node, Range(token, token + 1), tokens, arrays) != 0
                 yield tokens, visible
 
     def _read(self, source: TokenBlocks, tokens: Range) -> np.ndarray:
@@ -227,26 +249,11 @@ def _weighted_sum(weights: np.ndarray, values: np.ndarray, visible: np.ndarray) 
     return np.stack([weights[:, r, keys] @ values[keys] for r, keys in enumerate(visible)], axis=1)
 
 
-def _rows_of_bias(bias: TokenBlocks | None, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray | None:
-    """Return the biases of some rows for all keys, (g or 1, R or 1, Nk)."""
-    if bias is None:
-        return None
-    batches, own_heads, own_rows, _ = bias.shape
+def _rows_of_pairs(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray:
+    """Return some rows of a bias or mask, (g or 1, R or 1, Nk or 1)."""
+    batches, own_heads, own_rows, _ = source.shape
     these = rows if own_rows > 1 else np.zeros(1, np.int64)
-    return _read_rows(bias, batch if batches > 1 else 0, heads if own_heads > 1 else Range(0, 1), these)
-
-
-def _of_pairs(
-    attention: Attention,
-    rows: np.ndarray,
-    bias: np.ndarray | None,
-    found: np.ndarray,
-    sizes: np.ndarray,
-    keys: np.ndarray,
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return ``Attention.of_pairs`` with ``bias``, (g, R, Nk) or what broadcasts to it, added."""
-    scores, sizes = attention.of_pairs(found, sizes, rows, keys)
-    return (scores, sizes) if bias is None else (scores + bias[..., keys], sizes + np.abs(bias[..., keys]))
+    return _read_rows(source, batch if batches > 1 else 0, heads if own_heads > 1 else Range(0, 1), these)
 
 
 def _read_block(source: TokenBlocks, batch: int, heads: Range, tokens: Range) -> np.ndarray:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..scoring.score import Distance, DotProduct
+from ..scoring.score import DotProduct, Score
 from .tolerance import SCORE_ERROR, finite, norms
 
 # Number of partial sums at which the size of a sum of products is measured.
@@ -49,15 +49,12 @@ Sizes = Callable[[np.ndarray, np.ndarray], np.ndarray]
 _ROUNDED_OF_DISTANCE = 4.0
 
 
-def score_sizes(score: DotProduct | Distance, queries: np.ndarray) -> Sizes:
-    """Return the function that measures what is rounded on the way to the scores of ``queries`` (g, R, D)."""
+def score_sizes(score: Score, queries: np.ndarray) -> Sizes:
+    """Return the function that measures what is rounded on the way to ``score.of_vectors`` of ``queries``."""
     if isinstance(score, DotProduct):
-        sizes = _ProductSizes(score.scale * queries)
-        if score.softcap is None:
-            return sizes
-        # The error of a product does not grow.
-        return lambda keys, scores: sizes(keys, score.products(queries, keys)) + np.abs(finite(scores))
-    return lambda _keys, scores: _ROUNDED_OF_DISTANCE * np.abs(finite(scores))
+        return _ProductSizes(score.scale * queries)
+    rounded = _ROUNDED_OF_DISTANCE * (1.5 if getattr(score, "kind", "") == "laplacian" else 1)  # the root halves it
+    return lambda _keys, scores: rounded * np.abs(finite(scores))
 
 
 class _ProductSizes:

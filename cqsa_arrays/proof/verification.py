@@ -13,8 +13,9 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import check_depth, compute_dtype, promoted, whole_number
-from ..durable import Depth, Finder, read_inputs, require_finished
+from ..durable import Depth, Finder, named_inputs, read_inputs, require_finished, upgraded
 from ..engine import Inputs
+from ..planner import MASKS, Group
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, TokenSource, dataset_in, describe
@@ -37,6 +38,7 @@ def verify(
     k: Any = None,
     v: Any = None,
     bias: Any = None,
+    mask: Any = None,
 ) -> ErrorReport:
     """Compare sampled rows of an output file with float64 attention of its inputs, computed without the kernels.
 
@@ -60,6 +62,8 @@ def verify(
     q, k, v, bias : str or DiskArray, optional
         New places of inputs that have moved, as "file.h5:/q" or an array of ``cqsa_arrays.open``. Each input is
         searched at its old path relative to the output, then at the path that was given.
+    mask : str, DiskArray or list of them, optional
+        Likewise for the arrays of the mask, in the order in which they were combined.
 
     Returns
     -------
@@ -91,18 +95,19 @@ def verify(
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     path = os.fspath(path)
     check_depth(check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
     found = opened_inputs(path, locking, named, "full" if check_inputs == "full" else "sampled")
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = promoted(Inputs(*(sources[name] for name in "qkv"))).named.values()
+        q, k, v = promoted(Inputs(sources["q"], sources["k"], sources["v"])).named.values()
         out, lse = opened_outputs(path, q, v, locking)
         tokens = q.shape[2]
         sampled = np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)
-        arithmetic = compute_dtype(q.dtype)
+        arithmetic = compute_dtype(lse.dtype)  # which a formula may have made float64
         reference = reference_rows(
-            q, k, v, sampled, attention=found.attention, bias=sources.get("bias"), arithmetic=arithmetic
-        )
+            q, k, v, sampled, attention=found.attention, bias=sources.get("bias"), arithmetic=arithmetic,
+            masks=[sources[name] for name in MASKS if name in sources],
+        )  # fmt: skip
         got_out, got_lse = (read_rows(array, sampled, stack) for array in (out, lse))
         dtype = tolerance_dtype(out.dtype, q.dtype, found.device)
         seed_used = None if rows is None else seed
@@ -132,12 +137,13 @@ def opened_inputs(
         stored = json.loads(str(attributes["inputs"]))
         known = read_inputs(stored)
         facts = {name: json.loads(str(attributes[name])) for name in Attention.facts if name in attributes}
-        attention = Attention.from_dict(facts)
+        attention = Attention.from_dict(upgraded(facts, stored))
     except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
         expected = "an output of cqsa attend, whose attributes name its inputs"
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
+    stored, named = upgraded(stored, stored), named_inputs(named, known)
     arrays = {
         name: Finder(path, "verify", _locking(stored[name], locking), depth).find(name, one, named.get(name))
         for name, one in known.items()
@@ -193,10 +199,10 @@ def read_rows(array: DiskArray, rows: np.ndarray, stack: ExitStack) -> np.ndarra
     return rows_of(stack.enter_context(closing(array.source())), rows)
 
 
-def rows_of(source: TokenBlocks, rows: np.ndarray) -> np.ndarray:
-    """Return the chosen tokens of any source, as ``read_rows`` does."""
-    batch, heads, _, dim = source.shape
-    found = np.empty((batch, heads, len(rows), dim))
+def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -> np.ndarray:
+    """Return the chosen tokens of any source, as ``read_rows`` does; of the heads of ``group``, if there is one."""
+    batch, heads = (group.batch, group.query_heads) if group else (Range(0, n) for n in source.shape[:2])
+    found = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
     for i, row in enumerate(rows.tolist()):
-        source.read(Range(0, batch), Range(0, heads), Range(row, row + 1), found[:, :, i : i + 1])
+        source.read(batch, heads, Range(row, row + 1), found[:, :, i : i + 1])
     return found

@@ -10,11 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .distance import DistanceBias
-from .head_masks import mask_from_dict
 from .mask import Mask
 from .ranges import Range
-from .score import DotProduct
-from .scores import Score, score_from_dict
+from .score import Score, score_from_dict
 
 Array = Any  # numpy.ndarray of float32 or float64
 
@@ -24,6 +22,7 @@ class Attention:
     """Softmax attention: which keys a query sees, what their scores are, and what the distance of tokens adds to them.
 
     >>> from cqsa_arrays.scoring.masks import Causal
+    >>> from cqsa_arrays.scoring.score import DotProduct
     >>> one = Attention(Causal(), DotProduct(0.125))
     >>> one.to_dict()
     {'mask': {'kind': 'causal', 'offset': 0}, 'scale': 0.125}
@@ -37,22 +36,11 @@ class Attention:
     # The names in ``to_dict``.
     facts: ClassVar[tuple[str, ...]] = ("mask", "scale", "softcap", "score", "formula", "distance_bias")
 
-    @property
-    def arguments(self) -> dict[str, Any]:
-        """Keyword arguments with which ``cqsa_arrays.attention`` computes this."""
-        common = {"mask": self.mask, "bias": self.bias}
-        if isinstance(self.score, DotProduct):
-            return {**common, "scale": self.score.scale, "softcap": self.score.softcap}
-        return {**common, "score": self.score}
-
     def of_pairs(
-        self, found: Array, sizes: Array, rows: NDArray[np.int64], keys: NDArray[np.int64]
+        self, base: Array, sizes: Array, rows: NDArray[np.int64], keys: NDArray[np.int64], unit: float = 0.0
     ) -> tuple[Array, Array]:
-        """Return the scores (heads, rows, keys) from those that ``score.vectors`` has ``found`` for these tokens.
-
-        Also return the updated ``sizes``: the magnitudes that bound the rounding error.
-        """
-        scores, sizes = self.score.of_pairs(found, sizes, rows, keys)
+        """Return ``Score.of_pairs`` with the bias added: the scores, and the sizes that bound their rounding errors."""
+        scores, sizes = self.score.of_pairs(base, sizes, rows, keys, unit)
         if self.bias is None:
             return scores, sizes
         added = self.bias.at(keys - rows[:, None])
@@ -71,8 +59,8 @@ class Attention:
         return Attention(self.mask.shifted(rows), self.score.shifted(rows), self.bias and self.bias.shifted(rows))
 
     def transposed(self) -> Attention:
-        """Return the attention of the keys over the queries: transposed scores. Raises ValueError as the mask does."""
-        return Attention(self.mask.transposed(), self.score, self.bias and self.bias.transposed())
+        """Return the attention of the keys over the queries. The caller transposes mask and bias arrays."""
+        return Attention(self.mask.transposed(), self.score.transposed(), self.bias and self.bias.transposed())
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-compatible values, for plans, records and the attributes of outputs."""
@@ -83,7 +71,7 @@ class Attention:
     def from_dict(cls, stored: Mapping[str, Any]) -> Attention:
         """Return the attention that ``to_dict`` described; ``stored`` may have other entries. Raises ValueError."""
         bias = DistanceBias.from_dict(stored["distance_bias"]) if "distance_bias" in stored else None
-        return cls(mask_from_dict(stored.get("mask")), score_from_dict(stored), bias)
+        return cls(Mask.from_dict(stored.get("mask")), score_from_dict(stored), bias)
 
     def __str__(self) -> str:
         return f"{self.mask}{self.score}" + ("" if self.bias is None else f", {self.bias}")

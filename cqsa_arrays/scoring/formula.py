@@ -1,86 +1,114 @@
-"""Scores by a formula of the user's own."""
+"""Trees of scores in float64: their values, and how far rounding in a kernel can move them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from .expression import Array, Node, cost_of, evaluate, from_json
-from .ranges import Range
-from .score import Distance, DotProduct
+from . import integers
+from .expression import FUNCTIONS, Array, Node, Table, of_tokens, variables_of, walk
 
-# What a formula is of: the scaled dot product, or the squared distance of the points. And which pair it is.
 PRODUCT, SQUARE = "product", "squared_distance"
 VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
+OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder"}
+# Entries of all tables, which a GPU gets with every launch.
+MAX_ENTRIES = 1 << 16
+# What an operation costs, in additions; others cost one.
+_COSTS = {"exp": 25, "log": 35, "tanh": 40, "sqrt": 10, "divide": 6}
+# The derivatives by each argument, from the value and the arguments; others are at most 1.
+_SLOPES: Mapping[str, Callable[..., tuple[Array, ...]]] = {
+    "multiply": lambda _value, a, b: (b, a),
+    "divide": lambda value, _a, b: (1 / b, value / b),
+    "exp": lambda value, _a: (value,),
+    "log": lambda _value, a: (1 / a,),
+    "tanh": lambda value, _a: (1 - value * value,),
+}
+# Errors count as four standard deviations of random roundings, but a step is taken whole.
+_STEP = 4
+_TINY, _HUGE = float(np.finfo("f4").tiny), float(np.finfo("f4").max)
 
 
-@dataclass(frozen=True, slots=True)
-class Formula:
-    """The score that the tree ``node`` gives to each pair, from ``scale * q . k`` or from ``|q - k|^2``.
+def cost_of(node: Node) -> int:
+    """Return the time of a tree for each pair, in additions."""
+    if not isinstance(node, tuple) or node[0] == "table":
+        return 1 if isinstance(node, tuple) else 0
+    return _COSTS.get(node[0], 1) + sum(map(cost_of, node[1:]))
 
-    The queries of the call are the tokens from ``first_query`` on, its heads those from ``first_head`` on.
+
+def evaluate(
+    node: Node, variables: Mapping[str, Array], sizes: Mapping[str, Array], unit: float = 0.0
+) -> tuple[Array, Array]:
+    """Return the value of a tree and its size: rounding moves the value by at most ``unit`` times the size.
+
+    ``sizes`` are those of the variables (running error analysis: Wilkinson, "Rounding Errors in Algebraic Processes").
+    Without a ``unit``, sizes are not computed.
     """
-
-    node: Node
-    variable: str
-    scale: float = 1.0
-    first_query: int = 0
-    first_head: int = 0
-
-    @property
-    def vectors(self) -> DotProduct | Distance:
-        """The score that kernels compute first. Of distances it is minus half the square."""
-        return DotProduct(self.scale) if self.variable == PRODUCT else Distance("gaussian", (1.0,))
-
-    @property
-    def is_product(self) -> bool:
-        """Whether scores are scaled products and nothing else."""
-        return False
-
-    def extra_flops(self, head_dim: int) -> int:
-        """Return the operations for each pair beside those of a dot product."""
-        return self.vectors.extra_flops(head_dim) + cost_of(self.node)
-
-    def of(self, heads: Range) -> Formula:
-        """Return the score of some heads, which are then counted from 0."""
-        return replace(self, first_head=self.first_head + heads.start)
-
-    def shifted(self, rows: int) -> Formula:
-        """Return the score of the queries from row ``rows`` on, which are then counted from 0."""
-        return replace(self, first_query=self.first_query + rows)
-
-    def of_pairs(self, found: Array, sizes: Array, rows: Array, keys: Array) -> tuple[Array, Array]:
-        """Return the scores (heads, rows, keys) from those of the vectors, and the size of what is rounded for them."""
-        factor = 1.0 if self.variable == PRODUCT else -2.0
-        variables = {
-            self.variable: factor * found,
-            "query": np.asarray(rows)[:, None] + self.first_query,
-            "key": np.asarray(keys),
-            "head": self.first_head + np.arange(found.shape[-3])[:, None, None],
-        }
-        value, size = evaluate(self.node, variables, {self.variable: abs(factor) * sizes})
-        return np.broadcast_to(value, found.shape), np.broadcast_to(size, found.shape)
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return JSON-compatible values, which ``from_dict`` reads."""
-        return {"formula": {"node": _lists(self.node), "of": self.variable, "scale": self.scale}}
-
-    @classmethod
-    def from_dict(cls, stored: object) -> Formula:
-        """Return the formula that ``to_dict`` described. Raises ValueError for anything else."""
-        match stored:
-            case {"node": node, "of": ("product" | "squared_distance") as variable, "scale": float() as scale} if (
-                isinstance(stored, Mapping) and len(stored) == 3 and np.isfinite(scale)
-            ):
-                return cls(from_json(node), variable, scale)
-        raise ValueError(f"not a formula: {str(stored)[:200]}")
-
-    def __str__(self) -> str:
-        return f", a formula of {self.variable}"
+    size: Array = 0.0
+    value: Array = node
+    match node:
+        case _ if (tokens := of_tokens(node)) is not None:
+            value = sum(
+                (n * variables[name] for n, name in zip(tokens, ("query", "key"), strict=False) if n), tokens[2]
+            )
+        case str():
+            return np.asarray(variables[node], float), sizes.get(node, 0.0)
+        case ("table", index, table):
+            value = table.at(evaluate(index, variables, sizes)[0])
+        case (name, *arguments):
+            parts, errors = zip(*[evaluate(argument, variables, sizes, unit) for argument in arguments], strict=True)
+            value = np.asarray(FUNCTIONS[name](*parts), float)
+            size = _inherited(name, value, parts, errors, unit) if unit else 0.0
+            if name == "negative":
+                return value, size
+    value = np.asarray(value, float)
+    if not unit or isinstance(node, float):
+        return value, 0.0
+    is_exact = (size == 0) & (value == value.astype("f4"))
+    return value, np.where(is_exact | ~np.isfinite(value), 0.0, size + np.abs(value))
 
 
-def _lists(node: Node) -> Any:
-    return [_lists(one) for one in node] if isinstance(node, tuple) else node
+def _inherited(name: str, value: Array, parts: tuple[Array, ...], sizes: tuple[Array, ...], unit: float) -> Array:
+    """Return the size that the errors of its arguments give to an operation."""
+    match name:
+        case "less" | "less_equal" | "equal" | "floor":  # near a step, a kernel may land on its other side
+            gap = np.abs(parts[0] - (np.round(parts[0]) if name == "floor" else parts[1]))
+            return ((gap > 0) & (gap < unit * sum(sizes))) * _STEP / unit
+        case "where":
+            gain = np.where(parts[0], parts[2], parts[1]) - value
+            step = np.where(gain < 0, np.minimum(-gain, 1), gain)  # a lower score can only lose its weight
+            return np.where(parts[0], *sizes[1:]) + np.where(np.abs(parts[0]) < unit * sizes[0], step * _STEP / unit, 0)
+        case "minimum" | "maximum":
+            return sum(
+                np.where(np.abs(a - value) <= unit * size, size, 0) for a, size in zip(parts, sizes, strict=True)
+            )
+        case "sqrt":  # its slope at 0 is infinite
+            return np.fmin(0.5 * sizes[0] / np.abs(value), np.sqrt(sizes[0] / unit))
+    slopes = _SLOPES[name](value, *parts) if name in _SLOPES else (1.0,) * len(parts)
+    return sum(np.where(size == 0, 0, np.abs(slope) * size) for slope, size in zip(slopes, sizes, strict=True))
+
+
+def needs_float64(node: Node | Table, lengths: Mapping[str, int], is_score: bool = True) -> bool:
+    """Whether float32 would make a constant infinite or 0, or round integers that are divided or compared.
+
+    A constant that ``np.where`` makes the whole score may become -inf: it is there to hide keys.
+    """
+    match node:
+        case float() | Table():
+            sizes = np.abs(node.numbers if isinstance(node, Table) else node)
+            return bool(((sizes > _HUGE) | ((sizes > 0) & (sizes < _TINY))).any())
+        case ("where", _, *_) if any(isinstance(part, float) and part < -_HUGE for part in node[2:]) and is_score:
+            return any(needs_float64(part, lengths, False) for part in node[1:] if not isinstance(part, float))
+        case ("floor", ("divide", dividend, _)) if _is_long_integer(dividend, lengths):
+            return True
+        case ("equal", a, b) if not (b == 0 and of_tokens(a)) and _is_long_integer(("maximum", a, b), lengths):
+            return True
+        case (_, *arguments):
+            return any(needs_float64(argument, lengths, False) for argument in arguments)
+    return False
+
+
+def _is_long_integer(node: Node, lengths: Mapping[str, int]) -> bool:
+    operations = {part[0] for part in walk(node) if isinstance(part, tuple)}
+    is_of_indices = operations <= {"table", *integers.OPERATIONS} and variables_of(node) <= lengths.keys()
+    return is_of_indices and integers.magnitude(node, lengths) > 2**24

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from itertools import zip_longest
-from operator import and_, or_
+from operator import and_
 from typing import Any, ClassVar, Self
 
 from ..system.lazy import lazy_attribute
 from . import tables
-from .mask import ANY, IntervalMask, Mask, Sizes, common_sizes
+from .mask import ANY, IntervalMask, Mask, Sizes
 from .masks import Layers, PiecewiseMask, piecewise
 from .ranges import Range
 
@@ -35,35 +35,27 @@ class HeadMasks(Mask):
     def sizes(self) -> Sizes:
         axes = ((self.by_batch, len(self.masks)), (self.by_head, len(self.masks[0])))
         batch, heads = (Range(size, size + 1) if own else ANY for own, size in axes)
-        _, _, *tokens = zip(*(mask.sizes for row in self.masks for mask in row), strict=True)
+        _, _, *tokens = zip(*{mask.sizes for row in self.masks for mask in row}, strict=True)
         queries, keys = (reduce(and_, each) for each in tokens)
         return batch, heads, queries, keys
 
     @lazy_attribute
     def layers(self) -> tuple[IntervalMask, ...]:
-        """The smallest intervals that hold those of all masks."""
+        """Intervals that hold those of all masks."""
         every = zip_longest(*{mask.layers: None for row in self.masks for mask in row})
         tables_of = ([each.table for each in layer if isinstance(each, PiecewiseMask)] for layer in every)
-        return tuple(piecewise(_hull(parts), self.sizes[2:]) for parts in tables_of)
+        return tuple(
+            piecewise(tables.envelope(parts, Range(0, self.sizes[2].stop)), self.sizes[2:]) for parts in tables_of
+        )
 
     def of(self, batch: int, head: int) -> Mask:
         return self.masks[batch if self.by_batch else 0][head if self.by_head else 0]
 
     def shifted(self, rows: int) -> Mask:
-        return self._each(lambda mask: mask.shifted(rows))
+        return head_masks([[mask.shifted(rows) for mask in row] for row in self.masks])
 
-    def transposed(self) -> Mask:
-        return self._each(lambda mask: mask.transposed())
-
-    def __and__(self, other: object) -> Mask:
-        """Return the mask of the pairs that both masks show."""
-        return self._with(other, and_) if isinstance(other, Mask) else NotImplemented
-
-    def __or__(self, other: object) -> Mask:
-        """Return the mask of the pairs that one of the masks, or both, show."""
-        return self._with(other, or_) if isinstance(other, Mask) else NotImplemented
-
-    __rand__, __ror__ = __and__, __or__
+    def __hash__(self) -> int:  # planners ask often, and there may be many masks
+        return hash((len(self.masks), self.masks[0][0], self.masks[-1][-1]))
 
     def __str__(self) -> str:
         axes = [("batch entry", self.by_batch), ("head", self.by_head)]
@@ -82,28 +74,7 @@ class HeadMasks(Mask):
                     return cls(masks)
         raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
 
-    def _with(self, other: Mask, combine: Callable[[Mask, Mask], Mask]) -> Mask:
-        sizes = common_sizes(self, other)[:2]
-        batches, heads = (range(size.start if size != ANY else 1) for size in sizes)
-        return head_masks([[combine(self.of(b, h), other.of(b, h)) for h in heads] for b in batches])
-
-    def _each(self, change: Callable[[Mask], Mask]) -> Mask:
-        return head_masks([[change(mask) for mask in row] for row in self.masks])
-
 
 def head_masks(masks: Sequence[Sequence[Mask]]) -> Mask:
     """Return the mask of these masks, ``masks[batch][head]``: the first if there is no other."""
     return masks[0][0] if len(masks) == len(masks[0]) == 1 else HeadMasks(tuple(map(tuple, masks)))
-
-
-def mask_from_dict(stored: object) -> Mask:
-    """Return ``Mask.from_dict(stored)``. This module has imported all built-in kinds."""
-    return Mask.from_dict(stored)
-
-
-def _hull(parts: list[tables.Table]) -> tables.Table:
-    """Return the hull of all tables, in pairs: one after the other would take the square of the time."""
-    while len(parts) > 1:
-        pairs = zip(parts[::2], parts[1::2], strict=False)
-        parts = [tables.hull(*pair) for pair in pairs] + parts[len(parts) & ~1 :]
-    return parts[0]

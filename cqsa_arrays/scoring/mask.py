@@ -7,6 +7,7 @@ so that a new one only needs a subclass.
 
 from __future__ import annotations
 
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, fields
@@ -29,7 +30,9 @@ AXES = ("batch entries", "heads", "queries", "keys")
 
 
 class Mask(ABC):
-    """The keys that each row sees: the union of its ``layers``.
+    """The keys that each row sees: the union of its ``layers``, within which a ``Condition`` selects pairs.
+
+    ``&``, ``|`` and ``~`` combine masks, also with boolean arrays.
 
     A subclass is a frozen dataclass of integers with a ``kind``, its name in records.
     """
@@ -40,6 +43,9 @@ class Mask(ABC):
     # least the pairs that any of them shows, in as many layers; code that computes uses ``of``.
     by_batch: ClassVar[bool] = False
     by_head: ClassVar[bool] = False
+    # Array libraries then leave ``array & mask`` to the mask.
+    __array_ufunc__ = None
+    __array_priority__ = __pandas_priority__ = 10_000
 
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
@@ -64,16 +70,31 @@ class Mask(ABC):
         """Return the mask of the queries from row ``rows`` on, which are then counted from 0."""
 
     def transposed(self) -> Mask:
-        """Return the mask in which key j sees the queries that see it. Raises ValueError if none is known."""
-        raise ValueError(f"no transposed mask is known for {self}")
+        """Return the mask in which key j sees the queries that see it."""
+        return _conditions().transposed(self)
 
     def __and__(self, other: object) -> Mask:
-        """Return the mask of the pairs that both masks show. Built-in masks can be combined."""
-        return NotImplemented
+        """Return the mask of the pairs that both show."""
+        return _conditions().combined("and", self, other)
 
     def __or__(self, other: object) -> Mask:
-        """Return the mask of the pairs that one of the masks, or both, show."""
-        return NotImplemented
+        """Return the mask of the pairs that at least one of the two shows."""
+        return _conditions().combined("or", self, other)
+
+    def __rand__(self, other: object) -> Mask:
+        return _conditions().as_mask(other) & self
+
+    def __ror__(self, other: object) -> Mask:
+        return _conditions().as_mask(other) | self
+
+    def __invert__(self) -> Mask:
+        """Return the mask of the pairs that this one hides."""
+        return _conditions().inverted(self)
+
+    def __bool__(self) -> bool:
+        text = "a mask is always true, so `and` and `or` drop one of two masks: use & and |, or `mask is not None`"
+        warnings.warn(text, stacklevel=2)
+        return True
 
     def runs(self, rows: Range) -> tuple[Range, ...]:
         """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees."""
@@ -115,6 +136,7 @@ class Mask(ABC):
     @staticmethod
     def from_dict(stored: object) -> Mask:
         """Return the mask that ``to_dict`` described. Raises ValueError for anything else, and for unknown kinds."""
+        _conditions()  # which imports all built-in kinds
         if isinstance(stored, dict) and isinstance(kind := stored.get("kind"), str) and kind in Mask.kinds:
             return Mask.kinds[kind].from_fields({name: value for name, value in stored.items() if name != "kind"})
         raise ValueError(f"not a mask: {str(stored)[:200]}")
@@ -155,6 +177,13 @@ class IntervalMask(Mask):
             low, high = np.clip(self.bounds(rows), keys.start, keys.stop)
             total += int(np.maximum(high - low, 0).sum())
         return total
+
+
+def _conditions() -> Any:
+    """Return the module with the operators, which builds on all other masks."""
+    from . import condition
+
+    return condition
 
 
 def runs_of_ranges(mask: Mask, borders: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -1,4 +1,4 @@
-"""The built-in masks of one key interval per row, and their intersections."""
+"""The built-in masks of one key interval per row, and of several."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from ..system.lazy import lazy_attribute
 from . import tables
 from .band import Band, Line
-from .mask import ANY, FAR, IntervalMask, Mask, Sizes, common_sizes, runs_of_ranges
+from .mask import ANY, FAR, IntervalMask, Mask, Sizes, runs_of_ranges
 from .ranges import Range
 from .tables import END, Table
 
@@ -37,26 +37,11 @@ class PiecewiseMask(IntervalMask):
     def shifted(self, rows: int) -> PiecewiseMask:
         return piecewise(tables.shifted(self.table, rows), (ANY, self.sizes[3]))
 
-    def transposed(self) -> PiecewiseMask:
-        return piecewise(tables.transposed(self.table), self.sizes[:1:-1])
-
-    def __and__(self, other: object) -> PiecewiseMask:
-        """Return the mask of the pairs that both masks show: one of the two, if the other hides none of its pairs."""
-        if not isinstance(other, PiecewiseMask):
-            return NotImplemented
-        table, sizes = tables.common(self.table, other.table), common_sizes(self, other)
-        same = (mask for mask in (self, other) if mask.sizes == sizes and np.array_equal(mask.table, table))
-        return next(same, None) or piecewise(table, sizes[2:])
-
-    def __or__(self, other: object) -> Mask:
-        """Return the mask of the pairs that one of the masks, or both, show."""
-        return _union(self, other) if isinstance(other, (PiecewiseMask, Layers)) else NotImplemented
-
 
 class BandMask(Band, PiecewiseMask):
     """A mask between two straight lines."""
 
-    @property
+    @lazy_attribute
     def table(self) -> Table:
         low, high = ((min(max(line.at, -END), END), line.slope) for line in (self.low, self.high))
         return tables.simplified(np.array([[-END, *low, *high]], np.int64).T)
@@ -231,21 +216,6 @@ class Layers(Mask):
     def shifted(self, rows: int) -> Mask:
         return layered(layer.shifted(rows) for layer in self.layers)
 
-    def transposed(self) -> Mask:
-        return layered(layer.transposed() for layer in self.layers)
-
-    def __and__(self, other: object) -> Mask:
-        """Return the mask of the pairs that both masks show."""
-        if not isinstance(other, (PiecewiseMask, Layers)):
-            return NotImplemented
-        return layered(one & another for one in self.layers for another in other.layers)
-
-    __rand__ = __and__
-
-    def __or__(self, other: object) -> Mask:
-        """Return the mask of the pairs that one of the masks, or both, show."""
-        return _union(self, other) if isinstance(other, (PiecewiseMask, Layers)) else NotImplemented
-
     def __str__(self) -> str:
         return f"up to {len(self.layers)} intervals of keys per row"
 
@@ -264,14 +234,5 @@ class Layers(Mask):
 def layered(layers: Iterable[PiecewiseMask]) -> Mask:
     """Return the mask of the pairs that any of ``layers`` shows. No two of them show the same pair."""
     every = tuple(layers)
-    some = tuple(layer for layer in every if layer.runs(ANY)) or every[:1]
+    some = tuple(layer for layer in every if len(every) == 1 or layer.runs(ANY)) or every[:1]
     return some[0] if len(some) == 1 else Layers(some)
-
-
-def _union(one: PiecewiseMask | Layers, other: PiecewiseMask | Layers) -> Mask:
-    """Return all layers of ``one``, with what the other shows outside of them."""
-    tokens, rest = common_sizes(one, other)[2:], list(other.layers)
-    for layer in one.layers:
-        outside = [piecewise(table, tokens) for table in tables.outside(layer.table)]
-        rest = [part for each in rest for side in outside if (part := each & side).runs(ANY)]
-    return layered([*(piecewise(layer.table, tokens) for layer in one.layers), *rest])

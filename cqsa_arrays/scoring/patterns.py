@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -9,11 +11,26 @@ from ..system.errors import ArgumentError
 from .mask import ANY, Mask
 from .masks import PiecewiseMask, layered, piecewise
 from .ranges import Range
-from .tables import END, NOTHING, distinct, simplified, table_of
+from .tables import END, NOTHING, distinct, table_of
 
 Integers = NDArray[np.int64]
 # The most intervals of keys that a row may see: each is a pass over the rows.
 MAX_LAYERS = 1024
+# Beyond so many intervals that lie closer than about a kernel's tile, one pass that selects pairs is faster.
+FEW_LAYERS, TILE = 8, 128
+_MAX_RECTANGLES = 1 << 22
+
+
+class Outline(NamedTuple):
+    """Intervals that hold all pairs of a mask. They are exact if they hold no others."""
+
+    intervals: Mask
+    is_exact: bool
+
+
+def everything(tokens: tuple[Range, ...]) -> Mask:
+    """Return the mask that hides nothing, for these numbers of queries and keys."""
+    return piecewise(np.array([(-END, -END, 0, END, 0)]).T, tokens)
 
 
 def first_tokens(keys: int | None, queries: int | None) -> PiecewiseMask:
@@ -22,20 +39,40 @@ def first_tokens(keys: int | None, queries: int | None) -> PiecewiseMask:
     if queries is not None:
         pieces.append((queries, *NOTHING))
     tokens = tuple(Range(count or 0, ANY.stop) for count in (queries, keys))
-    return piecewise(simplified(np.array(pieces, np.int64).T), tokens)
+    return piecewise(np.array(pieces, np.int64).T, tokens)
 
 
-def common_segments(query_ids: Integers, key_ids: Integers) -> Mask:
-    """Return the mask of the pairs with equal ids, which may recur."""
-    (row_starts, row_ids), (starts, ids) = _segments(query_ids), _segments(key_ids)
+def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
+    """Return the intervals of the pairs with equal ids: exact ones, unless ids recur in many short runs."""
+    (row_starts, row_ids), (starts, ids) = runs_of(query_ids), runs_of(key_ids)
     order = np.argsort(ids, kind="stable")
     first, last = (np.searchsorted(ids[order], row_ids, side) for side in ("left", "right"))
-    counts = last - first
-    _check("segments", counts, "Sort the tokens by segment.")
-    before = np.cumsum(counts) - counts
-    seen = order[np.arange(counts.sum()) + np.repeat(first - before, counts)]
+    counts, low, high = last - first, starts[order], np.append(starts[1:], len(key_ids))[order]
     tokens = Range(len(query_ids), len(query_ids) + 1), Range(len(key_ids), len(key_ids) + 1)
-    return _layers(row_starts, counts, starts[seen], np.append(starts[1:], len(key_ids))[seen], tokens)
+    if counts.max() <= max(FEW_LAYERS, min(MAX_LAYERS, len(query_ids) // len(row_starts))):
+        seen = _ranges(first, counts)
+        return Outline(_layers(row_starts, counts, low[seen], high[seen], tokens), True)
+    groups = runs_of(row_starts // TILE)[0]
+    low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
+    high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
+    return Outline(piecewise(table_of(row_starts[groups], low, high), tokens), False)
+
+
+def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...]) -> Outline:
+    """Return the union of rectangles, whose starts and stops are ``rows`` and ``keys``, (2, rectangles) each."""
+    rows, keys = rows.clip(0, ANY.stop - 1), keys.clip(0, ANY.stop - 1)
+    starts, edges = distinct(np.zeros(1, np.int64), *rows), distinct(np.zeros(1, np.int64), *keys)
+    first, last = np.searchsorted(starts, rows)
+    heights = (last - first) * (keys[0] < keys[1])
+    if 0 < heights.sum() <= _MAX_RECTANGLES:
+        # With the strips of rows laid end to end, this is a union of intervals.
+        low, high = np.sort(np.searchsorted(edges, keys).repeat(heights, 1) + _ranges(first, heights) * len(edges))
+        apart = low[1:] > high[:-1]
+        low, high = low[np.append(True, apart)], high[np.append(apart, True)]
+        counts = np.bincount(low // len(edges), minlength=len(starts))
+        if counts.max() <= MAX_LAYERS:
+            return Outline(_layers(starts, counts, edges[low % len(edges)], edges[high % len(edges)], tokens), True)
+    return Outline(everything(tokens), False)
 
 
 def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: tuple[int, int]) -> Mask:
@@ -46,7 +83,9 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     ends = np.flatnonzero(np.append(np.diff(visible) != 1, True))[: len(visible)]
     first, last = visible[np.append(0, ends[:-1] + 1)[: len(ends)]], visible[ends]
     counts = np.bincount(first // width, minlength=blocks[0])
-    _check("blocks", counts, "Use larger blocks.")
+    if (most := counts.max(initial=0)) > MAX_LAYERS:
+        found = f"a row that sees {most} separate ranges of keys"
+        raise ArgumentError("blocks", found, f"at most {MAX_LAYERS}", "Use larger blocks.")
     tokens = [
         Range((number - 1) * length + 1, number * length + 1) for number, length in zip(blocks, size, strict=True)
     ]
@@ -54,17 +93,15 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     return _layers(np.arange(blocks[0]) * size[0], counts, *bounds, tuple(tokens))
 
 
-def _segments(ids: Integers) -> tuple[Integers, Integers]:
+def runs_of(ids: Integers) -> tuple[Integers, Integers]:
     """Return the first token and the id of each run of equal ids."""
     starts = np.flatnonzero(np.append(True, ids[1:] != ids[:-1]))[: len(ids)]
     return starts, ids[starts]
 
 
-def _check(argument: str, counts: Integers, remedy: str) -> None:
-    if (most := counts.max(initial=0)) > MAX_LAYERS:
-        raise ArgumentError(
-            argument, f"a row that sees {most} separate ranges of keys", f"at most {MAX_LAYERS}", remedy
-        )
+def _ranges(first: Integers, counts: Integers) -> Integers:
+    """Return ``counts[i]`` consecutive numbers from each ``first[i]`` on."""
+    return np.arange(counts.sum()) + np.repeat(first - np.cumsum(counts) + counts, counts)
 
 
 def _layers(starts: Integers, counts: Integers, low: Integers, high: Integers, tokens: tuple[Range, ...]) -> Mask:

@@ -27,6 +27,10 @@ class Range:
         start = max(self.start, other.start)
         return Range(start, max(start, min(self.stop, other.stop)))
 
+    def within(self, outer: Range) -> slice:
+        """Return the place of these tokens in an array of the tokens ``outer``."""
+        return slice(self.start - outer.start, self.stop - outer.start)
+
     @property
     def slice(self) -> slice:
         return slice(self.start, self.stop)

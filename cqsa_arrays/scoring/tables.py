@@ -49,13 +49,19 @@ def bounds(table: Table, rows: Range) -> NDArray[np.int64]:
     return np.stack([low + low_slope * tokens, high + high_slope * tokens])
 
 
-def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
-    """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees in one of the layers."""
+def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Table]:
+    """Return rows, keys and slopes, each (2, pieces), of the pieces that show keys: starts and stops, low and high."""
     pieces, ends = _between(layers, rows)
     start, end = _rows_with_keys(pieces, ends, rows.start)
-    _, low, low_slope, high, high_slope = pieces[:, start < end]
-    start, end = start[start < end], end[start < end]
-    low, high = np.maximum(low + low_slope * start, 0), high + high_slope * (end - 1)
+    _, low, low_slope, high, high_slope = pieces
+    found = np.array([start, end, low + low_slope * start, high + high_slope * (end - 1), low_slope, high_slope])
+    found = found[:, start < end]
+    return found[:2], found[2:4], found[4:]
+
+
+def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
+    """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees in one of the layers."""
+    low, high = np.maximum(rectangles(layers, rows)[1], 0)
     order = np.argsort(low[low < high], kind="stable")
     low, reached = low[low < high][order], np.maximum.accumulate(high[low < high][order])
     gaps = np.flatnonzero(low[1:] > reached[:-1])
@@ -82,14 +88,13 @@ def shifted(table: Table, rows: int) -> Table:
     return moved
 
 
-def common(one: Table, other: Table) -> Table:
-    """Return the table of the pairs that both show."""
-    return _merged(one, other, np.maximum, np.minimum)
-
-
-def hull(one: Table, other: Table) -> Table:
-    """Return the smallest intervals that hold those of both."""
-    return _merged(one, other, np.minimum, np.maximum)
+def envelope(layers: Sequence[Table], rows: Range) -> Table:
+    """Return the narrowest band, cut to a range of keys, that holds all pairs that the layers show to ``rows``."""
+    (start, end), (low, high), (low_slope, high_slope) = rectangles(layers, rows)
+    lowest = (low - np.where(low_slope, start, end - 1)).min(initial=END)
+    highest = (high - np.where(high_slope, end - 1, start)).max(initial=-END)
+    band, keys = (lowest, 1, highest, 1), (low.min(initial=END), 0, high.max(initial=-END), 0)
+    return common(*(np.array([(-END, *piece)]).T.clip(-END, END) for piece in (band, keys)))
 
 
 def outside(table: Table) -> tuple[Table, Table]:
@@ -123,8 +128,8 @@ def distinct(*values: NDArray[np.int64]) -> NDArray[np.int64]:
     return found[np.append(True, found[1:] != found[:-1])] if len(found) else found
 
 
-def _merged(one: Table, other: Table, low: np.ufunc, high: np.ufunc) -> Table:
-    """Return the table whose bounds are ``low`` and ``high`` of those of two tables."""
+def common(one: Table, other: Table) -> Table:
+    """Return the table of the pairs that both show."""
     starts = distinct(one[START], other[START])
     ends = np.append(starts[1:], MAX_TOKENS)
     crossings = [starts]
@@ -135,7 +140,7 @@ def _merged(one: Table, other: Table, low: np.ufunc, high: np.ufunc) -> Table:
     starts = distinct(*crossings)
     # Bounds that are equal at a row differ at the next one, unless the piece ends there.
     rows, found = np.maximum(starts, -MAX_TOKENS), [starts]
-    pieces, choices = (_at(one, starts), _at(other, starts)), ((LOW, low), (HIGH, high))
+    pieces, choices = (_at(one, starts), _at(other, starts)), ((LOW, np.maximum), (HIGH, np.minimum))
     for (at, slope), choose in choices:
         values = [each[at] + each[slope] * rows for each in pieces]
         ranks = [2 * value + each[slope] for value, each in zip(values, pieces, strict=True)]

@@ -1,271 +1,172 @@
-"""Masks by a condition of the user's own, as intervals of keys.
-
-Where a condition depends on the query alone, on the key alone, or on their difference, the values that it may have on a
-stretch of tokens tell whether it holds there; a stretch without an answer is halved.
-"""
+"""Find the intervals of keys that a condition shows, for the sizes of a call. If they are exact, they replace it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from functools import reduce
-from operator import and_, or_
-from typing import Any
+from collections.abc import Mapping
+from functools import partial, reduce
 
 import numpy as np
-from numpy.typing import NDArray
 
 from ..system.errors import ArgumentError
-from .condition import NEITHER, Interval, possible, values, with_arrays
-from .expression import DIFFERENCE, Node, of_tokens, variables_of
-from .head_masks import head_masks
-from .mask import Mask, joined
-from .masks import PiecewiseMask, layered, piecewise
-from .patterns import MAX_LAYERS, common_segments
+from . import algebra
+from .condition import Condition, joined_by, true_runs
+from .expression import Node, nodes_of, substituted, variables_of
+from .integers import is_of_difference, magnitude, possible, values
+from .mask import Mask
+from .masks import Full, layered, piecewise
+from .patterns import FEW_LAYERS, MAX_LAYERS, TILE, Integers, Outline, common_segments, runs_of
 from .ranges import Range
-from .tables import END, NOTHING, outside, simplified, table_of
+from .tables import END, NOTHING, table_of
+from .tracing import check_tables
 
-# Stretches of so many tokens are computed token by token, and never more than _MOST_TOKENS.
-_SHORT, _MOST_TOKENS = 4096, 1 << 28
-# Stretches of queries that are told apart.
-_MOST_STRETCHES = 1 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class Tokens:
-    """The numbers of queries and keys for which a mask is made."""
-
-    queries: int
-    keys: int
-
-    @property
-    def ranges(self) -> Mapping[str, Interval]:
-        """The values of each variable."""
-        last = self.queries - 1, self.keys - 1
-        return {"query": (0, last[0]), "key": (0, last[1]), DIFFERENCE: (-last[0], last[1])}
+# Stretches of so many tokens are computed token by token, and never more than _MAX_TOKENS in all.
+_SHORT, _MAX_TOKENS = 4096, 1 << 28
+_MAX_RUNS = 1 << 16
+# The groups of rows for which an envelope has bounds.
+_MAX_GROUPS = 4096
+_ZERO = Range(0, 1)
 
 
-def mask_of(node: Node, tokens: Tokens) -> Mask | None:
-    """Return the mask of a condition on query and key. None if a row may see more than ``MAX_LAYERS`` intervals."""
-    if (one := _of_one_variable(node)) is not None:
-        return _stretches(*one, tokens)
+def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
+    """Return ``mask`` with tight intervals, for axes of these ``lengths``. Raises ArgumentError if it does not fit."""
+    check_tables(mask.node, lengths, "mask")
+    if (size := magnitude(mask.node, lengths)) >= 2**62:
+        raise ArgumentError("mask", f"numbers of up to {size:.3g}", "less than 2^62", "Multiply by smaller numbers.")
+    parts, arrays = _parts("and", mask.node), nodes_of(mask.node, "array")
+    if not (others := [part for part in parts if part not in arrays]):
+        return mask
+    node = joined_by("and", others)
+
+    def of_head(batch: int, head: int) -> Outline:
+        return _outline(
+            substituted(node, {"batch": float(batch), "head": float(head)}), lengths["query"], lengths["key"]
+        )
+
+    counts = (lengths[name] if name in variables_of(node) else 1 for name in ("batch", "head"))
+    intervals, is_exact = algebra.per_head(of_head, *counts)
+    left = [part for part in parts if part in arrays or not is_exact]
+    return (Condition(joined_by("and", left), intervals) if left else intervals) & mask.intervals
+
+
+def _outline(node: Node, queries: int, keys: int) -> Outline:
+    """Return the intervals of a condition of one head."""
+    outline = None
     match node:
+        case _ if (variable := _only_variable(node)) is not None:
+            outline = _of_one_variable(variable, node, queries, keys)
         case ("and" | "or" as name, _, _):
-            parts = [mask_of(part, tokens) for part in _joined(name, node)]
-            masks = [part for part in parts if part is not None]
-            return reduce(and_ if name == "and" else or_, masks) if len(masks) == len(parts) else None
-        case ("not", a):
-            shown = mask_of(a, tokens)
-            return None if shown is None else _hidden(shown)
-        case ("equal", a, b):
-            return _compare(a, b, tokens, _equal)
-        case ("less", a, b):
-            return _compare(a, b, tokens, _less) or _compare(b, a, tokens, _greater)
-    return None
+            return reduce(partial(_combined, name), (_outline(part, queries, keys) for part in _grouped(name, node)))
+        case ("not", shown) if (inner := _outline(shown, queries, keys)).is_exact:
+            return algebra.inverted(inner.intervals)
+        case ("within", mask, str() as row, str(), batch, head) if algebra.is_listed(
+            own := mask.of(int(batch), int(head))
+        ):
+            return Outline(layered(own.layers), True) if row == "query" else algebra.transposed(own)
+        case ("equal" | "less" as name, a, b) if max(queries, keys) <= _MAX_TOKENS:
+            outline = _of_comparison(name, a, b, queries, keys)
+    return outline or Outline(_envelope(node, queries, keys), False)
 
 
-def _of_one_variable(node: Node) -> tuple[str, Node] | None:
-    """Return the variable on which alone a condition depends, and the condition on it."""
-    found = variables_of(node)
-    if len(found) < 2:
-        return (found.pop() if found else "query"), node
-    changed = _by_difference(node)
-    return None if changed is None else (DIFFERENCE, changed)
+def _combined(operation: str, one: Outline, other: Outline) -> Outline:
+    intervals, is_exact = algebra.combined(operation, one.intervals, other.intervals)
+    return Outline(intervals, is_exact and one.is_exact and other.is_exact)
 
 
-def _by_difference(node: Node) -> Node | None:
-    """Return ``node`` as a function of the difference key - query, or None if it is not one."""
-    if (tokens := of_tokens(node)) is not None:
-        of_query, of_key, more = map(float, tokens)
-        return ("add", ("multiply", DIFFERENCE, of_key), more) if of_query == -of_key else None
-    match node:
-        case float() | ("table", "difference", _):
-            return node
-        case ("less" | "equal" as name, a, b) if of_tokens(("subtract", a, b)) is not None:
-            less = _by_difference(("subtract", a, b))
-            return None if less is None else (name, less, 0.0)
-        case (str() as name, *arguments) if name != "table":
-            changed = [_by_difference(one) for one in arguments]
-            return None if None in changed else (name, *changed)
-    return None
+def _only_variable(node: Node) -> str | None:
+    """Return "query", "key" or "difference" if a condition depends on nothing else."""
+    if len(variables := variables_of(node)) < 2 and not nodes_of(node, "array"):
+        return variables.pop() if variables else "query"
+    return "difference" if is_of_difference(node) else None
 
 
-def _joined(name: str, node: Node) -> list[Node]:
-    """Return the parts that ``name`` ("and" or "or") joins in ``node``; those of one variable are one part."""
-    parts: list[Node] = []
-    waiting, alone = [node], dict[str, Node]()
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, tuple) and one[0] == name:
-            waiting += one[:0:-1]
-        elif (found := _of_one_variable(one)) is None:
-            parts.append(one)
-        else:
-            alone[found[0]] = (name, alone[found[0]], one) if found[0] in alone else one
-    return [*parts, *alone.values()]
+def _parts(operation: str, node: Node) -> list[Node]:
+    is_joined = isinstance(node, tuple) and node[0] == operation
+    return [part for side in node[1:] for part in _parts(operation, side)] if is_joined else [node]  # type: ignore[index]
 
 
-def _stretches(variable: str, node: Node, tokens: Tokens) -> Mask | None:
-    """Return the mask of a condition on one variable."""
-    found: list[Range] = []
-    waiting, counted = [tokens.ranges[variable]], 0
-    while waiting:
-        first, last = waiting.pop()
-        holds = possible(node, {variable: (first, last)})
-        if holds == (1, 1):
-            found.append(Range(first, last + 1))
-        elif holds == NEITHER and last - first >= _SHORT:
-            middle = (first + last) // 2
-            waiting += [(middle + 1, last), (first, middle)]
-        elif holds == NEITHER:
-            counted = _checked(counted + last + 1 - first)
-            shown = np.broadcast_to(values(node, {variable: np.arange(first, last + 1)}), last + 1 - first)
-            ends = np.flatnonzero(np.diff(np.concatenate([[False], shown, [False]]).astype(np.int8))) + first
-            found += [Range(*pair) for pair in ends.reshape(-1, 2).tolist()]
-        most = _MOST_STRETCHES if variable == "query" else MAX_LAYERS
-        if len(found) > 2 * most and len(joined(found)) > most:
-            return None
-    runs = joined(found)
+def _grouped(operation: str, node: Node) -> list[Node]:
+    """Return the parts that ``operation`` joins in ``node``; those of the same single variable are one part."""
+    groups: dict[str | None, list[Node]] = {}
+    for part in _parts(operation, node):
+        groups.setdefault(_only_variable(part), []).append(part)
+    return [*groups.pop(None, []), *(joined_by(operation, parts) for parts in groups.values())]
+
+
+def _of_one_variable(variable: str, node: Node, queries: int, keys: int) -> Outline | None:
+    """Return the intervals of a condition on one variable; None if they are too many."""
+    domain = Range(0, queries) if variable == "query" else Range(0 if variable == "key" else 1 - queries, keys)
+    runs = _true_runs(substituted(node, {"query": "key" if variable == "query" else 0.0}), domain)
+    if runs is None:
+        return None
     if variable == "query":
-        pieces = [(-END, *NOTHING), *((start, *bounds) for run in runs for start, bounds in _around(run))]
-        return piecewise(simplified(np.array(pieces, np.int64).T))
-    slope, (first, last) = int(variable == DIFFERENCE), tokens.ranges[variable]
-    tables = [(-END, *NOTHING)]
-    if runs:  # a bound beyond all tokens is none
-        lows = ((-END, 0) if run.start == first else (run.start, slope) for run in runs)
-        highs = ((END, 0) if run.stop > last else (run.stop, slope) for run in runs)
-        tables = [(-END, *low, *high) for low, high in zip(lows, highs, strict=True)]
-    return layered(piecewise(np.array([piece], np.int64).T) for piece in tables)
+        starts = np.append(-1, runs)
+        high = np.resize([-END, END], len(starts))
+        return Outline(piecewise(table_of(starts, -high, high)), True)
+    kept = runs if len(runs) <= FEW_LAYERS else _bridged(runs, TILE)  # a kernel would compute a tile once for each run
+    if len(kept) > MAX_LAYERS:
+        return None
+    slope = int(variable == "difference")
+    bounds = [  # a bound beyond all tokens is none
+        ((-END, 0) if start == domain.start else (start, slope)) + ((END, 0) if stop == domain.stop else (stop, slope))
+        for start, stop in kept.tolist()
+    ]
+    layers = (piecewise(np.array([(-END, *piece)]).T) for piece in bounds or [NOTHING])
+    return Outline(layered(layers), len(kept) == len(runs))
 
 
-def _checked(tokens: int) -> int:
-    """Return ``tokens``, for each of which a condition is computed. Raises ArgumentError if they are too many."""
-    if tokens > _MOST_TOKENS:
-        remedy = "Compare the difference of key and query with constants, or use cqsa.window."
-        raise ArgumentError("mask", f"a condition to be computed for {tokens} tokens", "2^28 or fewer", remedy)
-    return tokens
+def _true_runs(node: Node, domain: Range) -> Integers | None:
+    """Return the runs of keys for which ``node`` holds, or None for too many. Undecided stretches are halved."""
+    runs, waiting, tokens, count = [np.empty((0, 2), np.int64)], [domain], 0, 0
+    while waiting:
+        keys = waiting.pop()
+        always, sometimes = possible(node, {"key": (keys.start, keys.stop - 1)})
+        if always:
+            runs.append(np.array([[keys.start, keys.stop]]))
+        elif sometimes and len(keys) > _SHORT:
+            waiting += keys.split((len(keys) + 1) // 2)[::-1]
+        elif sometimes:
+            runs.append(true_runs(values(node, _ZERO, keys), keys))
+            tokens, count = tokens + len(keys), count + len(runs[-1])
+        if tokens > _MAX_TOKENS or count > _MAX_RUNS:
+            return None
+    return _bridged(np.concatenate(runs), 0)
 
 
-def _around(rows: Range) -> tuple[tuple[int, tuple[int, ...]], ...]:
-    """Return the pieces in which ``rows`` see all keys, and those after them none."""
-    return (rows.start, (-END, 0, END, 0)), (rows.stop, NOTHING)
+def _bridged(runs: Integers, gap: int) -> Integers:
+    """Return sorted ``runs``, of which those at most ``gap`` apart are merged."""
+    near = 2 * np.flatnonzero(runs[1:, 0] - runs[:-1, 1] <= gap)
+    return np.delete(runs.ravel(), np.append(near + 1, near + 2)).reshape(-1, 2)
 
 
-def _hidden(mask: Mask) -> Mask:
-    """Return the mask of the pairs that ``mask`` hides."""
-    sides = (
-        layered(piecewise(table, layer.sizes[2:]) for table in outside(layer.table))
-        for layer in mask.layers
-        if isinstance(layer, PiecewiseMask)
-    )
-    return reduce(and_, sides)
-
-
-Comparison = Callable[[NDArray[np.int64], NDArray[np.int64]], Mask | None]
-
-
-def _compare(a: Node, b: Node, tokens: Tokens, comparison: Comparison) -> Mask | None:
-    """Return the mask of a comparison of a function of the query, ``a``, with one of the key, ``b``."""
-    if comparison is _equal and variables_of(a) == {"key"}:
-        a, b = b, a
+def _of_comparison(name: str, a: Node, b: Node, queries: int, keys: int) -> Outline | None:
+    """Return the intervals if a function of the query equals one of the key, or is compared with a monotonic one."""
+    if variables_of(a) == {"key"}:
+        a, b = ("negative", b), ("negative", a)
     if (variables_of(a), variables_of(b)) != ({"query"}, {"key"}):
         return None
-    _checked(max(tokens.queries, tokens.keys))
-    sides = ((a, "query", tokens.queries), (b, "key", tokens.keys))
-    of_query, of_key = (
-        np.broadcast_to(values(node, {name: np.arange(count)}), count).astype(np.int64) for node, name, count in sides
-    )
-    return comparison(of_query, of_key)
-
-
-def _equal(of_query: NDArray[np.int64], of_key: NDArray[np.int64]) -> Mask | None:
-    try:
+    sides = (values(side, Range(0, queries), Range(0, keys)) for side in (a, b))
+    of_query, of_key = (side.ravel().astype(np.int64, copy=False) for side in sides)
+    if name == "equal":
         return common_segments(of_query, of_key)
-    except ArgumentError:  # too many intervals
+    starts, numbers = runs_of(of_query)
+    if (of_key[1:] >= of_key[:-1]).all():
+        low, high = np.searchsorted(of_key, numbers, "right"), np.full_like(starts, keys)
+    elif (of_key[1:] <= of_key[:-1]).all():
+        low, high = np.zeros_like(starts), keys - np.searchsorted(of_key[::-1], numbers, "right")
+    else:
         return None
+    return Outline(piecewise(table_of(starts, low, high)), True)
 
 
-def _less(of_query: NDArray[np.int64], of_key: NDArray[np.int64]) -> Mask | None:
-    """The keys with larger numbers than the query, if these are in order."""
-    steps, keys = np.diff(of_key), len(of_key)
-    if (steps >= 0).all():
-        return _bounded(np.searchsorted(of_key, of_query, "right"), np.full(len(of_query), keys))
-    if (steps <= 0).all():
-        return _bounded(np.zeros(len(of_query), np.int64), keys - np.searchsorted(of_key[::-1], of_query, "right"))
-    return None
+def _envelope(node: Node, queries: int, keys: int) -> Mask:
+    """Return one interval per group of rows, without the first and last keys that interval arithmetic rules out."""
+    starts = np.arange(0, queries, max(TILE, queries // _MAX_GROUPS))
+    rows, low, high = (starts, np.append(starts[1:], queries) - 1), np.zeros_like(starts), np.full_like(starts, keys)
 
+    def is_empty(start: Integers, stop: Integers) -> Integers:
+        return 1 - possible(node, {"query": rows, "key": (start.clip(0, keys - 1), stop.clip(1, keys) - 1)})[1]
 
-def _greater(of_query: NDArray[np.int64], of_key: NDArray[np.int64]) -> Mask | None:
-    """The keys with smaller numbers than the query, if these are in order."""
-    return _less(-of_query, -of_key)
-
-
-def _bounded(low: NDArray[np.int64], high: NDArray[np.int64]) -> Mask:
-    return piecewise(table_of(np.arange(len(low)), low, high))
-
-
-@dataclass(frozen=True, slots=True)
-class Condition:
-    """A condition on the numbers of query, key, head and batch entry, and masks with which it is combined."""
-
-    node: Node
-    combined: tuple[tuple[Callable[[Any, Any], Any], Mask], ...] = ()
-
-    def __and__(self, other: object) -> Condition:
-        return self._with(and_, other)
-
-    def __or__(self, other: object) -> Condition:
-        return self._with(or_, other)
-
-    __rand__, __ror__ = __and__, __or__
-
-    def _with(self, operation: Callable[[Any, Any], Any], other: object) -> Condition:
-        if not isinstance(other, Mask):
-            return NotImplemented
-        return replace(self, combined=(*self.combined, (operation, other)))
-
-    def depends_on(self, axis: str) -> bool:
-        """Whether each entry along ``axis`` ("batch" or "head") may have a mask of its own."""
-        own = (mask.by_batch if axis == "batch" else mask.by_head for _, mask in self.combined)
-        return axis in variables_of(self.node) or any(own)
-
-    def mask(self, batch: int, heads: int, tokens: Tokens) -> Mask | None:
-        """Return the mask for arrays of these sizes. None if a row may see more than ``MAX_LAYERS`` intervals."""
-        own = variables_of(self.node)
-        possible(self.node, {**tokens.ranges, "batch": (0, batch - 1), "head": (0, heads - 1)})
-        numbers = [range(count if name in own else 1) for name, count in (("batch", batch), ("head", heads))]
-        masks = [[mask_of(self.of(b, h), tokens) for h in numbers[1]] for b in numbers[0]]
-        every = [[mask for mask in row if mask is not None] for row in masks]
-        if sum(map(len, every)) < len(numbers[0]) * len(numbers[1]):
-            return None
-        return reduce(lambda mask, other: other[0](mask, other[1]), self.combined, head_masks(every))
-
-    def shown(self, keys: int) -> Callable[[int, int, Range], NDArray[np.bool_]]:
-        """Return the function that says which of ``keys`` keys rows of a batch entry and head see, (rows, keys)."""
-        node, key = with_arrays(self.node), np.arange(keys)
-
-        def shown(batch: int, head: int, rows: Range) -> NDArray[np.bool_]:
-            query = np.arange(rows.start, rows.stop)[:, None]
-            variables = {"query": query, "key": key, "head": np.int64(head), "batch": np.int64(batch)}
-            found = np.broadcast_to(values(node, variables), (len(rows), keys))
-            for operation, mask in self.combined:
-                bounds = (layer.bounds(rows)[..., None] for layer in mask.of(batch, head).layers)
-                found = operation(found, reduce(or_, ((low <= key) & (key < high) for low, high in bounds)))
-            return found
-
-        return shown
-
-    def of(self, batch: int, head: int) -> Node:
-        """Return the condition of one batch entry and head."""
-        return _with_constants(self.node, {"batch": batch, "head": head})
-
-
-def _with_constants(node: Node, known: Mapping[str, int]) -> Node:
-    match node:
-        case str():
-            return float(known[node]) if node in known else node
-        case ("table", str() as index, numbers):
-            return numbers[known[index]] if index in known else node
-        case (str() as name, *arguments):
-            return (name, *(_with_constants(one, known) for one in arguments))
-    return node
+    for power in reversed(range((keys // TILE).bit_length())):
+        step = TILE << power
+        low, high = low + step * is_empty(low, low + step), high - step * is_empty(high - step, high)
+    return Full() if (high - low == keys).all() else piecewise(table_of(starts, low, high))

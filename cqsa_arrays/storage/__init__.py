@@ -4,10 +4,9 @@ This package does not depend on attention. It imports h5py only when a file is o
 """
 
 from . import zarr_output
-from .adapters import as_array, as_source, check_comparable, check_open, refuse_mask
+from .adapters import MatchedArray, as_array, as_source, check_comparable, check_open, refuse_mask
 from .array_library import check_like, dlpack_importer, like
 from .arrays import HostSource
-from .computed import ComputedPairs
 from .content import Check, full_hash, never_stop, sampled_hash
 from .converted import converted, unconverted
 from .device import DeviceSource
@@ -26,7 +25,7 @@ from .partfile import JOB_SUFFIX, PART_SUFFIX, PartFile, check_name, check_targe
 from .rawfile import RawFile
 from .reserve import reserve
 from .rows import Rows
-from .sliced import is_sliced, masked_slice
+from .sliced import LazyArray, is_sliced, masked_slice
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, NewDataset, place_of
 from .synthetic import InputSpec, make_inputs
@@ -42,14 +41,15 @@ __all__ = [
     "WHOLE_FILE",
     "ArraySink",
     "Check",
-    "ComputedPairs",
     "DeviceSource",
     "DiskArray",
     "FileInfo",
     "HostSource",
     "InputSpec",
     "Layout",
+    "LazyArray",
     "Locking",
+    "MatchedArray",
     "NewDataset",
     "OpenedFile",
     "OutputFile",

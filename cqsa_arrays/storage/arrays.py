@@ -34,7 +34,7 @@ class HostSource:
         self._label = label
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
         self.vectors_together = self._array.shape[3] == 1 or self._array.strides[3] == array.itemsize
-        self.in_place = array.dtype in (np.float32, np.float64) and self._array.flags.aligned and self.vectors_together
+        self.in_place = array.dtype in ("f4", "f8", "?") and self._array.flags.aligned and self.vectors_together
         self.description = f"{label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
         self.identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
         self.bytes_read = 0

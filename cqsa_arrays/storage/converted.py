@@ -1,4 +1,4 @@
-"""Inputs whose elements are converted to another float type, block by block."""
+"""Inputs whose elements are converted to another float type, or from 0 and 1 to booleans, block by block."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
 from .device import DeviceSource
@@ -45,11 +46,11 @@ class ConvertedSource:
         if np.can_cast(self.original.dtype, out.dtype, "safe"):
             self.original.read(batch, heads, tokens, out)
             return
-        stage, largest = allocate(self._grid.box, np.float64), np.finfo(out.dtype).max
+        stage = allocate(self._grid.box, np.float64)
         for box, target in self._grid.targets(batch, heads, tokens, out):
             wide = stage[tuple(map(slice, target.shape))]
             self.original.read(*box, wide)
-            copy_elements(target, np.clip(wide, -largest, largest, out=wide, where=np.isfinite(wide)))
+            copy_elements(target, _narrowed(wide, out.dtype))
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         raise no_view(self)
@@ -62,6 +63,15 @@ class ConvertedSource:
 
     def close(self) -> None:
         self.original.close()
+
+
+def _narrowed(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    if dtype != np.bool_:
+        return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
+    if (least := wide.min()) < 0 or wide.max() > 1:
+        remedy = "Pass booleans, such as mask != 0. Numbers to add to the scores are a bias; ids need cqsa.segments."
+        raise ArgumentError("mask", f"the integer {least if least < 0 else wide.max():.0f}", "only 0 and 1", remedy)
+    return wide == 1
 
 
 def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSource:

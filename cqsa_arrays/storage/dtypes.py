@@ -16,7 +16,7 @@ NAMES = ", ".join(SUPPORTED)
 INTEGERS = tuple(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
 
 VECTOR_INPUTS = ("q", "k", "v", "source")
-"""Arguments that cannot be boolean. Booleans say which keys are visible: ``copy_elements`` turns them into biases."""
+"""Arguments that cannot be boolean."""
 
 SLICE_BYTES = 1 << 20
 """Maximum bytes converted at a time, so that a type conversion never needs a large temporary array."""
@@ -59,14 +59,9 @@ def check_widening(stored: np.dtype, compute: np.dtype, label: str) -> None:
 
 
 def copy_elements(out: np.ndarray, block: np.ndarray) -> None:
-    """Copy ``block`` to ``out``, converting the float type. Does not warn about signalling NaN: they are valid data.
-
-    Booleans become what is added to the scores of visible and hidden keys: True 0, False -inf.
-    """
-    with np.errstate(invalid="ignore", divide="ignore"):
+    """Copy ``block`` to ``out``, converting the type. Does not warn about signalling NaN: they are valid data."""
+    with np.errstate(invalid="ignore"):
         np.copyto(out, block, casting="same_kind")
-        if block.dtype == np.bool_ and out.dtype != np.bool_:
-            np.log(out, out=out)
 
 
 def block_rows(row_bytes: int) -> int:

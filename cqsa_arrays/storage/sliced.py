@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from numbers import Integral
 from typing import Any
 
@@ -33,6 +34,18 @@ if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay 
     os.register_at_fork(
         before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release
     )
+
+
+@dataclass(frozen=True, slots=True)
+class LazyArray:
+    """An array whose blocks ``read`` makes from a slice of each axis."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    read: Callable[[tuple[slice, ...]], np.ndarray]
+
+    def __getitem__(self, key: tuple[slice, ...]) -> np.ndarray:
+        return self.read(key)
 
 
 def is_sliced(array: Any) -> bool:

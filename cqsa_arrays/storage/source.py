@@ -42,7 +42,7 @@ class TokenSource(Protocol):
 
     @property
     def in_place(self) -> bool:
-        """Whether ``view`` works: a native float32 or float64 array in memory with contiguous vectors."""
+        """Whether ``view`` works: a native float32, float64 or boolean array in memory with contiguous vectors."""
 
     @property
     def description(self) -> str:

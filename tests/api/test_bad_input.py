@@ -135,9 +135,8 @@ CASES = [
         "threads without an end", option(threads=10**400), "threads: found 10*; expected a whole number, at most 65536"
     ),
     Case("threads True", option(threads=True), "threads: found True; expected a whole number"),
-    Case("mask of numbers", {"mask": np.ones((300, 300), int)}, "mask: found int64 .*pass mask == 1"),
+    Case("mask of numbers", {"mask": np.ones((300, 300))}, "mask: found float64 .*pass mask == 1"),
     Case("mask text", {"mask": "causal"}, r"mask: found 'causal'; expected a mask, such as causal\(\), a boolean"),
-    Case("causal and mask", {"causal": True, "mask": cqsa.causal()}, "causal: found both .*; expected one of them"),
     Case("causal 1", {"causal": 1}, r"causal: found 1; expected True or False. For an offset pass mask"),
     Case("out of another shape", {"out": shaped(2, 300, 9)}, r"out: found shape \(2, 300, 9\); expected \(2, 300, 8\)"),
     Case("out of integers", {"out": shaped(2, 300, 8, dtype="i4")}, "out: found dtype int32; expected one of float16"),
@@ -222,7 +221,7 @@ def test_offsets_are_whole_numbers(offset):
         (lambda: cqsa.segments(np.array([True, False])), "query_ids: found bool"),
         (lambda: cqsa.segments(np.array([2**63], "u8")), "query_ids: found integers up to 9223372036854775808"),
         (lambda: cqsa.segments(5), "query_ids: found"),
-        (lambda: cqsa.segments([0, 1] * 2000), "segments: found a row that sees 2000 separate ranges"),
+        (lambda: cqsa.block_sparse([[False, True] * 2000], 1), "blocks: found a row that sees 2000 separate ranges"),
         (lambda: cqsa.segments("missing.h5:/ids"), "missing.h5"),
         (lambda: cqsa.block_sparse([[0, 1]], 4), "blocks: found int64 of shape"),
         (lambda: cqsa.block_sparse(np.ones(3, bool), 4), "blocks: found bool of shape"),
@@ -276,10 +275,6 @@ def test_masks_that_do_not_fit_are_refused(make, says, folder):
         (lambda: cqsa.attention(X, X, X, mask=np.ones(300)), "mask: found float64 elements; expected booleans"),
         (lambda: cqsa.attention(X, X, X, mask=np.ones((300, 3), bool)), "mask: found .* broadcasts to"),
         (lambda: cqsa.attention(X, X, X, mask=cqsa.alibi(1)), "mask: found a bias; expected a mask, such as causal"),
-        (
-            lambda: cqsa.attention(X, X, X, mask=np.ones(300, bool), bias=shaped(300)),
-            "mask: found an array, and another as bias",
-        ),
         (lambda: cqsa.plan(X, X, X, bias=cqsa.alibi([1.0, 2.0, 3.0])), "bias: found a bias for 3 heads; expected one"),
     ],
 )
@@ -641,7 +636,6 @@ COMMANDS = [
     ("cover", "plan in.h5 --cover spiral", "cover: found 'spiral'; expected one of auto"),
     ("chunks", "plan in.h5 --chunks 0", "chunks: found 0; expected a whole number, at least 1"),
     ("threads", "plan in.h5 --threads 0", "threads: found 0; expected a whole number, at least 1"),
-    ("causal window", "plan in.h5 --causal --window 3,0", "--causal: found both --causal and --window"),
     ("offset", f"plan in.h5 --offset {2**63}", "offset: found 9223372036854775808; expected a whole number"),
     ("dtype of half a letter", "plan in.h5 --dtype \udcff", r"dtype: found '\\udcff'; expected one of float16"),
     ("half a letter", "info \udcff.h5", r"\\udcff.h5: No such file or directory"),

@@ -67,7 +67,7 @@ def test_conventions_of_hidden_keys():
     spoilt, seen = v.copy(), np.ones((50, 50), bool)
     spoilt[7], seen[:, 7], seen[3] = np.nan, False, False
     assert (cqsa.attention(q, k, v, mask=seen)[3] == 0).all()
-    assert np.isnan(cqsa.attention(q, k, spoilt, mask=seen)).all(axis=1)[4]
+    assert np.isfinite(cqsa.attention(q, k, spoilt, mask=seen)).all()
     assert np.isfinite(cqsa.attention(q, k, spoilt, mask=cqsa.lengths(7))).all()
     own = cqsa.statistics(q, k, v, mask=seen)
     assert np.flatnonzero(np.isneginf(own.lse())).tolist() == [3]

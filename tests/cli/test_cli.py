@@ -139,6 +139,7 @@ def test_biases(command):
         "--bias table.h5:/bias --window 99,0": {"bias": bias, "mask": window(99, 0)},
         "--mask table.h5:/seen": {"mask": bias > 0},
         "--mask table.h5:/seen --causal": {"mask": bias > 0, "causal": True},
+        "--mask table.h5:/seen --causal --window 9,9 --offset 3": {"mask": (bias > 0) & window(9, 0, offset=3)},
         "--mask table.h5:/seen --alibi 0.5 --offset 3": {"mask": bias > 0, "bias": alibi(0.5, 3)},
     }.items():
         assert command(f"attend in.h5 -o biased.h5 --overwrite {options}").code == 0
@@ -152,8 +153,6 @@ def test_biases(command):
         "--alibi 1 --relative-bias table.h5:/table": "--alibi: found --alibi and --relative-bias; expected one",
         "--bias table.h5:/table": "--bias: found",
         "--mask table.h5:/bias": "--mask: found float32 elements; expected booleans",
-        "--mask table.h5:/seen --lengths 5": "--mask: found another mask beside it",
-        "--mask table.h5:/seen --causal --offset 3": "--mask: found another mask beside it",
         "--relative-bias in.h5:/q": "--relative-bias: found an array of shape (2, 500, 16)",
     }.items():
         done = command(f"attend in.h5 -o refused.h5 {options}")

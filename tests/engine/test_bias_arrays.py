@@ -109,7 +109,7 @@ def test_a_stopped_job_goes_on_and_is_verified(argument, tmp_path: Path, monkeyp
     assert cqsa.verify("out.h5", **places).passed
     with h5py.File("moved.h5", "r+") as file:
         file["bias"][:, -16:] = 0
-    with pytest.raises(cqsa.StorageError, match=r"bias: moved\.h5:/bias is not the input"):
+    with pytest.raises(cqsa.StorageError, match=rf"{argument}1?: moved\.h5:/bias is not the input"):
         cqsa.verify("out.h5", **places)
 
 

@@ -12,6 +12,7 @@ from typing import ClassVar
 import h5py
 import numpy as np
 import pytest
+from support.cases.dense import assert_close, dense
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
@@ -236,3 +237,14 @@ def test_where_the_mask_is_not_known_its_outputs_are_refused(tmp_path: Path, mon
     monkeypatch.delitem(Mask.kinds, Staircase.kind)
     with pytest.raises(cqsa.ArgumentError, match="staircase of a test"):
         cqsa.verify(tmp_path / "out.h5")
+
+
+def test_they_combine_and_transpose() -> None:
+    x, (i, j) = np.random.default_rng(0).standard_normal((200, 4)), np.ogrid[:200, :200]
+    stairs, shown = Staircase(10, 10, 30), (j >= i // 10 * 10) & (j < i // 10 * 10 + 30)
+    for mask, expected in (
+        (cqsa.causal() & stairs, shown & (j <= i)),
+        (stairs | cqsa.causal(), shown | (j <= i)),
+        (stairs.transposed() & (j % 50 > 0), shown.T & (j % 50 > 0)),
+    ):
+        assert_close(cqsa.attention(x, x, x, mask=mask), dense(x, x, x, expected))

@@ -9,10 +9,9 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.expression import trace
-from cqsa_arrays.scoring.formula import PRODUCT, VARIABLES, Formula
 from cqsa_arrays.scoring.masks import Full
 from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.tracing import trace
 
 HEADS, QUERIES, KEYS = 6, 90, 130
 rng = np.random.default_rng(0)
@@ -50,7 +49,7 @@ def test_kernels_that_need_no_hook_have_none() -> None:
     scale = DotProduct(0.125)
     assert hook_of(Attention(Full(), scale), None) == ()
     assert hook_of(Attention(Full(), scale, cqsa.alibi(1.0)), None) == ("SCORE=multiply_by(x,at.constant(0))", "NEAR=0")
-    assert "HIDES" in hook_of(Attention(Full(), scale), "bool")
+    assert "HIDES" in hook_of(Attention(Full() & [True], scale), None)
     for function, hides in ((np.log, True), (np.tanh, False)):  # a logarithm may be -inf, which hides the key
-        formula = Formula(trace(lambda product, f=function: f(product), VARIABLES), PRODUCT)
+        formula = DotProduct(1.0, formula=trace(lambda product, f=function: f(product)))
         assert ("HIDES" in hook_of(Attention(Full(), formula), None)) == hides

@@ -21,10 +21,9 @@ from cqsa_arrays.kernels.cuda.variants import (
     variant_for,
 )
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.expression import trace
-from cqsa_arrays.scoring.formula import PRODUCT, VARIABLES, Formula
 from cqsa_arrays.scoring.masks import Full
 from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.tracing import trace
 
 ARCHITECTURES = ("sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120")
 # Element type, whether products are split, and whether vectors are whole words, which one kernel wants; bfloat16 is
@@ -80,7 +79,7 @@ def common_cases():
 
     test_emulated_kernels.py compiles and runs every kernel with a hook, but does not count its registers.
     """
-    formula = Attention(Full(), Formula(trace(everything, VARIABLES), PRODUCT, 0.1))
+    formula = Attention(Full(), DotProduct(0.1, formula=trace(everything)))
     hooked = [variant_for(dtype, 2000, 64, (9, 0), formula, pairs="bfloat16") for dtype in ("float32", "float64")]
     hooked.append(variant_for("float32", 64, 64, (9, 0), Attention(Full(), DotProduct(0.1, 5.0), cqsa.alibi(0.1))))
     return [*every_kernel_on_every_architecture(), *((variant, "sm_90") for variant in hooked)]
@@ -136,17 +135,15 @@ def few():
 
 def scored():
     """Every kernel with a hook, each with another one: what a formula can read, biases of both kinds, distances."""
-    formula = Formula(trace(everything, VARIABLES), PRODUCT, 0.1)
+    formula = DotProduct(0.1, formula=trace(everything))
     scores = (
-        (formula, None, None),
-        (DotProduct(0.1, 5.0), cqsa.alibi([0.1, 0.2]), None),
-        (DotProduct(0.1), None, "bool"),
+        Attention(Full(), formula),
+        Attention(Full(), DotProduct(0.1, 5.0), cqsa.alibi([0.1, 0.2])),
+        Attention(Full() & [True], DotProduct(0.1)),
     )
     for number, ((dtype, _, words), dims) in enumerate(product((*TYPES, HOPPER), DIMS)):
-        score, bias, pairs = scores[number % 3]
         for rows in (None, 16):
-            attention = Attention(Full(), score, bias)
-            yield variant_for(dtype, *dims, (9, 0), attention, pairs=pairs, aligned=words, rows=rows), "sm_90"
+            yield variant_for(dtype, *dims, (9, 0), scores[number % 3], aligned=words, rows=rows), "sm_90"
     for dtype in ("bfloat16", "float32", "float64"):
         yield variant_for(dtype, *LONG, (9, 0), Attention(Full(), formula), pairs="bfloat16"), "sm_90"
         for dims in ((3, 0), (2, 5), (32, 32), (64, 64)):

@@ -6,9 +6,11 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.job import Request, collect_statistics, prepared
 from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.kernels.cuda.variants import variant_for
+from cqsa_arrays.scoring.condition import FIRST_ARRAY, Condition
 from cqsa_arrays.scoring.ranges import Range
 
 BY_KEY = cqsa.table([0.5, -1.0, 2.0])
@@ -28,8 +30,10 @@ SCORES = {
 
 
 def on_the_cpu(probe, visible):
-    arguments = replace(probe.attention, mask=visible).arguments
-    statistics = cqsa.statistics(probe.q, probe.k, probe.v, **arguments, device="cpu")
+    attention = replace(probe.attention, mask=Condition(FIRST_ARRAY))
+    request = Request(q=probe.q, k=probe.k, v=probe.v, attention=attention, mask_arrays=(visible,), device="cpu")
+    with prepared(request, as_statistics=True) as job:
+        statistics = collect_statistics(job)
     return statistics.output(probe.q.dtype), statistics.lse()
 
 

@@ -16,7 +16,7 @@ from cqsa_arrays.planner import Machine, Plan, Rates, choose
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.enumeration import head_groups
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.head_masks import mask_from_dict
+from cqsa_arrays.scoring.mask import Mask
 from cqsa_arrays.scoring.masks import Causal, Full
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.score import DotProduct
@@ -150,14 +150,14 @@ def test_json_keeps_every_number(one, cover) -> None:
 @given(st.one_of(st.just(Full()), st.builds(Causal, st.integers(-(1 << 62), 1 << 62))))
 @BRIEF
 def test_masks_survive_json(mask) -> None:
-    assert mask_from_dict(json.loads(json.dumps(mask.to_dict()))) == mask
+    assert Mask.from_dict(json.loads(json.dumps(mask.to_dict()))) == mask
 
 
 PIECES = {"kind": "pieces", "tokens": [[0, 5], [0, 9]], "table": [[-(1 << 61)], [0], [0], [5], [0]]}
 
 
 def test_a_record_of_pieces() -> None:
-    assert mask_from_dict(PIECES).to_dict() == PIECES
+    assert Mask.from_dict(PIECES).to_dict() == PIECES
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_a_record_of_pieces() -> None:
 )
 def test_other_dictionaries_are_no_masks(stored) -> None:
     with pytest.raises(ValueError, match="not a mask"):
-        mask_from_dict(stored)
+        Mask.from_dict(stored)
 
 
 # Identity.

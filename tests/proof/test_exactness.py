@@ -47,7 +47,7 @@ def rounding_of(q, k, v, *, scale=None, arithmetic="float32", mask=None, block_t
     return reference_rows(
         *sources,
         np.arange(len(q)),
-        attention=Attention(mask or Full(), DotProduct(scale)),
+        attention=Attention(Full() if mask is None else mask, DotProduct(scale)),
         arithmetic=arithmetic,
         block_tokens=block_tokens,
     )

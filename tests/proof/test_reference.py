@@ -85,7 +85,12 @@ def random_qkv(seed, batch=2, heads=4, key_heads=2, queries=30, keys=37, dim=5, 
 def reference(q, k, v, rows=None, *, mask=None, scale=0.7, **options):
     rows = np.arange(q.shape[2]) if rows is None else rows
     return reference_rows(
-        InMemory(q), InMemory(k), InMemory(v), rows, attention=Attention(mask or Full(), DotProduct(scale)), **options
+        InMemory(q),
+        InMemory(k),
+        InMemory(v),
+        rows,
+        attention=Attention(Full() if mask is None else mask, DotProduct(scale)),
+        **options,
     )
 
 

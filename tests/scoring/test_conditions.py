@@ -8,11 +8,12 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.random_attention import pairs_of
 from support.effort import examples
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.scoring.visible import Tokens
+from cqsa_arrays.scoring.visible import resolved
 
 QUERIES, KEYS, HEADS = 130, 170, 3
 rng = np.random.default_rng(0)
@@ -69,6 +70,10 @@ def expected(q, k, v, seen: np.ndarray) -> np.ndarray:
     return weights @ v / np.where(total == 0, 1, total)
 
 
+def sized(mask, queries, keys):
+    return resolved(mask, {"batch": 1, "head": 1, "query": queries, "key": keys})
+
+
 def inputs() -> list[np.ndarray]:
     return [np.random.default_rng(1).standard_normal((HEADS, count, 8)) for count in (QUERIES, KEYS, KEYS)]
 
@@ -116,21 +121,18 @@ def terms(variables: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
 
 @examples(400)
 @given(
-    text=terms(st.sampled_from(["query", "key", "(key - query)"])), queries=st.integers(1, 90), keys=st.integers(1, 90)
+    text=terms(st.sampled_from(["query", "key", "(key - query)"])),
+    queries=st.integers(1, 400),
+    keys=st.integers(1, 400),
 )
 def test_any_condition(text, queries, keys) -> None:
     function = eval(f"lambda query, key: {text}", {"np": np})
     query, key = np.arange(queries)[:, None], np.arange(keys)
     seen = np.broadcast_to(np.asarray(function(query, key)), (queries, keys)).astype(bool)
     condition = cqsa.visible(function)
-    assert np.array_equal(condition.shown(keys)(0, 0, Range(0, queries)), seen)
-    mask = condition.mask(1, 1, Tokens(queries, keys))
-    if mask is not None:
-        shown = np.zeros((queries, keys), int)
-        for layer in mask.layers:
-            low, high = layer.bounds(Range(0, queries))[..., None]
-            shown += (low <= key) & (key < high)
-        assert np.array_equal(shown, seen)
+    for mask in (condition, sized(condition, queries, keys)):
+        assert np.array_equal(pairs_of(mask, queries, keys), seen)
+        assert np.array_equal(pairs_of(mask.transposed(), keys, queries), seen.T)
 
 
 def test_long_sequences_take_no_array_of_all_tokens() -> None:
@@ -138,19 +140,18 @@ def test_long_sequences_take_no_array_of_all_tokens() -> None:
 
     An array of 2^40 tokens cannot be allocated, and a loop over them would take days.
     """
-    tokens = Tokens(1 << 40, 1 << 40)
-    assert str(cqsa.visible(lambda query, key: key <= query).mask(1, 1, tokens)) == "causal, offset 0"
-    sink = cqsa.visible(lambda query, key: ((key - query) // 4096 == 0) | (key < 4)).mask(1, 1, tokens)
+    tokens = 1 << 40, 1 << 40
+    assert str(sized(cqsa.visible(lambda query, key: key <= query), *tokens)) == "causal, offset 0"
+    sink = sized(cqsa.visible(lambda query, key: ((key - query) // 4096 == 0) | (key < 4)), *tokens)
     assert sink.keys_of(1 << 39, 1 << 40) == (Range(0, 4), Range(1 << 39, (1 << 39) + 4096))
 
 
 def test_a_mask_of_many_intervals_is_computed_pair_by_pair() -> None:
     x = np.random.default_rng(0).standard_normal((4000, 4))
     odd = cqsa.visible(lambda query, key: (query - key) % 2 == 0)
-    assert odd.mask(1, 1, Tokens(4000, 4000)) is None
     found = cqsa.attention(x, x, x, mask=odd)
     np.testing.assert_allclose(found[::2], cqsa.attention(x[::2], x[::2], x[::2]), atol=1e-13)
-    assert "computed for all pairs" in str(cqsa.plan(x, x, x, mask=odd))
+    assert "computed by tiles" in str(cqsa.plan(x, x, x, mask=odd))
 
 
 @pytest.mark.parametrize(
@@ -183,10 +184,8 @@ def test_what_does_not_fit_the_arrays_is_refused() -> None:
     for large in (lambda key: key * 2**52 * 4096 < 5, lambda query, key: query * 2**52 * 4096 < key):
         with pytest.raises(cqsa.ArgumentError, match=r"expected less than 2\^62"):
             cqsa.attention(x, x, x, mask=cqsa.visible(large))
-    with pytest.raises(cqsa.ArgumentError, match="a condition to be computed for 1099511627776 tokens"):
-        cqsa.visible(lambda query, key: query // 3 < key // 2).mask(1, 1, Tokens(1 << 40, 1 << 40))
     odd = cqsa.visible(lambda query, key: (query * key) % 3 == 0)
     with pytest.raises(cqsa.ArgumentError, match="mask: found a mask for 40 queries"):
         cqsa.attention(x, x, x, mask=odd & cqsa.segments(np.zeros(40, int)))
-    with pytest.raises(cqsa.ArgumentError, match="both causal=True and mask="):
-        cqsa.attention(x, x, x, mask=cqsa.visible(lambda key: key > 1), causal=True)
+    with pytest.raises(cqsa.ArgumentError, match="mask: found a mask for 40 queries"):
+        cqsa.attention(x, x, x, mask=~cqsa.segments(np.zeros(40, int)))

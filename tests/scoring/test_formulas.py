@@ -14,7 +14,6 @@ from support.effort import examples
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.formula import Formula
 
 HEADS, QUERIES, KEYS, DIM = 2, 130, 300, 8
 SLOPES, OF_QUERY, OF_KEY = (np.random.default_rng(n).uniform(0.1, 1, n) for n in (HEADS, QUERIES, KEYS))
@@ -65,11 +64,10 @@ KNOWN = {
 
 @pytest.mark.parametrize("dtype", ERRORS)
 @pytest.mark.parametrize("name", KNOWN)
-def test_known_scores(name, dtype, monkeypatch) -> None:
+def test_known_scores(name, dtype) -> None:
     q, k, v = vectors(dtype)
     variables, function = pairs(q, k), KNOWN[name]
     found = cqsa.attention(q, k, v, score=function)
-    monkeypatch.setattr("cqsa_arrays.scoring.expression.Table.__getitem__", lambda self, i: np.array(self._numbers)[i])
     scores = function(*(variables[one] for one in function.__code__.co_varnames[: function.__code__.co_argcount]))
     assert relative(found, softmax(np.broadcast_to(scores, variables["product"].shape), v)) <= ERRORS[dtype]
 
@@ -167,7 +165,7 @@ def test_formulas_are_values() -> None:
         ["log", None],
     ):
         with pytest.raises(ValueError, match="not a formula"):
-            Formula.from_dict({**stored["formula"], "node": node})
+            Attention.from_dict({**stored, "formula": {**stored["formula"], "node": node}})
 
 
 def _recursive(product):
@@ -190,9 +188,10 @@ def _branches(product, key, query):
     ("function", "message"),
     [
         (lambda product: np.sin(product), r"found np\.sin in line \d+, .*expected a formula. Formulas have \+ - \* /"),
-        (lambda product: product % 2, "found np.remainder"),
-        (lambda product: product == 2, "found np.equal"),
-        (lambda product: product**3, "found np.power"),
+        (lambda product: product.round(), r"found the attribute \.round in line"),
+        (lambda product: product & 2, r"found & \| ~ of numbers"),
+        (lambda product: (-1) ** product, "found a negative number to a variable power"),
+        (lambda product: np.exp(product, out=product), "found np.exp"),
         (lambda product: min(product, 1), r"found a condition of Python, such as if, and, min\(\.\.\.\) in line"),
         (_branches, r"found a condition of Python.* in line \d+, 'if key > query:'"),
         (lambda product: np.sum(product), "found np.sum"),

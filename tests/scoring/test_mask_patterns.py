@@ -11,11 +11,12 @@ import numpy as np
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from support.cases import random_attention
 from support.effort import examples
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cover import CqsCover, RectangularCover, check_cover
-from cqsa_arrays.scoring.head_masks import mask_from_dict
+from cqsa_arrays.scoring.condition import intervals_of
 from cqsa_arrays.scoring.mask import Mask
 from cqsa_arrays.scoring.masks import Pieces
 from cqsa_arrays.scoring.ranges import Cut, Range
@@ -101,9 +102,7 @@ def pairs_of(mask: Mask) -> np.ndarray:
     """How often the layers of the mask show each pair, by the bounds of each row."""
     found = np.zeros((BATCH, HEADS, QUERIES, KEYS), int)
     for b, h in product(range(BATCH), range(HEADS)):
-        for layer in mask.of(b, h).layers:
-            low, high = layer.bounds(Range(0, QUERIES))[..., None]
-            found[b, h] += (low <= KEY) & (high > KEY)
+        found[b, h] = random_attention.pairs_of(mask.of(b, h), QUERIES, KEYS)
     return found
 
 
@@ -121,9 +120,11 @@ def test_masks_of_later_rows_and_from_records(case: Shown, first: int) -> None:
     mask, shown = case
     shown = np.broadcast_to(shown, (BATCH, HEADS, QUERIES, KEYS))
     assert np.array_equal(pairs_of(mask.shifted(first))[:, :, : QUERIES - first], shown[:, :, first:])
+    transposed = random_attention.pairs_of(mask.transposed().of(1, 2), KEYS, QUERIES)
+    assert np.array_equal(transposed, shown[1, 2].T)
     stored = json.loads(json.dumps(mask.to_dict()))
-    assert mask_from_dict(stored) == mask == pickle.loads(pickle.dumps(mask))
-    assert hash(mask_from_dict(stored)) == hash(mask)
+    assert Mask.from_dict(stored) == mask == pickle.loads(pickle.dumps(mask))
+    assert hash(Mask.from_dict(stored)) == hash(mask)
 
 
 @pytest.mark.slow
@@ -145,6 +146,7 @@ def test_the_whole_mask_shows_what_any_head_sees(case: Shown, rows: list[int], k
 @examples(500)
 def test_covers_hold_each_pair_once(case: Shown, parts: int, tile: int) -> None:
     mask, shown = case[0].of(1, 2), np.broadcast_to(case[1], (BATCH, HEADS, QUERIES, KEYS))[1, 2]
+    shown = shown if intervals_of(mask) is mask else random_attention.pairs_of(mask.intervals, QUERIES, KEYS)
     for cover in (CqsCover, RectangularCover):
         assert check_cover(cover(Cut(QUERIES, parts, tile), Cut(KEYS, parts, tile), mask)).counted_pairs == shown.sum()
 

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.random_attention import pairs_of
 
-from cqsa_arrays.scoring.head_masks import mask_from_dict
-from cqsa_arrays.scoring.mask import IntervalMask, joined
+from cqsa_arrays.scoring.mask import IntervalMask, Mask, joined
 from cqsa_arrays.scoring.masks import MAX_REACH, Causal, Full, Pieces, Window, piecewise
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.scoring.tables import END, simplified
@@ -224,16 +224,10 @@ def test_masks_that_hide_nothing_more_leave_the_other_as_it_is():
 
 @given(MASKS)
 def test_transposed_masks(mask):
-    low, high = mask.bounds(Range(0, 60))
-    low, high = low[low < high], high[low < high]
-    try:
-        turned = mask.transposed()
-    except ValueError:
-        assert (np.diff(low) < 0).any() or (np.diff(high) < 0).any() or isinstance(mask, Pieces)
-        return
+    turned = pairs_of(mask.transposed(), 45, 45)
     for row in range(45):
         for key in range(45):
-            assert sees(turned, key, row) == sees(mask, row, key)
+            assert turned[key, row] == sees(mask, row, key)
 
 
 @pytest.mark.parametrize("side", [-1, MAX_REACH + 1, True, "3", 1.5])
@@ -242,14 +236,14 @@ def test_records_of_windows_are_checked(side):
         stored = {**Window(1, 2).to_dict(), changed: side}
         if (changed, side) != ("offset", -1):
             with pytest.raises(ValueError, match="not a mask"):
-                mask_from_dict(stored)
+                Mask.from_dict(stored)
     with pytest.raises(ValueError, match="not a mask"):
-        mask_from_dict({**Window(1, 2).to_dict(), "offset": None})
+        Mask.from_dict({**Window(1, 2).to_dict(), "offset": None})
 
 
 @given(MASKS)
 def test_masks_survive_json(mask):
-    assert mask_from_dict(json.loads(json.dumps(mask.to_dict()))) == mask
+    assert Mask.from_dict(json.loads(json.dumps(mask.to_dict()))) == mask
 
 
 @given(st.integers(1, 200), st.integers(1, 30), st.integers(1, 9), st.lists(RANGES, max_size=4))

@@ -69,7 +69,7 @@ class DeviceResident:
         stream = self.compute.stream_of(self.group, step.queries)
         state = self.states.load(step.queries, part, stream)
         finish = self.results.direct_target(self.group, step.queries, part) if state.statistics is None else None
-        queries, bias = blocks.of_rows(slice(part.start - step.queries.start, part.stop - step.queries.start))
+        queries, bias, masks = blocks.of_rows(part.within(step.queries))
 
         def loaded() -> None:
             for pages in self.operands:
@@ -78,7 +78,7 @@ class DeviceResident:
         with stream:
             used = self.kernel.accumulate(
                 queries, part.start, blocks.keys, state.statistics,
-                attention=work.group.share(self.problem.attention), done=done, bias=bias,
+                attention=work.group.share(self.problem.attention), done=done, bias=bias, masks=masks,
                 fresh=state.fresh, finish=finish, loaded=loaded,
             )  # fmt: skip
         self.states.store(step.queries, part, used)

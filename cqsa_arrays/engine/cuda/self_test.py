@@ -49,7 +49,7 @@ def checked_kernel(plan: Plan, slots_of: Callable[[str], Sequence[Any]]) -> Cuda
         problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
         pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
-        check=partial(require_sound, problem),
+        tiles=slots_of("mask tiles"), check=partial(require_sound, problem),
     )  # fmt: skip
 
 
@@ -114,8 +114,8 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
     def blank(*shape: int, dtype: np.dtype = probe.real) -> np.ndarray:
         return np.broadcast_to(np.array(np.nan, dtype), shape)  # what the kernel fails to write stays NaN
 
-    q, k, v, bias, bounds, numbers, parts, out, lse, *state = _upload(
-        probe.q, probe.k, probe.v, probe.bias, np.zeros((2, rows[2]), np.int64),
+    q, k, v, bias, shown, bounds, numbers, parts, out, lse, *state = _upload(
+        probe.q, probe.k, probe.v, probe.bias, probe.shown, np.zeros((2, rows[2]), np.int64),
         blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]), blank(2 * HEADS * rows[2] * (value_dim + 2)),
         blank(*rows, value_dim, dtype=probe.q.dtype), blank(*rows), blank(*rows, value_dim), blank(*rows), blank(*rows),
     )  # fmt: skip
@@ -126,7 +126,7 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
     for keys, mask in probe.launches:
         calls, _copied = kernel.calls(
             q, 0, [KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice])], BlockStatistics(*state),
-            attention=replace(probe.attention, mask=mask), bias=bias, fresh=not keys.start,
+            attention=replace(probe.attention, mask=mask), bias=bias, mask=shown, fresh=not keys.start,
             finish=Finish(out, lse) if keys.stop == k.shape[2] else None,
         )  # fmt: skip
         for call in calls:

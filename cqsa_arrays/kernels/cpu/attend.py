@@ -34,7 +34,7 @@ from .intrinsics import (
 )
 from .tiles import ALIGNMENT, BLOCK_KEYS, CAPPED, DISTANCES, MARGIN, PART_KEYS, PRODUCTS, SEGMENT_DIM, SPAN_KEYS
 from .totals import clear_totals, merge_span, merge_state, new_totals
-from .visible import is_seen, row_sees, set_limits, visible_ranges
+from .visible import EMPTY, FULL, PARTIAL, classify, hide, is_seen, row_sees, set_limits, visible_ranges
 
 
 @lru_cache(maxsize=2)
@@ -47,7 +47,8 @@ def signature(dtype: str) -> Any:
     factors = nb.types.Array(real, 1, "C", readonly=True)
     formula = nb.types.Array(nb.int64, 1, "C", readonly=True)
     score, state = (nb.float64, nb.int64, factors, formula), (real[:, :], real[:], real[:])
-    return nb.void(queries, bounds, key_blocks, *score, distances, nb.int64, queries, *state, real[::1])
+    shown = nb.types.UniTuple(nb.int64, 4)
+    return nb.void(queries, bounds, shown, key_blocks, *score, distances, nb.int64, queries, *state, real[::1])
 
 
 @inlined
@@ -156,7 +157,7 @@ def _attend_cache_block(parts, bounds, visible, start, block, value_dim, with_ma
     Weights are relative to the largest score of a row, plus its margin if ``with_margins``. Invisible keys have weight
     0. If a value of the block is not ``finite``, values are masked too, because 0 times infinity or NaN is NaN.
     """
-    packed, (span_acc, span_m, span_l), _, margins, maxima, alpha, limits, scores, _, biases, score = parts
+    packed, (span_acc, span_m, span_l), _, margins, maxima, alpha, limits, scores, _, biases, score, shown = parts
     keys_at, key_stride, values_at, value_stride, block_keys, finite = block
     panels, head_dim, rows = packed.shape
     maxima_at, alpha_at, limits_at = maxima.ctypes.data, alpha.ctypes.data, limits.ctypes.data
@@ -171,10 +172,16 @@ def _attend_cache_block(parts, bounds, visible, start, block, value_dim, with_ma
         masked = from_all > begin or to_all < begin + count
         if masked and not row_sees(bounds, panel * rows, rows, begin, begin + count):
             continue  # it lies between the keys of two rows
+        kind = classify(shown, panel * rows, rows, begin, count) if shown[3] else FULL
+        if kind == EMPTY:
+            continue
         keys, values = keys_at + skipped * key_stride, values_at + skipped * value_stride
         acc_at, m_at, l_at = span_acc[panel].ctypes.data, span_m[panel].ctypes.data, span_l[panel].ctypes.data
         _set_scores(scores, packed[panel], keys, key_stride, count, score, panel * rows, begin, maxima_at)
         add_biases(biases, scores, panel * rows, begin, count, scores_at, maxima_at)
+        if kind == PARTIAL:
+            hide(scores, biases[3], shown, panel * rows, rows, begin, count, -np.inf)
+            masked = True
         if masked or head_dim > SEGMENT_DIM:
             set_limits(limits, bounds, panel * rows, begin, count)
             block_mask(scores, scores_at, count, limits_at, maxima_at)
@@ -186,6 +193,8 @@ def _attend_cache_block(parts, bounds, visible, start, block, value_dim, with_ma
         if value_dim == 0:
             continue
         if masked and not finite:
+            if kind == PARTIAL:
+                hide(scores, biases[3], shown, panel * rows, rows, begin, count, -0.0)
             block_masked_values(scores, scores_at, values, value_stride, count, value_dim, alpha_at, limits_at, acc_at)
         else:
             block_values(scores, scores_at, values, value_stride, count, value_dim, alpha_at, limits_at, acc_at)
@@ -228,13 +237,16 @@ def _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_str
 @cached_on_disk
 @nb.njit(nogil=True)
 def attend_group(
-    queries, bounds, key_blocks, scale, form, factors, formula, distances, nearest, pairs, acc, m, normalizer, scratch
-):
+    queries, bounds, shown, key_blocks, scale, form, factors, formula, distances, nearest, pairs, acc, m, normalizer,
+    scratch,
+):  # fmt: skip
     """Merge the statistics of ``queries`` against ``key_blocks`` into the state (acc, m, normalizer), in place.
 
     queries             (rows, D)
     bounds              (layers, 2, rows) int64: each row sees the keys ``bounds[i, 0] <= j < bounds[i, 1]`` of every i;
                         these intervals have no key in common
+    shown               zeros, or booleans that select pairs within the bounds: the address of row 0 and key 0, the
+                        stride of rows, that of keys (0 or 1), and the number of rows
     key_blocks          (count, 6) int64: key address, key token stride, value address, value token stride, tokens,
                         first token; strides in bytes
     scale               factor of the queries
@@ -259,7 +271,7 @@ def attend_group(
     columns = (value_dim + tile_columns(scratch) - 1) // tile_columns(scratch) * tile_columns(scratch)
     panels = (queries.shape[0] + rows - 1) // rows
     biases = new_biases(scratch, distances, nearest, pairs)
-    parts = (*_split_scratch(scratch, panels, queries.shape[1], columns, rows), biases, (form, factors, formula))
+    parts = (*_split_scratch(scratch, panels, queries.shape[1], columns, rows), biases, (form, factors, formula), shown)
     copied_stride = columns * scratch.itemsize + ALIGNMENT
     _pack(scratch, queries, scale, parts)
     visible = visible_ranges(bounds, panels, rows)

@@ -12,9 +12,7 @@ from .tiles import BLOCK_KEYS
 @inner
 def new_biases(scratch, distances, nearest, pairs):
     """Return the argument ``biases`` of ``add_biases``; see ``attend_group`` for the others."""
-    rows = panel_rows(scratch)
-    elements = BLOCK_KEYS * rows if pairs.shape[0] > 1 else BLOCK_KEYS + rows
-    return distances, nearest, pairs, np.empty(elements, scratch.dtype)
+    return distances, nearest, pairs, np.empty(BLOCK_KEYS * panel_rows(scratch), scratch.dtype)
 
 
 @inner

@@ -219,6 +219,10 @@ class Emitter:
         """The square root of ``a``."""
         return self._call("sqrt", a)
 
+    def floor(self, a: ir.Value) -> ir.Value:
+        """``a`` rounded down."""
+        return self._call("floor", a)
+
     def _call(self, operation: str, *arguments: ir.Value) -> ir.Value:
         """Call LLVM's own function for an ``operation`` on vectors."""
         name = f"llvm.{operation}.v{self.tile.lanes}f{8 * self.tile.itemsize}"

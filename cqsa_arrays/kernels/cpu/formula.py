@@ -10,8 +10,8 @@ from llvmlite import ir
 from numba import cfunc, types
 from numba.extending import intrinsic
 
-from ...scoring.expression import DIFFERENCE, Array, Node, of_tokens, tables_of
-from ...scoring.formula import PRODUCT, Formula
+from ...scoring.expression import Array, Node, nodes_of, of_tokens
+from ...scoring.formula import PRODUCT
 from .emitter import BYTES, I64, Emitter
 from .intrinsics import host_tile
 
@@ -24,8 +24,8 @@ _SIGNATURE = types.void(types.voidptr, *[types.int64] * 4, types.voidptr, types.
 class Compiled:
     """A formula in machine code. ``arguments`` is valid as long as this object exists."""
 
-    def __init__(self, node: Node, variable: str, dtype: str) -> None:
-        self._tables = [_padded(index, np.array(numbers, dtype)) for _, index, numbers in tables_of(node)]
+    def __init__(self, node: Node, dtype: str) -> None:
+        self._tables = [_padded(index, table.numbers.astype(dtype)) for _, index, table in nodes_of(node, "table")]
         tile = host_tile(dtype)
 
         def codegen(context: Any, builder: ir.IRBuilder, signature: Any, values: Any) -> None:
@@ -33,7 +33,7 @@ class Compiled:
             function = ir.Function(builder.module, ir.FunctionType(ir.VoidType(), kinds), _NAME)
             function.linkage = "internal"
             function.attributes.add("noinline")  # else LLVM optimises it again in each of Numba's wrappers
-            _Writer(Emitter(function, tile), node, variable).write()
+            _Writer(Emitter(function, tile), node).write()
             builder.call(function, values)
 
         body: Any = intrinsic(lambda context, scores, count, head, query, key, tables, maxima: (_SIGNATURE, codegen))
@@ -50,25 +50,18 @@ class Compiled:
 
 
 @lru_cache(maxsize=64)
-def _compiled(node: Node, variable: str, dtype: str) -> Compiled:
-    return Compiled(node, variable, dtype)
-
-
-def compiled(formula: Formula, dtype: str) -> Compiled:
-    """Return the machine code of ``formula`` for the arithmetic ``dtype``."""
-    return _compiled(formula.node, formula.variable, dtype)
+def compiled(node: Node, dtype: str) -> Compiled:
+    """Return the machine code of a formula for the arithmetic ``dtype``."""
+    return Compiled(node, dtype)
 
 
 class _Writer:
     """Writes formula(in/out scores, key_count, head, first_query, first_key, tables, out maxima)."""
 
-    def __init__(self, emitter: Emitter, node: Node, variable: str) -> None:
-        self._e, self._node, self._variable, self._tables = emitter, node, variable, tables_of(node)
-        scores, self._count, head, self._query, self._key, tables, self._maxima = emitter.function.args
-        self._scores = scores
-        self._head = emitter.splat(emitter.build.sitofp(head, emitter.scalar))
+    def __init__(self, emitter: Emitter, node: Node) -> None:
+        self._e, self._node, self._tables = emitter, node, nodes_of(node, "table")
+        self._scores, self._count, self._head, self._query, self._key, tables, self._maxima = emitter.function.args
         self._bases = [self._address(tables, number) for number in range(len(self._tables))]
-        self._head_offset = emitter.build.mul(head, I64(emitter.tile.itemsize))
         self._known: dict[Any, ir.Value] = {}
 
     def _address(self, tables: ir.Value, number: int) -> ir.Value:
@@ -100,73 +93,71 @@ class _Writer:
             return self._of_tokens(tokens, i, v)
         match node:
             case "head":
-                return self._head
-            case str():  # a product, or minus half the square of a distance
+                return e.splat(e.build.sitofp(self._head, e.scalar))
+            case str():  # a product, or minus the square of a distance
                 score = e.load(self._scores, i, v)
-                return score if self._variable == PRODUCT else e.build.fmul(score, e.constant(-2.0))
-            case ("table", index, _):
-                base = self._bases[self._tables.index(node)]
-                if index == DIFFERENCE:
-                    return self._entry_of_difference(base, len(node[2]) // 2, i, v)
-                return self._entry(base, index, i, v)
+                return score if node == PRODUCT else e.build.fsub(e.constant(0.0), score)
+            case ("table", index, table):
+                return self._entries(self._bases[self._tables.index(node)], index, len(table), i, v)
             case (operation, *arguments):
                 return _operate(e, operation, *(self._value(one, i, v) for one in arguments))
             case float():
                 return e.constant(node)
         raise ValueError(f"no code for {node}")
 
+    def _first(self, of_query: int, of_key: int, more: int, i: ir.Value) -> ir.Value:
+        """The 64-bit integer ``of_query * query + of_key * key + more`` of the first row of the panel and key ``i``."""
+        build = self._e.build
+        key = build.mul(I64(of_key), build.add(self._key, i))
+        return build.add(build.add(build.mul(I64(of_query), self._query), key), I64(more))
+
     def _of_tokens(self, tokens: tuple[int, int, int], i: ir.Value, v: int) -> ir.Value:
-        """The number ``a * query + b * key + c``: the sum for the first row of a panel is an integer of 64 bits."""
-        e, (of_query, of_key, more) = self._e, tokens
-        key = e.build.mul(I64(of_key), e.build.add(self._key, i))
-        first = e.build.add(e.build.add(e.build.mul(I64(of_query), self._query), key), I64(more))
-        rows = [float(of_query * (v * e.tile.lanes + lane)) for lane in range(e.tile.lanes)]
-        return e.build.fadd(e.splat(e.build.sitofp(first, e.scalar)), ir.Constant(e.vector, rows))
-
-    def _entry(self, base: ir.Value, index: str, i: ir.Value, v: int) -> ir.Value:
-        """The entries of a table for the rows of a vector and key ``i``."""
+        """The same for the rows of a vector, as floats."""
         e = self._e
-        if index == "query":
-            return e.load(e.address(base, self._query), 0, v, aligned=False)
-        if index == "head":
-            return e.splat(e.load_scalar(e.build.gep(base, [self._head_offset])))
-        return e.splat(e.load_scalar(e.address(base, e.build.add(self._key, i))))
+        rows = [float(tokens[0] * (v * e.tile.lanes + lane)) for lane in range(e.tile.lanes)]
+        return e.build.fadd(e.splat(e.build.sitofp(self._first(*tokens, i), e.scalar)), ir.Constant(e.vector, rows))
 
-    def _entry_of_difference(self, base: ir.Value, reach: int, i: ir.Value, v: int) -> ir.Value:
-        """The entries of a table by ``key - query`` from -reach to reach; see ``_padded``."""
-        e, build = self._e, self._e.build
-        row = build.add(self._query, I64(v * e.tile.lanes))
-        first = build.add(build.sub(row, build.add(self._key, i)), I64(reach + _PADDING))
-        for sign, limit in ((">", 2 * reach + _PADDING + 1), ("<", 0)):
+    def _entries(self, base: ir.Value, index: Node, count: int, i: ir.Value, v: int) -> ir.Value:
+        """The entries of a table for the rows of a vector and key ``i``; see ``_padded``."""
+        e, build, (a, b, c) = self._e, self._e.build, of_tokens(index) or (0, 0, 0)
+        if a < 0:
+            a, b, c = -a, -b, count - 1 - c
+        first = self._head if index == "head" else self._first(a, b, c + a * v * e.tile.lanes, i)
+        for sign, limit in ((">", count), ("<", -_PADDING)):
             first = build.select(build.icmp_signed(sign, first, I64(limit)), I64(limit), first)
-        return e.load(e.address(base, first), 0, 0, aligned=False)
+        address = e.address(base, build.add(first, I64(_PADDING)))
+        return e.load(address, 0, 0, aligned=False) if a else e.splat(e.load_scalar(address))
 
 
-def _padded(index: str, numbers: Array) -> Array:
-    """Return a table as the code reads it: by differences backwards, for these fall from row to row."""
-    if index == DIFFERENCE:
-        return np.pad(numbers[::-1], _PADDING, mode="edge")
-    return np.pad(numbers, (0, _PADDING))
+def _padded(index: Node, numbers: Array) -> Array:
+    """Return a table as the code reads it: backwards if its index falls from row to row."""
+    falls = (tokens := of_tokens(index)) is not None and tokens[0] < 0
+    return np.pad(numbers[::-1] if falls else numbers, _PADDING, mode="edge")
 
 
 def _operate(e: Emitter, operation: str, *arguments: ir.Value) -> ir.Value:
-    """Return the value of an ``operation`` of ``expression.OPERATIONS``."""
+    """Return the value of an ``operation`` of ``formula.OPERATIONS``."""
     build, zero, one = e.build, e.constant(0.0), e.constant(1.0)
     match operation, arguments:
         case "add", (a, b):
             return build.fadd(a, b)
         case "subtract", (a, b):
             return build.fsub(a, b)
-        case "multiply", (a, b):
+        case (("multiply" | "and"), (a, b)):
             return build.fmul(a, b)
         case "divide", (a, b):
             return build.fdiv(a, b)
-        case (("minimum" | "maximum"), (a, b)):
+        case (("minimum" | "maximum" | "or"), (a, b)):
             first = build.fcmp_ordered("<" if operation == "minimum" else ">", a, b)
             chosen = build.select(first, a, b)
             return build.select(build.fcmp_unordered("uno", a, a), a, chosen)
-        case "less", (a, b):
-            return build.select(build.fcmp_ordered("<", a, b), one, zero)
+        case (("less" | "less_equal" | "equal"), (a, b)):
+            sign = {"less": "<", "less_equal": "<=", "equal": "=="}[operation]
+            return build.select(build.fcmp_ordered(sign, a, b), one, zero)
+        case "not", (a,):
+            return build.fsub(one, a)
+        case "floor", (a,):
+            return e.floor(a)
         case "negative", (a,):
             return build.fneg(a)
         case "absolute", (a,):

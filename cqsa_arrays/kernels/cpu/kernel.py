@@ -15,14 +15,14 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
+from ...scoring.condition import Condition, is_computed
 from ...scoring.distance import DistanceBias
-from ...scoring.formula import Formula
 from ...scoring.ranges import Range
-from ...scoring.score import Distance
-from ...scoring.scores import Score
+from ...scoring.score import Distance, DotProduct, Score
 from ...system.compiled import entry_point
 from ...system.workers import Workers
 from ..base import KeyBlock, in_token_order, live_layers
+from ..selection import HOST_TILE_ROWS, computed_tiles, part_of
 from .attend import attend_group, signature
 from .intrinsics import host_tile
 from .rows import load_rows
@@ -78,21 +78,26 @@ class CpuKernel:
         attention: Attention,
         done: Callable[[Range], None],
         bias: np.ndarray | None = None,
+        masks: Sequence[np.ndarray] = (),
     ) -> None:
         """See ``Kernel.accumulate``."""
         batches, heads, rows, head_dim = queries.shape
         self._check(rows, head_dim, state.acc.shape[3])
-        blocks = in_token_order(blocks)
+        blocks, all_rows = in_token_order(blocks), Range(query_start, query_start + rows)
         sharing = min(SHARING_PANELS, self._max_panels, -(-rows // (self._tile.rows * self._enough_items)))
         step = self._tile.rows * max(sharing, group_panels(self._tile, rows, *self._shape))
+        if computes := is_computed(mask := attention.mask):  # an item has all heads, which share its tiles
+            panels = min(self._max_panels, -(-rows // (self._tile.rows * len(self._scratch))))
+            step = min(HOST_TILE_ROWS, self._tile.rows * panels)
         # Last rows first: under a causal mask they take longest, and a long item at the end would leave threads idle.
         starts = reversed(range(0, rows, step))
 
         by_distance, tables = attention.bias, _bias_tables(attention.bias, heads)
         score = score_arguments(attention.score, queries.dtype, head_dim)
         formula = _formula(attention.score, queries.dtype)
-        pairs = _bias_of_pairs(bias, queries)
-        layers = live_layers(attention.mask, Range(query_start, query_start + rows), blocks)
+        pairs = _for_all_heads(np.empty((1, 0), queries.dtype) if bias is None else bias, queries, blocks)
+        masks = [_for_all_heads(array, queries, blocks) for array in masks]
+        layers = live_layers(attention.mask, all_rows, blocks)
         segments = self._segments(blocks, state)
         states = [state] if len(segments) == 1 else [_empty_like(state) for _ in segments]
         key_blocks = {
@@ -104,27 +109,39 @@ class CpuKernel:
         def bounds(tokens: Range) -> np.ndarray:
             return np.stack([layer.bounds(tokens) for layer in layers])
 
-        def work(item: tuple[int, int, int, int]) -> None:
-            start, b, h, s = item
-            part, tokens = slice(start, start + step), Range(query_start + start, query_start + min(start + step, rows))
-            scratch = self._scratch.popleft()
+        def attend(tokens: Range, b: int, h: int, s: int, keys: np.ndarray, shown: tuple[int, ...]) -> None:
+            part, scratch = tokens.within(all_rows), self._scratch.popleft()
             try:
                 self._attend(
-                    queries[b, h, part], bounds(tokens), key_blocks[s, b, h], *score, formula(h, tokens.start),
-                    tables[h], 0 if by_distance is None else by_distance.first + tokens.start,
-                    pairs[b, h, part if pairs.shape[2] > 1 else slice(None)],
+                    queries[b, h, part], bounds(tokens), shown, keys, *score, formula(h, tokens.start), tables[h],
+                    0 if by_distance is None else by_distance.first + tokens.start, part_of(pairs[b, h], part),
                     states[s].acc[b, h, part], states[s].m[b, h, part], states[s].l[b, h, part], scratch,
                 )  # fmt: skip
             finally:
                 self._scratch.append(scratch)
-            if len(segments) == 1:
-                done(tokens)
 
-        self._workers.run(product(starts, range(batches), range(heads), range(len(segments))), work)
+        def work(item: tuple[int, ...]) -> None:
+            start, b, h, s = item
+            tokens = Range(query_start + start, query_start + min(start + step, rows))
+            arrays = [part_of(array[b, h], tokens.within(all_rows)) for array in masks]
+            if computes and isinstance(mask, Condition):
+                for block, shown in computed_tiles(mask, tokens, segments[s], arrays):
+                    for b, h in product(range(batches), range(heads)):
+                        keys = _key_block_table([block], b, h, heads)
+                        attend(tokens, b, h, s, keys, _shown(shown, tokens, block.start))
+            else:
+                attend(tokens, b, h, s, key_blocks[s, b, h], _shown(arrays[0], tokens, 0) if arrays else (0, 0, 0, 0))
+            if len(segments) == 1:
+                for _ in range(batches * heads if computes else 1):
+                    done(tokens)
+
+        self._workers.run(
+            product(starts, *map(range, (1, 1) if computes else (batches, heads)), range(len(segments))), work
+        )
         if len(segments) > 1:
             join(state, states)
             for _ in range(batches * heads):
-                done(Range(query_start, query_start + rows))
+                done(all_rows)
 
     def _check(self, rows: int, head_dim: int, value_dim: int) -> None:
         """Raise ValueError for rows or vectors for which the scratch was not made."""
@@ -153,11 +170,11 @@ def _empty_like(state: BlockStatistics) -> BlockStatistics:
 
 
 def score_arguments(score: Score, dtype: np.dtype, head_dim: int) -> tuple[float, int, np.ndarray]:
-    """The arguments ``scale``, ``form`` and ``factors`` of ``attend_group``."""
-    score = score.vectors if isinstance(score, Formula) else score
+    """The arguments ``scale``, ``form`` and ``factors`` of ``attend_group``, for built-in expressions."""
     if isinstance(score, Distance):
-        form = SQUARES if score.kind == "gaussian" else DISTANCES
+        form = DISTANCES if score.kind == "laplacian" else SQUARES
         return 1.0, form, score.factors(head_dim).astype(dtype)
+    assert isinstance(score, DotProduct)
     if score.softcap is None:
         return score.scale, PRODUCTS, np.empty(0, dtype)
     return score.scale, CAPPED, np.array([1 / score.softcap, score.softcap], dtype)
@@ -165,12 +182,12 @@ def score_arguments(score: Score, dtype: np.dtype, head_dim: int) -> tuple[float
 
 def _formula(score: Score, dtype: np.dtype) -> Callable[[int, int], np.ndarray]:
     """Return the function that gives the argument ``formula`` for a head and its first query."""
-    if not isinstance(score, Formula):
+    if score.formula is None:
         return lambda _head, _query: np.empty(0, np.int64)
     from .formula import compiled
 
-    code = compiled(score, dtype.name)
-    return lambda head, query: code.arguments(score.first_head + head, score.first_query + query)
+    code = compiled(score.node, dtype.name)
+    return lambda head, query: code.arguments(score.first_head + head, query)
 
 
 def _bias_tables(bias: DistanceBias | None, heads: int) -> list[np.ndarray]:
@@ -181,10 +198,16 @@ def _bias_tables(bias: DistanceBias | None, heads: int) -> list[np.ndarray]:
     return tables * (heads // len(tables))
 
 
-def _bias_of_pairs(bias: np.ndarray | None, queries: np.ndarray) -> np.ndarray:
-    """The argument ``pairs`` of ``attend_group`` for each batch entry and head, from that of ``Kernel.accumulate``."""
-    found = np.empty((1, 1, 1, 0), queries.dtype) if bias is None else bias
-    return np.broadcast_to(found, (*queries.shape[:2], *found.shape[2:]))
+def _for_all_heads(array: np.ndarray, queries: np.ndarray, blocks: Sequence[KeyBlock]) -> np.ndarray:
+    """Return a bias or mask array broadcast to all batch entries, heads and keys."""
+    rows, keys = array.shape[-2:]
+    return np.broadcast_to(array, (*queries.shape[:2], rows, blocks[-1].tokens.stop if keys == 1 else keys))
+
+
+def _shown(booleans: np.ndarray, rows: Range, first_key: int) -> tuple[int, ...]:
+    """The argument ``shown`` of ``attend_group``, for ``booleans`` (rows, keys) that begin at ``first_key``."""
+    row_stride, key_stride = (stride * (n > 1) for n, stride in zip(booleans.shape, booleans.strides, strict=True))
+    return booleans.ctypes.data - first_key * key_stride, row_stride, key_stride, len(rows)
 
 
 def _key_block_table(blocks: Sequence[KeyBlock], batch: int, head: int, heads: int) -> np.ndarray:

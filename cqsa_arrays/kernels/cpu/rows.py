@@ -38,9 +38,10 @@ MEMORY_KEYS, KEYS_AHEAD = 4096, 16
 @cached_on_disk
 @nb.njit(nogil=True)
 def attend_rows(
-    queries, bounds, key_blocks, scale, form, factors, formula, distances, nearest, pairs, acc, m, normalizer, scratch
-):
-    """What ``attend_group`` does for dot products without biases, whose dimensions are multiples of the lanes.
+    queries, bounds, shown, key_blocks, scale, form, factors, formula, distances, nearest, pairs, acc, m, normalizer,
+    scratch,
+):  # fmt: skip
+    """What ``attend_group`` does for dot products without biases or ``shown``, in dimensions of whole vectors.
 
     The sums of ``STEP_KEYS`` keys are added up in float64, with what rounding leaves of them. Keys that a row does not
     see are not touched.

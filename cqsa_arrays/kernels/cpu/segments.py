@@ -35,11 +35,9 @@ def divided(blocks: Sequence[KeyBlock], keys: int) -> list[list[KeyBlock]]:
     """Return the blocks of each segment of ``keys`` keys that has any. ``blocks`` are in the order of their tokens."""
     found: dict[int, list[KeyBlock]] = {}
     for block in blocks:
-        tokens = Range(block.start, block.start + block.keys.shape[2])
+        tokens = block.tokens
         for number in range(tokens.start // keys, -(-tokens.stop // keys)):
-            part = tokens & Range(number * keys, (number + 1) * keys)
-            some = slice(part.start - block.start, part.stop - block.start)
-            found.setdefault(number, []).append(KeyBlock(part.start, block.keys[:, :, some], block.values[:, :, some]))
+            found.setdefault(number, []).append(block.part(tokens & Range(number * keys, (number + 1) * keys)))
     return list(found.values())
 
 

@@ -29,7 +29,7 @@ def accumulate_simply(
         tokens = block.start + np.arange(block.keys.shape[2])
         seen = np.any([(low <= tokens) & (tokens < high) for low, high in bounds], axis=0)
         with np.errstate(all="ignore"):
-            found = attention.score.vectors.of_vectors(queries, keys)
+            found = attention.score.of_vectors(queries, keys)
             scores = attention.of_pairs(found, 0.0, np.arange(rows.start, rows.stop), tokens)[0].astype(queries.dtype)
             scores = np.where(seen, scores if bias is None else scores + bias[..., tokens], -np.inf)
             m = np.max(np.where(np.isnan(scores), -np.inf, scores), axis=-1)

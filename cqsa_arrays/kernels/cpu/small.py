@@ -60,7 +60,7 @@ def _attend_items(board, calls, worker, real, size):
         normalizer = nb.carray(pointer(state_at + rows * size), (rows,), real)
         m[:] = -np.inf
         normalizer[:] = 0
-        call_compiled(call.group_at, (queries, bounds, block, *score, acc, m, normalizer, scratch))
+        call_compiled(call.group_at, (queries, bounds, (0, 0, 0, 0), block, *score, acc, m, normalizer, scratch))
         for row in range(rows):
             total = normalizer[row]
             saw_no_key = total == 0

@@ -235,9 +235,15 @@ def _values(
 
     The products of ``PART_KEYS`` keys are summed from zero, then added to the accumulator. The masked variant replaces
     invisible values by 0 before it multiplies: weight 0 times NaN would be NaN in a row that does not see the value.
-    Its tile is half as wide, because the masked scalars need registers too.
+    Its tile is half as wide, because the masked scalars need registers too. A weight of -0, which no exponential gives,
+    also marks an invisible pair.
     """
-    seen = _visible(e, limits)
+    within, bits = _visible(e, limits), ir.VectorType(ir.IntType(8 * e.tile.itemsize), e.tile.lanes)
+
+    def seen(i: ir.Value, v: int) -> ir.Value:
+        weight, mark = (e.build.bitcast(vector, bits) for vector in (e.load(weights, i, v), e.constant(-0.0)))
+        return e.build.and_(within(i, v), e.build.icmp_unsigned("!=", weight, mark))
+
     width = e.tile.keys // 2 if masked else e.tile.keys
     with e.loop(value_dim, width) as first, e.loop(count, PART_KEYS) as begin:
         row = e.build.gep(values, [e.build.mul(begin, stride)])

@@ -1,10 +1,15 @@
-"""Which keys of a cache block the rows of a panel see, from the bounds of each row."""
+"""Which keys of a cache block the rows of a panel see, from the bounds of each row and a boolean for each pair."""
 
 from __future__ import annotations
 
+import numba as nb
 import numpy as np
 
+from ...system.atomics import pointer
 from ...system.compiled import inner
+from .tiles import BLOCK_KEYS
+
+EMPTY, PARTIAL, FULL = range(3)
 
 
 @inner
@@ -55,3 +60,44 @@ def set_limits(limits, bounds, first_row, start, count):
             low = min(max(bounds[0, row] - start, 0), count)
             high = min(max(bounds[1, row] - start, 0), count)
         limits[lane], limits[rows + lane] = 0.25 * max(high - low, 0) ** 2, 0.5 * (low + high - 1)
+
+
+@inner
+def classify(shown, first_row, rows, start, count):
+    """Whether the booleans of a panel and ``count`` keys from ``start`` on are EMPTY, PARTIAL or FULL."""
+    address, row_stride, key_stride, all_rows = shown
+    some, every = False, True
+    for row in range(first_row, min(first_row + (rows if row_stride else 1), all_rows)):
+        flags = nb.carray(pointer(address + row * row_stride + start * key_stride), (count,), np.uint8)
+        if key_stride and count == BLOCK_KEYS:
+            least, most = _extremes(flags, BLOCK_KEYS)  # a known length becomes a few vector operations
+        else:
+            least, most = _extremes(flags, count if key_stride else 1)
+        some, every = some or most != 0, every and least != 0
+        if some and not every:
+            return PARTIAL
+    return FULL if some else EMPTY
+
+
+@inner
+def _extremes(flags, count):
+    least = most = flags[0]
+    for key in range(count):
+        least, most = min(least, flags[key]), max(most, flags[key])
+    return least, most
+
+
+@inner
+def hide(scores, room, shown, first_row, rows, start, count, value):
+    """Set the ``scores`` (keys, rows) of the hidden pairs of a panel to ``value``. ``room`` is overwritten."""
+    address, row_stride, key_stride, all_rows = shown
+    flags = nb.carray(pointer(room.ctypes.data), (count, rows), np.uint8)
+    for lane in range(rows):
+        first = address + min(first_row + lane, all_rows - 1) * row_stride + start * key_stride
+        row = nb.carray(pointer(first), (count,), np.uint8)
+        for key in range(count):
+            flags[key, lane] = row[np.uint64(key * key_stride)]
+    flat, hidden = nb.carray(pointer(room.ctypes.data), (count * rows,), np.uint8), scores.dtype.type(value)
+    for pair in range(count * rows):
+        score = scores[pair]
+        scores[pair] = score if flat[pair] else hidden

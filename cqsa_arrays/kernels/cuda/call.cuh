@@ -41,7 +41,7 @@ struct Strides {
     int64 batch, head, token;
 };
 
-enum ElementKind { FLOAT16, BFLOAT16, FLOAT32, FLOAT64, BOOLEAN };
+enum ElementKind { FLOAT16, BFLOAT16, FLOAT32, FLOAT64 };
 
 struct Call {
     Piece pieces[MAX_PIECES];
@@ -68,12 +68,17 @@ struct Call {
     // coordinate of a difference, tables of `table_length` entries for tokens, and constants.
     const void *numbers, *factors, *tables;
     Strides number_strides;
-    int64 table_length, first_query;   // tables and formulas call the first row  query_start + first_query
+    int64 table_length;
     int64 bias_first, bias_last;       // a bias by distance has a table for the keys  token + bias_first  to  + bias_last
     // A number for each pair, with a contiguous vector of `pair_keys` for all keys of a row.
     const void *pairs;
     Strides pair_strides;
     int64 pair_keys;
+    // With SELECTS, a row sees only those keys of its interval whose byte is not 0. Each row has `mask_keys` bytes, from
+    // token `mask_start` on; the last one also stands for all later keys.
+    const unsigned char *mask;
+    Strides mask_strides;
+    int64 mask_start, mask_keys;
     double constants[CONSTANTS];
 };
 
@@ -109,6 +114,42 @@ struct Place {
     int part;
 };
 
+__device__ __forceinline__ int64 element_of(const Strides& strides, const Place& place, int64 row) {
+    return place.batch * strides.batch + place.head * strides.head + row * strides.token;
+}
+
+// Leave out the first and last keys of `views[0]` that the mask hides from all rows of a block. Each thread searches every
+// THREADS-th key from both ends, so a dense mask costs it two columns. A barrier.
+template <int THREADS>
+__device__ void trim_view(const Call& call, const Place& block, int rows, BlockView* views) {
+    if (call.piece_count == 0) return;
+    const Piece& piece = call.pieces[call.piece_count - 1];
+    const int64 begin = most(views[0].outer.low, call.pieces[0].start);
+    const int64 end = least(views[0].outer.high, piece.start + piece.tokens);
+    const unsigned char* mask = call.mask + element_of(call.mask_strides, block, block.row);
+    rows = call.mask_strides.token ? int(least(rows, call.query_tokens - block.row)) : 1;
+    auto hidden = [&](int64 key) {
+        const unsigned char* column = mask + least(key - call.mask_start, call.mask_keys - 1);
+        int shown = 0;
+        for (int row = 0; row < rows; ++row) shown |= column[row * call.mask_strides.token];
+        return !shown;
+    };
+    int64 low = begin + threadIdx.x, high = 0;
+    while (low < end && hidden(low)) low += THREADS;
+    if (low < end) {
+        high = low + (end - 1 - low) / THREADS * THREADS + 1;
+        while (high - 1 > low && hidden(high - 1)) high -= THREADS;
+    }
+    for (int offset = 16; offset; offset >>= 1)
+        low = least(low, __shfl_xor_sync(~0u, low, offset)), high = most(high, __shfl_xor_sync(~0u, high, offset));
+    __syncthreads();
+    if (threadIdx.x % 32 == 0) views[threadIdx.x / 32].outer = {low, high};
+    __syncthreads();
+    if (threadIdx.x == 0)
+        for (int warp = 1; warp < THREADS / 32; ++warp) views[0].outer = joined(views[0], views[warp]).outer;
+    __syncthreads();
+}
+
 // The view of the ROWS rows of a block that exist, in shared memory. All THREADS threads take part; a barrier.
 template <int THREADS>
 __device__ const BlockView& view_of_rows(const Call& call, const Place& block, int rows) {
@@ -138,6 +179,9 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
         }
     }
     __syncthreads();
+#ifdef SELECTS
+    trim_view<THREADS>(call, block, rows, views);
+#endif
     return views[0];
 }
 
@@ -185,11 +229,7 @@ __device__ __forceinline__ Place place_of(const Call& call) {
     return {int(pair / call.heads), int(pair % call.heads), int64(blocks - 1 - rest % blocks) * ROWS, int(rest / blocks)};
 }
 
-__device__ __forceinline__ int64 element_of(const Strides& strides, const Place& place, int64 row) {
-    return place.batch * strides.batch + place.head * strides.head + row * strides.token;
-}
-
-// The same in a state, of which each part of the keys has its own.
+// `element_of` in a state, of which each part of the keys has its own.
 __device__ __forceinline__ int64 state_element_of(const Call& call, const Strides& strides, Place place, int64 row) {
     place.batch += place.part * call.batches;
     return element_of(strides, place, row);

@@ -22,7 +22,6 @@ PIECE_TOKENS = (1 << 29) // PART_UNIT * PART_UNIT
 # Heads that share keys share the tiles of a block, too, if together they have at most this many rows.
 MOST_FOLDED_ROWS = 128
 ELEMENT_KINDS = {"float16": 0, "bfloat16": 1, "float32": 2, "float64": 3}
-PAIR_KINDS = {**ELEMENT_KINDS, "bool": 4}
 _ALIGNMENT_BYTES = 16
 
 _PIECE = np.dtype([("keys", "u8"), ("values", "u8"), ("start", "i8"), ("tokens", "i8")])
@@ -37,8 +36,10 @@ CALL = np.dtype(
     + [(n, "i4") for n in ("piece_count", "batches", "heads", "head_dim", "value_dim", "fresh", "out_kind", "aligned")]
     + [("parts", "i4"), ("tokens", "i4"), ("part_keys", "i8"), ("merged", "i8"), ("partial", "u8")]
     + [("numbers", "u8"), ("factors", "u8"), ("tables", "u8"), ("number_strides", _STRIDES)]
-    + [(name, "i8") for name in ("table_length", "first_query", "bias_first", "bias_last")]
-    + [("pairs", "u8"), ("pair_strides", _STRIDES), ("pair_keys", "i8"), ("constants", "f8", CONSTANTS)]
+    + [(name, "i8") for name in ("table_length", "bias_first", "bias_last")]
+    + [("pairs", "u8"), ("pair_strides", _STRIDES), ("pair_keys", "i8")]
+    + [("mask", "u8"), ("mask_strides", _STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
+    + [("constants", "f8", CONSTANTS)]
 )
 
 
@@ -55,14 +56,13 @@ class ScoreNumbers:
     """What score.cuh reads to turn products into scores: arrays on the device, in the arithmetic of the kernel.
 
     ``heads`` (batch, heads, 1, n) has the numbers of each head, ``factors`` (D,) those of the coordinates, ``tables``
-    (number of tables, tokens) those of the tokens. The first row is token ``first_query`` of the formula's queries.
+    (number of tables, tokens) those of the tokens.
     """
 
     heads: Any
     factors: Any
     tables: Any
     constants: NDArray[np.floating]
-    first_query: int
     bias_first: int
     bias_last: int
 
@@ -80,12 +80,14 @@ def pack_call(
     fresh: bool,
     numbers: ScoreNumbers | None = None,
     pairs: Any | None = None,
+    mask: Any | None = None,
+    mask_start: int = 0,
 ) -> np.ndarray:
     """Return the argument, an array of one ``CALL``, for at most ``MAX_PIECES`` blocks of equal strides.
 
     ``seen`` says which keys each row sees: two diagonals, or a device array (2, rows) int64 of ``low`` and ``high``.
-    ``pairs`` (batch, heads, rows, all keys) is added to the scores; of booleans, False hides the key. ``scale`` is that
-    of the products, or 1 if ``numbers`` say what becomes of them.
+    ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
+    ``mask_start`` on. ``scale`` is that of the products, or 1 if ``numbers`` say what becomes of them.
 
     Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. ``heads.py`` says
     when blocks may have fewer heads. Without ``queries`` and ``blocks``, it only finishes the rows of ``state``.
@@ -114,6 +116,9 @@ def pack_call(
         arrays["number"] = numbers.heads
     if pairs is not None:
         entry["pairs"], entry["pair_keys"], arrays["pair"] = pairs.data.ptr, pairs.shape[3], pairs
+    if mask is not None:
+        entry["mask"], entry["mask_start"], entry["mask_keys"] = mask.data.ptr, mask_start, mask.shape[3]
+        arrays["mask"] = mask
     rows = arrays.get("query", arrays.get("acc"))
     assert rows is not None, "pass queries or a state"
     entry["query_tokens"] = rows.shape[2]
@@ -135,7 +140,7 @@ def _set_numbers(entry: Any, numbers: ScoreNumbers) -> None:
     """Set the fields of ``entry`` that score.cuh reads, but for the strides."""
     for name in ("heads", "factors", "tables"):
         entry["numbers" if name == "heads" else name] = getattr(numbers, name).data.ptr
-    entry["table_length"], entry["first_query"] = numbers.tables.shape[1], numbers.first_query
+    entry["table_length"] = numbers.tables.shape[1]
     entry["bias_first"], entry["bias_last"] = numbers.bias_first, numbers.bias_last
     constants = numbers.constants
     entry["constants"].view(constants.dtype)[: len(constants)] = constants

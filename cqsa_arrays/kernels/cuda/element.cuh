@@ -34,7 +34,7 @@ __device__ __forceinline__ REAL load_element(const void* array, int64 index) {
 // The address of element `index`.
 template <int KIND>
 __device__ __forceinline__ const void* element_at(const void* array, int64 index) {
-    constexpr int SIZE = KIND == BOOLEAN ? 1 : KIND <= BFLOAT16 ? 2 : KIND == FLOAT32 ? 4 : 8;
+    constexpr int SIZE = KIND <= BFLOAT16 ? 2 : KIND == FLOAT32 ? 4 : 8;
     return static_cast<const char*>(array) + index * SIZE;
 }
 

@@ -21,6 +21,7 @@ class LaunchArrays:
     finish: Finish | None
     numbers: ScoreNumbers | None = None
     pairs: Any | None = None  # a bias for each pair, (batch, heads, rows, all keys)
+    mask: Any | None = None  # booleans, likewise
 
     def launches(self) -> Iterator[LaunchArrays]:
         """Yield all arrays, or those of each batch entry by itself.
@@ -46,8 +47,7 @@ class LaunchArrays:
             yield from (array for array in (self.finish.out, self.finish.lse) if array is not None)
         if self.numbers is not None:
             yield self.numbers.heads
-        if self.pairs is not None:
-            yield self.pairs
+        yield from (array for array in (self.pairs, self.mask) if array is not None)
 
     def _entry(self, batch: int) -> LaunchArrays:
         """Return the arrays of one batch entry."""
@@ -58,7 +58,7 @@ class LaunchArrays:
             None if state is None else BlockStatistics(state.acc[part], state.m[part], state.l[part]),
             None if finish is None else Finish(finish.out[part], None if finish.lse is None else finish.lse[part]),
             None if self.numbers is None else replace(self.numbers, heads=self.numbers.heads[part]),
-            None if self.pairs is None else self.pairs[part],
+            *(None if array is None else array[part] for array in (self.pairs, self.mask)),
         )
 
 

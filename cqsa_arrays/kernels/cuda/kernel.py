@@ -8,9 +8,9 @@ on its group. Therefore the launches of a job begin at multiples of 32 rows of a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise, product
+from itertools import chain, pairwise, product
 from typing import Any
 
 import cupy
@@ -18,13 +18,14 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.formula import Formula
+from ...scoring.condition import Condition, is_computed
 from ...scoring.mask import IntervalMask
 from ...scoring.ranges import Range
 from ...scoring.score import DotProduct
 from ...system.devices import describe_gpu
 from ...system.trace import add_span, now
 from ..base import KeyBlock, in_token_order, live_layers
+from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from .bounds import BOUND_SLOTS, Diagonals, diagonals_of
 from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, pack_call
 from .cubin import load
@@ -81,7 +82,8 @@ class CudaKernel:
     """``Kernel`` on CuPy arrays of one element type; states are float32, or float64 for float64 elements.
 
     ``bounds`` are device arrays (2, rows) int64: ``BOUND_SLOTS`` for each layer of the mask that needs bounds per row.
-    ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states.
+    ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states, and ``tiles``
+    as many for the computed tiles of a mask.
     ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
     they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
     states of all parts then, one for each stream. ``variant`` replaces the usual choice. ``check`` is called before a
@@ -98,6 +100,7 @@ class CudaKernel:
         pairs: str | None = None,
         bounds: Sequence[Any] = (),
         numbers: Sequence[Any] = (),
+        tiles: Sequence[Any] = (),
         rows: int | None = None,
         part_keys: int | None = None,
         partial: Sequence[Any] = (),
@@ -111,7 +114,7 @@ class CudaKernel:
         self._unaligned_variant = variant_for(*problem, pairs=pairs, aligned=False)
         self._device, self._check = device.id, check
         self._launches: deque[_InFlight] = deque()
-        self._bounds, self._numbers = deque(bounds), deque(numbers)
+        self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
         self._part_keys, self._free_partial = part_keys, list(partial)
         self._partial: dict[int, Any] = {}  # by stream
 
@@ -125,6 +128,7 @@ class CudaKernel:
         attention: Attention,
         done: Callable[[Range], None],
         bias: Any | None = None,
+        masks: Sequence[Any] = (),
         fresh: bool = False,
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
@@ -137,17 +141,44 @@ class CudaKernel:
         are written there; then a state is needed only if there are several launches, at least one for each layer of the
         mask. ``loaded`` is called before the first launch; it makes the stream wait for the blocks.
         """
-        calls, copied = self.calls(
-            queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish
-        )
+        rows, heads = Range(query_start, query_start + queries.shape[2]), queries.shape[0] * queries.shape[1]
+        if not (isinstance(mask := attention.mask, Condition) and is_computed(mask)):
+            launched = self.calls(
+                queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
+                mask=masks[0] if masks else None,
+            )  # fmt: skip
+            loaded()
+            return self._start(*launched, done, rows, heads)
+        assert state is not None, "each computed tile is a launch"
         loaded()
+        for some in rows.split(DEVICE_TILE_ROWS):
+            at = some.within(rows)
+            part = BlockStatistics(state.acc[:, :, at], state.m[:, :, at], state.l[:, :, at])
+            arrays = [part_of(array[0, 0], at) for array in masks]
+            tiles = computed_tiles(mask, some, in_token_order(blocks), arrays, _download)
+            # Rows that see no key need a state, too.
+            nothing = blocks[0].part(Range(blocks[0].start, blocks[0].start + 1)), np.zeros((1, 1), bool)
+            for number, (block, shown) in enumerate(chain([next(tiles, nothing)], tiles)):
+                slot = _copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
+                cupy.cuda.get_current_stream().synchronize()  # the next tile overwrites this one on the host
+                launched = self.calls(
+                    queries[:, :, at], some.start, [block], part, attention=attention, fresh=fresh and not number,
+                    bias=None if bias is None else part_of(bias, at), mask=slot.reshape(shown.shape),
+                    mask_start=block.start,
+                )  # fmt: skip
+                self._start(*launched, done, some, heads=0)
+        return self._start([], (), done, rows, heads)
+
+    def _start(
+        self, calls: list[np.ndarray], copied: tuple[Any, ...], done: Callable[[Range], None], rows: Range, heads: int
+    ) -> cupy.cuda.Event:
+        """Launch ``calls``, and return an event that follows them; see ``_InFlight``."""
         for call in calls:
             for launch in self.launches(call):
                 launch.start()
         finished = cupy.cuda.Event(disable_timing=True)
         finished.record()
-        rows = Range(query_start, query_start + queries.shape[2])
-        self._launches.append(_InFlight(finished, done, rows, queries.shape[0] * queries.shape[1], copied))
+        self._launches.append(_InFlight(finished, done, rows, heads, copied))
         self._report(_LAUNCHES_AHEAD)
         return finished
 
@@ -160,14 +191,16 @@ class CudaKernel:
         *,
         attention: Attention,
         bias: Any | None = None,
+        mask: Any | None = None,
+        mask_start: int = 0,
         fresh: bool = False,
         finish: Finish | None = None,
     ) -> tuple[list[np.ndarray], tuple[np.ndarray | None, ...]]:
         """Return the arguments of the launches for ``accumulate``, and host arrays that are being copied for them."""
-        pieces = [piece for block in in_token_order(blocks) for piece in _pieces(block)]
+        pieces = [block.part(keys) for block in in_token_order(blocks) for keys in block.tokens.split(PIECE_TOKENS)]
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = self._score_numbers(attention, queries.shape)
-        pairs = None if bias is None else cupy.broadcast_to(bias, (*queries.shape[:3], bias.shape[3]))
+        pairs = (None if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
         seen, bounds = zip(
             *(self._seen(layer, rows) for layer in live_layers(attention.mask, rows, blocks)), strict=True
         )
@@ -179,9 +212,9 @@ class CudaKernel:
                 part.queries, query_start, part.blocks[first : first + MAX_PIECES], part.state,
                 part.finish if number == len(launches) else None,
                 seen=keys, scale=scale, span_keys=self.variant.span_keys, fresh=fresh and number == 1,
-                numbers=part.numbers, pairs=part.pairs,
+                numbers=part.numbers, pairs=part.pairs, mask=part.mask, mask_start=mask_start,
             )
-            for part in LaunchArrays(queries, pieces, state, finish, numbers, pairs).launches()
+            for part in LaunchArrays(queries, pieces, state, finish, numbers, *pairs).launches()
             for number, (keys, first) in enumerate(launches, 1)
         ]  # fmt: skip
         return calls, (*bounds, copied)
@@ -210,7 +243,6 @@ class CudaKernel:
         return ScoreNumbers(
             cupy.broadcast_to(of_heads.reshape(layout.heads, 1, layout.of_head), (*shape[:2], 1, layout.of_head)),
             factors, tables.reshape(layout.tables, layout.table_length), np.array(code_of(score).constants, real),
-            first_query=score.first_query if isinstance(score, Formula) else 0,
             bias_first=bias.first if bias else 0, bias_last=bias.last if bias else 0,
         ), copied  # fmt: skip
 
@@ -285,8 +317,14 @@ def _copy_to_next(slots: deque[Any], rows: np.ndarray) -> Any:
     return slot
 
 
-def _pieces(block: KeyBlock) -> Iterator[KeyBlock]:
-    """Split ``block`` into pieces of at most ``PIECE_TOKENS``."""
-    for first in range(0, block.keys.shape[2], PIECE_TOKENS):
-        part = slice(first, first + PIECE_TOKENS)
-        yield KeyBlock(block.start + first, block.keys[:, :, part], block.values[:, :, part])
+def _download(tile: Any) -> np.ndarray:
+    """Return the booleans ``tile`` (rows, keys) on the host. ``get`` would first copy them on the device."""
+    host, runtime, stream = np.empty(tile.shape, bool), cupy.cuda.runtime, cupy.cuda.get_current_stream()
+    (rows, keys), pitch = tile.shape, tile.strides[0]
+    for part in Range(0, rows).split(rows if pitch >= keys else 1):  # a pitch cannot be less than a row
+        runtime.memcpy2DAsync(
+            host[part.slice].ctypes.data, keys, tile.data.ptr + part.start * pitch, max(pitch, keys), keys, len(part),
+            runtime.memcpyDeviceToHost, stream.ptr,
+        )  # fmt: skip
+    stream.synchronize()
+    return host

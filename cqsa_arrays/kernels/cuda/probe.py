@@ -16,12 +16,12 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.distance import DistanceBias
-from ...scoring.expression import DIFFERENCE, OPERATIONS, Node, evaluate, of_tokens
-from ...scoring.formula import PRODUCT, Formula
+from ...scoring.expression import FUNCTIONS, Node, of_tokens
+from ...scoring.formula import evaluate
 from ...scoring.mask import IntervalMask
 from ...scoring.masks import Window, piecewise
 from ...scoring.ranges import Range
-from ...scoring.score import Distance, DotProduct
+from ...scoring.score import Distance, DotProduct, Score
 from ...scoring.tables import table_of
 from .call import PART_UNIT
 from .score import hook_of
@@ -49,6 +49,7 @@ class Probe:
     bias: np.ndarray | None
     attention: Attention
     launches: tuple[tuple[Range, IntervalMask], ...]
+    shown: np.ndarray | None  # for a kernel that selects pairs
 
     @property
     def real(self) -> np.dtype:
@@ -56,12 +57,12 @@ class Probe:
         return np.dtype("f8" if self.q.dtype == np.float64 else "f4")
 
     def visible(self, rows: Range) -> np.ndarray:
-        """Return booleans (rows, keys): whether the masks of the launches show the key to the row."""
+        """Return booleans (..., rows, keys): whether the masks show the key to the row."""
         parts = []
         for keys, mask in self.launches:
             (low, high), key = mask.bounds(rows)[..., None], np.arange(keys.start, keys.stop)
             parts.append((low <= key) & (key < high))
-        return np.hstack(parts)
+        return np.hstack(parts) & (True if self.shown is None else self.shown[0, :, rows.slice])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -105,16 +106,17 @@ def make_probe(
         (Range(0, border), Window(rows // 2, 0, offset=-2)),
         (Range(border, keys), piecewise(table_of(np.arange(rows), low, high))),
     )
-    attention = _like(attention, head_dim, rows, keys)
+    attention = _like(attention, head_dim)
     q, k = rng.standard_normal((1, HEADS, rows, head_dim)), rng.standard_normal((1, 1, keys, head_dim))
     v = rng.standard_normal((1, 1, keys, value_dim)).astype(variant.element)
     bias = None if pairs is None else _bias(rng, (1, 1, rows, keys), pairs)
+    shown = _shown(rng, rows, keys, tile) if "SELECTS" in variant.hook else None
     # A formula may need another scale of its variable, or positive products.
     fallback = None
     for factor, signs in product((1, 2.0**-3, 2.0**-7, 2.0**3), (np.positive, np.abs)):
-        spread = factor * _spread(attention.score.vectors, head_dim)
+        spread = factor * _spread(attention.score, head_dim)
         queries, points = (signs(spread * vectors).astype(variant.element) for vectors in (q, k))
-        probe = Probe(queries, points, v, bias, attention, launches)
+        probe = Probe(queries, points, v, bias, attention, launches, shown)
         if (expected := _expected(probe)).is_conclusive:
             if not expected.is_peaked:
                 return probe, expected
@@ -122,17 +124,15 @@ def make_probe(
     return fallback or (probe, expected)
 
 
-def _like(attention: Attention, head_dim: int, rows: int, keys: int) -> Attention:
+def _like(attention: Attention, head_dim: int) -> Attention:
     """Return an attention that compiles to the same code, with numbers that suit the probe where those are known.
 
     The verdict holds for all numbers, so it must not rest on a scale that makes all weights equal, or all but one 0.
     """
     score, bias = attention.score, attention.bias
-    if isinstance(score, Formula):
-        score = Formula(_extended(score.node, {"head": HEADS, "query": rows, "key": keys}), score.variable, score.scale)
-    elif isinstance(score, Distance):
+    if score.formula is None and isinstance(score, Distance):
         score = Distance(score.kind, tuple(np.linspace(0.7, 1.4, head_dim).tolist()))
-    else:
+    elif score.formula is None and isinstance(score, DotProduct):
         score = DotProduct(head_dim**-0.5, score.softcap and 3.0)
     if bias is not None:
         table = np.random.default_rng(2).standard_normal((HEADS, 9))
@@ -142,28 +142,23 @@ def _like(attention: Attention, head_dim: int, rows: int, keys: int) -> Attentio
     return similar if same_code else replace(similar, score=attention.score)
 
 
-def _extended(node: Node, lengths: Mapping[str, int]) -> Node:
-    """Return ``node`` with tables of at least ``lengths``. Cut tables might become equal, which changes the code."""
-    match node:
-        case ("table", str() as index, entries):
-            return node if index == DIFFERENCE else ("table", index, entries * -(-lengths[index] // len(entries)))
-        case (name, *arguments):
-            return (name, *(_extended(argument, lengths) for argument in arguments))
-    return node
+def _shown(rng: np.random.Generator, rows: int, keys: int, tile: int) -> np.ndarray:
+    """Return a mask for each head. The second hides the first and last tiles, which kernels then skip."""
+    shown = rng.random((1, HEADS, rows, keys), "f4") < 0.8
+    shown[..., ::3, : keys // 2] = shown[0, 1, :, : 2 * tile + 9] = shown[0, 1, :, -tile:] = False
+    return shown
 
 
-def _spread(score: DotProduct | Distance, head_dim: int) -> float:
+def _spread(score: Score, head_dim: int) -> float:
     """Return the standard deviation of coordinates at which the scores of a row differ by a few units."""
-    variance = 1 if isinstance(score, Distance) else 2 / max(abs(score.scale), 2.0**-16)  # float16 must hold them
+    variance = 2 / max(abs(score.scale), 2.0**-16) if isinstance(score, DotProduct) else 1  # float16 must hold them
     return float(np.sqrt(variance / head_dim**0.5))
 
 
 def _bias(rng: np.random.Generator, shape: tuple[int, ...], dtype: str) -> np.ndarray:
-    """Return a bias that hides some pairs: by False, or by -inf and the usual additive mask."""
+    """Return a bias that hides some pairs by -inf and the usual additive mask."""
     draw = rng.random(shape, "f4")
     draw[..., ::3, : shape[-1] // 2] = 0.15  # padding: whole tiles are hidden before the first visible key
-    if dtype == "bool":
-        return draw >= 0.2
     bias = rng.standard_normal(shape, "f4").astype(dtype)
     bias[draw < 0.2], bias[draw < 0.1] = max(-1e9, float(ml_dtypes.finfo(dtype).min)), -np.inf
     return bias
@@ -192,21 +187,18 @@ def _scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ."""
     q, k, score = probe.q[0, :, rows.slice].astype("f8"), probe.k[0].astype("f8"), probe.attention.score
     query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(k.shape[1])
-    rounding, vectors = 8 * float(np.finfo(probe.real).eps), score.vectors
-    scores = vectors.of_vectors(q, k)
-    sizes = np.abs(scores if isinstance(vectors, Distance) else vectors.products(np.abs(q), np.abs(k)))
+    rounding, scores = 8 * float(np.finfo(probe.real).eps), score.of_vectors(q, k)
+    sizes = np.abs(scores if isinstance(score, Distance) else score.of_vectors(np.abs(q), np.abs(k)))
     errors = rounding * (1 + q.shape[2] / 128) * sizes
-    if isinstance(score, Formula):
-        factor, tokens = 1 if score.variable == PRODUCT else -2, {"query": query, "key": key}
-        tokens["head"] = np.arange(HEADS)[:, None, None]
-        scores, errors = _formula_scores(score, factor * scores, factor * errors, tokens, probe.real)
+    tokens = {"query": query, "key": key, "head": np.arange(HEADS)[:, None, None]}
+    if not score.is_product:
+        scores, errors = _formula_scores(score, scores, errors, tokens, probe.real)
     errors += rounding * _finite_size(scores)
     if (by_distance := probe.attention.bias) is not None:
         added = by_distance.at(key - query)
         scores, errors = scores + added, errors + rounding * np.abs(added)
     if probe.bias is not None:
-        added = probe.bias[0, :, rows.slice]
-        added = np.where(added, 0, -np.inf) if added.dtype == bool else added.astype("f8")
+        added = probe.bias[0, :, rows.slice].astype("f8")
         scores, errors = scores + added, errors + rounding * _finite_size(added)
     visible = probe.visible(rows)
     return np.where(visible, scores, -np.inf), np.where(visible, errors, 0)
@@ -218,7 +210,7 @@ def _finite_size(scores: np.ndarray) -> np.ndarray:
 
 
 def _formula_scores(
-    formula: Formula, variable: np.ndarray, error: np.ndarray, tokens: Mapping[str, np.ndarray], real: np.dtype
+    formula: Score, variable: np.ndarray, error: np.ndarray, tokens: Mapping[str, np.ndarray], real: np.dtype
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 values of ``formula`` and their errors, if its ``variable`` is off by at most ``error``.
 
@@ -247,4 +239,4 @@ def _evaluated(
     if not isinstance(node, tuple) or node[0] == "table" or of_tokens(node) is not None:
         return rounded(evaluate(node, variables, {})[0], "")
     arguments = (_evaluated(argument, variables, rounded) for argument in node[1:])
-    return rounded(OPERATIONS[node[0]].function(*arguments), node[0])
+    return rounded(FUNCTIONS[node[0]](*arguments), node[0])

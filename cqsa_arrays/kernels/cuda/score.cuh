@@ -3,7 +3,8 @@
 //   SCORE    an expression of `x`, the product q . k, and of `at`, which pair it is; score.py writes it
 //   SQUARES  `x` is the sum of the squares of (q - k) times `factors` instead
 //   NEAR     a bias by distance is added, whose numbers begin at column NEAR of those of the head
-//   PAIRS    an array of this ElementKind is added, which has a number for each pair; of booleans, false hides the key
+//   PAIRS    an array of this ElementKind is added, which has a number for each pair
+//   SELECTS  pairs that `call.mask` hides get the score -inf, whatever they had
 //
 // Without them nothing happens here. Operations are functions that round once: the compiler may not contract them, and
 // the CPU finds the same numbers.
@@ -39,6 +40,12 @@ template <typename REAL>
 __device__ __forceinline__ REAL maximum(REAL a, REAL b) { return a > b || a != a ? a : b; }
 template <typename REAL>
 __device__ __forceinline__ REAL less(REAL a, REAL b) { return a < b ? REAL(1) : REAL(0); }
+template <typename REAL>
+__device__ __forceinline__ REAL less_equal(REAL a, REAL b) { return a <= b ? REAL(1) : REAL(0); }
+template <typename REAL>
+__device__ __forceinline__ REAL equal(REAL a, REAL b) { return a == b ? REAL(1) : REAL(0); }
+template <typename REAL>
+__device__ __forceinline__ REAL is_zero(REAL a) { return equal(a, REAL(0)); }
 template <typename REAL>
 __device__ __forceinline__ REAL negative(REAL a) { return -a; }
 template <typename REAL>
@@ -89,7 +96,7 @@ struct PairAt {
 
     // Constant n of the formula.
     __device__ __forceinline__ REAL constant(int n) const { return reinterpret_cast<const REAL*>(call.constants)[n]; }
-    __device__ __forceinline__ int64 query() const { return call.query_start + row + call.first_query; }
+    __device__ __forceinline__ int64 query() const { return call.query_start + row; }
     // a query + b key + c
     __device__ __forceinline__ REAL tokens(int64 a, int64 b, int64 c) const {
         return add(REAL(a * query() + b * key + c), REAL(b * step));
@@ -99,28 +106,15 @@ struct PairAt {
     __device__ __forceinline__ const REAL* of_heads() const {
         return static_cast<const REAL*>(call.numbers) + element_of(call.number_strides, place, 0);
     }
-    // The entry of table n for the query, or for the key; keys behind the last are hidden later.
-    __device__ __forceinline__ REAL of_query(int n) const { return entry(n, query()); }
-    __device__ __forceinline__ REAL of_key(int n) const { return entry(n, key + step); }
-    // The entry of table n for key - query, which has those from -reach to reach.
-    __device__ __forceinline__ REAL of_difference(int n, int reach) const {
-        int first = int(most(-(1 << 29), least(key - query() + reach, 1 << 29)));  // once a tile
-        return entry(n, min(max(first + step, 0), 2 * reach));
-    }
-    __device__ __forceinline__ REAL entry(int n, int64 token) const {
-        return static_cast<const REAL*>(call.tables)[n * call.table_length + least(token, call.table_length - 1)];
+    // Entry  a query + b key + c  of table n, or the nearest one.
+    __device__ __forceinline__ REAL entry(int n, int a, int b, int64 c) const {
+        int first = int(most(-(1 << 29), least(a * query() + b * key + c, 1 << 29))), length = int(call.table_length);
+        return static_cast<const REAL*>(call.tables)[n * length + min(max(first + b * step, 0), length - 1)];
     }
 };
 
 template <typename REAL>
 __device__ __forceinline__ REAL score_of(REAL x, const PairAt<REAL>& at) { return SCORE; }
-
-// Number `n` of an array of numbers for pairs.
-template <typename REAL>
-__device__ __forceinline__ REAL number_of_pair(const void* row, int64 n) {
-    if (PAIRS == BOOLEAN) return static_cast<const bool*>(row)[n] ? REAL(0) : negative_infinity(REAL(0));
-    return load_element<PAIRS, REAL>(row, n);
-}
 
 // A bias by distance: a table, and lines on both sides of it. `numbers` are what a token adds before it and after it, then
 // the table. The scores are those of `keys` keys from `first` on, counted from the table's first entry.
@@ -167,8 +161,15 @@ __device__ __forceinline__ void score_pairs(
                 const void* numbers = element_at<PAIRS>(call.pairs, element_of(call.pair_strides, block, first.row) + key);
                 int last = int(least(call.pair_keys - 1 - key, width));
 #pragma unroll
-                for (int n = 0; n < KEYS; ++n) at_row(n) += number_of_pair<REAL>(numbers, min(step(n), last));
+                for (int n = 0; n < KEYS; ++n) at_row(n) += load_element<PAIRS, REAL>(numbers, min(step(n), last));
             }
+#ifdef SELECTS
+            const int64 column = least(key - call.mask_start, call.mask_keys - 1);
+            const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first.row) + column;
+            const int end = int(least(call.mask_keys - 1 - column, width));
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n) at_row(n) = shown[min(step(n), end)] ? at_row(n) : negative_infinity(REAL(0));
+#endif
         }
     }
 }

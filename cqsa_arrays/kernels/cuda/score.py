@@ -10,16 +10,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...scoring.attention import Attention
-from ...scoring.expression import Node, of_tokens
-from ...scoring.formula import PRODUCT, Formula
-from ...scoring.score import Distance, DotProduct
-from ...scoring.scores import Score
-from .call import CONSTANTS, PAIR_KINDS
+from ...scoring.condition import Condition
+from ...scoring.expression import Node, of_tokens, substituted
+from ...scoring.formula import PRODUCT, SQUARE
+from ...scoring.score import Distance, DotProduct, Score
+from .call import CONSTANTS, ELEMENT_KINDS
 
 # Operations that can make a score -inf, which hides the key; so can constants beyond float32.
 _HIDING = ("divide(", "log_of(", "exp_of(")
 _LARGEST = float(np.finfo("f4").max)
 _NAMES = {"sqrt": "root", "tanh": "tanh_of", "exp": "exp_of", "log": "log_of", "multiply": "multiply_by"}
+_NAMES |= {"and": "multiply_by", "or": "maximum", "not": "is_zero"}
 
 
 @dataclass(slots=True)
@@ -35,26 +36,18 @@ class ScoreCode:
 @lru_cache(maxsize=64)
 def code_of(score: Score) -> ScoreCode:
     """Return the code that turns products, or the squares of distances, into ``score``."""
-    code = ScoreCode()
-    match score:
-        case DotProduct(scale, None):
-            node: Node = ("multiply", "x", scale)
-        case DotProduct(scale, float() as softcap):
-            node = ("multiply", ("tanh", ("multiply", "x", scale / softcap)), softcap)
-        case Distance("gaussian"):
-            node = ("negative", "x")
-        case Distance():
-            node = ("negative", ("sqrt", "x"))
-        case Formula():
-            node = score.node
-            code.text = _text(node, code, ("multiply", "x", score.scale if score.variable == PRODUCT else 2.0))
-            return code
-    code.text = _text(node, code, "x")
+    code, node = ScoreCode(), substituted(score.node, {SQUARE: "x"})
+    match score, node:
+        case DotProduct(scale, cap), (outer, ("tanh", _), factor) if cap:  # one product less for each pair
+            node = outer, ("tanh", ("multiply", "x", scale / cap)), factor
+        case DotProduct(scale), _:
+            node = substituted(node, {PRODUCT: ("multiply", "x", scale)})
+    code.text = _text(node, code)
     return code
 
 
-def _text(node: Node, code: ScoreCode, variable: Node) -> str:
-    """Return the C++ expression of ``node``, in which ``variable`` is what the formula is of."""
+def _text(node: Node, code: ScoreCode) -> str:
+    """Return the C++ expression of ``node``."""
     if (tokens := of_tokens(node)) is not None:
         return "at.tokens({},{},{})".format(*tokens)
     match node:
@@ -62,14 +55,10 @@ def _text(node: Node, code: ScoreCode, variable: Node) -> str:
             return "x"
         case "head" | ("table", "head", _):
             return f"at.of_head({_place(code.by_head, node)})"
-        case ("table", "difference", numbers):
-            return f"at.of_difference({_place(code.by_token, node)},{len(numbers) // 2})"
-        case ("table", index, _):
-            return f"at.of_{index}({_place(code.by_token, node)})"
-        case str():
-            return _text(variable, code, variable)
+        case ("table", index, table):
+            return "at.entry({},{},{},{})".format(_place(code.by_token, table), *of_tokens(index) or ())
         case (str() as name, *arguments):
-            return f"{_NAMES.get(name, name)}({','.join(_text(one, code, variable) for one in arguments)})"
+            return f"{_NAMES.get(name, name)}({','.join(_text(one, code) for one in arguments)})"
         case float() if node in code.constants or len(code.constants) < CONSTANTS:  # others are a part of the code
             return f"at.constant({_place(code.constants, node)})"
     return f"REAL({float(node)!r})"  # type: ignore[arg-type]
@@ -81,16 +70,18 @@ def hook_of(attention: Attention, pairs: str | None) -> tuple[str, ...]:
     There are none for scaled products and nothing else, which kernels compute by themselves.
     """
     score, bias = attention.score, attention.bias
-    if score.is_product and bias is None and pairs is None:
+    selects = isinstance(attention.mask, Condition)
+    if score.is_product and bias is None and pairs is None and not selects:
         return ()
     code = code_of(score)
     large = any(abs(constant) > _LARGEST for constant in code.constants)
-    hides = pairs is not None or large or any(name in code.text for name in _HIDING)
+    hides = selects or pairs is not None or large or any(name in code.text for name in _HIDING)
     macros = {
         f"SCORE={code.text}": True,
-        "SQUARES": isinstance(score.vectors, Distance),
+        "SQUARES": isinstance(score, Distance),
         f"NEAR={len(code.by_head)}": bias is not None,
-        f"PAIRS={PAIR_KINDS.get(pairs or '')}": pairs is not None,
+        f"PAIRS={ELEMENT_KINDS.get(pairs or '')}": pairs is not None,
+        "SELECTS": selects,
         "HIDES": hides,
     }
     return tuple(macro for macro, wanted in macros.items() if wanted)
@@ -119,23 +110,23 @@ def layout_of(attention: Attention, heads: int, head_dim: int) -> NumberLayout:
     own = heads if code.by_head or (bias is not None and bias.heads > 1) else 1
     width = len(code.by_head) + (0 if bias is None else bias.numbers.shape[1])
     # Kernels pad vectors up to that length with zeros.
-    factors = max(head_dim, 256) if isinstance(attention.score.vectors, Distance) else 0
-    length = max((len(table[2]) for table in code.by_token), default=0)
+    factors = max(head_dim, 256) if isinstance(attention.score, Distance) else 0
+    length = max(map(len, code.by_token), default=0)
     return NumberLayout(own, width, factors, len(code.by_token), length)
 
 
 def numbers_of(attention: Attention, layout: NumberLayout, head_dim: int) -> NDArray[np.float64]:
     """Return the numbers of the heads, factors and tables of ``attention``, as ``layout`` says."""
     score, bias = attention.score, attention.bias
-    code, vectors = code_of(score), score.vectors
-    heads = np.arange(layout.heads) + (score.first_head if isinstance(score, Formula) else 0)
-    columns = [heads if node == "head" else np.array(node[2])[heads] for node in code.by_head]
+    code = code_of(score)
+    heads = np.arange(layout.heads) + score.first_head
+    columns = [heads if node == "head" else node[2].at(heads) for node in code.by_head]
     if bias is not None:
         columns += list(np.broadcast_to(bias.numbers, (layout.heads, bias.numbers.shape[1])).T)
     factors = np.zeros(layout.factors)
-    if isinstance(vectors, Distance):
-        factors[:head_dim] = vectors.factors(head_dim)
-    tables = [np.pad(table[2], (0, layout.table_length - len(table[2]))) for table in code.by_token]
+    if isinstance(score, Distance):
+        factors[:head_dim] = score.factors(head_dim)
+    tables = [np.pad(table.numbers, (0, layout.table_length - len(table)), "edge") for table in code.by_token]
     return np.concatenate([np.transpose(columns).ravel(), factors, *tables])
 
 

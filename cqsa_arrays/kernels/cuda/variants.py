@@ -191,7 +191,7 @@ def variant_for(
     at the launch.
     """
     score, hook = attention.score, hook_of(attention, pairs)
-    if isinstance(score.vectors, Distance):
+    if isinstance(score, Distance):
         variant = _variant_of_distances(dtype, head_dim, value_dim, capability)
     elif not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE:
         variant = simple_variant(dtype)

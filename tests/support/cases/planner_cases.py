@@ -62,7 +62,7 @@ def problem(
     compute = "float64" if dtype == "float64" else "float32"
     q = operand("q", heads * heads_per_key, queries, dim)
     k, v = operand("k", heads, keys, dim), operand("v", heads, keys, value_dim)
-    return Problem(q, k, v, result, compute, Attention(mask or Full(), DotProduct(dim**-0.5)))
+    return Problem(q, k, v, result, compute, Attention(Full() if mask is None else mask, DotProduct(dim**-0.5)))
 
 
 def budget(size_bytes: int) -> Budget:

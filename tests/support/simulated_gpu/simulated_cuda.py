@@ -321,6 +321,8 @@ class Function:
             products = q @ k.swapaxes(2, 3)
             products *= float(call["scale"])
         scores = scores_of(products, self._macros, at) + self._bias_of_pairs(call, rows, key)
+        if "SELECTS" in self._macros:
+            seen = seen & self._columns(call, call["mask"], "mask", np.dtype(bool), rows, key - call["mask_start"])
         np.copyto(scores, -np.inf, where=~seen)
         m, normalizer, acc = before
         new = np.maximum(m, scores.max(3))
@@ -332,10 +334,12 @@ class Function:
     def _bias_of_pairs(self, call, rows, key):
         if "PAIRS" not in self._macros:
             return 0.0
-        kind = {**KINDS, 4: np.dtype(bool)}[int(self._macros["PAIRS"])]
-        assert key[-1] < call["pair_keys"]
-        biases = array_at(call["pairs"], (*rows, key[-1] + 1), (*call["pair_strides"].tolist(), 1), kind)[..., key]
-        return np.where(biases, 0.0, -np.inf) if biases.dtype == np.bool_ else biases.astype("f8")
+        return self._columns(call, call["pairs"], "pair", KINDS[int(self._macros["PAIRS"])], rows, key).astype("f8")
+
+    def _columns(self, call, address, name, kind, rows, columns):
+        columns = columns * (call[f"{name}_keys"] > 1)
+        assert 0 <= columns[0] <= columns[-1] < call[f"{name}_keys"]
+        return array_at(address, (*rows, columns[-1] + 1), (*call[f"{name}_strides"].tolist(), 1), kind)[..., columns]
 
     def _finish(self, call, rows, value_dim, m, normalizer, acc) -> None:
         empty = normalizer == 0

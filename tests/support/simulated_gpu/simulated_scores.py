@@ -10,7 +10,8 @@ import numpy as np
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "add": np.add, "subtract": np.subtract, "multiply_by": np.multiply, "divide": np.divide, "minimum": np.minimum,
     "maximum": np.maximum, "less": np.less, "negative": np.negative, "absolute": np.absolute, "exp_of": np.exp,
-    "log_of": np.log, "root": np.sqrt, "tanh_of": np.tanh, "where": np.where, "REAL": float,
+    "log_of": np.log, "root": np.sqrt, "tanh_of": np.tanh, "where": np.where, "REAL": float, "floor": np.floor,
+    "less_equal": np.less_equal, "equal": np.equal, "is_zero": np.logical_not,
 }  # fmt: skip
 
 
@@ -20,13 +21,12 @@ class Pairs:
     def __init__(self, call: Any, real: np.dtype, array_at: Callable[..., np.ndarray], key: np.ndarray) -> None:
         self._call, self._real, self._array_at, self._key = call, real, array_at, key
         self._row = int(call["query_start"]) + np.arange(int(call["query_tokens"]))[:, None]
-        self._query = self._row + int(call["first_query"])
 
     def constant(self, n: int) -> float:
         return float(self._call["constants"].view(self._real)[n])
 
     def tokens(self, a: int, b: int, c: int) -> np.ndarray:
-        return a * self._query + b * self._key + c
+        return a * self._row + b * self._key + c
 
     def of_head(self, n: int) -> np.ndarray:
         return self._of_heads(n + 1)[..., n, None, None]
@@ -36,14 +36,8 @@ class Pairs:
         strides = (*self._call["number_strides"].tolist()[:2], 1)
         return self._array_at(self._call["numbers"], shape, strides, self._real)
 
-    def of_query(self, n: int) -> np.ndarray:
-        return self._table(n)[self._query]
-
-    def of_key(self, n: int) -> np.ndarray:
-        return self._table(n)[self._key]
-
-    def of_difference(self, n: int, reach: int) -> np.ndarray:
-        return self._table(n)[np.clip(self._key - self._query, -reach, reach) + reach]
+    def entry(self, n: int, a: int, b: int, c: int) -> np.ndarray:
+        return self._table(n).take(self.tokens(a, b, c), mode="clip")
 
     def _table(self, n: int) -> np.ndarray:
         length = int(self._call["table_length"])

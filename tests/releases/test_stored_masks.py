@@ -1,0 +1,38 @@
+"""Jobs and outputs that hold a mask in the place of the bias, or as many layers, continue and verify."""
+
+import os
+
+import numpy as np
+import pytest
+from store_masks import ARCHIVE, CALLS, attend
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+from cqsa_arrays.proof.partial import verify_partial
+
+
+def assert_finished():
+    np.testing.assert_allclose(cqsa.open("out.h5").out, cqsa.open("finished.h5").out, atol=3e-6)
+
+
+@pytest.mark.parametrize("name", [name for name in CALLS if name != "computed"])  # whose record lacks the condition
+def test_resume_and_verify(unpack, name):
+    unpack(ARCHIVE, name)
+    assert 0 < cqsa.status("out.h5").share < 1
+    assert verify_partial("out.h5", rows=16).passed
+    cqsa.resume("out.h5", device="cpu")
+    assert_finished()
+    os.rename("mask.npy", "moved.npy")
+    assert cqsa.verify("out.h5", rows=16, bias="moved.npy").passed
+    assert cqsa.verify("finished.h5", rows=16, mask="moved.npy").passed
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_only_the_same_call_continues_the_job(unpack, name):
+    if this_instruction_set() != "avx2":
+        pytest.skip("a repeated call does not move a job to another instruction set")
+    unpack(ARCHIVE, name)
+    with pytest.raises(cqsa.CqsaError, match=r"^mask"):
+        attend("out.h5", CALLS[name] | {"mask": cqsa.visible(lambda query, key: (query + key) % 5 < 2)})
+    attend("out.h5", CALLS[name])
+    assert_finished()
