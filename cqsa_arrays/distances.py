@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from .scoring.recipes import keeps_labels
 from .scoring.score import Distance
 from .storage import as_floats
 from .system.errors import ArgumentError
@@ -14,6 +15,7 @@ from .system.errors import ArgumentError
 _LEAST, _LARGEST = 2.0**-400, 2.0**400
 
 
+@keeps_labels(bandwidth=("qd",))
 def gaussian(bandwidth: Any) -> Distance:
     """Return the score ``-sum_d ((q_d - k_d) / h_d)^2 / 2``, whose weights are those of a Gaussian around each query.
 
@@ -55,6 +57,7 @@ def gaussian(bandwidth: Any) -> Distance:
     return Distance("gaussian", _bandwidths(bandwidth))
 
 
+@keeps_labels(bandwidth=("qd",))
 def laplacian(bandwidth: Any) -> Distance:
     """Return the score ``-|q / h - k / h|``, minus the Euclidean distance of the points in units of the bandwidth.
 

@@ -21,6 +21,7 @@ from .scoring.mask import FAR, Mask
 from .scoring.masks import MAX_REACH, Causal, Window
 from .scoring.patterns import common_segments, first_tokens, visible_blocks
 from .scoring.ranges import Range
+from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, read_whole
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
@@ -102,6 +103,7 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     return _of_each(lambda one: Window(before, after, as_whole(one, "offset", reach, remedy)), offset=offset)
 
 
+@keeps_labels(keys=("qb",), queries=("qb",))
 def lengths(keys: Any, queries: Any = None) -> Mask:
     """Return the mask of padded sequences: the first queries of each see its first keys.
 
@@ -144,6 +146,7 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     return _of_each(first, keys=keys, queries=queries)
 
 
+@keeps_labels(query_ids=("qb", "qn"), key_ids=("qb", "kn"))
 def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """Return the mask of packed sequences: query i sees the keys whose segment id is ``query_ids[i]``.
 

@@ -37,6 +37,7 @@ from ..scoring.block_statistics import BlockStatistics
 from ..scoring.condition import GivenArray
 from ..scoring.distance import DistanceBias
 from ..scoring.formula import needs_float64
+from ..scoring.recipes import recipe_of
 from ..storage import (
     ArraySink,
     DeviceSource,
@@ -51,6 +52,7 @@ from ..storage import (
     dlpack_importer,
     is_on_gpu,
     like,
+    match_parameters,
     output_staging_bytes,
     target_of,
     with_dimensions,
@@ -206,6 +208,10 @@ def _earlier_job(request: Request) -> JobRecord | None:
 def _opened(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
     """Open and check the inputs, which ``stack`` closes, and check what is to be computed from them."""
     options, stored = request.options, request.attention
+    if recipe_of(request.mask) or recipe_of(request.score):
+        q, k = (arguments.named_array(getattr(request, name), name, request.layout, options) for name in "qk")
+        remade = {name: match_parameters(getattr(request, name), q, k, request.layout) for name in ("mask", "score")}
+        request = replace(request, **remade)
     by_distance = request.bias if isinstance(request.bias, DistanceBias) else None
     given = {
         "q": request.q,

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from ..system.errors import ArgumentError
 from .ranges import Range
+from .recipes import keeps_labels
 
 # Beyond every row and key, and small enough that adding a row to it stays inside 64 bits.
 FAR = 1 << 62
@@ -73,10 +74,12 @@ class Mask(ABC):
         """Return the mask in which key j sees the queries that see it."""
         return _conditions().transposed(self)
 
+    @keeps_labels()
     def __and__(self, other: object) -> Mask:
         """Return the mask of the pairs that both show."""
         return _conditions().combined("and", self, other)
 
+    @keeps_labels()
     def __or__(self, other: object) -> Mask:
         """Return the mask of the pairs that at least one of the two shows."""
         return _conditions().combined("or", self, other)
@@ -87,6 +90,7 @@ class Mask(ABC):
     def __ror__(self, other: object) -> Mask:
         return _conditions().as_mask(other) | self
 
+    @keeps_labels()
     def __invert__(self) -> Mask:
         """Return the mask of the pairs that this one hides."""
         return _conditions().inverted(self)

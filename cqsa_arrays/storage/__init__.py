@@ -16,7 +16,7 @@ from .gpu_import import as_numpy, is_on_gpu
 from .hdf5 import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
 from .info import FileInfo, describe
 from .layout import LAYOUTS, LSE_LAYOUTS, Layout, Shape4, parse_layout
-from .matching import match_arrays
+from .matching import match_arrays, match_parameters
 from .opened import OpenedFile, open_file, open_raw
 from .output import ArraySink, OutputFile, Sink, output_staging_bytes, write_rows
 from .overlap import overlaps_itself, share_elements
@@ -88,6 +88,7 @@ __all__ = [
     "make_inputs",
     "masked_slice",
     "match_arrays",
+    "match_parameters",
     "never_stop",
     "open_file",
     "open_raw",

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from ..scoring.recipes import has_labels, recipe_of
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
 from .adapters import MatchedArray, as_source, check_open
@@ -22,6 +23,7 @@ from .dimensions import dimension_names
 from .frames import is_frame
 from .labels import check_positions, first_difference, permutation
 from .layout import PAIR_INPUTS, Layout
+from .parameters import read_whole
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
@@ -88,12 +90,55 @@ def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str |
     return matched
 
 
+def match_parameters(made: Any, q: Any, k: Any, layout: str | None) -> Any:
+    """Return a mask or score, made again with its labelled ids, lengths or bandwidths in the order of q and k."""
+    with ExitStack() as stack:
+        axes = {"q": _axes_of(q, "q", layout, stack), "k": _axes_of(k, "k", layout, stack)}
+        if layout is None:
+            _choose_query_axes(axes["q"], axes["k"])
+        axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
+        return _remade(made, axes)
+
+
+def _remade(made: Any, axes: Mapping[str, _Axes]) -> Any:
+    if (recipe := recipe_of(made)) is None:
+        return made
+    arguments = {name: _remade(value, axes) for name, value in recipe.arguments.items()}
+    if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
+        ids, keys = arguments["query_ids"], axes["k"].labels_of("n")
+        if any(permutation(labels, keys) is not None for labels in _indexes(ids)):  # keys may have their own order
+            arguments["key_ids"] = ids
+    for name, partners in recipe.partners.items():
+        if has_labels(arguments.get(name)) and (array := arguments[name]).ndim:
+            arguments[name] = _aligned(array, name, partners[-array.ndim :], axes)
+    return recipe.function(**arguments)
+
+
+def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
+    """Return the values of a small labelled array, in the order of the axes ``partners``."""
+    if dimension_names(array) == tuple(axes[name[0]].name_of(name[1]) for name in reversed(partners)):
+        array = array.T
+    values = read_whole(array, argument)
+    for axis, (labels, partner) in enumerate(zip(_indexes(array), partners, strict=True)):
+        name, letter = partner[0], partner[1]
+        name = "k" if letter != "n" and axes[name].labels_of(letter) is None else name
+        # Beside xarray and files, the default index of pandas is only a count.
+        if not (is_frame(array) and axes[name].names and np.array_equal(labels, range(len(labels)))):
+            indices = _reordering(labels, axes[name].labels_of(letter), argument, name + letter)
+            values = values if indices is None else values.take(indices, axis)
+    return values
+
+
+def _indexes(array: Any) -> list[Any]:
+    if library_of(array) == "xarray" and hasattr(array, "indexes"):
+        return [array.indexes.get(name) for name in dimension_names(array) or ()]
+    return list(array.axes) if is_frame(array) else []
+
+
 def _axes_of(array: Any, argument: str, layout: str | None, stack: ExitStack) -> _Axes:
     check_open(array, argument)
     names = dimension_names(array) or ()
-    labels = list(array.axes) if is_frame(array) else []
-    if library_of(array) == "xarray" and hasattr(array, "indexes"):
-        labels = [array.indexes.get(name) for name in names]
+    labels = _indexes(array)
     if not (names or labels):
         return _Axes()
     with closing(as_source(array, argument, layout)) as source:
@@ -152,10 +197,15 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
     own, positions = axes[argument], {}
     for letter, partner in _PARTNERS.get(argument, {}).items():
         labels, wanted = own.labels_of(letter), axes[partner[0]].labels_of(partner[1])
-        if labels is None or wanted is None or len(labels) != len(wanted) or first_difference(labels, wanted) is None:
-            continue
-        if (indices := permutation(labels, wanted)) is None:
-            check_positions(labels, wanted, argument, partner[0], of_features=partner == "qd")
-        else:
+        if (indices := _reordering(labels, wanted, argument, partner)) is not None:
             positions[letter], own.labels[own.letters.index(letter)] = indices, wanted
     return positions
+
+
+def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
+    """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
+    if labels is None or wanted is None or len(labels) != len(wanted) or first_difference(labels, wanted) is None:
+        return None
+    if (indices := permutation(labels, wanted)) is None:
+        check_positions(labels, wanted, argument, partner[0], of_features=partner[1] == "d")
+    return indices

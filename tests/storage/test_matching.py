@@ -83,9 +83,27 @@ def test_columns_and_rows_of_frames():
     frame = FRAME.assign(count=np.arange(N), flag=FRAME.x > 0).astype({"count": "Int32", "y": "Float64"})
     out = cqsa.attention(frame, frame.iloc[SHUFFLED, ::-1], frame.x, bias=frame.y[::-1])
     assert_close(out, dense(frame, frame, frame[["x"]], bias=FRAME.y.values), 1e-13)
-    ids = np.arange(N) // 4
-    out = cqsa.attention(frame, frame, frame, mask=cqsa.segments(pd.Series(ids, index=SHUFFLED)))
-    assert_close(out, dense(frame, frame, frame, ids[:, None] == ids))
+
+
+def test_labelled_ids_and_bandwidths():
+    ids, k = np.arange(N) // 4, FRAME[::-1]
+    mask = cqsa.window(N, N) & cqsa.segments(pd.Series(ids).iloc[SHUFFLED])
+    assert_close(cqsa.attention(FRAME, k, k, mask=mask), dense(FRAME, FRAME, FRAME, ids[:, None] == ids))
+    scaled = (FRAME / FRAME.std()).values
+    expected = np.log(np.exp(-((scaled[:, None] - scaled) ** 2).sum(-1) / 2).sum(1))
+    for q in (FRAME, FRAME.values):
+        assert_close(cqsa.log_sum_exp(q, k, score=cqsa.gaussian(FRAME.std()[::-1])), expected)
+
+
+def test_labelled_ids_and_lengths_of_a_batch():
+    x = ARRAYS["q"].rename(head="batch").expand_dims("head", 1).isel(batch=SHUFFLED)
+    counts = x.batch + 1
+    ids = (counts > x.time).astype(int).transpose("batch", "time")
+    seen = ids.values[:, None, None] == 1
+    for lengths in (counts[::-1], pd.Series(counts.values)):
+        assert_close(cqsa.attention(x, x, x, mask=cqsa.lengths(lengths)), dense(x, x, x, seen))
+    out = cqsa.attention(x, x, x, mask=cqsa.segments(ids[::-1].T))
+    assert_close(out, dense(x, x, x, seen == seen.swapaxes(2, 3)))
 
 
 def test_missing_cells_are_nan_or_refused():

@@ -1,0 +1,51 @@
+"""Masks and scores that remember their labelled arguments, so that a call can make them again in its own order."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """A call of ``function``. ``partners`` has the input and axis, such as "qn", for the last axes of each argument."""
+
+    function: Callable[..., Any]
+    arguments: Mapping[str, Any]
+    partners: Mapping[str, tuple[str, ...]]
+
+
+def recipe_of(value: object) -> Recipe | None:
+    """Return how a mask or score was made, if labelled arrays went into it."""
+    return getattr(value, "__dict__", {}).get("_label_recipe")
+
+
+def has_labels(value: object) -> bool:
+    """Whether ``value`` is an array of pandas or xarray."""
+    return hasattr(type(value), "reindex_like")
+
+
+def keeps_labels(**partners: tuple[str, ...]) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Give a function's result a Recipe if an argument has one, or if one of those named here has labels."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @wraps(function)
+        def build(*args: P.args, **kwargs: P.kwargs) -> T:
+            result = function(*args, **kwargs)
+            if any(recipe_of(value) or (partners and has_labels(value)) for value in (*args, *kwargs.values())):
+                arguments = inspect.signature(function).bind(*args, **kwargs).arguments
+                copies = {name: arguments[name].copy() for name in partners if has_labels(arguments.get(name))}
+                result = copy.copy(result)  # an operator may return one of its operands
+                vars(result)["_label_recipe"] = Recipe(build, arguments | copies, partners)
+            return result
+
+        return build
+
+    return decorate
