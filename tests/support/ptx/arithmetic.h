@@ -35,13 +35,13 @@ static inline u64 narrow(double value, int digits) {
 #define to_f64(value) CAST(double, u64, value)
 
 // `result` is an expression of the operands a, b, c, which `read` converts, and of the raw bits of the fourth, d.
-#define LANEWISE(name, read, result)                                                      \
-    void name(u64 *to, const u64 *as, const u64 *bs, const u64 *cs, const u64 *ds) {      \
-        _Pragma("omp simd") REPEAT(lane, 32) {                                            \
+#define LANEWISE(name, read, result)                                                        \
+    void name(u64 *to, const u64 *as, const u64 *bs, const u64 *cs, const u64 *ds) {        \
+        _Pragma("omp simd") REPEAT(lane, 32) {                                              \
             __typeof__(read(0)) a = read(as[lane]), b = read(bs[lane]), c = read(cs[lane]); \
-            u64 d = ds[lane];                                                             \
-            to[lane] = result;                                                            \
-        }                                                                                 \
+            u64 d = ds[lane];                                                               \
+            to[lane] = result;                                                              \
+        }                                                                                   \
     }
 
 // ---- the same for integers of any width
@@ -80,17 +80,17 @@ LANEWISE(prmt_int, (u32), permute(a | (u64)b << 32, c))
     LANEWISE(lt_##type, read, (a < b) ^ d)  \
     LANEWISE(le_##type, read, (a <= b) ^ d)
 
-#define INTEGER(type, wide, least, greatest)                                                   \
-    COMPARISONS(type, (type))                                                                  \
-    LANEWISE(widen_##type, (type), a)                                                          \
+#define INTEGER(type, wide, least, greatest)                                                                \
+    COMPARISONS(type, (type))                                                                               \
+    LANEWISE(widen_##type, (type), a)                                                                       \
     LANEWISE(narrow_##type, from_f64, a != a ? 0 : a <= least ? least : a >= greatest ? greatest : (type)a) \
-    LANEWISE(min_##type, (type), a < b ? a : b)                                                \
-    LANEWISE(max_##type, (type), a > b ? a : b)                                                \
-    LANEWISE(abs_##type, (type), a < 0 ? -a : a)                                               \
-    LANEWISE(shr_##type, (u64), (u32)b < 64 ? (wide)(type)a >> (u32)b : -((type)a < 0))         \
-    LANEWISE(div_##type, (type), b ? (wide)a / b : -1)                                         \
-    LANEWISE(rem_##type, (type), b ? (wide)a % b : -1)                                         \
-    LANEWISE(mul_wide_##type, (type), (wide)a * b)                                             \
+    LANEWISE(min_##type, (type), a < b ? a : b)                                                             \
+    LANEWISE(max_##type, (type), a > b ? a : b)                                                             \
+    LANEWISE(abs_##type, (type), a < 0 ? -a : a)                                                            \
+    LANEWISE(shr_##type, (u64), (u32)b < 64 ? (wide)(type)a >> (u32)b : -((type)a < 0))                     \
+    LANEWISE(div_##type, (type), b ? (wide)a / b : -1)                                                      \
+    LANEWISE(rem_##type, (type), b ? (wide)a % b : -1)                                                      \
+    LANEWISE(mul_wide_##type, (type), (wide)a * b)                                                          \
     LANEWISE(mul_hi_##type, (type), (wide)a * b >> 8 * sizeof a)
 
 INTEGER(s16, s64, INT16_MIN, INT16_MAX)
@@ -111,29 +111,29 @@ LANEWISE(bfe_u32, (u32), (a & field(b, c)) >> (b & 63))
     LANEWISE(widen_##type, from_##type, to_f64(a)) \
     LANEWISE(narrow_##type, from_f64, to_##type(a))
 
-#define FLOATING(type, f)                                      \
-    COMPARISONS(type, from_##type)                             \
-    CONVERSIONS(type)                                          \
-    LANEWISE(ne_##type, from_##type, ((a < b) | (a > b)) ^ d)  \
-    LANEWISE(nan_##type, from_##type, isunordered(a, b) ^ d)   \
-    LANEWISE(s64_to_##type, (s64), to_##type(a))               \
-    LANEWISE(u64_to_##type, (u64), to_##type(a))               \
-    REAL(add, type, a + b)                                     \
-    REAL(sub, type, a - b)                                     \
-    REAL(mul, type, a * b)                                     \
-    REAL(div, type, a / b)                                     \
-    REAL(fma, type, fma##f(a, b, c))                           \
-    REAL(neg, type, -a)                                        \
-    REAL(abs, type, fabs##f(a))                                \
-    REAL(copysign, type, copysign##f(b, a))                    \
-    REAL(min, type, MINIMUM(a, b))                             \
-    REAL(max, type, a > b || b != b ? a : b)                   \
-    REAL(min_NaN, type, a < b || a != a ? a : b)               \
-    REAL(max_NaN, type, a > b || a != a ? a : b)               \
-    REAL(rcp, type, 1 / a)                                     \
-    REAL(sqrt, type, sqrt##f(a))                               \
-    REAL(rsqrt, type, 1 / sqrt(a))                             \
-    REAL(ex2, type, exp2(a))                                   \
+#define FLOATING(type, f)                                     \
+    COMPARISONS(type, from_##type)                            \
+    CONVERSIONS(type)                                         \
+    LANEWISE(ne_##type, from_##type, ((a < b) | (a > b)) ^ d) \
+    LANEWISE(nan_##type, from_##type, isunordered(a, b) ^ d)  \
+    LANEWISE(s64_to_##type, (s64), to_##type(a))              \
+    LANEWISE(u64_to_##type, (u64), to_##type(a))              \
+    REAL(add, type, a + b)                                    \
+    REAL(sub, type, a - b)                                    \
+    REAL(mul, type, a * b)                                    \
+    REAL(div, type, a / b)                                    \
+    REAL(fma, type, fma##f(a, b, c))                          \
+    REAL(neg, type, -a)                                       \
+    REAL(abs, type, fabs##f(a))                               \
+    REAL(copysign, type, copysign##f(b, a))                   \
+    REAL(min, type, MINIMUM(a, b))                            \
+    REAL(max, type, a > b || b != b ? a : b)                  \
+    REAL(min_NaN, type, a < b || a != a ? a : b)              \
+    REAL(max_NaN, type, a > b || a != a ? a : b)              \
+    REAL(rcp, type, 1 / a)                                    \
+    REAL(sqrt, type, sqrt##f(a))                              \
+    REAL(rsqrt, type, 1 / sqrt(a))                            \
+    REAL(ex2, type, exp2(a))                                  \
     REAL(lg2, type, log2(a))
 
 FLOATING(f32, f)

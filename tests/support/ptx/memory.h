@@ -37,15 +37,15 @@ static inline __attribute__((always_inline)) u8 *locate(Warp *warp, int lane, u6
 }
 
 // Operands: the address, the number of registers, the registers.
-#define ACCESS(name, type, statement)                                                                  \
-    OPERATION(name##_##type) {                                                                         \
-        u64 count = operands[3], size = count * sizeof(type), *values[4];                              \
-        REPEAT(i, count) values[i] = R(4 + i);                                                         \
-        EACH_LANE(lane, lanes) {                                                                       \
-            type *memory = (type *)locate(warp, lane, address_of(warp, operands, lane), size, size);   \
-            REPEAT(i, count) statement;                                                                \
-        }                                                                                              \
-        return 0;                                                                                      \
+#define ACCESS(name, type, statement)                                                                \
+    OPERATION(name##_##type) {                                                                       \
+        u64 count = operands[3], size = count * sizeof(type), *values[4];                            \
+        REPEAT(i, count) values[i] = R(4 + i);                                                       \
+        EACH_LANE(lane, lanes) {                                                                     \
+            type *memory = (type *)locate(warp, lane, address_of(warp, operands, lane), size, size); \
+            REPEAT(i, count) statement;                                                              \
+        }                                                                                            \
+        return 0;                                                                                    \
     }
 #define LOAD(type) ACCESS(ld, type, values[i][lane] = memory[i])
 #define STORE(type) ACCESS(st, type, memory[i] = values[i][lane])

@@ -9,28 +9,28 @@ OPERATION(converge) {
 }
 
 // Operands: result, value, b and c as in the ISA, and the predicate that says whether the source is in range.
-#define SHUFFLE(mode, source_lane, compare)                                                    \
-    OPERATION(shfl_##mode) {                                                                   \
-        Register result, in_range;                                                             \
-        REPEAT(lane, 32) {                                                                     \
-            int b = R(2)[lane] & 31, segment = R(3)[lane] >> 8 & 31, source = source_lane;     \
-            int bound = (lane & segment) | (R(3)[lane] & 31 & ~segment);                       \
-            result[lane] = R(1)[(in_range[lane] = source compare bound) ? source : lane];      \
-        }                                                                                      \
-        write_lanes(R(0), result, lanes), write_lanes(R(4), in_range, lanes);                  \
-        return 0;                                                                              \
+#define SHUFFLE(mode, source_lane, compare)                                                \
+    OPERATION(shfl_##mode) {                                                               \
+        Register result, in_range;                                                         \
+        REPEAT(lane, 32) {                                                                 \
+            int b = R(2)[lane] & 31, segment = R(3)[lane] >> 8 & 31, source = source_lane; \
+            int bound = (lane & segment) | (R(3)[lane] & 31 & ~segment);                   \
+            result[lane] = R(1)[(in_range[lane] = source compare bound) ? source : lane];  \
+        }                                                                                  \
+        write_lanes(R(0), result, lanes), write_lanes(R(4), in_range, lanes);              \
+        return 0;                                                                          \
     }
 SHUFFLE(idx, (lane & segment) | (b & ~segment), <=)
 SHUFFLE(bfly, lane ^ b, <=)
 SHUFFLE(down, lane + b, <=)
 SHUFFLE(up, lane - b, >=)
 
-#define REDUCTION(name, initial, step)              \
-    OPERATION(name) {                               \
-        u32 total = initial, value;                 \
+#define REDUCTION(name, initial, step)                           \
+    OPERATION(name) {                                            \
+        u32 total = initial, value;                              \
         EACH_LANE(lane, lanes) value = R(1)[lane], total = step; \
-        EACH_LANE(lane, lanes) R(0)[lane] = total;  \
-        return 0;                                   \
+        EACH_LANE(lane, lanes) R(0)[lane] = total;               \
+        return 0;                                                \
     }
 REDUCTION(vote_any, 0, total | value)
 REDUCTION(vote_all, 1, total & value)
@@ -69,29 +69,29 @@ static void tile_of_halves(float *tile, const u64 *values, int is_bf16) {
 #define tile_f64(tile, values) REPEAT(lane, 32) tile[lane] = from_f64(values[lane])
 
 // product (8, 8) += a (8, depth) @ b (depth, 8)
-#define MULTIPLY(product, a, b, depth, f) \
+#define MULTIPLY(product, a, b, depth, f)                                 \
     REPEAT(k, depth) REPEAT(row, 8) _Pragma("omp simd") REPEAT(column, 8) \
         product[8 * row + column] = fma##f(a[depth * row + k], b[8 * k + column], product[8 * row + column])
 
 // Operands: the number of tiles along the rows and along the depth, then the registers of D, A, B and C.
-#define MMA(type, real, sum, depth, f)                                                              \
-    OPERATION(mma_##type) {                                                                         \
-        int height = operands[0], steps = operands[1];                                              \
-        int first_a = 2 + 2 * height, first_b = first_a + height * steps, first_c = first_b + steps; \
-        real product[2][64] = {0}, tile[8 * depth], b[8 * depth];                                   \
-        REPEAT(step, steps) {                                                                       \
-            tile_##type(tile, R(first_b + step));                                                   \
-            REPEAT(k, depth) REPEAT(column, 8) b[8 * k + column] = tile[depth * column + k];        \
-            REPEAT(i, height) {                                                                     \
-                tile_##type(tile, R(first_a + step * height + i));                                  \
-                MULTIPLY(product[i], tile, b, depth, f);                                            \
-            }                                                                                       \
-        }                                                                                           \
-        Register d[4];                                                                              \
-        REPEAT(i, 2 * height) REPEAT(lane, 32)                                                      \
+#define MMA(type, real, sum, depth, f)                                                                  \
+    OPERATION(mma_##type) {                                                                             \
+        int height = operands[0], steps = operands[1];                                                  \
+        int first_a = 2 + 2 * height, first_b = first_a + height * steps, first_c = first_b + steps;    \
+        real product[2][64] = {0}, tile[8 * depth], b[8 * depth];                                       \
+        REPEAT(step, steps) {                                                                           \
+            tile_##type(tile, R(first_b + step));                                                       \
+            REPEAT(k, depth) REPEAT(column, 8) b[8 * k + column] = tile[depth * column + k];            \
+            REPEAT(i, height) {                                                                         \
+                tile_##type(tile, R(first_a + step * height + i));                                      \
+                MULTIPLY(product[i], tile, b, depth, f);                                                \
+            }                                                                                           \
+        }                                                                                               \
+        Register d[4];                                                                                  \
+        REPEAT(i, 2 * height) REPEAT(lane, 32)                                                          \
             d[i][lane] = to_##sum(product[i / 2][2 * lane + i % 2] + from_##sum(R(first_c + i)[lane])); \
-        REPEAT(i, 2 * height) write_lanes(R(2 + i), d[i], lanes);                                   \
-        return 0;                                                                                   \
+        REPEAT(i, 2 * height) write_lanes(R(2 + i), d[i], lanes);                                       \
+        return 0;                                                                                       \
     }
 MMA(f16, float, f32, 8, f)
 MMA(bf16, float, f32, 8, f)
