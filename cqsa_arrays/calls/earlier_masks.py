@@ -16,8 +16,7 @@ from ..scoring.masks import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
 
-# Like inputs, masks are compared by a sample.
-_SAMPLED_ROWS = 256
+_TILE_ROWS, _TILE_KEYS = 64, 2048
 
 
 def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs: Inputs) -> tuple[Mask, Inputs]:
@@ -36,12 +35,30 @@ def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs:
             inputs, masks=(as_source(array, "mask"),)
         )
     counts = batch if mask.by_batch or stored.by_batch else 1, heads if mask.by_head or stored.by_head else 1
-    rows = {0, queries - 1, *np.random.default_rng(0).integers(queries, size=_SAMPLED_ROWS).tolist()}
-    is_same = all(count < sizes.stop for count, sizes in zip(counts, stored.sizes, strict=False)) and all(
-        mask.of(b, h).keys_of(row, keys) == stored.of(b, h).keys_of(row, keys)
-        for b, h, row in product(*map(range, counts), rows)
+    parts = Range(queries - 1, queries), *Range(0, queries).split(_TILE_ROWS)  # one row tells most masks apart
+    fits = all(count < sizes.stop for count, sizes in zip(counts, stored.sizes, strict=False))
+    if isinstance(stored, Condition) or not fits:
+        return mask, inputs
+    is_same = all(
+        np.array_equal(_edges(mask.of(b, h), rows, keys), _edges(stored.of(b, h), rows, keys))
+        for b, h in product(*map(range, counts))
+        for rows in parts
     )
     return stored if is_same else mask, inputs
+
+
+def _edges(mask: Mask, rows: Range, keys: int) -> np.ndarray:
+    """Return where runs of visible pairs begin and end, with ``rows`` laid end to end."""
+    edges, starts = [np.empty(0, np.int64)], np.arange(len(rows)) * keys
+    if isinstance(mask, Condition):
+        for tile in (tile for run in mask.runs(rows) for tile in (run & Range(0, keys)).split(_TILE_KEYS)):
+            shown = np.broadcast_to(values(tree_of(mask), rows, tile).astype(bool), (len(rows), len(tile)))
+            row, key = np.divmod(np.flatnonzero(np.diff(shown, prepend=False, append=False)), len(tile) + 1)
+            edges.append(starts[row] + tile.start + key)
+    else:
+        edges += [np.maximum.accumulate(layer.bounds(rows).clip(0, keys)) + starts for layer in mask.layers]
+    places, counts = np.unique(np.concatenate(edges, axis=None), return_counts=True)
+    return places[counts % 2 == 1]  # runs that touch are one
 
 
 def _booleans(mask: Mask, key: tuple[slice, ...], keys: int) -> np.ndarray:

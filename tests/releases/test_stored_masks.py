@@ -36,3 +36,11 @@ def test_only_the_same_call_continues_the_job(unpack, name):
         attend("out.h5", CALLS[name] | {"mask": cqsa.visible(lambda query, key: (query + key) % 5 < 2)})
     attend("out.h5", CALLS[name])
     assert_finished()
+
+
+def test_a_mask_that_differs_in_one_pair_is_refused(unpack):
+    unpack(ARCHIVE, "layers")
+    for row in range(200, 204):
+        mask = CALLS["layers"]["mask"] & (lambda query, key, row=row: (query != row) | (key != row))
+        with pytest.raises(cqsa.CqsaError, match=r"^mask"):
+            attend("out.h5", {"mask": mask})
