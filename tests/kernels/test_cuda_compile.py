@@ -144,6 +144,8 @@ def scored():
     for number, ((dtype, _, words), dims) in enumerate(product((*TYPES, HOPPER), DIMS)):
         for rows in (None, 16):
             yield variant_for(dtype, *dims, (9, 0), scores[number % 3], aligned=words, rows=rows), "sm_90"
+    for arch in ("sm_80", "sm_90"):  # the kernel with the fewest registers left for a mask
+        yield variant_for("float16", 128, 128, capability(arch), scores[2], aligned=False), arch
     for dtype in ("bfloat16", "float32", "float64"):
         yield variant_for(dtype, *LONG, (9, 0), Attention(Full(), formula), pairs="bfloat16"), "sm_90"
         for dims in ((3, 0), (2, 5), (32, 32), (64, 64)):

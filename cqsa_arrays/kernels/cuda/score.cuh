@@ -168,7 +168,8 @@ __device__ __forceinline__ void score_pairs(
             const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first.row) + column;
             const int end = int(least(call.mask_keys - 1 - column, width));
 #pragma unroll
-            for (int n = 0; n < KEYS; ++n) at_row(n) = shown[min(step(n), end)] ? at_row(n) : negative_infinity(REAL(0));
+            for (int n = 0; n < KEYS; ++n)  // a signed index needs a second register for its sign
+                at_row(n) = shown[uint32(min(step(n), end))] ? at_row(n) : negative_infinity(REAL(0));
 #endif
         }
     }
