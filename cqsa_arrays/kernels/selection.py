@@ -15,8 +15,11 @@ from .base import KeyBlock
 
 # A computed tile has whole spans of keys, and whole panels or thread blocks of rows.
 TILE_KEYS, HOST_TILE_ROWS, DEVICE_TILE_ROWS = 3072, 192, 1536
-# NumPy's temporary arrays for a part of a tile.
-TEMPORARY_BYTES = 1 << 20
+
+
+def temporary_bytes(tile_bytes: int) -> int:
+    """Return the memory for NumPy's temporary arrays, which limits how much of a tile is computed at once."""
+    return min(max(2 * tile_bytes, 1 << 17), 1 << 20)
 
 
 def part_of(array: Any, rows: slice, keys: slice = slice(None)) -> Any:
@@ -36,8 +39,8 @@ def computed_tiles(
     ``arrays`` (rows, all keys) are those of the mask. Tiles begin at fixed keys of a block, so the sums of a row do not
     depend on the rows computed with it.
     """
-    runs, pairs_at_once = mask.runs(rows), TEMPORARY_BYTES // (1 + pair_bytes(mask.node)[1])
     memory = np.empty(len(rows) * min(TILE_KEYS, max(len(block.tokens) for block in blocks)), bool)
+    runs, pairs_at_once = mask.runs(rows), temporary_bytes(len(memory)) // (1 + pair_bytes(mask.node)[1])
     for block in blocks:
         for keys, live in _live_tiles(block.tokens, runs):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, TEMPORARY_BYTES
+from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, temporary_bytes
 from .buffers import (
     HOST,
     MEMORY,
@@ -94,7 +94,7 @@ def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
 def _tile_bytes(problem: Problem, residency: Residency, rows: int, copies: int) -> int:
     """Return the memory of a thread that computes tiles of a mask, and holds so many ``copies`` of tiles of arrays."""
     size = mask_tile_bytes(problem, residency, rows)
-    return size and (1 + copies) * size + TEMPORARY_BYTES
+    return size and (1 + copies) * size + temporary_bytes(size)
 
 
 def _staging_bytes(problem: Problem, readers: int, writers: int) -> int:

@@ -34,17 +34,18 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
         if isinstance(full, Full) and (operation == "and" or rest.sizes == full.sizes):
             return Outline(rest if operation == "and" else full, True)
     if (batch, heads) != (ANY, ANY) and is_listed(one) and is_listed(other):
-        once = cache(lambda a, b: combined(operation, a, b))
+        once = cache(lambda a, b: combined(operation, layered(a.layers), layered(b.layers)))
         return per_head(lambda b, h: once(one.of(b, h), other.of(b, h)), batch.start or 1, heads.start or 1)
     first, second = _layers(one), _layers(other)
     if not (first and second):  # a mask of the user's own class
         return Outline((other if first else one) if operation == "and" else everything(tuple(tokens)), False)
     fewer, more = sorted((first, second), key=len)
     is_cheap = len(fewer) <= _CHEAP_LAYERS or len(fewer) * len(more) <= _MAX_LAYER_PAIRS
+    if not is_cheap:  # a pair lies in at most one piece of each mask
+        outline = _of_pieces(first + second, tuple(tokens), depth=2 if operation == "and" else 1)
+        return outline if outline.is_exact or operation == "or" else Outline(layered(fewer), False)
     if operation == "and":
-        return Outline(layered((_common(a, b) for a, b in product(first, second)) if is_cheap else fewer), is_cheap)
-    if not is_cheap:
-        return _of_pieces(first + second, tuple(tokens), transpose=False)
+        return Outline(layered(_common(a, b) for a, b in product(first, second)), True)
     return Outline(_union(*((first, second) if len(first) <= FEW_LAYERS else (fewer, more)), tuple(tokens)), True)
 
 
@@ -94,8 +95,10 @@ def _union(layers: list[PiecewiseMask], rest: list[PiecewiseMask], tokens: tuple
     return layered([*(piecewise(layer.table, tokens) for layer in layers), *rest])
 
 
-def _of_pieces(layers: list[PiecewiseMask], tokens: tuple[Range, ...], *, transpose: bool) -> Outline:
-    """Return the union of the rectangles around all pieces, which is exact if no bound has a slope."""
+def _of_pieces(
+    layers: list[PiecewiseMask], tokens: tuple[Range, ...], *, depth: int = 1, transpose: bool = False
+) -> Outline:
+    """Return ``of_rectangles`` of the rectangles around all pieces, which is exact if no bound has a slope."""
     rows, keys, slopes = tables.rectangles([layer.table for layer in layers], ANY)
-    intervals, is_exact = of_rectangles(keys, rows, tokens) if transpose else of_rectangles(rows, keys, tokens)
+    intervals, is_exact = of_rectangles(keys if transpose else rows, rows if transpose else keys, tokens, depth)
     return Outline(intervals, is_exact and not slopes.any())

@@ -18,6 +18,7 @@ from .ranges import Range
 
 Interval = tuple[Array, Array]  # the least and the largest value
 VARIABLES = ("batch", "head", "query", "key")
+_BOUNDS_AT_ONCE = 1024
 
 
 def _extremes(*values: Array) -> Interval:
@@ -77,6 +78,12 @@ def fractions_of(node: Node) -> Array:
     return np.hstack([[], *(np.extract((part % 1 != 0) | (abs(part) >= 2**53), part) for part in parts)])
 
 
+def is_of_indices(node: Node) -> bool:
+    """Whether a tree has only the variables and operations of conditions."""
+    operations = {part[0] for part in walk(node) if isinstance(part, tuple)}
+    return operations <= {"table", *OPERATIONS} and variables_of(node) <= {*VARIABLES}
+
+
 def is_of_difference(node: Node) -> bool:
     """Whether a tree depends on the tokens by ``key - query`` alone."""
     if not isinstance(node, tuple):
@@ -108,12 +115,16 @@ def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -
 
 
 def _within(mask: Any, query: Array, key: Array, batch: Array, head: Array) -> Array:
-    shown = np.zeros(np.broadcast_shapes(query.shape, key.shape), bool)
-    for layer in mask.of(int(batch), int(head)).layers:
-        low, high = layer.bounds(Range(int(query.min()), int(query.max()) + 1)).reshape(2, *query.shape)
-        if ((low <= key.max()) & (high > key.min())).any():
-            shown |= (low <= key) & (key < high)
-    return shown
+    """``query`` and ``key`` are consecutive numbers: a column and a row, or the reverse for a transposed mask."""
+    rows, layers = Range(int(query.min()), int(query.max()) + 1), mask.of(int(batch), int(head)).layers
+    shown, starts = np.zeros(query.size * key.size, bool), np.arange(query.size) * key.size
+    for some in Range(0, len(layers)).split(max(1, _BOUNDS_AT_ONCE // query.size)):
+        bounds = (np.stack([layer.bounds(rows) for layer in layers[some.slice]]) - key.min()).clip(0, key.size)
+        # With the rows laid end to end, hidden and visible runs alternate.
+        edges = np.sort(np.maximum.accumulate(bounds, 1) + starts, None)
+        shown |= np.repeat(np.arange(len(edges) + 1) % 2 == 1, np.diff(edges, prepend=0, append=len(shown)))
+    shown = shown.reshape(query.size, key.size)
+    return shown if query.ndim == 2 else shown.T
 
 
 def pair_bytes(node: Node) -> tuple[int, int]:
@@ -121,7 +132,7 @@ def pair_bytes(node: Node) -> tuple[int, int]:
     if not isinstance(node, tuple) or node[0] == "array" or is_of_difference(node):
         return 0, 0
     if node[0] == "within":
-        return 1, 4
+        return 1, 2
     held = peak = 0
     for size, most in map(pair_bytes, node[1:]):
         held, peak = held + size, max(peak, held + most)

@@ -16,8 +16,8 @@ from .tables import END, NOTHING, distinct, table_of
 Integers = NDArray[np.int64]
 # The most intervals of keys that a row may see: each is a pass over the rows.
 MAX_LAYERS = 1024
-# Beyond so many intervals that lie closer than about a kernel's tile, one pass that selects pairs is faster.
-FEW_LAYERS, TILE = 8, 128
+# Beyond so many intervals that lie closer than NEAR_KEYS, one pass that selects pairs is faster.
+FEW_LAYERS, NEAR_KEYS, TILE = 8, 32, 128
 _MAX_RECTANGLES = 1 << 22
 
 
@@ -58,8 +58,8 @@ def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
     return Outline(piecewise(table_of(row_starts[groups], low, high), tokens), False)
 
 
-def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...]) -> Outline:
-    """Return the union of rectangles, whose starts and stops are ``rows`` and ``keys``, (2, rectangles) each."""
+def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], depth: int = 1) -> Outline:
+    """Return the pairs in at least ``depth`` rectangles, whose starts and stops are ``rows`` and ``keys``, (2, n)."""
     rows, keys = rows.clip(0, ANY.stop - 1), keys.clip(0, ANY.stop - 1)
     starts, edges = distinct(np.zeros(1, np.int64), *rows), distinct(np.zeros(1, np.int64), *keys)
     first, last = np.searchsorted(starts, rows)
@@ -67,8 +67,8 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...]) -> 
     if 0 < heights.sum() <= _MAX_RECTANGLES:
         # With the strips of rows laid end to end, this is a union of intervals.
         low, high = np.sort(np.searchsorted(edges, keys).repeat(heights, 1) + _ranges(first, heights) * len(edges))
-        apart = low[1:] > high[:-1]
-        low, high = low[np.append(True, apart)], high[np.append(apart, True)]
+        low, high = low[depth - 1 :], high[: len(high) - depth + 1]
+        low, high = bridged(np.stack([low, high], 1)[low < high], 0).T
         counts = np.bincount(low // len(edges), minlength=len(starts))
         if counts.max() <= MAX_LAYERS:
             return Outline(_layers(starts, counts, edges[low % len(edges)], edges[high % len(edges)], tokens), True)
@@ -80,8 +80,7 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     rows, columns = where
     width = blocks[1] + 1  # so that the last block of a row and the first of the next are not neighbours
     visible = distinct(rows * width + columns)
-    ends = np.flatnonzero(np.append(np.diff(visible) != 1, True))[: len(visible)]
-    first, last = visible[np.append(0, ends[:-1] + 1)[: len(ends)]], visible[ends]
+    first, end = bridged(np.stack([visible, visible + 1], 1), 0).T
     counts = np.bincount(first // width, minlength=blocks[0])
     if (most := counts.max(initial=0)) > MAX_LAYERS:
         found = f"a row that sees {most} separate ranges of keys"
@@ -89,8 +88,14 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     tokens = [
         Range((number - 1) * length + 1, number * length + 1) for number, length in zip(blocks, size, strict=True)
     ]
-    bounds = (first % width * size[1], (last % width + 1) * size[1])
+    bounds = (first % width * size[1], end % width * size[1])
     return _layers(np.arange(blocks[0]) * size[0], counts, *bounds, tuple(tokens))
+
+
+def bridged(runs: Integers, gap: int) -> Integers:
+    """Return sorted ``runs``, of which those at most ``gap`` apart are merged."""
+    near = 2 * np.flatnonzero(runs[1:, 0] - runs[:-1, 1] <= gap)
+    return np.delete(runs.ravel(), np.append(near + 1, near + 2)).reshape(-1, 2)
 
 
 def runs_of(ids: Integers) -> tuple[Integers, Integers]:

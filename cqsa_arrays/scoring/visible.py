@@ -14,7 +14,7 @@ from .expression import Node, nodes_of, substituted, variables_of
 from .integers import is_of_difference, magnitude, possible, values
 from .mask import Mask
 from .masks import Full, layered, piecewise
-from .patterns import FEW_LAYERS, MAX_LAYERS, TILE, Integers, Outline, common_segments, runs_of
+from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, bridged, common_segments, runs_of
 from .ranges import Range
 from .tables import END, NOTHING, table_of
 from .tracing import check_tables
@@ -102,7 +102,7 @@ def _of_one_variable(variable: str, node: Node, queries: int, keys: int) -> Outl
         starts = np.append(-1, runs)
         high = np.resize([-END, END], len(starts))
         return Outline(piecewise(table_of(starts, -high, high)), True)
-    kept = runs if len(runs) <= FEW_LAYERS else _bridged(runs, TILE)  # a kernel would compute a tile once for each run
+    kept = runs if len(runs) <= FEW_LAYERS else bridged(runs, NEAR_KEYS)
     if len(kept) > MAX_LAYERS:
         return None
     slope = int(variable == "difference")
@@ -129,13 +129,7 @@ def _true_runs(node: Node, domain: Range) -> Integers | None:
             tokens, count = tokens + len(keys), count + len(runs[-1])
         if tokens > _MAX_TOKENS or count > _MAX_RUNS:
             return None
-    return _bridged(np.concatenate(runs), 0)
-
-
-def _bridged(runs: Integers, gap: int) -> Integers:
-    """Return sorted ``runs``, of which those at most ``gap`` apart are merged."""
-    near = 2 * np.flatnonzero(runs[1:, 0] - runs[:-1, 1] <= gap)
-    return np.delete(runs.ravel(), np.append(near + 1, near + 2)).reshape(-1, 2)
+    return bridged(np.concatenate(runs), 0)
 
 
 def _of_comparison(name: str, a: Node, b: Node, queries: int, keys: int) -> Outline | None:

@@ -248,3 +248,10 @@ def test_they_combine_and_transpose() -> None:
         (stairs.transposed() & (j % 50 > 0), shown.T & (j % 50 > 0)),
     ):
         assert_close(cqsa.attention(x, x, x, mask=mask), dense(x, x, x, expected))
+
+
+def test_a_combination_with_masks_of_each_head_is_stored():
+    x = np.ones((2, 40, 2), "f4")
+    mask = WindowAndGlobal(5, 2) & (lambda head, key: key >= head)
+    resolved = cqsa.plan(x, x, x, mask=mask).problem.attention.mask
+    assert Mask.from_dict(resolved.to_dict()) == resolved
