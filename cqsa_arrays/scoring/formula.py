@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import numpy as np
 
 from . import integers
-from .expression import FUNCTIONS, Array, Node, Table, of_tokens, variables_of, walk
+from .expression import FUNCTIONS, Array, Node, Table, of_tokens, walk
 
 PRODUCT, SQUARE = "product", "squared_distance"
 VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
@@ -26,6 +26,8 @@ _SLOPES: Mapping[str, Callable[..., tuple[Array, ...]]] = {
 }
 # Errors count as four standard deviations of random roundings, but a step is taken whole.
 _STEP = 4
+# From here on, float32 has fewer than three decimals.
+_LARGE = 2.0**14
 _TINY, _HUGE = float(np.finfo("f4").tiny), float(np.finfo("f4").max)
 
 
@@ -57,6 +59,9 @@ def evaluate(
             value = table.at(evaluate(index, variables, sizes)[0])
         case (name, *arguments):
             parts, errors = zip(*[evaluate(argument, variables, sizes, unit) for argument in arguments], strict=True)
+            if name == "where" and unit:  # -inf has no error, but a key that rounding may show must count
+                lowest = np.where(np.abs(parts[0]) < unit * errors[0], -_HUGE, -np.inf)
+                parts = parts[0], *(np.where(branch == -np.inf, lowest, branch) for branch in parts[1:])
             value = np.asarray(FUNCTIONS[name](*parts), float)
             size = _inherited(name, value, parts, errors, unit) if unit else 0.0
             if name == "negative":
@@ -88,27 +93,30 @@ def _inherited(name: str, value: Array, parts: tuple[Array, ...], sizes: tuple[A
     return sum(np.where(size == 0, 0, np.abs(slope) * size) for slope, size in zip(slopes, sizes, strict=True))
 
 
-def needs_float64(node: Node | Table, lengths: Mapping[str, int], is_score: bool = True) -> bool:
-    """Whether float32 would make a constant infinite or 0, or round integers that are divided or compared.
-
-    A constant that ``np.where`` makes the whole score may become -inf: it is there to hide keys.
-    """
+def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
+    """Whether float32 would make a constant infinite or 0, or round large numbers whose last digits count."""
     match node:
         case float() | Table():
             sizes = np.abs(node.numbers if isinstance(node, Table) else node)
             return bool(((sizes > _HUGE) | ((sizes > 0) & (sizes < _TINY))).any())
-        case ("where", _, *_) if any(isinstance(part, float) and part < -_HUGE for part in node[2:]) and is_score:
-            return any(needs_float64(part, lengths, False) for part in node[1:] if not isinstance(part, float))
+        case ("subtract" | "less" | "less_equal" | "equal", a, b) if _cancels(a, b) or _cancels(b, a):
+            return True
         case ("floor", ("divide", dividend, _)) if _is_long_integer(dividend, lengths):
             return True
         case ("equal", a, b) if not (b == 0 and of_tokens(a)) and _is_long_integer(("maximum", a, b), lengths):
             return True
         case (_, *arguments):
-            return any(needs_float64(argument, lengths, False) for argument in arguments)
+            return any(needs_float64(argument, lengths) for argument in arguments)
     return False
 
 
 def _is_long_integer(node: Node, lengths: Mapping[str, int]) -> bool:
-    operations = {part[0] for part in walk(node) if isinstance(part, tuple)}
-    is_of_indices = operations <= {"table", *integers.OPERATIONS} and variables_of(node) <= lengths.keys()
-    return is_of_indices and integers.magnitude(node, lengths) > 2**24
+    return integers.is_of_indices(node) and integers.magnitude(node, lengths) > 2**24
+
+
+def _cancels(one: Node, other: Node) -> bool:
+    """Whether ``one`` has a table of large numbers that float32 rounds, such as times, and ``other`` is as large."""
+    tables = (part.numbers.clip(-_HUGE, _HUGE) for part in walk(one) if isinstance(part, Table))
+    others: Array = (getattr(part, "extremes", part) for part in walk(other) if isinstance(part, (float, Table)))
+    is_rounded = any(((abs(numbers) > _LARGE) & (numbers != numbers.astype("f4"))).any() for numbers in tables)
+    return is_rounded and any(np.abs(numbers).max() > _LARGE for numbers in others)

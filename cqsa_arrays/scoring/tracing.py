@@ -60,17 +60,30 @@ def _by_constant(name: str, a: Node, b: Node) -> Node:
 
 
 def _power(base: Node, exponent: Node) -> Node:
-    general = ("exp", ("multiply", exponent, ("log", base)))
     if not isinstance(exponent, float):
-        if isinstance(base, float) and base < 0:
-            raise Refused("a negative number to a variable power")
-        return "where", exponent, general, 1.0
+        return "where", exponent, _variable_power(base, exponent), 1.0
     if exponent <= 0:
         return ("divide", 1.0, _power(base, -exponent)) if exponent else 1.0
     if exponent.is_integer():
         factors = [base] * min(int(exponent), MAX_OPERATIONS + 2)  # enough to be refused
         return reduce(lambda a, b: ("multiply", a, b), factors)
-    return ("sqrt", base) if exponent == 0.5 else general
+    return ("sqrt", base) if exponent == 0.5 else _by_logarithm(base, exponent)
+
+
+def _by_logarithm(base: Node, exponent: Node) -> Node:
+    return "exp", ("multiply", exponent, ("log", base))
+
+
+def _variable_power(base: Node, exponent: Node) -> Node:
+    """Return the power for exponents other than 0. As in NumPy, whole exponents allow a negative base."""
+    is_signed = base < 0 if isinstance(base, float) else base not in (formula.SQUARE, *integers.VARIABLES)
+    size = ("where", ("equal", ("floor", exponent), exponent), ("absolute", base), base) if is_signed else base
+    power = _by_logarithm(size, exponent)
+    if all(integers.is_of_indices(part) and not integers.fractions_of(part).size for part in (base, exponent)):
+        whole = "floor", ("add", _by_logarithm(("absolute", base), ("absolute", exponent)), 0.5)  # 8, not 7.9999995
+        power = "where", ("less", exponent, 0.0), ("divide", 1.0, whole), whole
+    is_negative = "and", ("less", base, 0.0), ("equal", _FORMULA_RULES["remainder"](exponent, 2.0), 1.0)
+    return ("multiply", ("where", is_negative, -1.0, 1.0), power) if is_signed else power
 
 
 _RULES: dict[str, Callable[..., Node]] = {

@@ -190,7 +190,6 @@ def _branches(product, key, query):
         (lambda product: np.sin(product), r"found np\.sin in line \d+, .*expected a formula. Formulas have \+ - \* /"),
         (lambda product: product.round(), r"found the attribute \.round in line"),
         (lambda product: product & 2, r"found & \| ~ of numbers"),
-        (lambda product: (-1) ** product, "found a negative number to a variable power"),
         (lambda product: np.exp(product, out=product), "found np.exp"),
         (lambda product: min(product, 1), r"found a condition of Python, such as if, and, min\(\.\.\.\) in line"),
         (_branches, r"found a condition of Python.* in line \d+, 'if key > query:'"),
