@@ -71,6 +71,7 @@ def attention(
     bias : DistanceBias or array_like, optional
         What is added to the scores after scaling: `alibi`, `relative_bias`, or an array that broadcasts to (batch,
         heads, Nq, Nk), which is rounded to the precision of the scores. It may be in a file, like ``q``.
+        ``+`` adds biases by distance to each other and to one array.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
         Order of the axes of ``q``, ``k`` and ``v``: b = batch, h = heads, n = tokens, d = head dimension. By default it
         is the attribute ``layout`` of a data set, or else "bhnd", "hnd" or "nd" by the number of dimensions.

@@ -35,7 +35,7 @@ from ..planner import (
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.condition import GivenArray
-from ..scoring.distance import DistanceBias
+from ..scoring.distance import BiasSum, DistanceBias
 from ..scoring.formula import needs_float64
 from ..scoring.recipes import recipe_of
 from ..storage import (
@@ -89,7 +89,8 @@ class Request:
     scale: ArrayLike | None = None
     softcap: float | None = None
     score: Any = None
-    bias: Any = None
+    bias: Any = None  # only the array: a bias by distance moves to the next field
+    distance_bias: DistanceBias | None = None
     # A stored attention replaces the arguments above, but for a bias array. ``mask_arrays`` are those of its mask.
     attention: Attention | None = None
     mask_arrays: tuple[Any, ...] = ()
@@ -103,6 +104,11 @@ class Request:
     resumes: bool = False  # continue an existing job; never start a new one
     dry_run: bool = False  # only the plan is wanted
     has_values: bool = True  # otherwise only the log-sum-exp is wanted, and v is None
+
+    def __post_init__(self) -> None:
+        if isinstance(bias := BiasSum(self.bias, None) if isinstance(self.bias, DistanceBias) else self.bias, BiasSum):
+            object.__setattr__(self, "distance_bias", bias.by_distance)
+            object.__setattr__(self, "bias", bias.array)
 
     @property
     def locking(self) -> Locking:
@@ -212,14 +218,7 @@ def _opened(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attent
         q, k = (arguments.named_array(getattr(request, name), name, request.layout, options) for name in "qk")
         remade = {name: match_parameters(getattr(request, name), q, k, request.layout) for name in ("mask", "score")}
         request = replace(request, **remade)
-    by_distance = request.bias if isinstance(request.bias, DistanceBias) else None
-    given = {
-        "q": request.q,
-        "k": request.k,
-        "v": request.v,
-        "mask": None,
-        "bias": None if by_distance else request.bias,
-    }
+    given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
     sources = []
     for name in "qkv" if request.has_values else "qk":
@@ -245,11 +244,8 @@ def _opened(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attent
     mask, bias = masks.checked_mask(request.mask), None if given["bias"] is None else opened(arrays["bias"], "bias")
     if stored is not None:
         masks.check_sizes(stored.mask, inputs)
-        return (
-            request,
-            replace(inputs, bias=bias, masks=tuple(opened(one, "mask") for one in request.mask_arrays)),
-            stored,
-        )
+        arrays_of_mask = tuple(opened(one, "mask") for one in request.mask_arrays)
+        return request, replace(inputs, bias=bias, masks=arrays_of_mask), stored
     if bias is not None and bias.dtype == np.bool_:  # releases took it for a mask
         mask, bias = mask & request.bias, None
     mask_arrays = masks.given_arrays(mask)
@@ -257,7 +253,7 @@ def _opened(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attent
     resolved = masks.resolve_mask(request.causal, mask, inputs)
     if request.mask is not None and (record := _earlier_job(request)) is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
-    attention = Attention(resolved, score, scores.checked_bias(by_distance, inputs.q.shape[1]))
+    attention = Attention(resolved, score, scores.checked_bias(request.distance_bias, inputs.q.shape[1]))
     return replace(request, mask_arrays=tuple(one.array for one in mask_arrays)), inputs, attention
 
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..engine import Inputs
 from ..scoring.condition import MAX_ARRAYS, Condition, GivenArray, as_mask
-from ..scoring.distance import DistanceBias
+from ..scoring.distance import BiasSum, DistanceBias
 from ..scoring.expression import nodes_of
 from ..scoring.mask import AXES, Mask, numbers
 from ..scoring.masks import Causal, Full
@@ -26,8 +26,10 @@ _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, an
 
 def checked_mask(mask: Any) -> Mask:
     """Return the argument ``mask`` as a Mask. Raises ArgumentError."""
-    if isinstance(mask, DistanceBias):
+    if isinstance(mask, (DistanceBias, BiasSum)):
         raise ArgumentError("mask", "a bias", "a mask, such as causal(), or a boolean array", "Pass it as the bias.")
+    if isinstance(mask, (list, tuple)) and mask and isinstance(mask[0], Mask):
+        raise ArgumentError("mask", "several masks", "one", "Combine them with & or |.")
     return Full() if mask is None else as_mask(mask)
 
 
@@ -74,6 +76,8 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
 
 def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = False) -> TokenSource:
     """Open an array of the "mask", or the "bias". Raises ArgumentError or StorageError."""
+    if isinstance(array, Mask):
+        raise ArgumentError(argument, "a mask", "numbers to add to the scores", "Pass it as the mask.")
     if transposed and is_on_gpu(array):  # kernels cannot read it in place
         device = as_array(array, argument)
         array = LazyArray(device.shape, device.dtype, lambda key: to_host(device[key]))

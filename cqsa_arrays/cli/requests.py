@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from functools import reduce
-from operator import and_
+from operator import add, and_
 
 from .. import biases, distances, masks
 from ..calls.arguments import whole_number
@@ -12,7 +12,6 @@ from ..calls.job import Request
 from ..calls.options import Options
 from ..planner import LANES_OF_WORKER, MAX_LANES
 from ..scoring.condition import as_mask
-from ..scoring.distance import DistanceBias
 from ..scoring.mask import Mask
 from ..scoring.score import Distance
 from ..system.errors import ArgumentError
@@ -74,15 +73,9 @@ def _score(arguments: Namespace) -> Distance | None:
     return None if arguments.laplacian is None else distances.laplacian(arguments.laplacian)
 
 
-def _bias(arguments: Namespace) -> DistanceBias | str | None:
-    """Return the bias of the scores; None without any."""
-    options = {"slopes": "--alibi", "table": "--relative-bias", "bias": "--bias"}
-    given = [name for name in options if getattr(arguments, name) is not None]
-    if len(given) > 1:
-        found = " and ".join(options[name] for name in given)
-        raise ArgumentError(given[0], found, "one of them", "An array for --bias can hold their sum.")
-    if arguments.slopes is not None:
-        return biases.alibi(arguments.slopes, arguments.offset or 0)
-    if arguments.table is not None:
-        return biases.relative_bias(arguments.table, arguments.offset or 0)
-    return arguments.bias
+def _bias(arguments: Namespace) -> object:
+    """Return the sum of all biases; None without any."""
+    makers = (biases.alibi, arguments.slopes), (biases.relative_bias, arguments.table)
+    terms = [make(numbers, arguments.offset or 0) for make, numbers in makers if numbers is not None]
+    terms += [] if arguments.bias is None else [arguments.bias]
+    return reduce(add, terms) if terms else None

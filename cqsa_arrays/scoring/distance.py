@@ -10,9 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..system.errors import ArgumentError
 from .ranges import Range
 
 Floats = NDArray[np.float64]
+# The table of a sum has an entry for each distance between the tables of its terms.
+_MAX_GAP = 1 << 16
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -26,6 +29,9 @@ class DistanceBias:
 
     numbers: Floats
     first: int = 0
+    # Array libraries then leave ``array + bias`` to the bias.
+    __array_ufunc__ = None
+    __array_priority__ = __pandas_priority__ = 10_000
 
     def __post_init__(self) -> None:
         self.numbers.setflags(write=False)
@@ -71,6 +77,20 @@ class DistanceBias:
         """Return the bias with queries and keys exchanged."""
         return DistanceBias(np.hstack([self.slopes[:, ::-1], self.table[:, ::-1]]), -self.last)
 
+    def __add__(self, other: Any) -> Any:
+        """Return the sum with another bias by distance, or with an array. Raises ArgumentError if they do not fit."""
+        if not isinstance(other, DistanceBias):
+            return other + self if isinstance(other, BiasSum) else BiasSum(self, other)
+        if len({self.heads, other.heads} - {1}) > 1:
+            found = f"biases for {self.heads} and {other.heads} heads"
+            raise ArgumentError("bias", found, "biases for the same heads", "Make both for the heads of q.")
+        if (gap := max(self.first - other.last, other.first - self.last)) > _MAX_GAP:
+            raise ArgumentError("bias", f"offsets {gap} apart", f"at most {_MAX_GAP}", "Write one into the score.")
+        distances = np.arange(first := min(self.first, other.first), max(self.last, other.last) + 1)
+        return DistanceBias(np.hstack([self.slopes + other.slopes, self.at(distances) + other.at(distances)]), first)
+
+    __radd__ = __add__
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, DistanceBias) and self.to_dict() == other.to_dict()
 
@@ -95,6 +115,19 @@ class DistanceBias:
                 if table is not None and slopes is not None and slopes.shape == (len(table), 2):
                     return cls(np.hstack([slopes, table]), first)
         raise ValueError(f"not a bias: {str(stored)[:200]}")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class BiasSum:
+    """A bias by distance plus a user's array, which a call opens as an input."""
+
+    by_distance: DistanceBias
+    array: Any
+
+    def __add__(self, other: Any) -> BiasSum:
+        if not isinstance(other, DistanceBias):
+            raise ArgumentError("bias", "two arrays", "at most one", "Add them first: bias + (one + other).")
+        return BiasSum(self.by_distance + other, self.array)
 
 
 def _numbers(rows: list[Any]) -> Floats | None:

@@ -137,6 +137,9 @@ def test_biases(command):
         "--alibi 0.25 --offset -7 --causal": {"bias": alibi(0.25, -7), "mask": causal(-7)},
         "--relative-bias table.h5:/table --causal": {"bias": relative_bias(table), "causal": True},
         "--bias table.h5:/bias --window 99,0": {"bias": bias, "mask": window(99, 0)},
+        "--alibi 1 --relative-bias table.h5:/table --bias table.h5:/bias": {
+            "bias": alibi(1) + relative_bias(table) + bias
+        },
         "--mask table.h5:/seen": {"mask": bias > 0},
         "--mask table.h5:/seen --causal": {"mask": bias > 0, "causal": True},
         "--mask table.h5:/seen --causal --window 9,9 --offset 3": {"mask": (bias > 0) & window(9, 0, offset=3)},
@@ -150,7 +153,6 @@ def test_biases(command):
         "--alibi 1,2,3": "bias: found a bias for 3 heads; expected one for 2 heads",
         "--alibi x": "expected numbers, such as 0.5,0.25",
         "--alibi nan": "--alibi: found nan",
-        "--alibi 1 --relative-bias table.h5:/table": "--alibi: found --alibi and --relative-bias; expected one",
         "--bias table.h5:/table": "--bias: found",
         "--mask table.h5:/bias": "--mask: found float32 elements; expected booleans",
         "--relative-bias in.h5:/q": "--relative-bias: found an array of shape (2, 500, 16)",

@@ -5,6 +5,7 @@ import os
 import tracemalloc
 from contextlib import nullcontext
 from itertools import count
+from operator import and_, or_
 
 import h5py
 import numpy as np
@@ -120,7 +121,26 @@ def test_what_numpy_broadcasts():
         assert_close(out, dense(q, k, v, shown | np.eye(9, dtype=bool), bias))
 
 
+def test_biases_add_up(save):
+    table, array = np.random.default_rng(0).standard_normal((2, 300))
+    alibi, relative = cqsa.alibi(0.02, 30), cqsa.relative_bias(table[:9])
+    added = array + table[np.clip(KEY - ROW + 4, 0, 8)] - 0.02 * abs(ROW + 30 - KEY)
+    assert_close(cqsa.attention(Q, K, V, bias=array + alibi + relative), dense(Q, K, V, bias=added))
+    shown, bias = ROW * KEY % 3 == 0, alibi + (relative + save(array))
+    assert_job(dense(Q, K, V, shown, added), *map(save, (Q, K, V)), mask=save(shown), bias=bias)
+    with pytest.raises(cqsa.ArgumentError, match="two arrays"):
+        bias + array
+    with pytest.raises(cqsa.ArgumentError, match="2 and 3 heads"):
+        cqsa.alibi([1, 2]) + cqsa.alibi([1, 2, 3])
+    with pytest.raises(cqsa.ArgumentError, match="apart"):
+        alibi + cqsa.alibi(1, 10**12)
+
+
 def test_what_is_no_mask():
+    with pytest.raises(cqsa.ArgumentError, match="Combine them with &"):
+        cqsa.attention(Q, K, V, mask=[cqsa.causal(), cqsa.window(1, 1)])
+    with pytest.raises(cqsa.ArgumentError, match="Pass it as the mask"):
+        cqsa.attention(Q, K, V, bias=cqsa.causal())
     with pytest.raises(cqsa.ArgumentError, match=r"the integer 299; expected only 0 and 1.*mask != 0"):
         cqsa.attention(Q, K, V, mask=KEY)
     with pytest.raises(cqsa.ArgumentError, match="mask: found 3; expected a mask"):
@@ -129,11 +149,21 @@ def test_what_is_no_mask():
         assert (cqsa.causal() and cqsa.window(1, 1)) == cqsa.window(1, 1)
 
 
-def test_blocks_stay_intervals_in_unions_and_transposes():
+@pytest.mark.parametrize("join", [and_, or_])
+def test_blocks_stay_intervals_when_combined_and_transposed(join):
     first, second = np.random.default_rng(0).random((2, 100, 75)) < 0.3
-    mask = (cqsa.block_sparse(first, (3, 4)) | cqsa.block_sparse(second, (3, 4))).transposed()
+    mask = join(cqsa.block_sparse(first, (3, 4)), cqsa.block_sparse(second, (3, 4))).transposed()
     assert not isinstance(mask, Condition)
-    assert np.array_equal(pairs_of(mask, 300, 300).T, (first | second)[ROW // 3, KEY // 4])
+    assert np.array_equal(pairs_of(mask, 300, 300).T, join(first, second)[ROW // 3, KEY // 4])
+
+
+def test_wide_strides_stay_intervals_and_fine_ones_fit_a_small_budget():
+    x, options = np.ones((2000, 2), "f4"), cqsa.Options(threads=1)
+    assert cqsa.plan(x, x, x, mask=lambda key: key % 100 == 0).problem.pairs == 2000 * 20
+    assert_close(
+        cqsa.attention(x, x, x, mask=lambda key: key % 3 == 0, memory="1.25MiB", options=options),
+        dense(x, x[:1], x[:1]),
+    )
 
 
 def test_scattered_labels_stay_within_the_budget():
@@ -173,6 +203,7 @@ def test_a_plan_does_not_merge_the_masks_of_all_entries(monkeypatch):
     assert next(calls) < 30
 
 
+TIMES, DEGREES = cqsa.table(1.7e9 + 7 * np.arange(300)), cqsa.table(np.arange(300) % 4)
 SCORES = [
     *formulas((1, 1, 300, 300)),
     lambda squared_distance: -np.sqrt(squared_distance) / 3,
@@ -181,6 +212,9 @@ SCORES = [
     lambda squared_distance: np.log(np.maximum(-squared_distance, 1e-300)),
     lambda product: np.where(product > 0, np.sqrt(product), -1) + np.maximum(np.log(np.maximum(product, 0)), -1),
     lambda product, query, key: product + (query * 2**20 + key) % 3,
+    lambda product, query, key: product + (key % 3 ** DEGREES[query] == 0) + (key * 2 ** -DEGREES[query] < 5),
+    lambda product, key: (product / 4) ** DEGREES[key] + (-1) ** key,
+    lambda product, query, key: product - abs(TIMES[query] - TIMES[key]) / 60,
 ]
 
 
@@ -205,6 +239,23 @@ def test_kernels_and_verify_agree(score, save):
 def test_verify_does_not_fail_a_step_that_rounding_decides(save):
     cqsa.attention(*map(save, (Q, K, V)), score=lambda product, key: product + (key * 0.1 <= 0.3), out="out.h5")
     assert cqsa.verify("out.h5").verdict == "undetermined"
+
+
+@pytest.mark.parametrize("hidden", [-np.inf, -1e9])
+def test_verify_does_not_fail_a_cutoff_that_rounding_decides(save, hidden):
+    def score(product, key):  # float32 shows key 3, float64 hides it
+        return np.where(key * 0.1 <= 0.3, product, hidden)
+
+    cqsa.attention(*map(save, (Q, K, V)), score=score, out="out.h5")
+    assert cqsa.verify("out.h5").verdict != "failed"
+
+
+def test_a_row_of_constants_beyond_float32_has_equal_weights(save):
+    out = cqsa.attention(
+        *map(save, (Q, K, V)), score=lambda product, query, key: np.where(key < query, product, -1e300), out="out.h5"
+    )
+    assert_close(out, dense(Q, K, V, bias=-1e300 * (KEY >= ROW)))
+    assert cqsa.verify("out.h5").verdict != "failed"
 
 
 def test_a_table_by_difference_is_transposed():
