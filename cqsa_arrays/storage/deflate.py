@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import sys
-import zlib
 
+import deflate
 import h5py
 import numpy as np
 from h5py._objects import phil as h5py_lock
@@ -16,7 +16,7 @@ from .strides import compact_slices
 _DEFLATE, _SHUFFLE = 1, 2
 # For smaller chunks, Python's work per chunk outweighs what threads gain.
 MIN_CHUNK_BYTES = 16 << 10
-# The stack and heap of a thread, with zlib's window.
+# The stack and heap of a thread, with libdeflate's tables.
 _THREAD_BYTES = 256 << 10
 # Bytes that are unshuffled at a time, so that no third copy of a chunk is needed.
 _UNSHUFFLE_BYTES = 256 << 10
@@ -39,8 +39,8 @@ class ChunkInflater:
         try:
             with h5py_lock:  # older releases of h5py do not take it here, and HDF5 is not thread-safe
                 skipped_filters, data = self._id.read_direct_chunk(start)
-            data = b"" if skipped_filters else zlib.decompress(data, bufsize=self._chunk_bytes)
-        except (OSError, RuntimeError, ValueError, MemoryError, zlib.error):
+            data = b"" if skipped_filters else deflate.zlib_decompress(data, self._chunk_bytes)
+        except (OSError, RuntimeError, ValueError, MemoryError, deflate.DeflateError):
             return False
         if len(data) != self._chunk_bytes:
             return False

@@ -8,6 +8,7 @@ from unittest import mock
 import h5py
 import numpy as np
 import pytest
+from deflate import zlib_decompress
 from support.cases.dense import assert_close, dense
 from support.cases.storage_files import BFLOAT16, normal, peak_bytes, qkv, read, reset_peak, resident_bytes, whole
 from support.fresh_process import in_fresh_process
@@ -40,14 +41,14 @@ def test_blocks_that_cut_chunks_on_every_axis(dtype, shuffle, threads, tmp_path)
 
 
 def test_a_job_decodes_two_chunks_at_the_same_time(tmp_path):
-    k, meeting, decompress = cqsa.open(qkv(tmp_path / "x.h5", X, **GZIP)).k, threading.Barrier(2), zlib.decompress
+    k, meeting, decompress = cqsa.open(qkv(tmp_path / "x.h5", X, **GZIP)).k, threading.Barrier(2), zlib_decompress
 
     def together(data, bufsize):
         meeting.wait(60)
         return decompress(data, bufsize=bufsize)
 
     calls = mock.Mock(side_effect=together)
-    with mock.patch("cqsa_arrays.storage.deflate.zlib", error=zlib.error, decompress=calls):
+    with mock.patch("deflate.zlib_decompress", calls):
         out = cqsa.attention(X[:4], k, X, memory="1GiB", options=cqsa.Options(threads=2, chunks=1))
     assert (calls.call_count, meeting.broken) == (2, False)
     assert_close(out, dense(X[:4], X, X))
