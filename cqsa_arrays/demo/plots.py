@@ -146,7 +146,7 @@ def draw_cover(path: str | os.PathLike[str], *, chunks: int = 13, mask: Mask | N
     if Matplotlib is missing.
     """
     figure = new_figure(10, 5.4)
-    cut, mask = Cut(chunks, chunks, 1), mask or Full()
+    cut, mask = Cut(chunks, chunks, 1), Full() if mask is None else mask
     covers: tuple[Cover, ...] = (CqsCover(cut, cut, mask), RectangularCover(cut, cut, mask))
     for axes, cover in zip(figure.subplots(1, 2), covers, strict=True):
         _draw_grid(axes, cover, task)

@@ -84,7 +84,7 @@ def test_biases_of_pairs(gpu, dtype, kind) -> None:
         inputs = arrays(dtype, *dims)
         if kind == "bool":
             check(inputs, mask=~hidden)
-        elif np.can_cast(np.dtype(kind), "f8" if dtype == np.float64 else "f4", "safe"):
+        else:
             bias = np.where(hidden, -np.inf, numbers).astype(kind)
             check(inputs, bias=bias, causal=dims[0] == 128)
 

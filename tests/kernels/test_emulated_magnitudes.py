@@ -77,7 +77,7 @@ def emulate(variant, q, k, v, score, bias):
     factors = numbers_of(attention, layout_of(attention, 1, DIM), DIM).astype(real)
     arrays = [q, k, v, *state, out, lse, room, factors, *([] if bias is None else [bias])]
     unused, constants = device_array(np.empty((1, 1, 1, 0))), np.array(code_of(score).constants, real)
-    numbers = ScoreNumbers(unused, device_array(factors), unused, constants, 0, 0, 0) if variant.hook else None
+    numbers = ScoreNumbers(unused, device_array(factors), unused, constants, 0, 0) if variant.hook else None
     on_device = SimpleNamespace(**dict(zip(("acc", "m", "l"), map(device_array, state), strict=True)))
 
     def call(start, stop, finish):
