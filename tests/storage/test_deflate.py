@@ -43,9 +43,9 @@ def test_blocks_that_cut_chunks_on_every_axis(dtype, shuffle, threads, tmp_path)
 def test_a_job_decodes_two_chunks_at_the_same_time(tmp_path):
     k, meeting, decompress = cqsa.open(qkv(tmp_path / "x.h5", X, **GZIP)).k, threading.Barrier(2), zlib_decompress
 
-    def together(data, bufsize):
+    def together(data, size):
         meeting.wait(60)
-        return decompress(data, bufsize=bufsize)
+        return decompress(data, size)
 
     calls = mock.Mock(side_effect=together)
     with mock.patch("deflate.zlib_decompress", calls):
