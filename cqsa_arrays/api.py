@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .calls.batches import merged_batches
-from .calls.job import Request, collect_statistics, prepared
+from .calls.job import collect_statistics, prepared
 from .calls.options import Options
 from .calls.repeated import kind_of, known, remember
+from .calls.request import Request
 from .calls.resumable import run_job
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics

@@ -13,8 +13,8 @@ from ..scoring.block_statistics import BlockStatistics
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
-from .job import Request
 from .masks import with_arrays
+from .request import Request
 
 
 def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:

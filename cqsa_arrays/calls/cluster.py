@@ -15,11 +15,12 @@ from ..engine import ProgressBar
 from ..storage import DiskArray, check_target, dataset_in
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 from .arguments import named_array
-from .job import Job, Request, prepared
+from .job import Job, prepared
 from .jobs import finished, output_path, status
 from .lanes import take_lane
 from .masks import with_arrays
 from .options import Options
+from .request import Request
 from .resumable import plan_of, run_share
 
 # Runs a function with these arguments so many times at once, on other machines, and returns the results. Calls the last

@@ -22,7 +22,8 @@ from ..system.units import format_bytes
 from ..version import __version__
 from . import arguments
 from .calibration import FOLDER, remember, speed_key, speed_of
-from .job import Request, compute, prepared
+from .job import compute, prepared
+from .request import Request
 
 # Extras for users; the others are for work on the package itself.
 EXTRAS = {"plot": "pictures", "zarr": "Zarr stores", "dask": "Dask clusters", "ray": "Ray clusters"}

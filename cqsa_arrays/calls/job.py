@@ -5,16 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-from numpy.typing import ArrayLike
 
 from ..durable import JobFolder, require_hdf5_name, require_job
-from ..durable.job_record import JobRecord, read_job_record
 from ..engine import (
     Inputs,
     OutputResults,
@@ -32,27 +30,18 @@ from ..planner import (
     Result,
     output_block_rows,
 )
-from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
-from ..scoring.condition import GivenArray
-from ..scoring.distance import BiasSum, DistanceBias
-from ..scoring.formula import needs_float64
-from ..scoring.recipes import recipe_of
 from ..storage import (
     ArraySink,
     DeviceSource,
-    DiskArray,
-    Locking,
     OutputFile,
     Sink,
-    TokenSource,
     check_like,
     check_name,
     dataset_in,
     dlpack_importer,
     is_on_gpu,
     like,
-    match_parameters,
     output_staging_bytes,
     target_of,
     with_dimensions,
@@ -63,58 +52,17 @@ from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import gpu_scope, is_cupy
 from ..system.maps import allocate
 from ..system.trace import recorded
-from . import arguments, masks, scores
+from . import arguments
 from .calibration import learn
-from .earlier_masks import adopt_mask
-from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
 from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
+from .request import Request, is_begun, open_inputs
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has as many heads.
 MANY_HEADS = 1024
 # Whoever asks for "cuda" gets all equal GPUs if one would need longer than this.
 WORTH_SHARING_S = 1.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
-    """The arguments of a call, unchecked."""
-
-    q: Any
-    k: Any
-    v: Any
-    causal: bool = False
-    mask: Any = None
-    scale: ArrayLike | None = None
-    softcap: float | None = None
-    score: Any = None
-    bias: Any = None  # only the array: a bias by distance moves to the next field
-    distance_bias: DistanceBias | None = None
-    # A stored attention replaces the arguments above, but for a bias array. ``mask_arrays`` are those of its mask.
-    attention: Attention | None = None
-    mask_arrays: tuple[Any, ...] = ()
-    layout: str | None = None
-    memory: int | str | None = None
-    device: str | Sequence[str] = "auto"
-    dtype: Any = None
-    out: Any = None
-    options: Options = field(default_factory=Options)
-    moves: bool = False  # an unfinished job may continue on another device
-    resumes: bool = False  # continue an existing job; never start a new one
-    dry_run: bool = False  # only the plan is wanted
-    has_values: bool = True  # otherwise only the log-sum-exp is wanted, and v is None
-
-    def __post_init__(self) -> None:
-        if isinstance(bias := BiasSum(self.bias, None) if isinstance(self.bias, DistanceBias) else self.bias, BiasSum):
-            object.__setattr__(self, "distance_bias", bias.by_distance)
-            object.__setattr__(self, "bias", bias.array)
-
-    @property
-    def locking(self) -> Locking:
-        """How files are locked: as in the options, or else as for the first input that says so."""
-        opened = (one.locking for one in (self.q, self.k, self.v) if isinstance(one, DiskArray))
-        return next((one for one in (self.options.locking, *opened) if one is not None), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +99,7 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
             require_hdf5_name(request.out)
         check_name(request.out)
     with ExitStack() as stack:
-        request, inputs, attention = _opened(request, stack)
+        request, inputs, attention = open_inputs(request, stack)
         if request.layout is None:
             _warn_of_many_heads(*inputs.q.shape[1:3])
         if request.options.durable:
@@ -163,7 +111,7 @@ def prepared(request: Request, *, as_statistics: bool = False) -> Iterator[Job]:
         if request.options.lanes > 1:
             result = arguments.result_of_lanes(result)
         if gpu is None:
-            arguments.share_threads(inputs, request.memory, request.options, begun=_is_begun(request))
+            arguments.share_threads(inputs, request.memory, request.options, begun=is_begun(request))
         problem = arguments.build_problem(inputs, result, attention, gpu)
         if not as_statistics:  # those of a part of the keys may be empty
             arguments.check_visible(problem)
@@ -183,7 +131,7 @@ def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu
     if len(gpus) > 1:
         problem = arguments.shared_problem(inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
-    begun = _is_begun(request)
+    begun = is_begun(request)
     try:
         plan = with_lanes(plan_for(problem, budget, options, gpu, lanes, begun=begun), options, gpu, lanes)
     except BudgetError:  # the budget may have been enough for the release that began the job
@@ -194,77 +142,6 @@ def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
     return Job(request, inputs, gpus, plan, began)
-
-
-def _is_begun(request: Request) -> bool:
-    """Whether a durable job of this output is unfinished."""
-    if not request.options.durable:
-        return False
-    return JobFolder(os.path.realpath(request.out)).exists
-
-
-def _earlier_job(request: Request) -> JobRecord | None:
-    """Return the unfinished job that the request continues, if another release began it."""
-    if request.options.restart or not _is_begun(request):
-        return None
-    record = read_job_record(JobFolder(request.out))
-    return record if record is not None and record.is_of_another_release else None
-
-
-def _opened(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
-    """Open and check the inputs, which ``stack`` closes, and check what is to be computed from them."""
-    options, stored = request.options, request.attention
-    if recipe_of(request.mask) or recipe_of(request.score):
-        q, k = (arguments.named_array(getattr(request, name), name, request.layout, options) for name in "qk")
-        remade = {name: match_parameters(getattr(request, name), q, k, request.layout) for name in ("mask", "score")}
-        request = replace(request, **remade)
-    given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
-    arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
-    sources = []
-    for name in "qkv" if request.has_values else "qk":
-        sources.append(stack.enter_context(closing(arguments.open_source(arrays[name], name, request.layout, options))))
-    inputs = Inputs(sources[0], sources[1], sources[-1])  # keys are checked in the place of values that are not there
-    arguments.check_shapes(inputs)
-    unpromoted, inputs = inputs, arguments.promoted(inputs)
-    score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
-    if score.formula is not None and needs_float64(score.formula, inputs.lengths):
-        request, inputs = _in_float64(request, unpromoted, inputs)
-    if not request.has_values:
-        inputs = replace(inputs, v=scores.no_values(inputs.k))
-
-    def opened(array: Any, name: str, transposed: bool = False) -> TokenSource:
-        source = stack.enter_context(closing(masks.open_pairs(array, name, inputs, transposed=transposed)))
-        return masks.usable_pairs(source, name, inputs)
-
-    def opened_mask(one: GivenArray) -> TokenSource:
-        if one.is_transposed:  # its labels are those of the other axis
-            return opened(arguments.named_array(one.array, "mask", None, options), "mask", transposed=True)
-        return opened(arguments.matched_arguments(given | {"mask": one.array}, request.layout, options)["mask"], "mask")
-
-    mask, bias = masks.checked_mask(request.mask), None if given["bias"] is None else opened(arrays["bias"], "bias")
-    if stored is not None:
-        masks.check_sizes(stored.mask, inputs)
-        arrays_of_mask = tuple(opened(one, "mask") for one in request.mask_arrays)
-        return request, replace(inputs, bias=bias, masks=arrays_of_mask), stored
-    if bias is not None and bias.dtype == np.bool_:  # releases took it for a mask
-        mask, bias = mask & request.bias, None
-    mask_arrays = masks.given_arrays(mask)
-    inputs = replace(inputs, bias=bias, masks=tuple(map(opened_mask, mask_arrays)))
-    resolved = masks.resolve_mask(request.causal, mask, inputs)
-    if request.mask is not None and (record := _earlier_job(request)) is not None:
-        resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
-    attention = Attention(resolved, score, scores.checked_bias(request.distance_bias, inputs.q.shape[1]))
-    return replace(request, mask_arrays=tuple(one.array for one in mask_arrays)), inputs, attention
-
-
-def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[Request, Inputs]:
-    """Return the request and inputs for a formula whose numbers float32 cannot hold. The result keeps its type."""
-    record = _earlier_job(request)
-    if inputs.q.dtype == np.float64 or (record is not None and record.problem["q"][1] != "float64"):
-        return request, inputs
-    if request.dtype is None and not hasattr(request.out, "dtype"):
-        request = replace(request, dtype=inputs.q.dtype)
-    return request, arguments.promoted(unpromoted, np.dtype(np.float64))
 
 
 def _warn_of_many_heads(heads: int, tokens: int) -> None:

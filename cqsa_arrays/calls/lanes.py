@@ -11,9 +11,10 @@ from ..engine import RunReport
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.units import parse_seconds
 from .arguments import check_depth
-from .job import Request, prepared
+from .job import prepared
 from .jobs import finished, output_path
 from .options import Options
+from .request import Request
 from .resumable import NO_INPUTS, NO_SIGNALS, processes, resumed, run_share
 
 # What is left of a job that is finished.

@@ -13,7 +13,8 @@ from ..scoring.ranges import Range
 from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, TokenSource, dataset_in, split_reference
 from ..system.errors import CqsaError, one_line
 from ..system.units import format_bytes, format_seconds
-from .job import Request, prepared
+from .job import prepared
+from .request import Request
 
 # Blocks that are read, the bytes of each, and the time after which no other one is read.
 BLOCKS, BLOCK_BYTES, ENOUGH_S = 4, 8 << 20, 0.5

@@ -32,10 +32,11 @@ from ..system.trace import recorded
 from ..system.units import parse_seconds
 from . import arguments
 from .calibration import learn
-from .job import Job, Request, compute, wait_for_inputs
+from .job import Job, compute, wait_for_inputs
 from .options import Options
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
 from .plans import adopted_plan, smaller_plan, with_lanes
+from .request import Request
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
 JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")

@@ -16,8 +16,9 @@ from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, priced_
 from ..system.units import counted, format_seconds
 from . import arguments
 from .calibration import remember_choices
-from .job import Job, Request, compute, prepared
+from .job import Job, compute, prepared
 from .plans import with_kernel
+from .request import Request
 
 logger = logging.getLogger("cqsa_arrays")
 # So many plans are tried, and each of them at most so many times, in about so many seconds if they are short.

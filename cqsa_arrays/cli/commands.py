@@ -15,12 +15,13 @@ import numpy as np
 
 from ..calls.arguments import resolve_dtype
 from ..calls.doctor import examine
-from ..calls.job import Request, prepared
+from ..calls.job import prepared
 from ..calls.jobs import finished
 from ..calls.jobs import status as job_status
 from ..calls.lanes import lane_of, take_lane
 from ..calls.options import Options
 from ..calls.reading import reading_cost
+from ..calls.request import Request
 from ..calls.resumable import processes, resumed, run_job, run_share
 from ..calls.slurm import submit_script, task_array, write_script
 from ..calls.tuning import try_plans

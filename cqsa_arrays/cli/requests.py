@@ -8,8 +8,8 @@ from operator import add, and_
 
 from .. import biases, distances, masks
 from ..calls.arguments import whole_number
-from ..calls.job import Request
 from ..calls.options import Options
+from ..calls.request import Request
 from ..planner import LANES_OF_WORKER, MAX_LANES
 from ..scoring.condition import as_mask
 from ..scoring.mask import Mask

@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from ..calls.cluster import attend_on, default_lanes
-from ..calls.job import Request
 from ..calls.options import Options
+from ..calls.request import Request
 from ..system.errors import ArgumentError
 from .forecast import Forecast, forecast
 

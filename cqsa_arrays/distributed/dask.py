@@ -15,7 +15,7 @@ import numpy as np
 from distributed import Client, Future
 
 from ..calls.cluster import LOOK_S, Look, Run
-from ..calls.job import Request
+from ..calls.request import Request
 from ..durable import JobFolder
 from ..storage import DiskArray, check_target, read_whole
 

@@ -14,8 +14,9 @@ import numpy as np
 
 from ..calls.arguments import FLOATS
 from ..calls.doctor import examine
-from ..calls.job import Request, prepared
+from ..calls.job import prepared
 from ..calls.options import Options
+from ..calls.request import Request
 from ..calls.resumable import resumed, run_job
 from ..durable import Stop
 from ..scoring.score import Distance

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from ..calls.arguments import compute_dtype, promoted, whole_number
-from ..calls.job import Request, prepared
+from ..calls.job import prepared
+from ..calls.request import Request
 from ..calls.resumable import run_job
 from ..engine import Inputs
 from ..planner import MASKS
