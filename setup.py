@@ -20,7 +20,7 @@ ZARR = ["zarr>=3.0.8"]
 # Formats that tests read, written by the libraries to which they belong.
 FORMATS = [
     "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.2", "safetensors>=0.4.3", "tables>=3.10.1", "tensorstore>=0.1.71",
-    "xarray>=2024.10", *ZARR,
+    "xarray>=2025.9", *ZARR,
 ]  # fmt: skip
 DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40"]
 TEST = [

@@ -89,7 +89,7 @@ def test_a_verdict_holds_for_one_model_and_driver(probes, monkeypatch, gpu):
         ("call.fresh", "true", {}),
         ("return SCORE;", "return 1.01f * SCORE;", {"softcap": 30.0}),
         ("call.bias_first, int", "call.bias_first + 1, int", {"bias": cqsa.alibi([0.5, 0.25])}),
-        ("shown[min(step(n), end)]", "shown[0]", {"mask": np.array(True)}),
+        ("shown[uint32(min(step(n), end))]", "shown[0]", {"mask": np.array(True)}),
     ],
     ids=["diagonal", "ragged edge", "state", "score", "bias", "selection"],
 )

@@ -45,7 +45,7 @@ def compressed_npz(arrays):
 def zarr_folder(arrays, version=3):
     group = zarr.open_group("in.zarr", mode="w", zarr_format=version)
     for name, array in arrays.items():
-        group.create_array(name, data=array)
+        zarr.create_array(group.store, name=name, data=array)
     return "in.zarr"
 
 

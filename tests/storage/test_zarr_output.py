@@ -128,7 +128,7 @@ def test_overwrite_removes_nothing_else(durable):
     os.symlink("out.zarr", "link")
     os.makedirs("folder.zarr/out")
     Path("file.zarr").write_text("notes")
-    zarr.open_group("data.zarr").create_array("q", data=X)
+    zarr.create_array("data.zarr", name="q", data=X)
     zarr.create_array("array.zarr", data=X)
     before = files()
     for q, out, reason in [
