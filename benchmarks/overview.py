@@ -7,7 +7,7 @@ from pathlib import Path
 import matplotlib
 from matplotlib.axes import Axes
 
-from cqsa_arrays.demo.plots import ACCENT, FAINT, INK, SECOND, new_figure, save
+from cqsa_arrays.plotting.figures import ACCENT, FAINT, INK, SECOND, new_figure, save
 
 # Text stays text, which keeps the files small enough to commit.
 styled = matplotlib.rc_context(

@@ -21,7 +21,7 @@ import numpy as np
 from report import machine, store, table
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo.plots import ACCENT, FAINT, INK, SECOND, new_figure, save
+from cqsa_arrays.plotting.figures import ACCENT, FAINT, INK, SECOND, new_figure, save
 
 DIM, ROWS = 64, (1, 2, 4, 16, 64, 256, 1024)
 TYPES = {"cpu": ("float32", "float64"), "cuda": ("float16", "float32", "float64")}

@@ -22,8 +22,8 @@ import numpy as np
 from report import machine, store, table
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo.plots import ACCENT, FAINT, SECOND, new_figure, save
 from cqsa_arrays.planner import LANES_OF_WORKER, Plan, shared_rows
+from cqsa_arrays.plotting.figures import ACCENT, FAINT, SECOND, new_figure, save
 from cqsa_arrays.scoring.ranges import Range
 
 DIM, TOKENS, WEAK_TOKENS = 64, 1 << 27, 1 << 24

@@ -11,24 +11,25 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from .system import moved as _moved
 from .system.forks import preload as _preload
 from .version import __version__
 
 if TYPE_CHECKING:
     from .api import attention, log_sum_exp, plan, statistics
     from .biases import alibi, relative_bias
-    from .calls.jobs import resume, status
-    from .calls.lanes import run_lane
     from .calls.options import Options
     from .distances import gaussian, laplacian
     from .files import open
     from .formulas import table, visible
+    from .jobs.control import resume, status
+    from .jobs.workers import run_lane
     from .masks import block_sparse, causal, global_tokens, lengths, segments, window
     from .planner import Plan
     from .proof.comparison import ErrorReport, Tolerance, compare
     from .proof.verification import verify
     from .scoring.block_statistics import BlockStatistics, merge
-    from .scoring.mask import Mask
+    from .scoring.masking.base import Mask
     from .system.errors import (
         ArgumentError,
         BudgetError,
@@ -58,12 +59,12 @@ _PUBLIC = {
         "JobStopped",
         "StorageError",
     ),
-    "calls.jobs": ("resume", "status"),
-    "calls.lanes": ("run_lane",),
+    "jobs.control": ("resume", "status"),
+    "jobs.workers": ("run_lane",),
     "calls.options": ("Options",),
     "planner": ("Plan",),
     "scoring.block_statistics": ("BlockStatistics", "merge"),
-    "scoring.mask": ("Mask",),
+    "scoring.masking.base": ("Mask",),
     "proof.verification": ("verify",),
 }
 _MODULE_OF = {name: module for module, names in _PUBLIC.items() for name in names}
@@ -75,6 +76,8 @@ __all__ = [
     "merge", "open", "plan", "relative_bias", "resume", "run_lane", "segments", "statistics", "status", "table",
     "verify", "visible", "window",
 ]  # fmt: skip
+
+_moved.install()
 
 
 def __getattr__(name: str) -> Any:

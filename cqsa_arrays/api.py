@@ -10,10 +10,10 @@ from .calls.job import collect_statistics, prepared
 from .calls.options import Options
 from .calls.repeated import kind_of, known, remember
 from .calls.request import Request
-from .calls.resumable import run_job
+from .jobs.resumable import run_job
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics
-from .scoring.score import Distance
+from .scoring.scores.score import Distance
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike

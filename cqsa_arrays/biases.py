@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from .scoring.distance import DistanceBias
 from .scoring.ranges import Range
+from .scoring.scores.bias import DistanceBias
 from .storage import as_floats, as_whole
 from .system.errors import ArgumentError
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from .scoring.recipes import keeps_labels
-from .scoring.score import Distance
+from .scoring.scores.score import Distance
 from .storage import as_floats
 from .system.errors import ArgumentError
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from .scoring.condition import Condition
-from .scoring.expression import Table
-from .scoring.mask import Mask
-from .scoring.tracing import trace_condition
+from .scoring.expressions.tracing import trace_condition
+from .scoring.expressions.tree import Table
+from .scoring.masking.base import Mask
+from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
 from .system.errors import ArgumentError
 

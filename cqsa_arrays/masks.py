@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .scoring import masks
-from .scoring.algebra import per_head
-from .scoring.condition import Condition
-from .scoring.expression import Node, Table
-from .scoring.head_masks import head_masks
-from .scoring.mask import FAR, Mask
-from .scoring.masks import MAX_REACH, Causal, Window
-from .scoring.patterns import common_segments, first_tokens, visible_blocks
+from .scoring.expressions.tree import Node, Table
+from .scoring.masking import intervals as masks
+from .scoring.masking.algebra import per_head
+from .scoring.masking.base import FAR, Mask
+from .scoring.masking.condition import Condition
+from .scoring.masking.head_masks import head_masks
+from .scoring.masking.intervals import MAX_REACH, Causal, Window
+from .scoring.masking.patterns import common_segments, first_tokens, visible_blocks
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, read_whole

@@ -18,8 +18,8 @@ import numpy as np
 
 from .api import attention
 from .calls.arguments import compute_dtype, open_source, resolve_dtype
-from .calls.jobs import resume
 from .calls.options import Options
+from .jobs.control import resume
 from .proof.verification import verify
 from .scoring.ranges import Range
 from .storage import LAYOUTS, Layout, TokenSource, sampled_hash

@@ -13,9 +13,9 @@ from sphinx.application import Sphinx
 from sphinx.writers.html5 import HTML5Translator
 
 import cqsa_arrays.masks
-from cqsa_arrays.demo.lanes_plot import draw_lanes
-from cqsa_arrays.demo.mask_plot import draw_biases, draw_masks
-from cqsa_arrays.demo.plots import draw_cover
+from cqsa_arrays.plotting.cover import draw_cover
+from cqsa_arrays.plotting.lanes import draw_lanes
+from cqsa_arrays.plotting.masks import draw_biases, draw_masks
 
 # What the titles of the pictures of masks mean.
 MASKS = {

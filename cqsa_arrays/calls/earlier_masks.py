@@ -9,10 +9,10 @@ import numpy as np
 
 from ..durable import JobRecord
 from ..engine import Inputs
-from ..scoring.condition import FIRST_ARRAY, Condition, tree_of
-from ..scoring.integers import values
-from ..scoring.mask import Mask
-from ..scoring.masks import Causal, Full
+from ..scoring.expressions.integers import values
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import FIRST_ARRAY, Condition, tree_of
+from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
 

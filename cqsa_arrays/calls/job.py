@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -25,7 +25,6 @@ from ..engine import (
     run_lanes,
 )
 from ..planner import (
-    Plan,
     Problem,
     Result,
     output_block_rows,
@@ -45,8 +44,8 @@ from ..storage import (
     output_staging_bytes,
     target_of,
     with_dimensions,
-    zarr_output,
 )
+from ..storage.zarr import output as zarr_output
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import gpu_scope, is_cupy
@@ -56,6 +55,7 @@ from . import arguments
 from .calibration import learn
 from .origins import input_paths, known_inputs, output_attributes, output_dimensions
 from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
+from .request import Job as Job
 from .request import Request, is_begun, open_inputs
 
 logger = logging.getLogger("cqsa_arrays")
@@ -63,22 +63,6 @@ logger = logging.getLogger("cqsa_arrays")
 MANY_HEADS = 1024
 # Whoever asks for "cuda" gets all equal GPUs if one would need longer than this.
 WORTH_SHARING_S = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A checked request with its open inputs, the GPUs that compute (none for the CPU) and the plan."""
-
-    request: Request
-    inputs: Inputs
-    gpus: tuple[Gpu, ...]
-    plan: Plan
-    began: float  # time.monotonic() at the start of the call
-
-    @property
-    def gpu(self) -> Gpu | None:
-        """The first GPU, which the others are like; None if the CPU computes."""
-        return self.gpus[0] if self.gpus else None
 
 
 @contextmanager

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 
 from ..engine import Inputs
-from ..scoring.condition import MAX_ARRAYS, Condition, GivenArray, as_mask
-from ..scoring.distance import BiasSum, DistanceBias
-from ..scoring.expression import nodes_of
-from ..scoring.mask import AXES, Mask, numbers
-from ..scoring.masks import Causal, Full
-from ..scoring.visible import resolved
+from ..scoring.expressions.tree import nodes_of
+from ..scoring.masking.base import AXES, Mask, numbers
+from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_mask
+from ..scoring.masking.intervals import Causal, Full
+from ..scoring.masking.visible import resolved
+from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import to_host

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from ..durable import KnownInput, describe_inputs
 from ..engine import Inputs
@@ -13,9 +12,7 @@ from ..planner import MASKS
 from ..storage import Check, file_dimensions, never_stop
 from ..version import __version__
 from . import arguments
-
-if TYPE_CHECKING:
-    from .job import Job
+from .request import Job
 
 
 def input_paths(inputs: Inputs) -> list[str]:

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..kernels.cpu.segments import LEAST_KEYS
-from ..scoring.masks import BandMask, Pieces
+from ..scoring.masking.intervals import BandMask, Pieces
 from ..scoring.ranges import Range
-from ..scoring.score import DotProduct
+from ..scoring.scores.score import DotProduct
 from .job import Job
 
 # Calls of more operations, which take about 0.1 s, are jobs of their own: those can be interrupted and show progress.

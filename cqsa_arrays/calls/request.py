@@ -16,17 +16,19 @@ from ..durable.job_record import JobRecord, read_job_record
 from ..engine import (
     Inputs,
 )
+from ..planner import Plan
 from ..scoring.attention import Attention
-from ..scoring.condition import GivenArray
-from ..scoring.distance import BiasSum, DistanceBias
-from ..scoring.formula import needs_float64
+from ..scoring.expressions.formula import needs_float64
+from ..scoring.masking.condition import GivenArray
 from ..scoring.recipes import recipe_of
+from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..storage import (
     DiskArray,
     Locking,
     TokenSource,
     match_parameters,
 )
+from ..system.devices import Gpu
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
 from .options import Options
@@ -141,3 +143,19 @@ def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[R
     if request.dtype is None and not hasattr(request.out, "dtype"):
         request = replace(request, dtype=inputs.q.dtype)
     return request, arguments.promoted(unpromoted, np.dtype(np.float64))
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A checked request with its open inputs, the GPUs that compute (none for the CPU) and the plan."""
+
+    request: Request
+    inputs: Inputs
+    gpus: tuple[Gpu, ...]
+    plan: Plan
+    began: float  # time.monotonic() at the start of the call
+
+    @property
+    def gpu(self) -> Gpu | None:
+        """The first GPU, which the others are like; None if the CPU computes."""
+        return self.gpus[0] if self.gpus else None

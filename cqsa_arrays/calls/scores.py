@@ -11,11 +11,11 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ..engine import Inputs
-from ..scoring.distance import DistanceBias
-from ..scoring.expression import Node, Table, nodes_of, variables_of
-from ..scoring.formula import MAX_ENTRIES, PRODUCT, SQUARE
-from ..scoring.score import Distance, DotProduct, Score
-from ..scoring.tracing import check_tables, trace
+from ..scoring.expressions.formula import MAX_ENTRIES, PRODUCT, SQUARE
+from ..scoring.expressions.tracing import check_tables, trace
+from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
+from ..scoring.scores.bias import DistanceBias
+from ..scoring.scores.score import Distance, DotProduct, Score
 from ..storage import HostSource, Layout, TokenSource, as_floats, is_on_gpu
 from ..system.errors import ArgumentError
 from .arguments import compute_dtype, shown

@@ -14,21 +14,21 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import resolve_dtype
-from ..calls.doctor import examine
 from ..calls.job import prepared
-from ..calls.jobs import finished
-from ..calls.jobs import status as job_status
-from ..calls.lanes import lane_of, take_lane
 from ..calls.options import Options
-from ..calls.reading import reading_cost
 from ..calls.request import Request
-from ..calls.resumable import processes, resumed, run_job, run_share
-from ..calls.slurm import submit_script, task_array, write_script
-from ..calls.tuning import try_plans
+from ..diagnostics.doctor import examine
+from ..diagnostics.reading import reading_cost
+from ..diagnostics.tuning import try_plans
 from ..distributed import forecast
+from ..distributed.slurm import submit_script, task_array, write_script
 from ..durable import Ended, JobStatus, Share, Stop
 from ..durable.conversion import convert as copy_arrays
 from ..engine import RunReport
+from ..jobs.control import finished
+from ..jobs.control import status as job_status
+from ..jobs.resumable import processes, resumed, run_job, run_share
+from ..jobs.workers import lane_of, take_lane
 from ..planner import INPUTS, Plan
 from ..proof.comparison import Verdict
 from ..proof.comparison import compare as compare_arrays
@@ -292,7 +292,7 @@ def _list_new_file(arguments: Namespace, path: str) -> bool:
 def demo(arguments: Namespace) -> Verdict:
     """Run the demonstration on real data."""
     from ..demo import run_demo
-    from ..demo.plots import use_agg_backend
+    from ..plotting.figures import use_agg_backend
 
     use_agg_backend()
     report = run_demo(
@@ -310,8 +310,8 @@ def completion(arguments: Namespace) -> bool:
 
 def plot(arguments: Namespace) -> bool:
     """Draw what another command has written as JSON."""
-    from ..demo.plots import use_agg_backend
-    from ..demo.timeline_plot import plot_file
+    from ..plotting.figures import use_agg_backend
+    from ..plotting.timeline import plot_file
 
     use_agg_backend()
     plot_file(arguments.path, arguments.out)

@@ -11,9 +11,9 @@ from ..calls.arguments import whole_number
 from ..calls.options import Options
 from ..calls.request import Request
 from ..planner import LANES_OF_WORKER, MAX_LANES
-from ..scoring.condition import as_mask
-from ..scoring.mask import Mask
-from ..scoring.score import Distance
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import as_mask
+from ..scoring.scores.score import Distance
 from ..system.errors import ArgumentError
 from .parser import input_references
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, Self
 
-from ..scoring.mask import Mask
+from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
 

@@ -35,7 +35,7 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
     O(all chunk pairs), memory O(chunks). Without ``rows``, a ``CqsCover`` of more than ``COUNTED_CHUNKS`` chunks is
     checked by residues instead, in O(chunks) time.
 
-    >>> from cqsa_arrays.scoring.masks import Causal
+    >>> from cqsa_arrays.scoring.masking.intervals import Causal
     >>> from cqsa_arrays.scoring.ranges import Cut
     >>> check_cover(CqsCover(Cut(100, 7, 4), Cut(100, 7, 4), Causal()))
     CoverReport(cover='cqs', tasks=7, counted_tasks=7, visible_pairs=5050, counted_pairs=5050)

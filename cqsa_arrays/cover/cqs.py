@@ -18,7 +18,7 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from ..scoring.mask import Mask
+from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
@@ -85,7 +85,7 @@ class QuorumTask:
 class CqsCover:
     """c tasks over c query chunks and c key chunks, for every c >= 1; each task needs about l/c of the tokens.
 
-    >>> from cqsa_arrays.scoring.masks import Causal
+    >>> from cqsa_arrays.scoring.masking.intervals import Causal
     >>> cover = CqsCover(Cut(14, 7, 1), Cut(14, 7, 1), Causal())
     >>> [(step.queries.start, [key.start for key in step.keys]) for step in cover.task(0).steps()]
     [(0, [0]), (2, [0]), (6, [0, 2])]

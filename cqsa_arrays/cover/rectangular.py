@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
-from ..scoring.mask import Mask
+from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from .base import Step, check_cut, check_index
 
@@ -50,7 +50,7 @@ class RectangularCover:
     needs the blocks of the previous tile and few others, so that compute starts with the first tokens. ``descending``:
     task 0 is the last tile.
 
-    >>> from cqsa_arrays.scoring.masks import Causal
+    >>> from cqsa_arrays.scoring.masking.intervals import Causal
     >>> cover = RectangularCover(Cut(6, 3, 1), Cut(6, 2, 1), Causal())
     >>> [step.keys for step in cover.task(1).steps()]
     [(Range(start=0, stop=3),), (Range(start=3, stop=6),)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NoReturn
 
-from ..scoring.mask import Mask
+from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
 from ..system.errors import CqsaError
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 
+import numpy as np
+
 from ..proof.comparison import HEADINGS, ErrorReport, Verdict
 from ..system.errors import one_line
 from ..system.tables import html_of_text
@@ -153,3 +155,13 @@ class DemoReport:
 
     def _repr_html_(self) -> str:
         return html_of_text(str(self))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Signals:
+    """The recording, the same with noise, and two denoised versions: each (n,) float64, in millivolts at 360 Hz."""
+
+    clean: np.ndarray
+    noisy: np.ndarray
+    smoothed: np.ndarray
+    denoised: np.ndarray

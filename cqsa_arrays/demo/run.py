@@ -15,6 +15,7 @@ import numpy as np
 from .. import api
 from ..calls.options import Options
 from ..planner import Plan
+from ..plotting.figures import PlotError
 from ..proof.verification import verify
 from ..storage import DiskArray
 from ..system.errors import ArgumentError
@@ -22,7 +23,8 @@ from ..system.units import parse_bytes
 from . import recording
 from .nonlocal_means import WINDOW, bandwidth, overlap_average, write_windows
 from .peak import PeakMemory
-from .report import DemoReport, MemoryReport, SignalReport
+from .picture import plot_demo
+from .report import DemoReport, MemoryReport, SignalReport, Signals
 
 NOISE_DB = 10.0
 """Signal-to-noise ratio, in decibels, after noise is added."""
@@ -31,16 +33,6 @@ SMOOTHING_WIDTHS = range(3, 33, 2)
 """Widths in samples of the moving averages. The best one is compared with attention."""
 
 PLOT_NAME = "cqsa_demo.png"
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Signals:
-    """The recording, the same with noise, and two denoised versions: each (n,) float64, in millivolts at 360 Hz."""
-
-    clean: np.ndarray
-    noisy: np.ndarray
-    smoothed: np.ndarray
-    denoised: np.ndarray
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +168,6 @@ def _memory_report(measured: Measured, budget_bytes: int, samples: int) -> Memor
 
 def _plot(path: Path, signals: Signals, signal: SignalReport, memory: MemoryReport) -> tuple[str | None, str | None]:
     """Draw the picture. Return its path, or None and the reason why there is none."""
-    from .plots import PlotError, plot_demo
-
     try:
         plot_demo(path, signals, signal, memory)
     except PlotError as error:

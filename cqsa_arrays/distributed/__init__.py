@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from ..calls.cluster import attend_on, default_lanes
 from ..calls.options import Options
 from ..calls.request import Request
 from ..system.errors import ArgumentError
+from .cluster import attend_on, default_lanes
 from .forecast import Forecast, forecast
 
 if TYPE_CHECKING:

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from distributed import Client, Future
 
-from ..calls.cluster import LOOK_S, Look, Run
 from ..calls.request import Request
 from ..durable import JobFolder
 from ..storage import DiskArray, check_target, read_whole
+from .cluster import LOOK_S, Look, Run
 
 
 def run_on_dask(client: Client, retries: int, resources: Mapping[str, float]) -> Run:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
-from ..calls.cluster import LOOK_S, Look, Run
+from .cluster import LOOK_S, Look, Run
 
 
 def run_on_ray(ray: ModuleType, retries: int, resources: Mapping[str, float]) -> Run:

@@ -31,8 +31,8 @@ from ..storage import (
     element_dtype,
     target_of,
     write_rows,
-    zarr_output,
 )
+from ..storage.zarr import output as zarr_output
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
 from .inputs import describe_input

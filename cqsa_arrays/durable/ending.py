@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Never
 
-from ..storage import PART_SUFFIX, OutputFile, describe, zarr_output
+from ..storage import PART_SUFFIX, OutputFile, describe
+from ..storage.zarr import output as zarr_output
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from .claims import BEAT_S, STALE_S, Observer, read_worker
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files

@@ -7,7 +7,8 @@ import os
 from collections.abc import Mapping
 
 from ..scoring.attention import Attention
-from ..storage import describe, target_of, zarr_output
+from ..storage import describe, target_of
+from ..storage.zarr import output as zarr_output
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
 from .folder import JobFolder

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
-from ..storage.zarr_output import NEW_STORE, REPLACED_STORE
+from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
 from ..system.errors import ArgumentError, StorageError
 from ..system.wording import Call, Phrase
 from .record_file import refresh_names

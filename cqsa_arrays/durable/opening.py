@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import Any
 
 from ..planner import Plan
-from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover, zarr_output
+from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
+from ..storage.zarr import output as zarr_output
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase

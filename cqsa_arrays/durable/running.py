@@ -6,7 +6,8 @@ import os
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
-from ..storage import check_target, zarr_output
+from ..storage import check_target
+from ..storage.zarr import output as zarr_output
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError, StorageError
 from .claims import Claims, Observer, Worker
 from .ending import (

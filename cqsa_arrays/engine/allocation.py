@@ -10,7 +10,7 @@ import numpy as np
 
 from ..kernels.cpu.tiles import SMALL_FLOPS
 from ..planner import Plan, Problem
-from ..scoring.condition import Condition
+from ..scoring.masking.condition import Condition
 from ..system import maps
 from ..system.forks import preload
 from ..system.trace import span

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
-from ..scoring.mask import IntervalMask, Mask
+from ..scoring.masking.base import IntervalMask, Mask
 from ..scoring.ranges import Range
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from ..scoring.condition import Condition
-from ..scoring.integers import pair_bytes, values
+from ..scoring.expressions.integers import pair_bytes, values
+from ..scoring.masking.condition import Condition
 from ..scoring.ranges import Range
 from .base import KeyBlock
 

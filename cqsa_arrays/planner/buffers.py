@@ -14,7 +14,7 @@ from ..kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
 from ..kernels.cuda.parts import part_keys, value_slice
 from ..kernels.cuda.score import layout_of
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
-from ..scoring.condition import is_computed
+from ..scoring.masking.condition import is_computed
 from ..scoring.state_layout import StateLayout
 from .problem import KEYS, MASKS, QUERIES, Problem
 

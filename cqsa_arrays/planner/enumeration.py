@@ -8,7 +8,7 @@ from itertools import islice, product
 from math import gcd
 
 from ..cover import perfect_sizes
-from ..scoring.condition import is_computed
+from ..scoring.masking.condition import is_computed
 from .buffers import DISK, HOST, MEMORY, Residency
 from .candidates import (
     Candidate,

@@ -10,8 +10,8 @@ from itertools import product
 import numpy as np
 
 from ..scoring.attention import Attention
-from ..scoring.condition import MAX_ARRAYS, intervals_of
-from ..scoring.mask import Mask
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import MAX_ARRAYS, intervals_of
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
 from ..system.deprecation import warn_deprecated

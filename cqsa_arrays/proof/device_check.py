@@ -13,13 +13,13 @@ from typing import Any, Literal
 import numpy as np
 
 from ..calls.arguments import FLOATS
-from ..calls.doctor import examine
 from ..calls.job import prepared
 from ..calls.options import Options
 from ..calls.request import Request
-from ..calls.resumable import resumed, run_job
+from ..diagnostics.doctor import examine
 from ..durable import Stop
-from ..scoring.score import Distance
+from ..jobs.resumable import resumed, run_job
+from ..scoring.scores.score import Distance
 from ..storage import as_numpy
 from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 
-from ..calls.doctor import MachineReport
+from ..diagnostics.doctor import MachineReport
 
 _LEGEND = "Errors are relative Frobenius norms against float64; GPU-CPU is that of one device against the other."
 

@@ -13,8 +13,8 @@ import numpy as np
 from ..calls.arguments import check_depth, whole_number
 from ..calls.job import Job, prepared
 from ..calls.options import Options
-from ..calls.resumable import output_spec, plan_of, resumed
 from ..durable import Depth, Listing, Place, SavedJob, SavedLane
+from ..jobs.resumable import output_spec, plan_of, resumed
 from ..scoring.ranges import Range
 from ..storage import Locking, target_of
 from ..system.errors import ArgumentError, StorageError

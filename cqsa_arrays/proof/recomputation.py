@@ -13,8 +13,8 @@ import numpy as np
 from ..calls.arguments import compute_dtype, promoted, whole_number
 from ..calls.job import prepared
 from ..calls.request import Request
-from ..calls.resumable import run_job
 from ..engine import Inputs
+from ..jobs.resumable import run_job
 from ..planner import MASKS
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource

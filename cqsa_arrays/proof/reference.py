@@ -18,12 +18,14 @@ import numpy as np
 from ..kernels.selection import part_of
 from ..planner import Group
 from ..scoring.attention import Attention
-from ..scoring.condition import Condition, intervals_of
-from ..scoring.integers import values as condition_values
-from ..scoring.mask import joined
+from ..scoring.expressions.integers import values as condition_values
+from ..scoring.masking.base import joined
+from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
-from .rounding import RepeatedKeys, Rounding, ScoreRounding, score_sizes
+from .exact_rows import ReferenceRows as ReferenceRows
+from .exact_rows import Rounding
+from .rounding import RepeatedKeys, ScoreRounding, score_sizes
 from .tolerance import SCORE_ERROR
 
 # Number of query rows, times query heads of a key head, computed together: 256 x 4096 float64 scores are 8 MiB.
@@ -48,21 +50,6 @@ class TokenBlocks(Protocol):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Fill ``out``, float64, C-contiguous, (len(batch), len(heads), len(tokens), dim)."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class ReferenceRows:
-    """Exact results of R chosen query rows, the same for every batch and head.
-
-    ``rows`` (R,) int64 are token numbers, ``out`` (batch, heads, R, Dv) and ``lse`` (batch, heads, R) are float64.
-    ``rounding``, for ``arithmetic``, is None unless it was requested.
-    """
-
-    rows: np.ndarray
-    out: np.ndarray
-    lse: np.ndarray
-    rounding: Rounding | None = None
-    arithmetic: str | None = None
 
 
 def sample_rows(tokens: int, count: int, seed: int) -> np.ndarray:
@@ -113,8 +100,8 @@ def reference_rows(
     Raises ArgumentError for invalid shapes or rows.
 
     >>> from cqsa_arrays.scoring.attention import Attention
-    >>> from cqsa_arrays.scoring.score import DotProduct
-    >>> from cqsa_arrays.scoring.masks import Causal
+    >>> from cqsa_arrays.scoring.scores.score import DotProduct
+    >>> from cqsa_arrays.scoring.masking.intervals import Causal
     >>> class Ones:
     ...     shape = (1, 1, 4, 2)
     ...     def read(self, batch, heads, tokens, out): out[:] = 1.0

@@ -8,11 +8,11 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import numpy as np
 
-from ..scoring.score import DotProduct, Score
+from ..scoring.scores.score import DotProduct, Score
+from .exact_rows import Rounding
 from .tolerance import SCORE_ERROR, finite, norms
 
 # Number of partial sums at which the size of a sum of products is measured.
@@ -26,21 +26,6 @@ _GROUPS = 16
 
 # Relative error of a sum of squared distances computed as sum |v|^2 - 2 o . sum v + |o|^2.
 _SQUARES = 1e-14
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Rounding:
-    """The errors that rounding can cause in each row: (batch, heads, R) float64, 0 for rows that are not finite.
-
-    ``out`` and ``lse`` bound how far rounded scores move the row's output (as a norm) and its log-sum-exp. ``spread``,
-    sqrt(sum_j (p_j |v_j - out|)^2), is how far the output moves if each weight p_j has an independent relative error of
-    1. ``running`` is the largest norm of the running sum of weighted values.
-    """
-
-    out: np.ndarray
-    lse: np.ndarray
-    spread: np.ndarray
-    running: np.ndarray
 
 
 # The size of the numbers that are rounded on the way to each score, (g, R, n), from the keys (n, D) and the scores.

@@ -17,16 +17,14 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from numbers import Real
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import ml_dtypes
 import numpy as np
 
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
-
-if TYPE_CHECKING:
-    from .reference import ReferenceRows
+from .exact_rows import ReferenceRows
 
 # The errors of a row's elements are independent roundings. So a correct row has at most a few times the error of the
 # whole array, while a wholly wrong row is off by about 1. A factor of ten keeps the two far apart.

@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from .distance import DistanceBias
-from .mask import Mask
+from .masking.base import Mask
 from .ranges import Range
-from .score import Score, score_from_dict
+from .scores.bias import DistanceBias
+from .scores.score import Score, score_from_dict
 
 Array = Any  # numpy.ndarray of float32 or float64
 
@@ -21,8 +21,8 @@ Array = Any  # numpy.ndarray of float32 or float64
 class Attention:
     """Softmax attention: which keys a query sees, what their scores are, and what the distance of tokens adds to them.
 
-    >>> from cqsa_arrays.scoring.masks import Causal
-    >>> from cqsa_arrays.scoring.score import DotProduct
+    >>> from cqsa_arrays.scoring.masking.intervals import Causal
+    >>> from cqsa_arrays.scoring.scores.score import DotProduct
     >>> one = Attention(Causal(), DotProduct(0.125))
     >>> one.to_dict()
     {'mask': {'kind': 'causal', 'offset': 0}, 'scale': 0.125}

@@ -3,33 +3,33 @@
 This package does not depend on attention. It imports h5py only when a file is opened.
 """
 
-from . import zarr_output
 from .adapters import MatchedArray, as_array, as_source, check_comparable, check_open, refuse_mask
-from .array_library import check_like, dlpack_importer, like
-from .arrays import HostSource
 from .content import Check, full_hash, never_stop, sampled_hash
 from .converted import converted, unconverted
-from .device import DeviceSource
 from .dimensions import file_dimensions, with_dimensions
+from .disk_array import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
 from .dtypes import INTEGERS, SUPPORTED, common_dtype, copy_elements, element_dtype
-from .gpu_import import as_numpy, is_on_gpu
-from .hdf5 import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
 from .info import FileInfo, describe
 from .layout import LAYOUTS, LSE_LAYOUTS, Layout, Shape4, parse_layout
+from .libraries.device import DeviceSource
+from .libraries.gpu_import import as_numpy, is_on_gpu
+from .libraries.host import HostSource
+from .libraries.overlap import overlaps_itself, share_elements
+from .libraries.results import check_like, dlpack_importer, like
+from .libraries.sliced import LazyArray, is_sliced, masked_slice
 from .matching import match_arrays, match_parameters
 from .opened import OpenedFile, open_file, open_raw
 from .output import ArraySink, OutputFile, Sink, output_staging_bytes, write_rows
-from .overlap import overlaps_itself, share_elements
 from .parameters import as_floats, as_integers, as_whole, read_whole
 from .partfile import JOB_SUFFIX, PART_SUFFIX, PartFile, check_name, check_target, remove_leftover, target_of
 from .rawfile import RawFile
 from .reserve import reserve
 from .rows import Rows
-from .sliced import LazyArray, is_sliced, masked_slice
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, NewDataset, place_of
 from .synthetic import InputSpec, make_inputs
-from .zarr_store import is_cheaper_to_sample, part_statuses
+from .zarr import output as zarr_output
+from .zarr.store import is_cheaper_to_sample, part_statuses
 
 __all__ = [
     "INTEGERS",

@@ -12,16 +12,16 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
-from .arrays import HostSource, MemmapSource, base_memmap
 from .conventions import missing_marks
-from .device import DeviceSource
-from .dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack
+from .disk_array import DiskArray
 from .dtypes import element_dtype
-from .gpu_import import as_cupy, is_on_gpu
-from .hdf5 import DiskArray
 from .layout import Layout, parse_layout
+from .libraries.device import DeviceSource
+from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack
+from .libraries.gpu_import import as_cupy, is_on_gpu
+from .libraries.host import HostSource, MemmapSource, base_memmap
+from .libraries.sliced import SlicedSource, element_type, is_sliced
 from .missing import with_missing
-from .sliced import SlicedSource, element_type, is_sliced
 from .source import TokenSource
 
 EXPECTED = (
@@ -91,7 +91,7 @@ def check_comparable(array: object, argument: str) -> None:
     """
     refuse_mask(array, argument)
     if is_dataset(array):
-        from .stored import check_meaning
+        from .h5.stored import check_meaning
 
         check_meaning(array, argument)
 
@@ -154,8 +154,8 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None)
     Contiguous data in a file that is open read-only are read by position. All others are read through h5py, which may
     hold changes that are not in the file yet.
     """
-    from .chunked import ChunkedSource
-    from .stored import inspect
+    from .h5.chunked import ChunkedSource
+    from .h5.stored import inspect
 
     stored = inspect(dataset, argument, layout)
     if stored.offset is not None:

@@ -14,9 +14,9 @@ from typing import Any, BinaryIO
 
 import h5py
 
-from .create import write_attributes
 from .flat import flat_file, npy, safetensors
 from .flat.array import FlatFile, record_text
+from .h5.create import write_attributes
 
 Patch = list[tuple[int, bytes]]
 """Bytes to write, in this order, each at its position in the file."""

@@ -11,8 +11,8 @@ from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
-from .device import DeviceSource
 from .dtypes import copy_elements
+from .libraries.device import DeviceSource
 from .source import TokenSource, no_view
 
 logger = logging.getLogger("cqsa_arrays")

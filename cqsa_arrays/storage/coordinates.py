@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from ..system.errors import StorageError
-from . import zarr_store
 from .adapters import is_dataset
 from .conventions import library_of
-from .hdf5 import DiskArray, opened
-from .sliced import NETCDF_LOCK, read_errors
+from .disk_array import DiskArray, opened
+from .libraries.sliced import NETCDF_LOCK, read_errors
+from .zarr import store as zarr_store
 
 _TIME_UNITS = re.compile(r"(\w+?)s? since (\d+)-(\d+)-(\d+)(?:[ T](\d+):(\d+)(?::([\d.]+))?)?(?:Z| UTC|\+00:00)?")
 _MICROSECONDS = {
@@ -63,7 +63,7 @@ def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> 
     """Return the coordinate that the file of ``array`` has for each dimension in ``names``; ``stack`` closes it."""
     coordinates: list[Coordinate | None] = []
     if isinstance(array, DiskArray) and array.stored.kind not in zarr_store.KINDS:
-        from .links import encoded
+        from .h5.links import encoded
 
         array = stack.enter_context(opened(array.stored.path, array.locking))[encoded(array.stored.name)]
     if isinstance(array, DiskArray):
@@ -81,7 +81,7 @@ def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> 
 
 
 def _of_scale(scale: Any) -> Coordinate | None:
-    from .create import DIMENSION_MARK
+    from .h5.create import DIMENSION_MARK
 
     # Other files are not opened unasked.
     if scale.external or scale.is_virtual or _text(scale.attrs.get("NAME")).startswith(DIMENSION_MARK):

@@ -6,11 +6,11 @@ import re
 import sys
 from typing import Any
 
-from . import zarr_store
 from .adapters import is_dataset
-from .frames import is_frame
-from .hdf5 import DiskArray
+from .disk_array import DiskArray
+from .libraries.frames import is_frame
 from .source import TokenSource
+from .zarr import store as zarr_store
 
 # Names of data sets: no slashes, which separate groups, no surrogates, and not "." and "..".
 _NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
@@ -25,7 +25,7 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
     if is_frame(array) or not hasattr(array, "shape"):
         return None
     if is_dataset(array):
-        from .stored import dimensions
+        from .h5.stored import dimensions
 
         return dimensions(array)
     if type(array).__module__.partition(".")[0] == "zarr":

@@ -14,9 +14,10 @@ import numpy as np
 from ..system.errors import CqsaError, one_line
 from ..system.tables import html_of_text
 from ..system.units import format_bytes
-from . import flat, zarr_store
-from .hdf5 import Locking, opened, split_reference
+from . import flat
+from .disk_array import Locking, opened, split_reference
 from .stored_array import WHOLE_FILE
+from .zarr import store as zarr_store
 
 SHOWN_CHARACTERS = 60
 
@@ -89,7 +90,7 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None) -> FileIn
     if (known := _describe_shards(path) or _describe_flat(path) or _describe_zarr(path)) is not None:
         return known
     with opened(path, locking) as file:
-        from .links import datasets, decoded
+        from .h5.links import datasets, decoded
 
         found = tuple(_describe(name, one) for name, one in datasets(file) if not _names_dimension(one))
         attributes = {decoded(name): _attribute(file, name) for name in file.attrs}
@@ -153,8 +154,8 @@ def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> D
 
 def _names_dimension(found: Any) -> bool:
     """Whether an h5py data set only names a dimension of others, and has no elements."""
-    from .create import DIMENSION_MARK
-    from .links import H5PY_ERRORS
+    from .h5.create import DIMENSION_MARK
+    from .h5.links import H5PY_ERRORS
 
     if isinstance(found, CqsaError):
         return False
@@ -165,8 +166,8 @@ def _names_dimension(found: Any) -> bool:
 
 def _describe(name: str, found: Any) -> DatasetInfo:
     """Describe an h5py data set, or the error that was raised when it was opened."""
-    from .links import storage_errors
-    from .stored import inspect, storage_kind
+    from .h5.links import storage_errors
+    from .h5.stored import inspect, storage_kind
 
     shape: tuple[int, ...] = ()
     kind, stored_bytes = "-", 0
@@ -187,7 +188,7 @@ def _attribute(file: Any, name: str | bytes) -> object:
     """Return an attribute of ``file`` as a value that JSON can represent."""
     from h5py import Empty
 
-    from .links import decoded, storage_errors
+    from .h5.links import decoded, storage_errors
 
     try:
         with storage_errors(f"attribute {decoded(name)}"):

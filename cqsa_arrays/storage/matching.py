@@ -20,9 +20,9 @@ from .adapters import MatchedArray, as_source, check_open
 from .conventions import library_of
 from .coordinates import stored_coordinates
 from .dimensions import dimension_names
-from .frames import is_frame
 from .labels import check_positions, first_difference, permutation
 from .layout import PAIR_INPUTS, Layout
+from .libraries.frames import is_frame
 from .parameters import read_whole
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.

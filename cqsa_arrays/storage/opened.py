@@ -13,9 +13,10 @@ import numpy as np
 from ..system.errors import ArgumentError, MissingArrayError, one_line
 from ..system.tables import html_table
 from ..system.units import format_bytes
-from . import flat, zarr_store
-from .hdf5 import DiskArray, Locking, dataset, dataset_in, input_names, split_reference
+from . import flat
+from .disk_array import DiskArray, Locking, dataset, dataset_in, input_names, split_reference
 from .stored_array import WHOLE_FILE
+from .zarr import store as zarr_store
 
 
 class OpenedFile:

@@ -11,11 +11,12 @@ from numpy.typing import NDArray
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
-from . import flat, zarr_store
+from . import flat
 from .adapters import as_array, check_open, is_dataset
-from .gpu_import import as_numpy, is_on_gpu
-from .hdf5 import opened, resolve_reference
-from .sliced import is_sliced, read_slice
+from .disk_array import opened, resolve_reference
+from .libraries.gpu_import import as_numpy, is_on_gpu
+from .libraries.sliced import is_sliced, read_slice
+from .zarr import store as zarr_store
 
 
 def as_whole(value: object, argument: str, allowed: Range, remedy: str) -> int:
@@ -71,7 +72,7 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
             if (loaded := elements(path, name, argument)) is not None:
                 return loaded
         with opened(path, None) as file:
-            from .links import External, find
+            from .h5.links import External, find
 
             found = find(file, name, argument)
             if isinstance(found, External):

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Self
 from ..system.errors import ArgumentError, StorageError
 from ..system.forks import preload
 from ..system.wording import Call, Choice, Phrase
-from . import zarr_output
 from .rawfile import RawFile
-from .zarr_output import is_zarr_name
-from .zarr_store import enclosing_store
+from .zarr import output as zarr_output
+from .zarr.output import is_zarr_name
+from .zarr.store import enclosing_store
 
 if TYPE_CHECKING:
     from .stored_array import NewDataset
@@ -55,14 +55,14 @@ class PartFile:
 
         ``part`` is the name of the unfinished file, if it is not the usual one.
         """
-        preload("cqsa_arrays.storage.create")
+        preload("cqsa_arrays.storage.h5.create")
         part = part or path + PART_SUFFIX
         remove_leftover(part)
         if is_zarr_name(path):
             zarr_output.require_space(part, sum(new.nbytes for new in datasets))
             attributes = {**attributes, zarr_output.DIMENSIONS: datasets[0].dimensions}
         if (extension := flat_extension(path)) is None:
-            from .create import create_contiguous
+            from .h5.create import create_contiguous
 
             offsets = create_contiguous(part, datasets, attributes, links)
         else:
@@ -87,7 +87,7 @@ class PartFile:
         Raises StorageError if it is missing or is a different file.
         """
         if flat_extension(path) is None:
-            from .create import contiguous_offsets
+            from .h5.create import contiguous_offsets
         else:
             from .flat.creation import contiguous_offsets
         return cls(path, part, contiguous_offsets(part, datasets, marks), overwrite=overwrite, write=write)
@@ -103,7 +103,7 @@ class PartFile:
         Raises StorageError, leaving the ``.part`` file, if another run has replaced that file, or if ``path`` exists by
         now and must not be overwritten.
         """
-        from .create import sync_directory
+        from .h5.create import sync_directory
 
         self.file.sync()
         self._require_own_part()
@@ -126,7 +126,7 @@ class PartFile:
 
     def _finish_store(self) -> None:
         """Copy the file to a Zarr store, publish that, and remove the file. It stays if the disk fails or is full."""
-        from .create import sync_directory
+        from .h5.create import sync_directory
 
         staging = f"{self.part}.new-{secrets.token_hex(4)}"
         try:

@@ -222,7 +222,7 @@ def _write_chunked(
     """Write through h5py, chunk by chunk. A chunk holds tokens of one head; in token-major layouts, of all heads."""
     import h5py
 
-    from .create import stored_form, write_attributes
+    from .h5.create import stored_form, write_attributes
 
     layout, chunk_tokens = Layout(spec.layout), spec.chunk_tokens or 1
     try:

@@ -17,10 +17,11 @@ from support.command_line import environment, run_without_trial
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
 from cqsa_arrays.calls.job import Request, prepared
-from cqsa_arrays.calls.resumable import run_job
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.durable.claims import Claims
-from cqsa_arrays.storage import InputSpec, make_inputs, overlap
+from cqsa_arrays.jobs.resumable import run_job
+from cqsa_arrays.storage import InputSpec, make_inputs
+from cqsa_arrays.storage.libraries import overlap
 
 X = np.random.default_rng(0).standard_normal((2, 300, 8)).astype("float32")
 

@@ -24,13 +24,13 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.cover.report import CoverError
-from cqsa_arrays.demo.plots import PlotError
 from cqsa_arrays.demo.report import DemoReport, MemoryReport, SignalReport
 from cqsa_arrays.durable.status import JobStatus, LaneStatus
 from cqsa_arrays.engine import RunReport
+from cqsa_arrays.plotting.figures import PlotError
 from cqsa_arrays.proof.partial import PartialReport, PlaceReport
 from cqsa_arrays.proof.recomputation import PathComparison
-from cqsa_arrays.scoring.masks import Full
+from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import DiskArray, InputSpec, Layout, OpenedFile, dataset, describe
 from cqsa_arrays.system import errors

@@ -10,7 +10,8 @@ import pytest
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import arguments, calibration, doctor
+from cqsa_arrays.calls import arguments, calibration
+from cqsa_arrays.diagnostics import doctor
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.system.gpu_health import NO_CUPY
 

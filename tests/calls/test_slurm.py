@@ -14,7 +14,7 @@ from support.command_line import run_command
 from support.slurm_cluster import missing, slurm
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import slurm as scripts
+from cqsa_arrays.distributed import slurm as scripts
 from cqsa_arrays.storage import InputSpec, make_inputs
 
 PREPARED = (

@@ -10,7 +10,8 @@ import pytest
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import arguments, calibration, tuning
+from cqsa_arrays.calls import arguments, calibration
+from cqsa_arrays.diagnostics import tuning
 
 
 @pytest.fixture

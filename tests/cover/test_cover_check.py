@@ -12,8 +12,8 @@ from support.effort import examples
 
 from cqsa_arrays.cover import CoverError, CqsCover, RectangularCover, Step, check_cover
 from cqsa_arrays.cover.residues import _check_task, _owner_marks, check_residues
-from cqsa_arrays.scoring.mask import IntervalMask, Mask, joined
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.base import IntervalMask, Mask, joined
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 
 check_module = importlib.import_module("cqsa_arrays.cover.check")

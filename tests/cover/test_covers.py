@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from support.effort import examples
 
 from cqsa_arrays.cover import CqsCover, RectangularCover, Step, check_cover, set_size
-from cqsa_arrays.scoring.masks import Causal, Full, Window
+from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.system.errors import ArgumentError
 

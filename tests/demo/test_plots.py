@@ -10,9 +10,9 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cover import CqsCover, RectangularCover
-from cqsa_arrays.demo.mask_plot import draw_biases, draw_masks, shown
-from cqsa_arrays.demo.plots import PlotError, draw_cover, main, owners
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.plotting.cover import PlotError, draw_cover, main, owners
+from cqsa_arrays.plotting.masks import draw_biases, draw_masks, shown
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 
 image = pytest.importorskip("matplotlib.image")
@@ -99,7 +99,7 @@ def test_help_is_no_name_of_a_file(words, capsys, monkeypatch, tmp_path):
 def test_what_cannot_be_drawn_is_refused(words, capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     assert main(words) == 2
-    assert "python -m cqsa_arrays.demo.plots: " in capsys.readouterr().err.splitlines()[-1]
+    assert "python -m cqsa_arrays.plotting.cover: " in capsys.readouterr().err.splitlines()[-1]
     assert list(tmp_path.iterdir()) == []
 
 
@@ -111,7 +111,7 @@ def test_missing_matplotlib_is_named_with_its_extra(monkeypatch, tmp_path):
 
 @pytest.mark.slow
 def test_the_command_draws_whatever_backend_a_notebook_has_named(tmp_path):
-    words = [sys.executable, "-m", "cqsa_arrays.demo.plots", str(tmp_path / "cover.svg")]
+    words = [sys.executable, "-m", "cqsa_arrays.plotting.cover", str(tmp_path / "cover.svg")]
     subprocess.run(words, check=True, cwd=ROOT, env={**os.environ, "MPLBACKEND": "nonsense"})
     assert (tmp_path / "cover.svg").stat().st_size > 1000
 
@@ -120,16 +120,17 @@ def test_the_command_says_in_one_line_why_there_is_no_picture(monkeypatch, tmp_p
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     assert main([str(tmp_path / "cover.svg")]) == 2
     assert capsys.readouterr().err == (
-        "python -m cqsa_arrays.demo.plots: no plot: Matplotlib is missing. Install it with: pip install matplotlib\n"
+        "python -m cqsa_arrays.plotting.cover: no plot: Matplotlib is missing."
+        " Install it with: pip install matplotlib\n"
     )
 
 
 @pytest.mark.slow
 def test_pyplot_stays_untouched(tmp_path):
     code = f"""
-import sys, cqsa_arrays.demo.plots
+import sys, cqsa_arrays.plotting.cover
 assert "matplotlib" not in sys.modules, "imported too early"
-cqsa_arrays.demo.plots.draw_cover({str(tmp_path / "cover.png")!r})
+cqsa_arrays.plotting.cover.draw_cover({str(tmp_path / "cover.png")!r})
 assert "matplotlib.figure" in sys.modules
 assert "matplotlib.pyplot" not in sys.modules
 """

@@ -16,7 +16,7 @@ import pytest
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo.timeline_plot import plot_file
+from cqsa_arrays.plotting.timeline import plot_file
 from cqsa_arrays.system import trace
 
 

@@ -27,16 +27,16 @@ from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.resumable import resumed
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.engine.pace import parts
 from cqsa_arrays.engine.schedule import BEGIN, Position, Schedule
+from cqsa_arrays.jobs.resumable import resumed
 from cqsa_arrays.planner.deal import Dealt
 from cqsa_arrays.planner.groups import Group, Groups
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 GROUPS = tuple(Group(Range(0, 1), Range(h, h + 1), Range(h, h + 1), h) for h in range(3))
 COVERS = {

@@ -125,7 +125,7 @@ def test_asked_while_finished_rows_are_checked(here) -> None:
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(RawFile, "checksum", checksum)
-        patched.setattr("cqsa_arrays.calls.resumable.Stop", lambda *_: stop)
+        patched.setattr("cqsa_arrays.jobs.resumable.Stop", lambda *_: stop)
         with pytest.raises(cqsa.JobStopped, match="terminated"):
             cqsa.resume("out.h5")
     assert len(looked) == 1

@@ -19,7 +19,8 @@ from support.disks.power_loss import ToFile, lay_out
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import claims, running
-from cqsa_arrays.storage import InputSpec, zarr_output
+from cqsa_arrays.storage import InputSpec
+from cqsa_arrays.storage.zarr import output as zarr_output
 
 CASE = Case("zarr", InputSpec(tokens=301, heads=1, head_dim=16, dtype="float32"), ("--chunks", "3", "--lanes", "2"))
 ATTEND = command(CASE, "-o", "out.zarr")

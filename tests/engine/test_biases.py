@@ -19,7 +19,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device
-from cqsa_arrays.scoring.distance import DistanceBias
+from cqsa_arrays.scoring.scores.bias import DistanceBias
 
 by_device = pytest.mark.parametrize("device", ["cpu", "cuda"])
 

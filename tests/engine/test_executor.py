@@ -19,7 +19,7 @@ from cqsa_arrays.cover.base import Step
 from cqsa_arrays.engine import ahead
 from cqsa_arrays.engine.schedule import Position, Schedule, Work
 from cqsa_arrays.planner import Group
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.system.errors import StorageError
 

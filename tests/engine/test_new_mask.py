@@ -20,7 +20,7 @@ from cqsa_arrays import Options
 from cqsa_arrays.cover import CqsCover, RectangularCover, check_cover
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device
-from cqsa_arrays.scoring.mask import IntervalMask, Mask
+from cqsa_arrays.scoring.masking.base import IntervalMask, Mask
 from cqsa_arrays.scoring.ranges import Cut, Range
 
 

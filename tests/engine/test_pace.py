@@ -17,7 +17,7 @@ from cqsa_arrays.engine.schedule import Schedule
 from cqsa_arrays.planner import DEVICE_PART_S, HOST_PART_S, Plan, Problem
 from cqsa_arrays.planner.durability import durability
 from cqsa_arrays.planner.machine import DEVICE_TILE_TOKENS, TILE_TOKENS
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 
 
 class Machine:

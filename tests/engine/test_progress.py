@@ -14,7 +14,7 @@ from support.cases.engine_cases import TILE, Counter, case
 from support.effort import examples
 
 from cqsa_arrays.engine import ProgressBar, Silent, progress
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 
 # Every plan with all pairs and with rows that have none; diagonals at the borders of tiles on one plan of each cover.
 COVERS_AND_MASKS = [

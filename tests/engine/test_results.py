@@ -14,7 +14,7 @@ from support.our_threads import ours_alive
 from cqsa_arrays.engine import OutputResults, StatisticsResults
 from cqsa_arrays.planner import Group
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masks import Causal
+from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.scoring.ranges import Range
 
 

@@ -117,7 +117,7 @@ def test_states_wait_where_the_plan_says(gpu, states, offset, tmp_path) -> None:
 def test_page_locked_arrays_are_copied_from_where_they_are(gpu, cover, monkeypatch) -> None:
     arrays = [lock(x) for x in qkv(2, 2, 900, 1100, dtype="f4")]
     token_major = [lock(np.ascontiguousarray(x.swapaxes(1, 2))) for x in arrays]
-    monkeypatch.setattr("cqsa_arrays.storage.arrays.HostSource.read", None)
+    monkeypatch.setattr("cqsa_arrays.storage.libraries.host.HostSource.read", None)
     monkeypatch.setattr("cqsa_arrays.engine.cuda.resident.started", None)  # no thread is begun
     for layout, given in (("bhnd", arrays), ("bnhd", token_major)):
         call = {"device": "cuda", "layout": layout, "options": Options(cover=cover)}

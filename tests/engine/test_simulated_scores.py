@@ -9,9 +9,9 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Full
-from cqsa_arrays.scoring.score import DotProduct
-from cqsa_arrays.scoring.tracing import trace
+from cqsa_arrays.scoring.expressions.tracing import trace
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 HEADS, QUERIES, KEYS = 6, 90, 130
 rng = np.random.default_rng(0)

@@ -16,7 +16,7 @@ from support.effort import examples
 from cqsa_arrays.engine.states import FileStates, ResidentStates, StateBlock, TileStates, open_states, scratch_file
 from cqsa_arrays.planner import Buffer
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.scoring.state_layout import StateLayout
 from cqsa_arrays.system.errors import StorageError

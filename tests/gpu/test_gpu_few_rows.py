@@ -20,7 +20,7 @@ from support.cases.kernel_launches import (
 )
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.scoring.mask import FAR
+from cqsa_arrays.scoring.masking.base import FAR
 
 pytestmark = pytest.mark.usefixtures("gpu")
 KEYS = 1700

@@ -35,9 +35,9 @@ from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.variants import PADDED
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.mask import FAR
-from cqsa_arrays.scoring.masks import Causal
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.masking.base import FAR
+from cqsa_arrays.scoring.masking.intervals import Causal
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 pytestmark = pytest.mark.usefixtures("gpu")
 

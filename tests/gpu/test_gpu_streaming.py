@@ -32,7 +32,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.storage import ArraySink, OutputFile
-from cqsa_arrays.storage.arrays import MemmapSource
+from cqsa_arrays.storage.libraries.host import MemmapSource
 
 pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
 QUERIES, KEYS, TOKENS = sized((1500, 2411, 2000), (500, 811, 700))

@@ -21,9 +21,9 @@ from cqsa_arrays.kernels.cuda.variants import (
     variant_for,
 )
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Full
-from cqsa_arrays.scoring.score import DotProduct
-from cqsa_arrays.scoring.tracing import trace
+from cqsa_arrays.scoring.expressions.tracing import trace
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 ARCHITECTURES = ("sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120")
 # Element type, whether products are split, and whether vectors are whole words, which one kernel wants; bfloat16 is

@@ -10,7 +10,7 @@ from cqsa_arrays.calls.job import Request, collect_statistics, prepared
 from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.kernels.cuda.variants import variant_for
-from cqsa_arrays.scoring.condition import FIRST_ARRAY, Condition
+from cqsa_arrays.scoring.masking.condition import FIRST_ARRAY, Condition
 from cqsa_arrays.scoring.ranges import Range
 
 BY_KEY = cqsa.table([0.5, -1.0, 2.0])

@@ -13,7 +13,7 @@ from cqsa_arrays.kernels.cuda.call import Finish, pack_call
 from cqsa_arrays.kernels.cuda.few import merge_variant
 from cqsa_arrays.kernels.cuda.parts import in_parts
 from cqsa_arrays.kernels.cuda.source import HERE, flattened
-from cqsa_arrays.scoring.mask import FAR
+from cqsa_arrays.scoring.masking.base import FAR
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 # Relative Frobenius error.

@@ -21,9 +21,9 @@ from cqsa_arrays.kernels.cuda.parts import in_parts
 from cqsa_arrays.kernels.cuda.score import code_of, hook_of, layout_of, numbers_of
 from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, simple_variant, variant_for
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.mask import FAR
-from cqsa_arrays.scoring.masks import Full
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.masking.base import FAR
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 DIM = 8
 # The shortest vectors of each kernel, which compile and run fastest.

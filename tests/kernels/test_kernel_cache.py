@@ -70,9 +70,9 @@ CALLS_WHILE_LOADING = """
 import threading
 import numpy as np
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masks import Causal
+from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cpu.attend import attend_group
 from cqsa_arrays.kernels.cpu.kernel import CpuKernel, load

@@ -14,9 +14,9 @@ import pytest
 
 from cqsa_arrays.kernels.cpu import board, small, team
 from cqsa_arrays.kernels.cpu.small import SmallKernel
-from cqsa_arrays.scoring.masks import Causal
+from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 ROWS, KEYS, DIM = 150, 170, 16
 HANG_S = 120

@@ -20,7 +20,7 @@ from support.cases.planner_cases import (
 )
 
 from cqsa_arrays.planner import Machine, Rates, choose, lanes_of, longest_lane
-from cqsa_arrays.scoring.masks import Causal
+from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.system.errors import ArgumentError, BudgetError
 from cqsa_arrays.system.units import format_bytes
 

@@ -23,7 +23,7 @@ from cqsa_arrays.planner.buffers import (
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.machine import DEVICE_TILE_TOKENS
 from cqsa_arrays.planner.memory_table import READER_THREADS, THREAD_BYTES
-from cqsa_arrays.scoring.masks import Causal
+from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.system.errors import BudgetError
 
 MACHINE = Machine(2, 16 << 30, Rates(), gpu=True)

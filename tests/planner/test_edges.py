@@ -13,7 +13,7 @@ from cqsa_arrays.cover.check import check_cover
 from cqsa_arrays.planner import Machine, Plan, Rates
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.edges import edge_covers
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Range
 
 GPU = Machine(2, 16 << 30, Rates(), gpu=True)

@@ -10,7 +10,7 @@ from support.cases.planner_cases import budget, problem
 from cqsa_arrays.engine.schedule import Schedule
 from cqsa_arrays.planner import Machine, Plan, Rates, choose, longest_lane
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 
 GPU, TOKENS = Machine(2, 1 << 40, Rates(), gpu=True), 1 << 21
 masks = pytest.mark.parametrize("mask", [Full(), Causal()], ids=["full", "causal"])

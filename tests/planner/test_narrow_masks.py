@@ -8,7 +8,7 @@ from support.cases.planner_cases import MACHINE, calls_of, plan_for, problem
 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, evenness
-from cqsa_arrays.scoring.masks import Causal, Full, Window
+from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 
 TOKENS = 1 << 20
 WINDOW = Window(4096, 0)

@@ -16,10 +16,10 @@ from cqsa_arrays.planner import Machine, Plan, Rates, choose
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.enumeration import head_groups
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.mask import Mask
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.base import Mask
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system.units import format_bytes, format_seconds
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import cqsa_arrays
@@ -18,6 +19,7 @@ LAYERS = (
     ("engine",),
     ("durable",),
     ("calls",),
+    ("jobs", "diagnostics", "plotting"),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),
     ("reference", "testing"),
@@ -50,3 +52,18 @@ def test_imports_point_downward() -> None:
                     wrong.append(f"{path.relative_to(ROOT)}:{line} imports {room}")
     assert not wrong, "\n".join(wrong)
     assert ("engine", "planner") in seen  # it looks at something
+
+
+def test_no_modules_import_each_other() -> None:
+    paths = {path.relative_to(ROOT).with_suffix("").parts: path for path in ROOT.rglob("*.py")}
+    graph = {module: set() for module in paths}
+    for module, path in paths.items():
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.ImportFrom) and node.level:
+                base = (*module[: -node.level], *(node.module.split(".") if node.module else ()))
+                for name in (alias.name for alias in node.names):
+                    places = (*base, name), (*base, name, "__init__"), base, (*base, "__init__")
+                    graph[module].add(next(place for place in places if place in paths))
+    # The operators of the base class of masks return its subclasses.
+    graph["scoring", "masking", "base"].remove(("scoring", "masking", "condition"))
+    assert len(list(TopologicalSorter(graph).static_order())) == len(paths)

@@ -17,8 +17,8 @@ from cqsa_arrays.proof.reference import reference_rows
 from cqsa_arrays.proof.tolerance import SCORE_ERROR
 from cqsa_arrays.proof.verification import tolerance_dtype
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Causal, Full
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import as_source
 
 ROWS, KEYS = 100, 1500

@@ -11,9 +11,9 @@ from support.effort import examples
 
 from cqsa_arrays.proof.reference import reference_rows, sample_rows
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Causal, Full
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system.errors import ArgumentError
 
 INF, NAN = np.inf, np.nan

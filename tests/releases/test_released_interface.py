@@ -1,9 +1,11 @@
 """Programs that were written against a release keep working."""
 
 import json
+import pickle
 import runpy
 import subprocess
 import sys
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -12,6 +14,7 @@ from support.command_line import environment
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import describe
+from cqsa_arrays.system.moved import MOVED
 
 pytestmark = pytest.mark.filterwarnings("ignore:cqsa_arrays.* is deprecated:DeprecationWarning")
 # The two first releases disagree on the order of later fields. The number of leading ones on which they agree:
@@ -58,7 +61,7 @@ def test_lanes_meet(lanes):
 def test_the_old_module_draws_the_cover(tmp_path):
     command = [sys.executable, "-W", "default", "-m", "cqsa_arrays.plots", tmp_path / "cover.svg"]
     child = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
-    assert "use cqsa_arrays.demo.plots" in child.stderr
+    assert "use cqsa_arrays.plotting.cover" in child.stderr
     assert "<svg" in (tmp_path / "cover.svg").read_text()
 
 
@@ -89,3 +92,11 @@ def test_attributes_of_options_and_problems():
     assert cqsa.Options().lanes == 1
     with pytest.deprecated_call():
         assert (problem.heads, problem.mask, problem.scale) == (3, cqsa.causal(), 0.5)
+
+
+def test_moved_modules_keep_their_released_names():
+    for old, new in MOVED.items():
+        assert import_module(f"cqsa_arrays.{old}") is import_module(f"cqsa_arrays.{new}")
+    assert pickle.loads(b"ccqsa_arrays.scoring.masks\nCausal\n.") is type(cqsa.causal())
+    with pytest.raises(ModuleNotFoundError):
+        import_module("cqsa_arrays.scoring.nothing")

@@ -20,9 +20,9 @@ from cqsa_arrays.calls.job import Request, compute, prepared
 from cqsa_arrays.kernels import selection
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device
-from cqsa_arrays.scoring import tables
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.condition import Condition, as_mask
+from cqsa_arrays.scoring.masking import tables
+from cqsa_arrays.scoring.masking.condition import Condition, as_mask
 
 Q, K, V = np.random.default_rng(0).standard_normal((3, 300, 8), "f4")
 ROW, KEY = np.ogrid[:300, :300]

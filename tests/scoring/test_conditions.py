@@ -12,8 +12,8 @@ from support.cases.random_attention import pairs_of
 from support.effort import examples
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.masking.visible import resolved
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.scoring.visible import resolved
 
 QUERIES, KEYS, HEADS = 130, 170, 3
 rng = np.random.default_rng(0)

@@ -16,11 +16,11 @@ from support.effort import examples
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cover import CqsCover, RectangularCover, check_cover
-from cqsa_arrays.scoring.condition import intervals_of
-from cqsa_arrays.scoring.mask import Mask
-from cqsa_arrays.scoring.masks import Pieces
+from cqsa_arrays.scoring.masking.base import Mask
+from cqsa_arrays.scoring.masking.condition import intervals_of
+from cqsa_arrays.scoring.masking.intervals import Pieces
+from cqsa_arrays.scoring.masking.tables import table_of
 from cqsa_arrays.scoring.ranges import Cut, Range
-from cqsa_arrays.scoring.tables import table_of
 
 QUERIES, KEYS, BATCH, HEADS = 23, 31, 2, 3
 ROW, KEY = np.arange(QUERIES)[:, None], np.arange(KEYS)

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.random_attention import pairs_of
 
-from cqsa_arrays.scoring.mask import IntervalMask, Mask, joined
-from cqsa_arrays.scoring.masks import MAX_REACH, Causal, Full, Pieces, Window, piecewise
+from cqsa_arrays.scoring.masking.base import IntervalMask, Mask, joined
+from cqsa_arrays.scoring.masking.intervals import MAX_REACH, Causal, Full, Pieces, Window, piecewise
+from cqsa_arrays.scoring.masking.tables import END, simplified
 from cqsa_arrays.scoring.ranges import Cut, Range
-from cqsa_arrays.scoring.tables import END, simplified
 from cqsa_arrays.system.errors import ArgumentError, CqsaError
 from cqsa_arrays.system.units import format_bytes, format_seconds, parse_bytes
 

@@ -19,8 +19,8 @@ from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cpu.simple import accumulate_simply
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masks import Full
-from cqsa_arrays.scoring.score import Distance
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import Distance
 
 KINDS = {"gaussian": cqsa.gaussian, "laplacian": cqsa.laplacian}
 ERRORS = {"float32": 1e-6, "float64": 1e-14}

@@ -18,7 +18,7 @@ from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout, as_source, open_file
-from cqsa_arrays.storage.arrays import HostSource, MemmapSource
+from cqsa_arrays.storage.libraries.host import HostSource, MemmapSource
 from cqsa_arrays.system.errors import ArgumentError
 
 MIB = 1 << 20

@@ -15,7 +15,7 @@ from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage.deflate import ChunkInflater
+from cqsa_arrays.storage.h5.deflate import ChunkInflater
 
 X = normal((2048, 16))
 GZIP = {"chunks": (1024, 16), "compression": "gzip"}
@@ -31,7 +31,7 @@ def test_blocks_that_cut_chunks_on_every_axis(dtype, shuffle, threads, tmp_path)
     path = qkv(tmp_path / "x.h5", array, chunks=(1000, 2, 9), compression="gzip", shuffle=shuffle)
     with (
         closing(cqsa.open(path, layout="nhd").q.source()) as source,
-        mock.patch("cqsa_arrays.storage.chunked.read_slab"),
+        mock.patch("cqsa_arrays.storage.h5.chunked.read_slab"),
     ):
         source.use_threads(threads, 1 << 30)
         assert np.array_equal(read(source, dtype)[0], array.swapaxes(0, 1))

@@ -21,8 +21,8 @@ from support.cases.storage_files import (
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, as_source, dataset, open_file
-from cqsa_arrays.storage.chunked import FILTER_COPIES, LIBRARY_BYTES, ChunkedSource
 from cqsa_arrays.storage.contiguous import ContiguousSource
+from cqsa_arrays.storage.h5.chunked import FILTER_COPIES, LIBRARY_BYTES, ChunkedSource
 from cqsa_arrays.system.errors import ArgumentError, StorageError
 
 ARRAY = normal((20, 8), BFLOAT16)

@@ -134,7 +134,7 @@ def test_what_lies_far_apart_is_not_read_with_what_lies_between(tmp_path, monkey
     with h5py.File(tmp_path / "x.h5", "w") as file:
         file.create_dataset("q", data=normal((3000, 8)), chunks=(10, 8))
     q = dataset(f"{tmp_path}/x.h5:/q")
-    from cqsa_arrays.storage import indexing
+    from cqsa_arrays.storage.h5 import indexing
 
     sizes, whole = [], indexing._read_box
     monkeypatch.setattr(indexing, "_read_box", lambda *read: sizes.append(out := whole(*read)) or out)

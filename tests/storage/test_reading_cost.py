@@ -11,8 +11,8 @@ import pytest
 from support.cases.storage_files import normal, write_array
 from support.command_line import run_command
 
-from cqsa_arrays.calls import reading
-from cqsa_arrays.calls.reading import ReadingCost, reading_cost
+from cqsa_arrays.diagnostics import reading
+from cqsa_arrays.diagnostics.reading import ReadingCost, reading_cost
 from cqsa_arrays.storage import describe
 from cqsa_arrays.storage.contiguous import ContiguousSource
 

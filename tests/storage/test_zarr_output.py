@@ -16,7 +16,8 @@ import zarr
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage import Layout, OutputFile, zarr_output
+from cqsa_arrays.storage import Layout, OutputFile
+from cqsa_arrays.storage.zarr import output as zarr_output
 
 pytestmark = pytest.mark.filterwarnings("error")
 X = np.random.default_rng(0).standard_normal((3, 101, 8)).astype("f4")

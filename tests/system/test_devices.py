@@ -15,7 +15,7 @@ from support.simulated_gpu.simulated_cuda import forget_devices
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
-from cqsa_arrays.calls.doctor import examine
+from cqsa_arrays.diagnostics.doctor import examine
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.devices import Gpu, gpus, resolve_device
 from cqsa_arrays.system.gpu_health import CUPY_REQUIREMENTS

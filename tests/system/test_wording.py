@@ -105,6 +105,6 @@ def test_no_message_writes_a_setting_itself() -> None:
         for place, text in messages()
         if (python.search(text) or (option.search(text) and not place.startswith("cli/")))
         and text not in (*PYTHON_ALONE, *COMMAND_ALONE)
-        and not place.startswith(("wording.py", "calls/slurm.py"))  # the latter has a script
+        and not place.startswith(("wording.py", "distributed/slurm.py"))  # the latter has a script
     ]
     assert wrong == []

@@ -10,8 +10,8 @@ from llvmlite import ir
 from numba import cfunc, types
 from numba.extending import intrinsic
 
-from ...scoring.expression import Array, Node, nodes_of, of_tokens
-from ...scoring.formula import PRODUCT
+from ...scoring.expressions.formula import PRODUCT
+from ...scoring.expressions.tree import Array, Node, nodes_of, of_tokens
 from .emitter import BYTES, I64, Emitter
 from .intrinsics import host_tile
 

@@ -15,10 +15,10 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.condition import Condition, is_computed
-from ...scoring.distance import DistanceBias
+from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
-from ...scoring.score import Distance, DotProduct, Score
+from ...scoring.scores.bias import DistanceBias
+from ...scoring.scores.score import Distance, DotProduct, Score
 from ...system.compiled import entry_point
 from ...system.workers import Workers
 from ..base import KeyBlock, in_token_order, live_layers

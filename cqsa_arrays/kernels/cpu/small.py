@@ -9,7 +9,7 @@ from typing import Any
 import numba as nb
 import numpy as np
 
-from ...scoring.score import DotProduct
+from ...scoring.scores.score import DotProduct
 from ...system.atomics import pointer
 from ...system.compiled import address_of, cached_on_disk, call_compiled, entry_point, private_interface
 from ...system.forks import once

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ...scoring.band import Band, Line
-from ...scoring.mask import FAR, IntervalMask
+from ...scoring.masking.band import Band, Line
+from ...scoring.masking.base import FAR, IntervalMask
 
 # Slots for bounds per row: one for each launch in flight, and one for the next.
 BOUND_SLOTS = 5

@@ -18,10 +18,10 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.condition import Condition, is_computed
-from ...scoring.mask import IntervalMask
+from ...scoring.masking.base import IntervalMask
+from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
-from ...scoring.score import DotProduct
+from ...scoring.scores.score import DotProduct
 from ...system.devices import describe_gpu
 from ...system.trace import add_span, now
 from ..base import KeyBlock, in_token_order, live_layers

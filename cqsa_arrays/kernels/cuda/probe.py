@@ -15,14 +15,14 @@ import ml_dtypes
 import numpy as np
 
 from ...scoring.attention import Attention
-from ...scoring.distance import DistanceBias
-from ...scoring.expression import FUNCTIONS, Node, of_tokens
-from ...scoring.formula import evaluate
-from ...scoring.mask import IntervalMask
-from ...scoring.masks import Window, piecewise
+from ...scoring.expressions.formula import evaluate
+from ...scoring.expressions.tree import FUNCTIONS, Node, of_tokens
+from ...scoring.masking.base import IntervalMask
+from ...scoring.masking.intervals import Window, piecewise
+from ...scoring.masking.tables import table_of
 from ...scoring.ranges import Range
-from ...scoring.score import Distance, DotProduct, Score
-from ...scoring.tables import table_of
+from ...scoring.scores.bias import DistanceBias
+from ...scoring.scores.score import Distance, DotProduct, Score
 from .call import PART_UNIT
 from .score import hook_of
 from .variant import FEW, FEW_PLAIN, Variant

@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...scoring.attention import Attention
-from ...scoring.condition import Condition
-from ...scoring.expression import Node, of_tokens, substituted
-from ...scoring.formula import PRODUCT, SQUARE
-from ...scoring.score import Distance, DotProduct, Score
+from ...scoring.expressions.formula import PRODUCT, SQUARE
+from ...scoring.expressions.tree import Node, of_tokens, substituted
+from ...scoring.masking.condition import Condition
+from ...scoring.scores.score import Distance, DotProduct, Score
 from .call import CONSTANTS, ELEMENT_KINDS
 
 # Operations that can make a score -inf, which hides the key; so can constants beyond float32.

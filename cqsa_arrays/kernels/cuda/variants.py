@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from ...scoring.attention import Attention
-from ...scoring.score import Distance, DotProduct
+from ...scoring.scores.score import Distance, DotProduct
 from ...system.errors import ArgumentError
 from .few import few_variant
 from .parts import value_slice

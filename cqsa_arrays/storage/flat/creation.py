@@ -1,6 +1,6 @@
 """Create .npy and safetensors files with all disk space allocated, so that elements can be written in place afterwards.
 
-The functions are those of ``storage.create`` for HDF5.
+The functions are those of ``storage.h5.create`` for HDF5.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
 from ...system.errors import START_OVER, StorageError
-from ..create import no_room, sync_directory
+from ..h5.create import no_room, sync_directory
 from ..reserve import reserve
 from ..stored_array import NewDataset
 from . import flat_file, npy, safetensors

@@ -15,9 +15,9 @@ from cqsa_arrays.planner import Budget, Group, Machine, Operand, Plan, Problem, 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.machine import TILE_TOKENS
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Full
+from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import Layout
 
 TILE = TILE_TOKENS

@@ -15,8 +15,8 @@ from cqsa_arrays.kernels.cpu.kernel import CpuKernel
 from cqsa_arrays.kernels.cpu.simple import accumulate_simply
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masks import Causal
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.masking.intervals import Causal
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system.maps import allocate
 
 FULL = 1 << 62

@@ -13,9 +13,9 @@ from cqsa_arrays.kernels.cuda.few import few_variant
 from cqsa_arrays.kernels.cuda.variants import HOPPER, choose_variant, simple_variant
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.mask import FAR
-from cqsa_arrays.scoring.masks import Full
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.masking.base import FAR
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 from support.cases.gpu_cases import BFLOAT16, assert_close, assert_lse_close, exact_where, host, normal, sized
 
 cupy = pytest.importorskip("cupy", reason="CuPy is not installed")

@@ -13,8 +13,8 @@ from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.enumeration import KEY_BLOCK_TOKENS, chunk_counts, head_groups
 from cqsa_arrays.planner.machine import TILE_TOKENS
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.masks import Causal, Full
-from cqsa_arrays.scoring.score import DotProduct
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 from support.effort import examples
 
 THOROUGH, BRIEF = examples(300), examples(100)

@@ -8,8 +8,8 @@ from operator import and_, or_
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.scoring.condition import Condition, as_mask
-from cqsa_arrays.scoring.integers import values
+from cqsa_arrays.scoring.expressions.integers import values
+from cqsa_arrays.scoring.masking.condition import Condition, as_mask
 from cqsa_arrays.scoring.ranges import Range
 
 

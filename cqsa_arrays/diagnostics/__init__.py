@@ -1,0 +1,1 @@
+"""What this machine can do, and how fast: doctor, tune and the cost of reading."""

@@ -1,0 +1,85 @@
+"""What the layout of an array costs: how long attention over it would read, beside how long it would compute."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from statistics import median
+
+import numpy as np
+
+from ..calls.job import prepared
+from ..calls.request import Request
+from ..scoring.ranges import Range
+from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, TokenSource, dataset_in, split_reference
+from ..system.errors import CqsaError, one_line
+from ..system.units import format_bytes, format_seconds
+
+# Blocks that are read, the bytes of each, and the time after which no other one is read.
+BLOCKS, BLOCK_BYTES, ENOUGH_S = 4, 8 << 20, 0.5
+_BOUND = ". Reading takes longer: if the array is in chunks, cqsa convert makes a copy that is read faster"
+
+
+@dataclass(frozen=True, slots=True)
+class ReadingCost:
+    """The cost of reading the array ``name``, as a job does that has it as queries, keys and values.
+
+    ``bytes_per_s`` was measured on a few blocks. ``read_s`` is the time of all reads, and ``attend_s`` that of the job
+    if it never waits for them, on ``device``.
+    """
+
+    name: str
+    device: str
+    bytes_per_s: float
+    read_s: float
+    attend_s: float
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether the job would wait for its reads, and for more than a second."""
+        return self.read_s > max(1.0, self.attend_s)
+
+    def __str__(self) -> str:
+        return (
+            f"attention over {one_line(self.name)}: computing {format_seconds(self.attend_s)} on {self.device}, reading"
+            f" {format_seconds(self.read_s)} ({format_bytes(int(self.bytes_per_s))}/s)"
+            + (_BOUND if self.is_bound else "")
+        )
+
+
+def reading_cost(found: FileInfo, locking: Locking) -> ReadingCost | None:
+    """Measure and estimate the cost of the array in ``found`` that is slowest to read; None if none can be attended."""
+    usable = [one for one in found.datasets if one.layout in LAYOUTS]
+    for one in sorted(usable, key=lambda one: (one.mapped, -one.stored_bytes)):
+        with suppress(CqsaError):  # its vectors are too long, or a filter is missing: the table says so
+            return _cost_of(dataset_in(split_reference(found.path)[0], one.name, locking=locking))
+    return None
+
+
+def _cost_of(array: DiskArray) -> ReadingCost:
+    # The result goes to a file, which is not created: in memory, it might not fit.
+    with prepared(Request(q=array, k=array, v=array, out="out.h5", dry_run=True)) as job:
+        chosen = job.plan.chosen
+        rate = _measured(job.inputs.k, chosen.heads, chosen.residency.key_chunk)
+        read_s = chosen.traffic.input_read_bytes / rate
+        return ReadingCost(array.stored.label, job.plan.device, rate, read_s, job.plan.expected_s)
+
+
+def _measured(source: TokenSource, heads: int, tokens: int) -> float:
+    """Return the bytes per second that arrive if ``heads`` heads are read together, as many ``tokens`` at a time.
+
+    What a read decodes in vain, because its chunks also hold other heads, thus counts as time.
+    """
+    head_bytes = source.shape[3] * source.dtype.itemsize * heads
+    length = max(1, min(tokens, source.shape[2], BLOCK_BYTES // head_bytes))
+    out = np.empty((1, heads, length, source.shape[3]), source.dtype)
+    rates = []
+    for block in range(BLOCKS):  # across the array, so that they are not all cached
+        start = (source.shape[2] - length) * block // (BLOCKS - 1)
+        began = time.perf_counter()
+        source.read(Range(0, 1), Range(0, heads), Range(start, start + length), out)
+        rates.append(out.nbytes / (time.perf_counter() - began))
+        if out.nbytes / rates[-1] > ENOUGH_S:
+            break
+    return median(rates)

@@ -1,0 +1,121 @@
+"""Try the best plans of a problem for real, and keep the fastest for later calls."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from ..calls import arguments
+from ..calls.calibration import remember_choices
+from ..calls.job import Job, compute, prepared
+from ..calls.plans import with_kernel
+from ..calls.request import Request
+from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, priced_on, rivals, same_for
+from ..system.units import counted, format_seconds
+
+logger = logging.getLogger("cqsa_arrays")
+# So many plans are tried, and each of them at most so many times, in about so many seconds if they are short.
+MOST_PLANS, ROUNDS, ENOUGH_S = 4, 5, 10.0
+# Another plan is kept only if it saves more than measurements vary.
+LEAST_GAIN = 0.03
+
+
+@dataclass(frozen=True, slots=True)
+class Tried:
+    """A plan, the median of the seconds that it took, and those that were expected."""
+
+    plan: str
+    seconds: float
+    expected_s: float
+    fastest: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TuningReport:
+    """All plans that were tried, first the usual one. ``kept``: later runs use the fastest."""
+
+    tried: tuple[Tried, ...]
+    kept: bool
+
+    def __str__(self) -> str:
+        width = max(len(one.plan) for one in self.tried)
+        lines = [f"{'plan':<{width}}{'time':>12}{'expected':>12}"]
+        for one in self.tried:
+            times = f"{format_seconds(one.seconds):>12}{format_seconds(one.expected_s):>12}"
+            lines.append(f"{one.plan:<{width}}{times}{'  fastest' if one.fastest else ''}")
+        if self.tried[0].fastest:
+            lines.append(f"the usual plan stays: no other saves {LEAST_GAIN:.0%}")
+        else:
+            lines.append("kept for problems like this one" if self.kept else "not kept: no folder can be written")
+        return "\n".join(lines)
+
+    def to_json(self) -> str:
+        """Return the report as JSON."""
+        return json.dumps(asdict(self))
+
+
+def try_plans(request: Request) -> TuningReport:
+    """Run ``request``, whose result is a file, with each of a few plans, and keep the fastest for later ones.
+
+    The results are written beside the output file, and removed.
+    """
+    folder = os.path.dirname(os.path.abspath(request.out))
+    options = replace(request.options, overwrite=True)
+    with (
+        TemporaryDirectory(prefix=".cqsa-tune-", dir=folder) as place,
+        prepared(replace(request, out=os.path.join(place, "out.h5"), options=options)) as job,
+    ):
+        problem, budget, machine = job.plan.problem, job.plan.budget, arguments.machine(options, job.gpu)
+        usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
+        others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if same_for(one) != same_for(usual))
+        plans = [usual, *others][:MOST_PLANS]
+        if job.gpu is not None:
+            plans = [priced_on(job.gpu, problem, plan, machine) for plan in plans]
+        taken = seconds_of(job, plans)
+        best = min(range(len(plans)), key=taken.__getitem__)
+        if taken[best] > (1 - LEAST_GAIN) * taken[0]:
+            best = 0
+        kept = remember_choices(job.plan, machine, job.gpu, choices_of(plans[best]) if best else None)
+        tried = (
+            Tried(_described(plan), seconds, plan.estimated_s, number == best)
+            for number, (plan, seconds) in enumerate(zip(plans, taken, strict=True))
+        )
+        return TuningReport(tuple(tried), kept)
+
+
+def seconds_of(job: Job, plans: Sequence[Candidate]) -> list[float]:
+    """Return the seconds of each plan. The plans take turns, and are compared in each round: machines are not always
+    equally fast.
+
+    The first run loads the kernels, and reads the files for the first time. It counts only if it takes long.
+    """
+
+    def run(plan: Candidate) -> float:
+        tried = replace(job.plan, chosen=plan, alternative=None, measured_s=(), durability=None)
+        start = time.perf_counter()
+        compute(replace(job, plan=with_kernel(tried, job.gpu)))
+        return time.perf_counter() - start
+
+    first = run(plans[0])
+    if first > ENOUGH_S:
+        logger.info("a run takes %s; %d other plans are tried once", format_seconds(first), len(plans) - 1)
+        return [first, *map(run, plans[1:])]
+    rounds = max(1, min(ROUNDS, int(ENOUGH_S / max(first, 1e-3) / len(plans))))
+    taken = np.array([[run(plan) for plan in plans] for _ in range(rounds)])
+    pace = taken.mean(1, keepdims=True)  # of the machine in each round
+    return [float(seconds) for seconds in np.median(taken / pace, 0) * np.median(pace)]
+
+
+def _described(plan: Candidate) -> str:
+    parts = counted(plan.query_parts, "chunk")
+    if plan.cover != "cqs":
+        parts = f"{counted(plan.query_parts, 'query tile')}, {counted(plan.key_parts, 'key block')}"
+    places = {MEMORY: "in memory", HOST: "in memory of the host", DISK: "on disk"}
+    return f"{plan.cover}: {parts}, {counted(plan.batches * plan.heads, 'head')} together, states {places[plan.states]}"

@@ -1,0 +1,123 @@
+"""Write the script of a SLURM job array whose tasks work on a durable job, and submit it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from ..durable import stored_request
+from ..jobs.control import status
+from ..storage import target_of
+from ..system.codefiles import write_atomically
+from ..system.errors import ArgumentError, StorageError, one_line
+from ..system.limits import processors
+from ..system.units import format_seconds, parse_bytes
+
+# Memory of a process beside its budget: see docs/guide/slurm.md.
+BASE_BYTES, DEVICE_BASE_BYTES, THREAD_BYTES = 300 << 20, 500 << 20, 2 << 20
+# SLURM sends a signal so many seconds before the time limit, give or take half a minute.
+WARNING_S, LEAST_S = 120, 600
+
+
+@dataclass(frozen=True, slots=True)
+class TaskArray:
+    """What is asked of SLURM: so many tasks, each with processors, memory and perhaps a GPU and a time limit.
+
+    ``directives`` are further options of sbatch, such as "--partition=long".
+    """
+
+    out: str
+    tasks: int
+    cpus: int
+    memory_bytes: int
+    gpu: bool = False
+    time_s: float | None = None
+    directives: tuple[str, ...] = ()
+
+    def script(self) -> str:
+        """Return the text of the script. Raises ArgumentError for a directive of several lines."""
+        # Directives are comments: the shell would run whatever follows a line break in one, quoted or not.
+        for directive in self.directives:
+            if not directive.isprintable():
+                raise ArgumentError("sbatch", ascii(directive), "an option on one line", "Pass each one separately.")
+        name = re.sub(r"[^\w.+-]", "_", os.path.basename(self.out))
+        asked = [
+            f"--job-name=cqsa-{name}", f"--array=0-{self.tasks - 1}",
+            f"--cpus-per-task={self.cpus}", f"--mem={-(-self.memory_bytes >> 20)}M", "--requeue", "--open-mode=append",
+            f"--signal=B:USR1@{WARNING_S}",
+        ]  # fmt: skip
+        asked += ["--gres=gpu:1"] if self.gpu else []
+        asked += [] if self.time_s is None else [f"--time={int(self.time_s // 60)}"]
+        lines = [f"#SBATCH {directive}" for directive in (*asked, *self.directives)]
+        return "\n".join(["#!/bin/bash", *lines, _BODY.format(out=shlex.quote(self.out))])
+
+
+_BODY = """\
+# Each task takes lanes of the job until none is free. Shortly before the time limit it commits and is queued again.
+trap 'again=yes; [ -z "$worker" ] || kill -TERM $worker' USR1
+cqsa resume {out} --quiet &
+worker=$!
+[ -z "$again" ] || kill -TERM $worker  # the signal came before the worker
+wait $worker; code=$?
+while kill -0 $worker 2>/dev/null; do wait $worker; code=$?; done  # the signal has ended the first wait
+if [ -n "$again" ] && [ $code -ne 0 ]; then
+  scontrol requeue "${{SLURM_ARRAY_JOB_ID}}_${{SLURM_ARRAY_TASK_ID}}"
+fi
+exit $code
+"""
+
+
+def task_array(
+    out: str, *, tasks: int, cpus: int | None, time_s: float | None, directives: tuple[str, ...]
+) -> TaskArray:
+    """Return what the unfinished job of ``out`` needs of SLURM: at most as many tasks as there are lanes to compute.
+
+    Raises ArgumentError if there is no such job, or if it was begun without a memory budget: that of the machine on
+    which it was begun says nothing about the others.
+    """
+    path = os.path.abspath(target_of(out))
+    stored, _, _ = stored_request(path)
+    options, gpu = stored["options"], stored["device"] != "cpu"
+    name = "host_memory" if gpu else "memory"
+    budget = options["host_memory"] if gpu else stored["memory"]
+    if budget is None:
+        remedy = "Begin the job with a budget, which SLURM then reserves."
+        raise ArgumentError(name, "a job without one", "the memory of each task", remedy)
+    if tasks < 1:
+        raise ArgumentError("tasks", tasks, "at least 1", "A few times less than the lanes of the job are good.")
+    lanes = sum(not lane.done for lane in status(path).lanes)
+    if time_s is not None and time_s < LEAST_S:
+        found, remedy = format_seconds(time_s), "Tasks commit some minutes before it."
+        raise ArgumentError("time_s", found, f"at least {format_seconds(LEAST_S)}", remedy)
+    threads = cpus or options["threads"] or processors()
+    base = DEVICE_BASE_BYTES if gpu else BASE_BYTES
+    memory_bytes = parse_bytes(budget, name) + base + threads * THREAD_BYTES
+    return TaskArray(path, max(1, min(tasks, lanes)), threads, memory_bytes, gpu, time_s, directives)
+
+
+def submit_script(script: str) -> str:
+    """Submit the file ``script``, and return what sbatch says.
+
+    Raises ArgumentError if there is no SLURM, StorageError if it refuses the script.
+    """
+    if shutil.which("sbatch") is None:
+        raise ArgumentError("go", "no command sbatch", "SLURM on this machine", "Submit the script on a login node.")
+    done = subprocess.run(["sbatch", script], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise StorageError(f"{script}: {one_line(done.stderr)}")
+    return done.stdout.strip()
+
+
+def write_script(array: TaskArray) -> str:
+    """Write the script beside the output, and return its path."""
+    path = f"{array.out}.sbatch"
+    try:
+        write_atomically(Path(path), array.script().encode())
+    except OSError as error:
+        raise StorageError(f"{path}: {error.strerror}") from error
+    return path

@@ -1,0 +1,1 @@
+"""Start, resume and share calls that are durable."""

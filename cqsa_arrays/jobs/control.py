@@ -1,0 +1,177 @@
+"""The status of a durable job, and resuming it. A job is named by the file that it writes."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import Any
+
+from ..calls.arguments import check_depth
+from ..calls.job import prepared
+from ..calls.options import Options
+from ..durable import JobFolder, JobStatus, finished_status, remove_remains
+from ..durable import status as unfinished_status
+from ..storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, dataset_in, target_of
+from ..system.errors import ArgumentError, StorageError
+from ..system.units import parse_seconds
+from .resumable import resumed, run_job
+
+
+def status(out: str | os.PathLike[str]) -> JobStatus:
+    """Return the progress of a durable job. Nothing is changed.
+
+    Parameters
+    ----------
+    out : str or path-like
+        The file that the job writes, or has written.
+
+    Returns
+    -------
+    JobStatus
+        ``state`` is "running", "stopped" or "finished", ``share`` the part that is done (0 to 1) and ``left_s`` the
+        remaining time in seconds. ``print`` shows it as text, and ``to_json()`` returns it as JSON.
+
+    Raises
+    ------
+    ArgumentError
+        If no job writes or has written ``out``.
+    StorageError
+        If a file cannot be read.
+
+    Examples
+    --------
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> x = np.ones((100, 16), "float32")
+    >>> done = cqsa.attention(x, x, x, out="out.h5", options=cqsa.Options(durable=True))
+    >>> cqsa.status("out.h5")
+    <JobStatus 'out.h5': 100.00% done, finished>
+    """
+    path = output_path(out)
+    folder = JobFolder(path)
+    while True:  # another process may start or finish the job between these checks
+        if folder.exists:
+            try:
+                return unfinished_status(path)
+            except (ArgumentError, StorageError):
+                if folder.exists:
+                    raise
+        if os.path.exists(path):
+            return finished_status(path)
+        folder.require()  # says what is missing
+
+
+def resume(
+    out: str | os.PathLike[str],
+    *,
+    device: str | None = None,
+    memory: int | str | None = None,
+    max_time: float | str | None = None,
+    progress: bool = False,
+    check_inputs: str = "sampled",
+    q: Any = None,
+    k: Any = None,
+    v: Any = None,
+    bias: Any = None,
+    mask: Any = None,
+) -> DiskArray:
+    """Continue an unfinished durable job from its last commit, with the settings that it was started with.
+
+    Parameters
+    ----------
+    out : str or path-like
+        The file that the job writes.
+    device : str, optional
+        Another device to continue on, such as "cpu" or "cuda". From there on, the bits of the result are those of that
+        device.
+    memory : int or str, optional
+        Another memory budget, in bytes or as text such as "4GiB".
+    max_time : float or str, optional
+        Time limit in seconds, or as text such as "8h". When it is reached, the job commits its progress and raises
+        JobStopped.
+    progress : bool, default False
+        Whether to show a progress bar.
+    check_inputs : {"sampled", "full"}, default "sampled"
+        How to check that the inputs hold the same data as when the job was started: by the hashes of sampled blocks, or
+        by those of everything. See `Options`. File times and names do not matter.
+    q, k, v, bias : str or DiskArray, optional
+        Where an input is now, as "file.h5:/q" or an array of `cqsa_arrays.open`. By default it is looked for first at
+        its old place relative to ``out``, then at the path that was given, relative to the working directory.
+    mask : str, DiskArray or list of them, optional
+        Likewise for the arrays of the mask, in the order in which they were combined.
+
+    Returns
+    -------
+    DiskArray, shape (batch, heads, Nq, Dv)
+        The data set /out in the layout of the job, as `attention` returns it. Nothing is computed if the job is already
+        finished.
+
+    Raises
+    ------
+    JobStopped
+        If ``max_time`` is reached. Another call continues from there.
+    JobBusyError
+        If other processes are computing everything that is left.
+    ArgumentError
+        If there is no such job, or if its inputs were arrays in memory. In that case repeat the call that started it.
+    BudgetError, DeviceError, StorageError
+        As for `attention`.
+
+    Examples
+    --------
+    A finished job returns its output at once:
+
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> x = np.ones((100, 16), "float32")
+    >>> done = cqsa.attention(x, x, x, out="long.h5", options=cqsa.Options(durable=True))
+    >>> cqsa.resume("long.h5", max_time="8h").shape
+    (100, 16)
+    """
+    path = output_path(out)
+    limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
+    check_depth(check_inputs)
+    options = Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
+    if finished(path) is None:
+        try:
+            with prepared(resumed(path, device=device, memory=memory, options=options, named=named)) as job:
+                output: DiskArray = run_job(job)[0]
+                return output
+        except (ArgumentError, StorageError):
+            if finished(path) is None:  # otherwise another process has finished it
+                raise
+    return dataset_in(path, "/out", locking=False, argument="out")
+
+
+def finished(out: str | os.PathLike[str]) -> JobStatus | None:
+    """Return the status of a finished job; None if it is unfinished or the file does not exist.
+
+    Removes files left behind by runs that were killed just before they ended. Raises ArgumentError if no job has
+    written the file.
+    """
+    path = output_path(out)
+    folder = JobFolder(path)
+    if not (folder.exists or os.path.exists(path)):
+        folder.refresh()
+    if folder.exists or not os.path.exists(path):
+        return None
+    found = status(path)
+    if not found.finished:
+        return None
+    with suppress(OSError):  # read-only disk
+        remove_remains(folder)
+    return found
+
+
+def output_path(out: str | os.PathLike[str]) -> str:
+    """Return ``out`` as text. Raises ArgumentError if it is not a path, or is one of the job's own files."""
+    try:
+        path = os.fsdecode(out)
+    except TypeError:
+        found, remedy = f"type {type(out).__name__}", 'Name the file that the job writes, such as "out.h5".'
+        raise ArgumentError("out", found, "a path", remedy) from None
+    for suffix in (JOB_SUFFIX, PART_SUFFIX):
+        named = path.rstrip(os.sep)
+        if named.endswith(suffix) and JobFolder(named.removesuffix(suffix)).exists:
+            expected = "the file that the job writes, not a temporary file of the job"
+            raise ArgumentError("out", repr(path), expected, f"Name {named.removesuffix(suffix)!r}.")
+    return target_of(path)

@@ -1,0 +1,228 @@
+"""Jobs that can be resumed: start a durable run, and restore the request of an unfinished one from its record."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+
+from .. import durable
+from ..calls import arguments
+from ..calls.calibration import learn
+from ..calls.job import Job, compute, wait_for_inputs
+from ..calls.options import Options
+from ..calls.origins import input_paths, known_inputs, output_attributes, output_dimensions
+from ..calls.plans import adopted_plan, smaller_plan, with_lanes
+from ..calls.request import Request
+from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
+from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
+from ..planner import MASKS, Plan
+from ..scoring.attention import Attention
+from ..storage import dataset_in, target_of
+from ..system.devices import Gpu, gpus
+from ..system.errors import (
+    START_OVER,
+    ArgumentError,
+    CqsaError,
+    DeviceMemoryError,
+    JobBusyError,
+    JobStopped,
+    StorageError,
+)
+from ..system.trace import recorded
+from ..system.units import parse_seconds
+
+# Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
+JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")
+
+# A message names at most this many other processes that work on a job.
+MOST_PROCESSES_NAMED = 4
+
+NO_INPUTS: Mapping[str, Any] = MappingProxyType({})
+NO_SIGNALS: Mapping[int, str] = {}
+CTRL_C = {int(signal.SIGINT): "interrupted"}
+
+
+def run_job(job: Job, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> tuple[Any, RunReport]:
+    """Run the job, and return its output and a report as ``job.compute`` does.
+
+    Raises JobBusyError if other processes compute what is left of a durable job.
+    """
+    if not job.request.options.durable:
+        with recorded(job.request.options.trace):
+            return compute(job)
+    ended = run_share(job, Share(), stop, signals)
+    if ended.others:
+        raise JobBusyError(
+            f"{job.request.out}: this process has finished its share; {processes(ended)}; the last process finishes the"
+            " file"
+        )
+    return dataset_in(os.fspath(job.request.out), "/out", locking=job.request.locking, argument="out"), ended.report
+
+
+def run_share(job: Job, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> Ended:
+    """Compute a share of a durable job, and record its timeline if the options name a file for it.
+
+    After an error, the job keeps its committed progress. It commits and raises JobStopped when ``stop`` asks for it, or
+    when one of ``signals`` arrives; these map signal numbers to reasons. Without ``stop``, the time limit of the
+    request stops the job, and so does Ctrl-C, which then raises KeyboardInterrupt.
+    """
+    options, out = job.request.options, os.fspath(job.request.out)
+    with recorded(options.trace):
+        make_ready(job.plan)
+        if stop is not None:
+            return _run_durable(job, share, stop, signals)
+        limit_s = None if options.max_time_s is None else parse_seconds(options.max_time_s, "max_time_s")
+        default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        try:
+            return _run_durable(job, share, Stop(limit_s, job.began), CTRL_C if default else NO_SIGNALS)
+        except JobStopped as error:
+            if str(error) != CTRL_C[signal.SIGINT]:
+                raise
+            text = f"progress is committed; to continue, repeat the call or use cqsa.resume({out!r})"
+            raise KeyboardInterrupt(text) from None
+
+
+def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str]) -> Ended:
+    if share != Share():  # a worker that takes one lane uses one GPU
+        job = _on(job, job.gpus[:1])
+    wait_for_inputs(job)
+    with stopped_by(signals, stop):
+        setup = replace(_setup(job, stop), share=share)
+        if len(job.gpus) < 2:
+            ended = durable.run_durable(setup, stop)
+        else:
+            each = (_on(job, (gpu,)) for gpu in job.gpus)
+            setups = [replace(setup, plan=one.plan, adopt_plan=partial(plan_of, one)) for one in each]
+            ended = durable.run_together(setups, stop)
+    learn(job.plan, job.gpu, ended.report)
+    return ended
+
+
+def _on(job: Job, gpus: tuple[Gpu, ...]) -> Job:
+    """Return ``job`` with these of its GPUs."""
+    return replace(job, gpus=gpus, plan=replace(job.plan, device=",".join(gpu.name for gpu in gpus) or "cpu"))
+
+
+def processes(ended: Ended) -> str:
+    """Say which other processes compute what is left of a job."""
+    return " and ".join(ended.others[:MOST_PROCESSES_NAMED])
+
+
+def plan_of(job: Job, record: durable.JobRecord) -> Plan:
+    """Return the plan that continues a job: the choices of its first run, with this job's device and budget."""
+    return adopted_plan(job.plan.problem, job.plan.budget, job.request.options, job.gpu, job.plan.device, record)
+
+
+def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
+    """Return the description of the file that the job writes."""
+    problem, inputs = job.plan.problem, job.inputs
+    dtype = arguments.resolve_dtype(problem.result.dtype, inputs.q.dtype)
+    return OutputSpec(
+        arguments.result_shape(inputs), dtype, inputs.q.layout.of_result, np.dtype(problem.compute_dtype),
+        attributes, tuple(input_paths(inputs)), output_dimensions(job),
+    )  # fmt: skip
+
+
+def _setup(job: Job, stop: Stop) -> Setup:
+    """Return the job as the durable engine expects it, with records of its inputs as they are now."""
+    request, problem, inputs = job.request, job.plan.problem, job.inputs
+    options = request.options
+    watch = InputWatch(inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
+
+    def smaller(plan: Plan, error: DeviceMemoryError) -> Plan:
+        return with_lanes(smaller_plan(plan, error, options, job.gpu), options, job.gpu, plan.lanes)
+
+    def progress(done_pairs: int) -> Progress:
+        return ProgressBar(problem.pairs, problem.flops, done_pairs) if options.progress else Silent()
+
+    return Setup(
+        out=os.fspath(request.out), inputs=inputs, watch=watch, plan=job.plan,
+        output=output_spec(job, output_attributes(job, watch.known)), request=_request_record(job),
+        overwrite=options.overwrite, restart=options.restart, moves=request.moves, resumes=request.resumes,
+        scratch=None if options.scratch is None else os.fspath(options.scratch), adopt_plan=partial(plan_of, job),
+        smaller=smaller, progress=progress, lanes=options.lanes,
+    )  # fmt: skip
+
+
+def _request_record(job: Job) -> dict[str, object]:
+    """Return the request for JSON, without its inputs. ``resumed`` restores it."""
+    request, problem, options = job.request, job.plan.problem, job.request.options
+    return {
+        **problem.attention.to_dict(),
+        "memory": _python_number(request.memory),
+        "device": job.plan.device,
+        "dtype": problem.result.dtype,
+        "options": {name: _python_number(getattr(options, name)) for name in JOB_OPTIONS}
+        | {
+            "scratch": None if options.scratch is None else os.path.abspath(options.scratch),
+            "locking": request.locking,
+        },
+    }
+
+
+def _device_here(name: str) -> str:
+    """Return the device of a job, or any GPUs if the machine lacks one of them: equal ones give the same bits."""
+    return "cuda" if name != "cpu" and not set(name.split(",")) <= {gpu.name for gpu in gpus()} else name
+
+
+def _python_number(value: Any) -> Any:
+    """Return NumPy numbers as Python numbers, for JSON, and other values unchanged."""
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def resumed(
+    out: str,
+    *,
+    device: str | None,
+    memory: int | str | None,
+    options: Options,
+    named: Mapping[str, Any] = NO_INPUTS,
+    depth: Depth = "sampled",
+    moves: bool | None = None,
+) -> Request:
+    """Return the request that continues the unfinished job of ``out``, from the record of the job.
+
+    ``options`` gives the progress bar, the time limit and ``check_inputs``; its ``locking`` replaces that of the job if
+    it is set. ``named`` gives new places of inputs. The others are looked for at their old place relative to the
+    output, then at the path that was given. ``depth`` is how thoroughly they are compared here; the run itself compares
+    them as ``options.check_inputs`` says. ``moves``: the job may move to ``device``, by default if one is given.
+
+    Raises ArgumentError if there is no such job, or if its inputs were not files. Raises StorageError if an input is
+    missing or has changed, or if the record or the states of the job are damaged or missing.
+    """
+    stored, known, overwrite = stored_request(out := target_of(out))
+    moves = device is not None if moves is None else moves
+    try:
+        named = durable.named_inputs(named, known)
+        if any(one.dataset is None and name not in named for name, one in known.items()):
+            remedy = "Repeat the call that started it, with the same arrays."
+            raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
+        alike = device is None or (device == "cpu") == (
+            stored["device"] == "cpu"
+        )  # budgets of GPUs say nothing of hosts
+        locking = stored["options"].get("locking") if options.locking is None else options.locking
+        finder = Finder(out, "resume", locking, depth)
+        arrays = {name: finder.find(name, one, named.get(name)) for name, one in known.items()}
+        kept = {"cpu_lanes": 0, **stored["options"]}  # formats 1 and 3 have no lanes for processors
+        chosen = replace(
+            options, durable=True, overwrite=overwrite, restart=False, locking=locking,
+            **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
+        )  # fmt: skip
+        return Request(
+            q=arrays["q"], k=arrays["k"], v=arrays["v"], bias=arrays.get("bias"), attention=Attention.from_dict(stored),
+            mask_arrays=tuple(arrays[name] for name in MASKS if name in arrays),
+            memory=stored["memory"] if memory is None and not moves and alike else memory,
+            device=device or _device_here(stored["device"]), dtype=stored["dtype"], out=out, options=chosen,
+            moves=moves, resumes=True,
+        )  # fmt: skip
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+        if isinstance(error, CqsaError):
+            raise
+        raise StorageError(f"{out}.job: its record is damaged ({error!r}). ", START_OVER) from error

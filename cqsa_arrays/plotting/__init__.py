@@ -1,0 +1,1 @@
+"""Pictures of covers, masks, plans and timelines. The extra ``plot`` installs Matplotlib."""

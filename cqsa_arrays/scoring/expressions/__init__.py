@@ -1,0 +1,1 @@
+"""Expression trees, of which scores and conditions are made."""

@@ -1,0 +1,122 @@
+"""Trees of scores in float64: their values, and how far rounding in a kernel can move them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import numpy as np
+
+from . import integers
+from .tree import FUNCTIONS, Array, Node, Table, of_tokens, walk
+
+PRODUCT, SQUARE = "product", "squared_distance"
+VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
+OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder"}
+# Entries of all tables, which a GPU gets with every launch.
+MAX_ENTRIES = 1 << 16
+# What an operation costs, in additions; others cost one.
+_COSTS = {"exp": 25, "log": 35, "tanh": 40, "sqrt": 10, "divide": 6}
+# The derivatives by each argument, from the value and the arguments; others are at most 1.
+_SLOPES: Mapping[str, Callable[..., tuple[Array, ...]]] = {
+    "multiply": lambda _value, a, b: (b, a),
+    "divide": lambda value, _a, b: (1 / b, value / b),
+    "exp": lambda value, _a: (value,),
+    "log": lambda _value, a: (1 / a,),
+    "tanh": lambda value, _a: (1 - value * value,),
+}
+# Errors count as four standard deviations of random roundings, but a step is taken whole.
+_STEP = 4
+# From here on, float32 has fewer than three decimals.
+_LARGE = 2.0**14
+_TINY, _HUGE = float(np.finfo("f4").tiny), float(np.finfo("f4").max)
+
+
+def cost_of(node: Node) -> int:
+    """Return the time of a tree for each pair, in additions."""
+    if not isinstance(node, tuple) or node[0] == "table":
+        return 1 if isinstance(node, tuple) else 0
+    return _COSTS.get(node[0], 1) + sum(map(cost_of, node[1:]))
+
+
+def evaluate(
+    node: Node, variables: Mapping[str, Array], sizes: Mapping[str, Array], unit: float = 0.0
+) -> tuple[Array, Array]:
+    """Return the value of a tree and its size: rounding moves the value by at most ``unit`` times the size.
+
+    ``sizes`` are those of the variables (running error analysis: Wilkinson, "Rounding Errors in Algebraic Processes").
+    Without a ``unit``, sizes are not computed.
+    """
+    size: Array = 0.0
+    value: Array = node
+    match node:
+        case _ if (tokens := of_tokens(node)) is not None:
+            value = sum(
+                (n * variables[name] for n, name in zip(tokens, ("query", "key"), strict=False) if n), tokens[2]
+            )
+        case str():
+            return np.asarray(variables[node], float), sizes.get(node, 0.0)
+        case ("table", index, table):
+            value = table.at(evaluate(index, variables, sizes)[0])
+        case (name, *arguments):
+            parts, errors = zip(*[evaluate(argument, variables, sizes, unit) for argument in arguments], strict=True)
+            if name == "where" and unit:  # -inf has no error, but a key that rounding may show must count
+                lowest = np.where(np.abs(parts[0]) < unit * errors[0], -_HUGE, -np.inf)
+                parts = parts[0], *(np.where(branch == -np.inf, lowest, branch) for branch in parts[1:])
+            value = np.asarray(FUNCTIONS[name](*parts), float)
+            size = _inherited(name, value, parts, errors, unit) if unit else 0.0
+            if name == "negative":
+                return value, size
+    value = np.asarray(value, float)
+    if not unit or isinstance(node, float):
+        return value, 0.0
+    is_exact = (size == 0) & (value == value.astype("f4"))
+    return value, np.where(is_exact | ~np.isfinite(value), 0.0, size + np.abs(value))
+
+
+def _inherited(name: str, value: Array, parts: tuple[Array, ...], sizes: tuple[Array, ...], unit: float) -> Array:
+    """Return the size that the errors of its arguments give to an operation."""
+    match name:
+        case "less" | "less_equal" | "equal" | "floor":  # near a step, a kernel may land on its other side
+            gap = np.abs(parts[0] - (np.round(parts[0]) if name == "floor" else parts[1]))
+            return ((gap > 0) & (gap < unit * sum(sizes))) * _STEP / unit
+        case "where":
+            gain = np.where(parts[0], parts[2], parts[1]) - value
+            step = np.where(gain < 0, np.minimum(-gain, 1), gain)  # a lower score can only lose its weight
+            return np.where(parts[0], *sizes[1:]) + np.where(np.abs(parts[0]) < unit * sizes[0], step * _STEP / unit, 0)
+        case "minimum" | "maximum":
+            return sum(
+                np.where(np.abs(a - value) <= unit * size, size, 0) for a, size in zip(parts, sizes, strict=True)
+            )
+        case "sqrt":  # its slope at 0 is infinite
+            return np.fmin(0.5 * sizes[0] / np.abs(value), np.sqrt(sizes[0] / unit))
+    slopes = _SLOPES[name](value, *parts) if name in _SLOPES else (1.0,) * len(parts)
+    return sum(np.where(size == 0, 0, np.abs(slope) * size) for slope, size in zip(slopes, sizes, strict=True))
+
+
+def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
+    """Whether float32 would make a constant infinite or 0, or round large numbers whose last digits count."""
+    match node:
+        case float() | Table():
+            sizes = np.abs(node.numbers if isinstance(node, Table) else node)
+            return bool(((sizes > _HUGE) | ((sizes > 0) & (sizes < _TINY))).any())
+        case ("subtract" | "less" | "less_equal" | "equal", a, b) if _cancels(a, b) or _cancels(b, a):
+            return True
+        case ("floor", ("divide", dividend, _)) if _is_long_integer(dividend, lengths):
+            return True
+        case ("equal", a, b) if not (b == 0 and of_tokens(a)) and _is_long_integer(("maximum", a, b), lengths):
+            return True
+        case (_, *arguments):
+            return any(needs_float64(argument, lengths) for argument in arguments)
+    return False
+
+
+def _is_long_integer(node: Node, lengths: Mapping[str, int]) -> bool:
+    return integers.is_of_indices(node) and integers.magnitude(node, lengths) > 2**24
+
+
+def _cancels(one: Node, other: Node) -> bool:
+    """Whether ``one`` has a table of large numbers that float32 rounds, such as times, and ``other`` is as large."""
+    tables = (part.numbers.clip(-_HUGE, _HUGE) for part in walk(one) if isinstance(part, Table))
+    others: Array = (getattr(part, "extremes", part) for part in walk(other) if isinstance(part, (float, Table)))
+    is_rounded = any(((abs(numbers) > _LARGE) & (numbers != numbers.astype("f4"))).any() for numbers in tables)
+    return is_rounded and any(np.abs(numbers).max() > _LARGE for numbers in others)

@@ -1,0 +1,140 @@
+"""Trees on the indices of a pair: their values on a tile, and bounds on them (Moore, "Interval Analysis").
+
+Conditions have two nodes of their own. ``("within", mask, query, key, batch, head)`` holds where a mask of intervals
+shows the pair with these indices, and ``("array", n)`` where the n-th mask array of the call does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
+from typing import Any
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from ..ranges import Range
+from .tree import FUNCTIONS, PREDICATES, Array, Node, Table, of_tokens, variables_of, walk
+
+Interval = tuple[Array, Array]  # the least and the largest value
+VARIABLES = ("batch", "head", "query", "key")
+_BOUNDS_AT_ONCE = 1024
+
+
+def _extremes(*values: Array) -> Interval:
+    return reduce(np.minimum, values), reduce(np.maximum, values)
+
+
+def _remainder(a: Interval, b: Interval) -> Interval:
+    wraps = a[0] // b[0] != a[1] // b[0]
+    return np.where(wraps, 0, a[0] % b[0]), np.where(wraps, b[0] - 1, a[1] % b[0])
+
+
+# The values that an operation can have, from those of its arguments. None: it rises with each of them.
+OPERATIONS: Mapping[str, Callable[..., Interval] | None] = {
+    **dict.fromkeys(("add", "minimum", "maximum", "floor_divide", "and", "or")),  # divisors are constants
+    "subtract": lambda a, b: (a[0] - b[1], a[1] - b[0]),
+    "multiply": lambda a, b: _extremes(*(x * y for x in a for y in b)),
+    "negative": lambda a: (-a[1], -a[0]),
+    "absolute": lambda a: (np.maximum(np.maximum(a[0], -a[1]), 0), np.maximum(-a[0], a[1])),
+    "remainder": _remainder,
+    "less": lambda a, b: (a[1] < b[0], a[0] < b[1]),
+    "equal": lambda a, b: ((a[0] == b[1]) & (a[1] == b[0]), (a[0] <= b[1]) & (b[0] <= a[1])),
+    "not": lambda a: (1 - a[1], 1 - a[0]),
+    "where": lambda _, a, b: _extremes(*a, *b),
+}
+
+
+def possible(node: Node, ranges: Mapping[str, Interval], dtype: type = np.int64) -> Interval:
+    """Return the least and the largest value that a tree may have. The ends of ``ranges`` may be arrays."""
+    low: Array = node
+    high: Array = node
+    match node:
+        case str():
+            low, high = ranges[node]
+        case ("within" | "array", *_):
+            low, high = 0, 1
+        case ("table", index, table):
+            first, last = (np.clip(end, 0, len(table) - 1) for end in possible(index, ranges))
+            entries = table.extremes if first.ndim or last.ndim else table.numbers[first : last + 1]
+            low, high = np.min(entries), np.max(entries)
+        case (name, *arguments):
+            parts, rule = [possible(argument, ranges, dtype) for argument in arguments], OPERATIONS[name]
+            low, high = rule(*parts) if rule else map(FUNCTIONS[name], *parts)
+    return np.asarray(low, dtype), np.asarray(high, dtype)
+
+
+@np.errstate(all="ignore")
+def magnitude(node: Node, lengths: Mapping[str, int]) -> float:
+    """Return a bound on the size of all numbers in a tree, whose variables are indices of axes of these ``lengths``."""
+    ranges = {name: (0, length - 1) for name, length in lengths.items()}
+    parts = (part for part in walk(node) if isinstance(part, (tuple, str, float)))
+    return float(np.nanmax(np.abs([possible(part, ranges, float) for part in parts])))
+
+
+def fractions_of(node: Node) -> Array:
+    """Return the constants and entries of tables that are not exact integers."""
+    parts: Any = (getattr(part, "numbers", part) for part in walk(node) if isinstance(part, (float, Table)))
+    return np.hstack([[], *(np.extract((part % 1 != 0) | (abs(part) >= 2**53), part) for part in parts)])
+
+
+def is_of_indices(node: Node) -> bool:
+    """Whether a tree has only the variables and operations of conditions."""
+    operations = {part[0] for part in walk(node) if isinstance(part, tuple)}
+    return operations <= {"table", *OPERATIONS} and variables_of(node) <= {*VARIABLES}
+
+
+def is_of_difference(node: Node) -> bool:
+    """Whether a tree depends on the tokens by ``key - query`` alone."""
+    if not isinstance(node, tuple):
+        return node not in ("query", "key")
+    tokens = of_tokens(("subtract", *node[1:]) if node[0] in ("less", "equal") else node)
+    return tokens[0] == -tokens[1] if tokens else node[0] != "array" and all(map(is_of_difference, node[1:]))
+
+
+def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -> Array:
+    """Return the values of a tree of one head, which broadcast to (rows, keys). ``arrays`` are those of this tile."""
+    match node:
+        case "query":
+            return np.arange(rows.start, rows.stop)[:, None]
+        case "key":
+            return np.arange(keys.start, keys.stop)
+        case ("array", number):
+            return arrays[number]
+        case ("within", mask, *indices):
+            return _within(mask, *(values(index, rows, keys) for index in indices))
+        case tuple() if len(rows) > 1 and is_of_difference(node) and variables_of(node):  # once for each diagonal
+            diagonals = values(node, Range(0, 1), Range(keys.start - rows.stop + 1, keys.stop - rows.start))
+            return sliding_window_view(diagonals.ravel(), len(keys))[::-1]
+        case ("table", index, table):
+            return table.at(values(index, rows, keys)).astype(np.int64)
+        case (name, *arguments):
+            parts = [values(argument, rows, keys, arrays) for argument in arguments]
+            return FUNCTIONS[name](*parts, **({} if name in (*PREDICATES, "where") else {"dtype": np.int64}))
+    return np.array(node, np.int64)
+
+
+def _within(mask: Any, query: Array, key: Array, batch: Array, head: Array) -> Array:
+    """``query`` and ``key`` are consecutive numbers: a column and a row, or the reverse for a transposed mask."""
+    rows, layers = Range(int(query.min()), int(query.max()) + 1), mask.of(int(batch), int(head)).layers
+    shown, starts = np.zeros(query.size * key.size, bool), np.arange(query.size) * key.size
+    for some in Range(0, len(layers)).split(max(1, _BOUNDS_AT_ONCE // query.size)):
+        bounds = (np.stack([layer.bounds(rows) for layer in layers[some.slice]]) - key.min()).clip(0, key.size)
+        # With the rows laid end to end, hidden and visible runs alternate.
+        edges = np.sort(np.maximum.accumulate(bounds, 1) + starts, None)
+        shown |= np.repeat(np.arange(len(edges) + 1) % 2 == 1, np.diff(edges, prepend=0, append=len(shown)))
+    shown = shown.reshape(query.size, key.size)
+    return shown if query.ndim == 2 else shown.T
+
+
+def pair_bytes(node: Node) -> tuple[int, int]:
+    """Return the bytes that ``values`` allocates for each pair: for its result, and at most at one time."""
+    if not isinstance(node, tuple) or node[0] == "array" or is_of_difference(node):
+        return 0, 0
+    if node[0] == "within":
+        return 1, 2
+    held = peak = 0
+    for size, most in map(pair_bytes, node[1:]):
+        held, peak = held + size, max(peak, held + most)
+    own = 1 if node[0] in PREDICATES else 8 * ({"query", "key"} <= variables_of(node))
+    return own, max(peak, held + own)

@@ -1,0 +1,254 @@
+"""Turn a user's function into an expression tree, by calling it once with symbols."""
+
+from __future__ import annotations
+
+import inspect
+import linecache
+import math
+import traceback
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial, reduce
+from typing import Any
+
+import numpy as np
+from numpy.lib.mixins import NDArrayOperatorsMixin as Operators
+
+from ...system.errors import ArgumentError
+from . import formula, integers
+from .tree import DIFFERENCE, MAX_OPERATIONS, PREDICATES, Node, Table, nodes_of, of_tokens, variables_of, walk
+
+
+class Refused(TypeError):
+    """Raised while a function is traced, for what trees cannot express."""
+
+
+@dataclass(frozen=True, slots=True)
+class Language:
+    """What a function that is passed as ``argument`` may use. ``rules`` write NumPy's functions by ``operations``."""
+
+    argument: str
+    kind: str
+    variables: tuple[str, ...]
+    operations: Collection[str]
+    rules: Mapping[str, Callable[..., Node]]
+    remedy: str
+
+
+def _is_predicate(node: Node) -> bool:
+    if isinstance(node, tuple):
+        return all(map(_is_predicate, node[2:])) if node[0] == "where" else node[0] in PREDICATES
+    return node in (0.0, 1.0)
+
+
+def _logical(name: str, *arguments: Node) -> Node:
+    if not all(map(_is_predicate, arguments)):
+        raise Refused("& | ~ of numbers, not of comparisons")
+    return ("not", ("equal", *arguments)) if name == "xor" else (name, *arguments)
+
+
+def _compared(name: str, a: Node, b: Node) -> Node:
+    """Return the comparison; of tokens it is that of their difference, which is exact also where floats are not."""
+    difference = ("subtract", a, b)
+    return (name, a, b) if of_tokens(difference) is None else (name, difference, 0.0)
+
+
+def _by_constant(name: str, a: Node, b: Node) -> Node:
+    if not isinstance(b, float) or b < 1:
+        raise Refused(f"np.{name} by something else than a positive whole number")
+    return name, a, b
+
+
+def _power(base: Node, exponent: Node) -> Node:
+    if not isinstance(exponent, float):
+        return "where", exponent, _variable_power(base, exponent), 1.0
+    if exponent <= 0:
+        return ("divide", 1.0, _power(base, -exponent)) if exponent else 1.0
+    if exponent.is_integer():
+        factors = [base] * min(int(exponent), MAX_OPERATIONS + 2)  # enough to be refused
+        return reduce(lambda a, b: ("multiply", a, b), factors)
+    return ("sqrt", base) if exponent == 0.5 else _by_logarithm(base, exponent)
+
+
+def _by_logarithm(base: Node, exponent: Node) -> Node:
+    return "exp", ("multiply", exponent, ("log", base))
+
+
+def _variable_power(base: Node, exponent: Node) -> Node:
+    """Return the power for exponents other than 0. As in NumPy, whole exponents allow a negative base."""
+    is_signed = base < 0 if isinstance(base, float) else base not in (formula.SQUARE, *integers.VARIABLES)
+    size = ("where", ("equal", ("floor", exponent), exponent), ("absolute", base), base) if is_signed else base
+    power = _by_logarithm(size, exponent)
+    if all(integers.is_of_indices(part) and not integers.fractions_of(part).size for part in (base, exponent)):
+        whole = "floor", ("add", _by_logarithm(("absolute", base), ("absolute", exponent)), 0.5)  # 8, not 7.9999995
+        power = "where", ("less", exponent, 0.0), ("divide", 1.0, whole), whole
+    is_negative = "and", ("less", base, 0.0), ("equal", _FORMULA_RULES["remainder"](exponent, 2.0), 1.0)
+    return ("multiply", ("where", is_negative, -1.0, 1.0), power) if is_signed else power
+
+
+_RULES: dict[str, Callable[..., Node]] = {
+    "positive": lambda a: a,
+    "square": lambda a: _power(a, 2.0),
+    "power": _power,
+    **{f"{kind}_{name}": partial(_logical, name) for kind in ("bitwise", "logical") for name in ("and", "or", "xor")},
+    **dict.fromkeys(("invert", "logical_not"), partial(_logical, "not")),
+}
+_FORMULA_RULES: dict[str, Callable[..., Node]] = {
+    **{name: partial(_compared, name) for name in ("less", "less_equal", "equal")},
+    "floor_divide": lambda a, b: ("floor", ("divide", a, b)),
+    "remainder": lambda a, b: ("subtract", a, ("multiply", b, ("floor", ("divide", a, b)))),
+}
+_CONDITION_RULES: dict[str, Callable[..., Node]] = {
+    **{name: partial(_by_constant, name) for name in ("floor_divide", "remainder")},
+    "less_equal": lambda a, b: ("not", ("less", b, a)),
+}
+_COMMON = "comparisons, & | ^ ~, abs, np.minimum, np.maximum, np.clip, np.where, cqsa.table"
+FORMULAS = Language(
+    "score", "a formula", formula.VARIABLES, formula.OPERATIONS, _RULES | _FORMULA_RULES,
+    f"Formulas have + - * / // % **, {_COMMON}, np.floor, np.exp, np.log, np.sqrt, np.tanh.",
+)  # fmt: skip
+CONDITIONS = Language(
+    "mask", "a condition", integers.VARIABLES, integers.OPERATIONS, _RULES | _CONDITION_RULES,
+    f"Conditions have + - *, // % ** by constants, {_COMMON}.",
+)  # fmt: skip
+
+
+class Symbol(Operators):
+    """Stands for a variable, or for what was computed from variables, while a function is traced."""
+
+    def __init__(self, node: Node, language: Language) -> None:
+        if _operations(node) > MAX_OPERATIONS:
+            raise Refused(f"more than {MAX_OPERATIONS} operations")
+        self.node, self._language = node, language
+
+    def _apply(self, name: str, *inputs: Any) -> Symbol:
+        if name.startswith("greater"):
+            return self._apply(name.replace("greater", "less"), *inputs[::-1])
+        if name == "not_equal":
+            return self._apply("invert", self._apply("equal", *inputs))
+        rule, nodes = self._language.rules.get(name), map(_node_of, inputs)
+        node = rule(*nodes) if rule else (name, *nodes)
+        if {part[0] for part in walk(node) if isinstance(part, tuple)} - {"table", *self._language.operations}:
+            raise Refused(f"np.{name}")
+        return Symbol(node, self._language)
+
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Symbol:
+        if method != "__call__" or options:
+            raise Refused(f"np.{ufunc.__name__}")
+        return self._apply(ufunc.__name__, *inputs)
+
+    def __array_function__(self, function: Any, _types: Any, arguments: tuple[Any, ...], options: Any) -> Symbol:
+        if function is np.clip:
+            limits = {name.removeprefix("a_"): limit for name, limit in options.items()}
+            return self._apply("positive", arguments[0]).clip(*arguments[1:], **limits)
+        if function is not np.where or len(arguments) != 3:
+            raise Refused(f"np.{function.__name__}")
+        return self._apply("where", *arguments)
+
+    def clip(self, min: Any = None, max: Any = None) -> Symbol:
+        """As ``numpy.ndarray.clip``."""
+        raised = self if min is None else self._apply("maximum", self, min)
+        return raised if max is None else self._apply("minimum", raised, max)
+
+    def look_up(self, table: Table) -> Symbol:
+        """Return ``table[self]``."""
+        if self.node == DIFFERENCE and len(table) % 2 == 0:
+            raise Refused("a table by key - query with an even number of entries, instead of 2 r + 1")
+        if self.node not in (*integers.VARIABLES, DIFFERENCE):
+            raise Refused("a table with another index than head, batch, query, key or key - query")
+        entry = ("table", table.by_difference if self.node == DIFFERENCE else self.node, table)
+        return Symbol(("less", 0.0, entry) if table.is_boolean else entry, self._language)
+
+    def __bool__(self) -> bool:
+        raise Refused("a condition of Python, such as if, and, min(...)")
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"the attribute .{name}")
+
+
+# A symbol is immutable, like a number: x += y makes a new one.
+for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor"):
+    setattr(Symbol, f"__i{_name}__", getattr(Symbol, f"__{_name}__"))
+
+
+def _operations(node: Node) -> int:
+    return 1 + sum(map(_operations, node[1:])) if isinstance(node, tuple) and node[0] != "table" else 0
+
+
+def _node_of(given: Any) -> Node:
+    """Return the node of a symbol or number."""
+    if isinstance(given, Symbol):
+        return given.node
+    if isinstance(given, (np.ndarray, list, tuple)) and np.ndim(given):
+        raise Refused("an array, which is not a table")
+    try:
+        number = float(given)
+    except (TypeError, ValueError) as error:
+        raise Refused(f"type {type(given).__name__}") from error
+    if number == -math.inf:  # JSON has no infinities
+        return "log", 0.0
+    if not math.isfinite(number):
+        raise Refused(f"the number {number}")
+    return number
+
+
+def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
+    """Return the tree that ``function`` computes from the variables that its parameters name.
+
+    Other parameters keep their default values. Raises ArgumentError, with the line, for what ``language`` lacks.
+    """
+    argument, kind, remedy = language.argument, language.kind, language.remedy
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError) as error:
+        raise ArgumentError(argument, f"type {type(function).__name__}", "a function", remedy) from error
+    call, fixed = signature.bind_partial(), function.keywords if isinstance(function, partial) else {}
+    call.apply_defaults()
+    for name in signature.parameters:
+        if name in language.variables and name not in fixed:
+            call.arguments[name] = Symbol(name, language)
+        elif name not in call.arguments:
+            expected = f"parameters out of {', '.join(language.variables)}"
+            raise ArgumentError(argument, f"a function with the parameter {name}", expected, "Rename it.")
+    symbols = {name: value for name, value in call.arguments.items() if isinstance(value, Symbol)}
+    is_positional = any(one.kind == one.POSITIONAL_ONLY for one in signature.parameters.values())
+    try:
+        node = _node_of(function(*call.args, **call.kwargs) if is_positional else function(**symbols))
+    except IndexError as error:
+        found = f"an array that is indexed{_line_of(function, error)}"
+        raise ArgumentError(argument, found, kind, "Make a table of it before: cqsa.table(array).") from error
+    except (TypeError, AttributeError, RecursionError) as error:
+        what = "recursion" if isinstance(error, RecursionError) else str(error)
+        raise ArgumentError(argument, f"{what}{_line_of(function, error)}", kind, remedy) from error
+    if not variables_of(node):
+        raise ArgumentError(argument, "a function that returns a constant", kind, "Return a score for each pair.")
+    return node
+
+
+def trace_condition(function: Callable[..., Any]) -> Node:
+    """Return the tree of ``function``. Raises ArgumentError if it is not a condition on integers."""
+    node = trace(function, CONDITIONS)
+    if (wrong := integers.fractions_of(node)).size:
+        raise ArgumentError("mask", f"the number {wrong[0]:g} in a condition", "whole numbers", CONDITIONS.remedy)
+    if not _is_predicate(node):
+        remedy = "Return a comparison, such as key <= query."
+        raise ArgumentError("mask", "a function that returns a number", "a condition", remedy)
+    return node
+
+
+def check_tables(node: Node, lengths: Mapping[str, int], argument: str) -> None:
+    """Raise ArgumentError unless every table by a variable has a number for each of its values."""
+    for _, index, table in nodes_of(node, "table"):
+        if len(table) != lengths.get(index, len(table)):
+            expected = f"{lengths[index]}, one for each {index}"
+            raise ArgumentError(argument, f"a table of {len(table)} numbers", expected, "Pass a longer or shorter one.")
+
+
+def _line_of(function: Callable[..., Any], error: BaseException) -> str:
+    """Return where ``function`` raised ``error``, as text for a message."""
+    code = getattr(function, "__code__", None)
+    lines = [line for frame, line in traceback.walk_tb(error.__traceback__) if frame.f_code is code]
+    if code is None or not lines:
+        return ""
+    text = linecache.getline(code.co_filename, lines[-1]).strip()
+    return f" in line {lines[-1]}" + (f", {text!r}" if text else "")

@@ -1,0 +1,236 @@
+"""The interface of masks: which keys a query sees, as intervals of keys.
+
+A mask is a function of the row, never an array over all rows. Covers ask it for the keys that a range of rows sees, the
+planner for the number of pairs, kernels for the bounds of the rows of a launch. No code depends on the kind of a mask,
+so that a new one only needs a subclass.
+"""
+
+from __future__ import annotations
+
+import warnings
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, fields
+from typing import Any, ClassVar, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...system.errors import ArgumentError
+from ..ranges import Range
+from ..recipes import keeps_labels
+
+# Beyond every row and key, and small enough that adding a row to it stays inside 64 bits.
+FAR = 1 << 62
+# Number of rows whose bounds are computed together.
+_ROWS_AT_ONCE = 1 << 16
+# How many batch entries, heads, queries and keys a mask can be used for.
+Sizes = tuple[Range, Range, Range, Range]
+ANY = Range(0, 1 << 60)
+AXES = ("batch entries", "heads", "queries", "keys")
+
+
+class Mask(ABC):
+    """The keys that each row sees: the union of its ``layers``, within which a ``Condition`` selects pairs.
+
+    ``&``, ``|`` and ``~`` combine masks, also with boolean arrays.
+
+    A subclass is a frozen dataclass of integers with a ``kind``, its name in records.
+    """
+
+    kind: ClassVar[str]
+    kinds: ClassVar[dict[str, type[Mask]]] = {}
+    # Whether batch entries, or heads, have masks of their own. The planner then uses the whole mask, which shows at
+    # least the pairs that any of them shows, in as many layers; code that computes uses ``of``.
+    by_batch: ClassVar[bool] = False
+    by_head: ClassVar[bool] = False
+    # Array libraries then leave ``array & mask`` to the mask.
+    __array_ufunc__ = None
+    __array_priority__ = __pandas_priority__ = 10_000
+
+    def __init_subclass__(cls) -> None:
+        if "kind" in vars(cls):
+            Mask.kinds[cls.kind] = cls
+
+    @property
+    def sizes(self) -> Sizes:
+        """How many batch entries, heads, queries and keys the mask can be used for."""
+        return ANY, ANY, ANY, ANY
+
+    @property
+    @abstractmethod
+    def layers(self) -> tuple[IntervalMask, ...]:
+        """Masks of one key interval per row, computed one after the other. No two of them show the same pair."""
+
+    def of(self, batch: int, head: int) -> Mask:
+        """Return the mask of one batch entry and head."""
+        return self
+
+    @abstractmethod
+    def shifted(self, rows: int) -> Mask:
+        """Return the mask of the queries from row ``rows`` on, which are then counted from 0."""
+
+    def transposed(self) -> Mask:
+        """Return the mask in which key j sees the queries that see it."""
+        return _conditions().transposed(self)
+
+    @keeps_labels()
+    def __and__(self, other: object) -> Mask:
+        """Return the mask of the pairs that both show."""
+        return _conditions().combined("and", self, other)
+
+    @keeps_labels()
+    def __or__(self, other: object) -> Mask:
+        """Return the mask of the pairs that at least one of the two shows."""
+        return _conditions().combined("or", self, other)
+
+    def __rand__(self, other: object) -> Mask:
+        return _conditions().as_mask(other) & self
+
+    def __ror__(self, other: object) -> Mask:
+        return _conditions().as_mask(other) | self
+
+    @keeps_labels()
+    def __invert__(self) -> Mask:
+        """Return the mask of the pairs that this one hides."""
+        return _conditions().inverted(self)
+
+    def __bool__(self) -> bool:
+        text = "a mask is always true, so `and` and `or` drop one of two masks: use & and |, or `mask is not None`"
+        warnings.warn(text, stacklevel=2)
+        return True
+
+    def runs(self, rows: Range) -> tuple[Range, ...]:
+        """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees."""
+        return joined(run for layer in self.layers for run in layer.runs(rows))
+
+    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return ``runs`` of many ranges of rows, each from ``borders[0]`` to ``borders[1]``: (runs, 2, ranges).
+
+        Ranges with fewer runs than others are filled up with empty ones; a range without rows has only those. Runs may
+        overlap.
+        """
+        return np.concatenate([layer.runs_of_each(borders) for layer in self.layers])
+
+    def pairs(self, queries: Range, keys: Range) -> int:
+        """Return the number of visible (row, key) pairs of the rectangle."""
+        return sum(layer.pairs(queries, keys) for layer in self.layers)
+
+    def work(self, queries: Range, keys: Range) -> int:
+        """Return the area that kernels compute, in pairs: for time estimates, progress and the proof of a cover.
+
+        The work of a rectangle is the sum over its parts, and 0 only if no pair is visible. A mask whose pairs take
+        long to count may count whole tiles.
+        """
+        return self.pairs(queries, keys)
+
+    def live(self, queries: Range, keys: Range) -> bool:
+        """Whether a key of ``keys`` lies in the runs of ``queries``."""
+        return any(len(run & keys) > 0 for run in self.runs(queries))
+
+    def keys_of(self, row: int, key_tokens: int) -> tuple[Range, ...]:
+        """Return the keys that ``row`` sees, of the first ``key_tokens``, as sorted, disjoint ranges."""
+        bounds = (layer.bounds(Range(row, row + 1))[:, 0] for layer in self.layers)
+        return joined(Range(*np.clip(each, 0, key_tokens).tolist()) for each in bounds)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return JSON-compatible values, which ``from_dict`` reads."""
+        return {"kind": self.kind, **asdict(self)}  # type: ignore[call-overload]
+
+    @staticmethod
+    def from_dict(stored: object) -> Mask:
+        """Return the mask that ``to_dict`` described. Raises ValueError for anything else, and for unknown kinds."""
+        _conditions()  # which imports all built-in kinds
+        if isinstance(stored, dict) and isinstance(kind := stored.get("kind"), str) and kind in Mask.kinds:
+            return Mask.kinds[kind].from_fields({name: value for name, value in stored.items() if name != "kind"})
+        raise ValueError(f"not a mask: {str(stored)[:200]}")
+
+    @classmethod
+    def from_fields(cls, stored: Mapping[str, Any]) -> Self:
+        """Return the mask with these fields, which are not trusted. Raises ValueError if they are invalid."""
+        names = {field.name for field in fields(cls)}  # type: ignore[arg-type]
+        if stored.keys() != names or not all(type(x) is int and abs(x) <= FAR for x in stored.values()):
+            raise ValueError(f"not a mask of kind {cls.kind!r}: {stored!r}")
+        return cls(**stored)
+
+
+class IntervalMask(Mask):
+    """Row r sees the keys ``low(r) <= j < high(r)``, if there are any.
+
+    Override ``pairs`` if a formula can count them.
+    """
+
+    @property
+    def layers(self) -> tuple[IntervalMask, ...]:
+        return (self,)
+
+    @abstractmethod
+    def bounds(self, rows: Range) -> NDArray[np.int64]:
+        """Return ``low`` and ``high`` of each row, (2, rows)."""
+
+    @abstractmethod
+    def runs(self, rows: Range) -> tuple[Range, ...]:
+        """See ``Mask.runs``."""
+
+    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
+        return runs_of_ranges(self, borders)
+
+    def pairs(self, queries: Range, keys: Range) -> int:
+        total = 0
+        for rows in queries.split(_ROWS_AT_ONCE):
+            low, high = np.clip(self.bounds(rows), keys.start, keys.stop)
+            total += int(np.maximum(high - low, 0).sum())
+        return total
+
+
+def _conditions() -> Any:
+    """Return the module with the operators, which builds on all other masks."""
+    from . import condition
+
+    return condition
+
+
+def runs_of_ranges(mask: Mask, borders: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return ``mask.runs_of_each(borders)``, by asking for the runs of one range after the other."""
+    runs = [mask.runs(Range(*rows)) if rows[0] < rows[1] else () for rows in borders.T.tolist()]
+    found = np.zeros((max(map(len, runs), default=0), 2, len(runs)), np.int64)
+    for number, runs_of_one in enumerate(runs):
+        for run, slot in zip(runs_of_one, found, strict=False):
+            slot[:, number] = run.start, run.stop
+    return found
+
+
+def joined(ranges: Iterable[Range]) -> tuple[Range, ...]:
+    """Return ``ranges`` sorted and without empty ones; ranges that touch or overlap are merged.
+
+    >>> joined([Range(5, 9), Range(0, 3), Range(3, 4), Range(7, 7)])
+    (Range(start=0, stop=4), Range(start=5, stop=9))
+    """
+    found: list[Range] = []
+    for one in sorted(each for each in ranges if each.start < each.stop):
+        if found and one.start <= found[-1].stop:
+            found[-1] = Range(found[-1].start, max(found[-1].stop, one.stop))
+        else:
+            found.append(one)
+    return tuple(found)
+
+
+def common_sizes(one: Mask, other: Mask) -> Sizes:
+    """Return the sizes that both masks can be used for. Raise ArgumentError if there are none."""
+    batch, heads, queries, keys = (a & b for a, b in zip(one.sizes, other.sizes, strict=True))
+    for name, common, a, b in zip(AXES, (batch, heads, queries, keys), one.sizes, other.sizes, strict=True):
+        if not len(common):
+            found = f"a mask for {numbers(a)} and one for {numbers(b)} {name}"
+            raise ArgumentError("mask", found, "masks for the same arrays", "Make both for the shapes of q and k.")
+    return batch, heads, queries, keys
+
+
+def numbers(sizes: Range) -> str:
+    """Return ``sizes`` in words.
+
+    >>> numbers(Range(5, 6)), numbers(Range(5, 9)), numbers(Range(5, ANY.stop))
+    ('5', '5 to 8', 'at least 5')
+    """
+    if sizes.stop >= ANY.stop:
+        return f"at least {sizes.start}"
+    return str(sizes.start) if len(sizes) == 1 else f"{sizes.start} to {sizes.stop - 1}"

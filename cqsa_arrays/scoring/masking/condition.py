@@ -1,0 +1,212 @@
+"""Masks that select single pairs within intervals of keys, and the operators that combine all masks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import reduce
+from typing import Any, ClassVar, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...system.errors import ArgumentError
+from ...system.lazy import lazy_attribute
+from ..expressions import tree as expression
+from ..expressions.integers import OPERATIONS, VARIABLES, values
+from ..expressions.tracing import trace_condition
+from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, nodes_of, substituted, to_json, variables_of
+from ..ranges import Range
+from . import algebra
+from .base import IntervalMask, Mask, Sizes, joined
+from .intervals import Full
+
+MAX_ARRAYS = 8
+FIRST_ARRAY = ("array", 0)
+_FULL = Full()
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class GivenArray:
+    """A user's array in a mask. A call opens it as an input, and puts its number in its place."""
+
+    array: Any
+    is_transposed: bool = False
+
+    def shifted(self, rows: int) -> GivenArray:
+        """Return the array from row ``rows`` on."""
+        array: Any = np.asarray(self.array) if isinstance(self.array, (list, tuple)) else self.array
+        if not hasattr(array, "shape"):
+            raise ValueError(f"the rows of {array} cannot be shifted: pass an open array")
+        after = () if self.is_transposed else (slice(None),)
+        has_rows = (1, 1, *array.shape)[-1 - len(after)] > 1
+        return replace(self, array=array[..., rows:, *after] if has_rows else array)
+
+
+@dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
+class Condition(Mask):
+    """The pairs of the ``intervals`` for which the tree ``node`` holds; see ``integers``."""
+
+    node: Node
+    intervals: Mask = _FULL
+    kind: ClassVar[str] = "condition"
+
+    def __post_init__(self) -> None:
+        if _depth(self.node) > MAX_OPERATIONS:
+            found, expected = "too many nested masks", f"at most {MAX_OPERATIONS} levels of operations"
+            raise ArgumentError("mask", found, expected, "Look the cases up in a cqsa.table.")
+
+    @lazy_attribute
+    def by_batch(self) -> bool:
+        return self.intervals.by_batch or "batch" in variables_of(self.node)
+
+    @lazy_attribute
+    def by_head(self) -> bool:
+        return self.intervals.by_head or "head" in variables_of(self.node)
+
+    @property
+    def arrays(self) -> list[Any]:
+        """Its arrays: each a ``GivenArray``, or the number of an input."""
+        return [array for _, array in nodes_of(self.node, "array")]
+
+    @property
+    def sizes(self) -> Sizes:
+        return self.intervals.sizes
+
+    @property
+    def layers(self) -> tuple[IntervalMask, ...]:
+        return self.intervals.layers
+
+    def runs(self, rows: Range) -> tuple[Range, ...]:
+        return self.intervals.runs(rows)
+
+    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
+        return self.intervals.runs_of_each(borders)
+
+    def work(self, queries: Range, keys: Range) -> int:
+        return self.intervals.work(queries, keys)
+
+    def pairs(self, queries: Range, keys: Range) -> int:
+        return sum(
+            len(run & keys) for row in range(queries.start, queries.stop) for run in self.keys_of(row, keys.stop)
+        )
+
+    def keys_of(self, row: int, key_tokens: int) -> tuple[Range, ...]:
+        if self.arrays or self.by_batch or self.by_head:  # an upper bound
+            return self.intervals.keys_of(row, key_tokens)
+        runs = self.intervals.keys_of(row, key_tokens)
+        edges = (true_runs(values(self.node, Range(row, row + 1), keys), keys) for keys in runs)
+        return joined(Range(*run) for some in edges for run in some.tolist())
+
+    def of(self, batch: int, head: int) -> Condition:
+        if not (self.by_batch or self.by_head):
+            return self
+        node = substituted(self.node, {"batch": float(batch), "head": float(head)})
+        return Condition(node, self.intervals.of(batch, head))
+
+    def with_arrays(self, change: Callable[[GivenArray], Any]) -> Condition:
+        """Return the mask with ``change(array)`` in the place of each given array."""
+        changed = {array: change(array) for array in self.arrays if isinstance(array, GivenArray)}
+        return replace(self, node=substituted(self.node, changed))
+
+    def shifted(self, rows: int) -> Mask:
+        node = self.with_arrays(lambda given: given.shifted(rows)).node
+        return Condition(expression.shifted(node, rows), self.intervals.shifted(rows))
+
+    def transposed(self) -> Mask:
+        node = self.with_arrays(lambda given: replace(given, is_transposed=not given.is_transposed)).node
+        return Condition(substituted(node, TRANSPOSED)) & self.intervals.transposed()
+
+    def __str__(self) -> str:
+        what = "a condition, computed by tiles" if is_computed(self) else "a mask array"
+        return what if self.intervals == _FULL else f"{what}, within {self.intervals}"
+
+    def to_dict(self) -> dict[str, Any]:
+        return {"kind": self.kind, "node": to_json(self.node), "intervals": self.intervals.to_dict()}
+
+    @classmethod
+    def from_fields(cls, stored: Mapping[str, Any]) -> Self:
+        if stored.keys() != {"node", "intervals"}:
+            raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
+        return cls(from_json(stored["node"], VARIABLES, OPERATIONS, _read_leaf), Mask.from_dict(stored["intervals"]))
+
+
+def _read_leaf(stored: object) -> Node | None:
+    match stored:
+        case ["array", int() as number] if 0 <= number < MAX_ARRAYS:
+            return "array", number
+        case ["within", mask, *indices] if len(indices) == len(VARIABLES):
+            return ("within", Mask.from_dict(mask), *(from_json(index, VARIABLES, ["add"]) for index in indices))
+    return None
+
+
+def _depth(node: Node) -> int:
+    return 1 + max(map(_depth, node[1:])) if isinstance(node, tuple) else 0
+
+
+def true_runs(shown: Any, tokens: Range) -> NDArray[np.int64]:
+    """Return start and stop, (runs, 2), of the runs of ``tokens`` at which ``shown`` is true."""
+    flags = np.broadcast_to(np.ravel(shown).astype(bool), len(tokens))
+    return np.flatnonzero(np.diff(flags, prepend=False, append=False)).reshape(-1, 2) + tokens.start
+
+
+def is_computed(mask: Mask) -> bool:
+    """Whether the booleans by which kernels select must be computed. Kernels read a single array themselves."""
+    return isinstance(mask, Condition) and mask.node != FIRST_ARRAY
+
+
+def intervals_of(mask: Mask) -> Mask:
+    """Return the intervals that hold all pairs of ``mask``."""
+    return mask.intervals if isinstance(mask, Condition) else mask
+
+
+def as_mask(given: Any) -> Mask:
+    """Return the mask of a function, an array or the name of a data set. Raises ArgumentError for other things."""
+    if isinstance(given, Mask):
+        return given
+    if isinstance(given, str):
+        is_array = ":" in given or os.path.exists(given)
+    else:
+        protocols = ("shape", "__dlpack__", "__array_interface__", "__cuda_array_interface__", "__fspath__")
+        is_array = isinstance(given, (list, tuple)) or any(
+            hasattr(type(given), p) or hasattr(given, p) for p in protocols
+        )
+    if is_array or callable(given):
+        return Condition(("array", GivenArray(given)) if is_array else trace_condition(given))
+    found = repr(given) if isinstance(given, (str, int, float)) else f"type {type(given).__name__}"
+    expected = "a mask, such as causal(), a boolean array, or a data set, such as file.h5:/mask"
+    raise ArgumentError("mask", found, expected, "Leave it out to see all keys.")
+
+
+def tree_of(mask: Mask) -> Node:
+    """Return the tree that holds for exactly the pairs of ``mask``."""
+    if isinstance(mask, Condition):
+        return mask.node if mask.intervals == _FULL else ("and", tree_of(mask.intervals), mask.node)
+    return "within", mask, "query", "key", "batch" if mask.by_batch else 0.0, "head" if mask.by_head else 0.0
+
+
+def joined_by(operation: str, nodes: list[Node]) -> Node:
+    """Return the tree that joins ``nodes`` by "and" or "or"."""
+    return reduce(lambda a, b: (operation, a, b), nodes)
+
+
+def combined(operation: str, one: Mask, other: Any) -> Mask:
+    """Return the mask of the pairs that ``one`` "and" ``other``, or ``one`` "or" ``other``, show."""
+    other = as_mask(other)
+    intervals, is_exact = algebra.combined(operation, intervals_of(one), intervals_of(other))
+    nodes = [mask.node for mask in (one, other) if isinstance(mask, Condition)]
+    if not is_exact or (nodes and operation == "or"):
+        nodes = [tree_of(one), tree_of(other)]
+    return Condition(joined_by(operation, nodes), intervals) if nodes else intervals
+
+
+def transposed(mask: Mask) -> Mask:
+    """Return the transpose of a mask of intervals."""
+    intervals, is_exact = algebra.transposed(mask)
+    return intervals if is_exact else Condition(substituted(tree_of(mask), TRANSPOSED), intervals)
+
+
+def inverted(mask: Mask) -> Mask:
+    """Return the mask of the pairs that ``mask`` hides. A call finds its intervals."""
+    return Condition(("not", tree_of(mask)))

@@ -1,0 +1,80 @@
+"""Masks that differ between batch entries or heads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from itertools import zip_longest
+from operator import and_
+from typing import Any, ClassVar, Self
+
+from ...system.lazy import lazy_attribute
+from ..ranges import Range
+from . import tables
+from .base import ANY, IntervalMask, Mask, Sizes
+from .intervals import Layers, PiecewiseMask, piecewise
+
+
+@dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
+class HeadMasks(Mask):
+    """A mask for each batch entry and head, ``masks[batch][head]``; a single one along either axis is that of all."""
+
+    masks: tuple[tuple[Mask, ...], ...]
+    kind: ClassVar[str] = "heads"
+
+    @property
+    def by_batch(self) -> bool:  # type: ignore[override]
+        return len(self.masks) > 1
+
+    @property
+    def by_head(self) -> bool:  # type: ignore[override]
+        return len(self.masks[0]) > 1
+
+    @lazy_attribute
+    def sizes(self) -> Sizes:
+        axes = ((self.by_batch, len(self.masks)), (self.by_head, len(self.masks[0])))
+        batch, heads = (Range(size, size + 1) if own else ANY for own, size in axes)
+        _, _, *tokens = zip(*{mask.sizes for row in self.masks for mask in row}, strict=True)
+        queries, keys = (reduce(and_, each) for each in tokens)
+        return batch, heads, queries, keys
+
+    @lazy_attribute
+    def layers(self) -> tuple[IntervalMask, ...]:
+        """Intervals that hold those of all masks."""
+        every = zip_longest(*{mask.layers: None for row in self.masks for mask in row})
+        tables_of = ([each.table for each in layer if isinstance(each, PiecewiseMask)] for layer in every)
+        return tuple(
+            piecewise(tables.envelope(parts, Range(0, self.sizes[2].stop)), self.sizes[2:]) for parts in tables_of
+        )
+
+    def of(self, batch: int, head: int) -> Mask:
+        return self.masks[batch if self.by_batch else 0][head if self.by_head else 0]
+
+    def shifted(self, rows: int) -> Mask:
+        return head_masks([[mask.shifted(rows) for mask in row] for row in self.masks])
+
+    def __hash__(self) -> int:  # planners ask often, and there may be many masks
+        return hash((len(self.masks), self.masks[0][0], self.masks[-1][-1]))
+
+    def __str__(self) -> str:
+        axes = [("batch entry", self.by_batch), ("head", self.by_head)]
+        return f"masks of each {' and '.join(name for name, own in axes if own)}, the first: {self.masks[0][0]}"
+
+    def to_dict(self) -> dict[str, Any]:
+        return {"kind": self.kind, "masks": [[mask.to_dict() for mask in row] for row in self.masks]}
+
+    @classmethod
+    def from_fields(cls, stored: Mapping[str, Any]) -> Self:
+        match stored:
+            case {"masks": [[_, *_], *_] as rows} if len(stored) == 1:
+                masks = tuple(tuple(map(Mask.from_dict, row)) for row in rows if isinstance(row, list))
+                flat = [mask for row in masks for mask in row if isinstance(mask, (PiecewiseMask, Layers))]
+                if {len(row) for row in masks} == {len(rows[0])} and len(flat) == len(rows) * len(rows[0]) > 1:
+                    return cls(masks)
+        raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
+
+
+def head_masks(masks: Sequence[Sequence[Mask]]) -> Mask:
+    """Return the mask of these masks, ``masks[batch][head]``: the first if there is no other."""
+    return masks[0][0] if len(masks) == len(masks[0]) == 1 else HeadMasks(tuple(map(tuple, masks)))

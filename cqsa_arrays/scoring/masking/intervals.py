@@ -1,0 +1,238 @@
+"""The built-in masks of one key interval per row, and of several."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...system.lazy import lazy_attribute
+from ..ranges import Range
+from . import tables
+from .band import Band, Line
+from .base import ANY, FAR, IntervalMask, Mask, Sizes, runs_of_ranges
+from .tables import END, Table
+
+# The largest width and offset of a window, so that its bounds fit 64 bits at every row.
+MAX_REACH = FAR // 4
+_FIRST, _LAST = Line(-FAR), Line(FAR)
+
+
+class PiecewiseMask(IntervalMask):
+    """A mask whose bounds are straight lines, or piecewise so."""
+
+    @property
+    @abstractmethod
+    def table(self) -> Table:
+        """Its pieces; see ``tables``."""
+
+    @property
+    def layers(self) -> tuple[PiecewiseMask, ...]:
+        return (self,)
+
+    def shifted(self, rows: int) -> PiecewiseMask:
+        return piecewise(tables.shifted(self.table, rows), (ANY, self.sizes[3]))
+
+
+class BandMask(Band, PiecewiseMask):
+    """A mask between two straight lines."""
+
+    @lazy_attribute
+    def table(self) -> Table:
+        low, high = ((min(max(line.at, -END), END), line.slope) for line in (self.low, self.high))
+        return tables.simplified(np.array([[-END, *low, *high]], np.int64).T)
+
+
+@dataclass(frozen=True, slots=True)
+class Full(BandMask):
+    """Every query sees every key."""
+
+    kind: ClassVar[str] = "full"
+    low: ClassVar[Line] = _FIRST
+    high: ClassVar[Line] = _LAST
+
+    def shifted(self, rows: int) -> PiecewiseMask:
+        return self
+
+    def __str__(self) -> str:
+        return "full"
+
+
+@dataclass(frozen=True, slots=True)
+class Causal(BandMask):
+    """Query i sees the keys ``j <= i + offset``.
+
+    Offset 0 aligns the diagonal to the top left corner; ``offset = Nk - Nq`` aligns it to the bottom right one, as a
+    decoder that continues a sequence needs it. Rows that see no key have output 0 and log-sum-exp -inf.
+    """
+
+    offset: int = 0
+    kind: ClassVar[str] = "causal"
+    low: ClassVar[Line] = _FIRST
+
+    @property
+    def high(self) -> Line:
+        return Line(self.offset + 1, 1)
+
+    def shifted(self, rows: int) -> PiecewiseMask:
+        return Causal(self.offset + rows)
+
+    def __str__(self) -> str:
+        return f"causal, offset {self.offset}"
+
+
+@dataclass(frozen=True, slots=True)
+class Window(BandMask):
+    """Query i sees the keys from ``i + offset - left`` to ``i + offset + right``; None leaves that side open."""
+
+    left: int | None
+    right: int | None
+    offset: int = 0
+    kind: ClassVar[str] = "window"
+
+    @property
+    def low(self) -> Line:
+        return _FIRST if self.left is None else Line(self.offset - self.left, 1)
+
+    @property
+    def high(self) -> Line:
+        return _LAST if self.right is None else Line(self.offset + self.right + 1, 1)
+
+    def shifted(self, rows: int) -> PiecewiseMask:
+        return Window(self.left, self.right, self.offset + rows)
+
+    def __str__(self) -> str:
+        sides = (f"{'all' if keys is None else keys} keys {where}" for keys, where in self._sides)
+        return f"window of {' and '.join(sides)}, offset {self.offset}"
+
+    @property
+    def _sides(self) -> tuple[tuple[int | None, str], tuple[int | None, str]]:
+        return (self.left, "before"), (self.right, "after")
+
+    @classmethod
+    def from_fields(cls, stored: Mapping[str, Any]) -> Self:
+        widths = [width for side in ("left", "right") if (width := stored.get(side)) is not None]
+        whole = all(type(x) is int and abs(x) <= MAX_REACH for x in (*widths, stored.get("offset")))
+        if stored.keys() != {"left", "right", "offset"} or not whole or min(widths, default=0) < 0:
+            raise ValueError(f"not a mask of kind {cls.kind!r}: {stored!r}")
+        return cls(**stored)
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Pieces(PiecewiseMask):
+    """A mask that is given by its table; ``tokens`` are the numbers of queries and keys that it can be used for.
+
+    The memory is 40 bytes per piece, the time to answer proportional to the pieces of the rows.
+    """
+
+    table: Table
+    tokens: tuple[Range, Range] = (ANY, ANY)
+    kind: ClassVar[str] = "pieces"
+
+    def __post_init__(self) -> None:
+        self.table.setflags(write=False)
+
+    @property
+    def sizes(self) -> Sizes:
+        return ANY, ANY, *self.tokens
+
+    def bounds(self, rows: Range) -> NDArray[np.int64]:
+        return tables.bounds(self.table, rows)
+
+    def runs(self, rows: Range) -> tuple[Range, ...]:
+        return tables.runs((self.table,), rows)
+
+    def pairs(self, queries: Range, keys: Range) -> int:
+        return tables.pairs((self.table,), queries, keys)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Pieces) and self.tokens == other.tokens and np.array_equal(self.table, other.table)
+
+    def __hash__(self) -> int:
+        return hash((self.tokens, self.table.shape, self.table[:, :: 1 + self.table.shape[1] // 64].tobytes()))
+
+    def __str__(self) -> str:
+        return f"intervals of keys, {self.table.shape[1]} pieces"
+
+    def to_dict(self) -> dict[str, Any]:
+        tokens = [[size.start, size.stop] for size in self.tokens]
+        return {"kind": self.kind, "tokens": tokens, "table": self.table.tolist()}
+
+    @classmethod
+    def from_fields(cls, stored: Mapping[str, Any]) -> Self:
+        match stored:
+            case {"tokens": [[int(), int()], [int(), int()]] as tokens, "table": [list(), *_] as rows}:
+                sizes = (Range(*tokens[0]), Range(*tokens[1]))
+                if len(stored) == 2 and all(0 <= s.start < s.stop <= ANY.stop for s in sizes) and tables.is_table(rows):
+                    return cls(np.array(rows, np.int64), sizes)
+        raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
+
+
+def piecewise(table: Table, tokens: tuple[Range, ...] = (ANY, ANY)) -> PiecewiseMask:
+    """Return the mask of a table, for these numbers of queries and keys: a window if it is one."""
+    queries, keys = tokens
+    if table.shape[1] > 1 or tokens != (ANY, ANY):
+        return Pieces(table, (queries, keys))
+    _, low, low_slope, high, high_slope = table[:, 0].tolist()
+    if not (low_slope or low == -END) or not (high_slope or high == END):
+        return Pieces(table)
+    if not low_slope:
+        return Causal(high - 1) if high_slope else Full()
+    if not high_slope:
+        return Window(max(-low, 0), None, max(low, 0))
+    offset = min(max(low, 0), high - 1)
+    return Window(offset - low, high - 1 - offset, offset)
+
+
+@dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
+class Layers(Mask):
+    """The pairs that any of ``layers`` shows; no two of them show the same pair."""
+
+    layers: tuple[PiecewiseMask, ...] = ()
+    kind: ClassVar[str] = "layers"
+
+    @property
+    def sizes(self) -> Sizes:
+        return self.layers[0].sizes
+
+    @lazy_attribute
+    def tables(self) -> tuple[Table, ...]:
+        """The tables of the layers: one operation on all of them is faster than one on each."""
+        return tuple(layer.table for layer in self.layers)
+
+    def runs(self, rows: Range) -> tuple[Range, ...]:
+        return tables.runs(self.tables, rows)
+
+    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
+        return runs_of_ranges(self, borders)
+
+    def pairs(self, queries: Range, keys: Range) -> int:
+        return tables.pairs(self.tables, queries, keys)
+
+    def shifted(self, rows: int) -> Mask:
+        return layered(layer.shifted(rows) for layer in self.layers)
+
+    def __str__(self) -> str:
+        return f"up to {len(self.layers)} intervals of keys per row"
+
+    def to_dict(self) -> dict[str, Any]:
+        return {"kind": self.kind, "layers": [layer.to_dict() for layer in self.layers]}
+
+    @classmethod
+    def from_fields(cls, stored: Mapping[str, Any]) -> Self:
+        if stored.keys() == {"layers"} and isinstance(layers := stored["layers"], list) and layers:
+            masks = tuple(mask for mask in map(Mask.from_dict, layers) if isinstance(mask, PiecewiseMask))
+            if len(masks) == len(layers) and len({mask.sizes for mask in masks}) == 1:
+                return cls(masks)
+        raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
+
+
+def layered(layers: Iterable[PiecewiseMask]) -> Mask:
+    """Return the mask of the pairs that any of ``layers`` shows. No two of them show the same pair."""
+    every = tuple(layers)
+    some = tuple(layer for layer in every if len(every) == 1 or layer.runs(ANY)) or every[:1]
+    return some[0] if len(some) == 1 else Layers(some)

@@ -1,0 +1,1 @@
+"""Scores and biases: what a visible pair weighs."""

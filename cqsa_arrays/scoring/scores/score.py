@@ -1,0 +1,165 @@
+"""Scores: a scaled dot product or a squared distance, and one expression of it."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Self
+
+import numpy as np
+
+from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of, evaluate
+from ..expressions.tree import TRANSPOSED, Array, Node, from_json, nodes_of, of_tokens, shifted, substituted, to_json
+from ..ranges import Range
+
+DISTANCES: Mapping[str, Node] = {"gaussian": ("negative", SQUARE), "laplacian": ("negative", ("sqrt", SQUARE))}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Score(ABC):
+    """The expression ``node`` of ``variable``, which kernels compute from the vectors of a pair.
+
+    A user's ``formula`` replaces the built-in expression. In it, the heads of the call count from ``first_head``.
+    """
+
+    formula: Node | None = None
+    first_head: int = 0
+    variable: ClassVar[str]
+
+    @property
+    @abstractmethod
+    def node(self) -> Node:
+        """The expression."""
+
+    @abstractmethod
+    def of_vectors(self, queries: Array, keys: Array) -> Array:
+        """Return ``variable`` (..., rows, tokens) of ``queries`` (..., rows, D) and ``keys`` (..., tokens, D)."""
+
+    @property
+    def is_product(self) -> bool:
+        """Whether scores are scaled products and nothing else, as every kernel computes them."""
+        return self.formula is None and self.node == PRODUCT
+
+    def extra_flops(self, head_dim: int) -> int:
+        """Return the operations for each pair beside those of a dot product."""
+        return cost_of(self.node) + (2 * head_dim - 1 if self.variable == SQUARE else 0)
+
+    def of(self, heads: Range) -> Self:
+        """Return the score of some heads, which are then counted from 0."""
+        return self if self.formula is None else replace(self, first_head=self.first_head + heads.start)
+
+    def shifted(self, rows: int) -> Self:
+        """Return the score of the queries from row ``rows`` on, which are then counted from 0."""
+        return replace(self, formula=self.formula and shifted(self.formula, rows))
+
+    def transposed(self) -> Self:
+        """Return the score with queries and keys exchanged."""
+        return replace(self, formula=self.formula and substituted(self.formula, TRANSPOSED))
+
+    def of_pairs(self, base: Array, sizes: Array, rows: Array, keys: Array, unit: float) -> tuple[Array, Array]:
+        """Return the scores (heads, rows, keys) from the ``base`` of ``of_vectors``; see ``formula.evaluate``."""
+        heads = self.first_head + np.arange(base.shape[-3])[:, None, None]
+        variables = {self.variable: base, "query": rows[:, None], "key": keys, "head": heads}
+        value, size = evaluate(self.node, variables, {self.variable: sizes}, unit)
+        if self.formula is None and self.variable == PRODUCT and not self.is_product:
+            size = sizes + np.abs(value)  # a softcap needs no worst case for each of its steps
+        return np.broadcast_to(value, base.shape), size
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return JSON-compatible values, which ``score_from_dict`` reads."""
+        return {"formula": {"node": to_json(self.node), "of": self.variable, "scale": getattr(self, "scale", 1.0)}}
+
+    def __str__(self) -> str:
+        return "" if self.formula is None else f", a formula of {self.variable}"
+
+
+@dataclass(frozen=True)
+class DotProduct(Score):
+    """A score of ``s = scale * q . k``: by default s itself, or ``softcap * tanh(s / softcap)``."""
+
+    scale: float
+    softcap: float | None = None
+    variable: ClassVar[str] = PRODUCT
+
+    @property
+    def node(self) -> Node:
+        if self.softcap is None:
+            return PRODUCT if self.formula is None else self.formula
+        return "multiply", ("tanh", ("multiply", PRODUCT, 1 / self.softcap)), float(self.softcap)
+
+    def of_vectors(self, queries: Array, keys: Array) -> Array:
+        return (self.scale * queries) @ keys.swapaxes(-1, -2)
+
+    def to_dict(self) -> dict[str, Any]:
+        if self.formula is not None:
+            return super().to_dict()
+        return {"scale": self.scale} | ({} if self.softcap is None else {"softcap": self.softcap})
+
+    def __str__(self) -> str:
+        return super().__str__() if self.softcap is None else f", softcap {self.softcap:.6g}"
+
+
+@dataclass(frozen=True)
+class Distance(Score):
+    """A score of the squared distance of two points, whose coordinates are divided by ``bandwidth``.
+
+    It is minus half of it (``kind`` "gaussian"), or minus its root ("laplacian"). ``bandwidth`` is one number for each
+    coordinate, or one for all.
+
+    Distances are computed from the differences of coordinates. Products of the points, as in ``|q|^2 - 2 q . k +
+    |k|^2``, lose all digits where the bandwidth is small beside the points: errors of 0.03 to more than 1 were seen.
+    """
+
+    kind: str = "formula"
+    bandwidth: tuple[float, ...] = (1.0,)
+    variable: ClassVar[str] = SQUARE
+
+    @property
+    def node(self) -> Node:
+        return DISTANCES[self.kind] if self.formula is None else self.formula
+
+    def factors(self, head_dim: int) -> np.ndarray:
+        """Return what the difference of each coordinate is multiplied by. They include the Gaussian's half."""
+        unit = math.sqrt(0.5) if self.kind == "gaussian" else 1.0
+        return np.broadcast_to(unit / np.array(self.bandwidth), head_dim)
+
+    def of_vectors(self, queries: Array, keys: Array) -> Array:
+        factors = self.factors(queries.shape[-1]).astype(queries.dtype)
+        total = np.zeros((*queries.shape[:-1], keys.shape[-2]), queries.dtype)
+        for d, factor in enumerate(factors):
+            total += np.square((queries[..., d, None] - keys[..., None, :, d]) * factor)
+        return total
+
+    def to_dict(self) -> dict[str, Any]:
+        if self.formula is not None:
+            return super().to_dict()
+        return {"score": {"kind": self.kind, "bandwidth": list(self.bandwidth)}}
+
+    def __str__(self) -> str:
+        width = f"{self.bandwidth[0]:.6g}" if len(self.bandwidth) == 1 else f"{len(self.bandwidth)} coordinates"
+        return super().__str__() or f", {self.kind} of bandwidth {width}"
+
+
+def score_from_dict(stored: Mapping[str, Any]) -> Score:
+    """Return the score that ``to_dict`` described; ``stored`` may have other entries. Raises ValueError."""
+    facts = {name: stored[name] for name in ("scale", "softcap", "score", "formula") if name in stored}
+    match facts:
+        case {"formula": {"node": tree, "of": str() as variable, "scale": float() as scale, **more}, **others}:
+            node = from_json(tree, (variable, "query", "key", "head"), OPERATIONS)
+            indices = [of_tokens(index) for _, index, _ in nodes_of(node, "table") if index != "head"]
+            readable = all(tokens and max(map(abs, tokens[:2])) == 1 for tokens in indices)
+            if readable and variable in (PRODUCT, SQUARE) and math.isfinite(scale) and not (more or others):
+                return DotProduct(scale, formula=node) if variable == PRODUCT else Distance(formula=node)
+        case {"score": {"kind": str() as kind, "bandwidth": [_, *_] as widths, **more}}:
+            if kind in DISTANCES and all(map(_is_positive, widths)) and not more:
+                return Distance(kind, tuple(widths))
+        case {"scale": float() as scale} if "score" not in facts and math.isfinite(scale):
+            if (softcap := facts.get("softcap")) is None or _is_positive(softcap):
+                return DotProduct(scale, softcap)
+    raise ValueError(f"not a score: {str(facts)[:200]}")
+
+
+def _is_positive(number: object) -> bool:
+    return type(number) is float and 0 < number < math.inf

@@ -1,0 +1,335 @@
+"""Arrays in files, as users see them: open("qkv.h5").q can be sliced, and passed as an input of attention."""
+
+from __future__ import annotations
+
+import math
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+
+from ..system.errors import ArgumentError, CqsaError, StorageError, one_line
+from ..system.forks import preload
+from ..system.tables import grid_drawing, html_table
+from ..system.units import format_bytes
+from . import flat
+from .archives import open_data
+from .contiguous import ContiguousSource, TransposedSource
+from .h5.errors import why_not_opened
+from .layout import Layout
+from .libraries.sliced import read_slice
+from .missing import with_missing
+from .signatures import refuse_other_format
+from .source import TokenSource
+from .stored_array import StoredArray
+from .zarr import store as zarr_store
+
+if TYPE_CHECKING:
+    import h5py
+
+Locking = bool | str | None
+"""h5py's ``locking``: True, False, "best-effort", or None for HDF5's default. Locks hang on some network disks."""
+
+SPELLINGS = (("Q", "K", "V"), ("query", "key", "value"), ("queries", "keys", "values"))
+"""Other names of q, k and v. They count only as a whole set, in a file that has none of q, k and v."""
+
+
+class DiskArray:
+    """An array in a file, read when it is sliced. The file does not stay open.
+
+    Indexing works as in NumPy; arrays in Zarr stores take the keys that zarr takes. Slices of contiguous data are
+    read-only views of a memory map; slices of other data are copies. Pickling stores the location of the data, a few
+    hundred bytes, so that an array can be sent to other processes that see the same file. Reading raises StorageError
+    if the file was removed or changed after it was opened; of a Zarr array, only its metadata are watched.
+
+    >>> q = open_file("qkv.h5").q                                     # doctest: +SKIP
+    >>> q.shape, q.dtype, q[0, 0, :2].shape                           # doctest: +SKIP
+    ((1, 8, 4096, 64), dtype('float16'), (2, 64))
+    """
+
+    def __init__(self, stored: StoredArray, locking: Locking = None) -> None:
+        self.stored = stored
+        self._locking = locking
+        self._map: np.memmap | None = None
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Lengths of the axes, in the order of ``layout``."""
+        return self.stored.shape
+
+    @property
+    def dtype(self) -> np.dtype:
+        """Element type. For bfloat16 this is the type of ml_dtypes, however the elements are stored."""
+        return self.stored.dtype
+
+    @property
+    def ndim(self) -> int:
+        return len(self.stored.shape)
+
+    @property
+    def locking(self) -> Locking:
+        """The ``locking`` with which the file is opened."""
+        return self._locking
+
+    @property
+    def layout(self) -> Layout:
+        """The order of the axes."""
+        return self.stored.layout
+
+    @property
+    def nbytes(self) -> int:
+        """Bytes of all elements."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, key: Any) -> np.ndarray:
+        if self.stored.offset is not None:
+            return self._mapped().view(np.ndarray)[key]
+        self.stored.check_readable()
+        self._check_unchanged()
+        if self.stored.kind in zarr_store.KINDS:
+            array = zarr_store.open_array(self.stored.path, self.stored.name, self.stored.label)
+            return read_slice(array, key, self.stored.label)
+        from .h5.indexing import read_selection
+        from .h5.links import encoded
+
+        with opened(self.stored.path, self._locking) as file:
+            return read_selection(file[encoded(self.stored.name)], key, self.dtype)
+
+    def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
+        return np.array(self[...], dtype=dtype, copy=copy)
+
+    def __repr__(self) -> str:
+        how = "memory-mapped" if self.stored.offset is not None else f"read by blocks: {self.stored.not_mapped}"
+        how = how if self.stored.unreadable is None else f"not readable: {self.stored.unreadable}"
+        return f"<DiskArray {one_line(self.stored.label)} {self.layout}{self.shape} {self.dtype.name}, {one_line(how)}>"
+
+    def _repr_html_(self) -> str:
+        """A table with a drawing of the chunks, for notebooks."""
+        stored = self.stored
+        how = "memory-mapped" if stored.offset is not None else f"read by blocks: {stored.not_mapped}"
+        rows = [
+            ("axes", stored.layout.axes), ("shape", " x ".join(map(str, self.shape))), ("type", self.dtype.name),
+            ("size", format_bytes(self.nbytes)), ("storage", stored.unreadable or how),
+        ]  # fmt: skip
+        if not stored.chunks:
+            return html_table(stored.label, rows)
+        rows.append(("chunks", " x ".join(map(str, stored.chunks))))
+        return html_table(stored.label, rows) + grid_drawing(self.shape, stored.chunks)
+
+    def __reduce__(self) -> tuple[type[DiskArray], tuple[StoredArray, Locking]]:
+        """Pickle the location of the array without its elements: another process opens the file again."""
+        return type(self), (self.stored, self._locking)
+
+    def in_layout(self, layout: Layout) -> DiskArray:
+        """The same array, with its axes interpreted as ``layout``."""
+        return DiskArray(replace(self.stored, layout=layout), self._locking)
+
+    def source(self) -> TokenSource:
+        """Open a token source for this array; the caller closes it. Raises StorageError if the file has changed."""
+        self.stored.check_readable()
+        self._check_unchanged()
+        return with_missing(self._open_source(), self.stored.missing_marks, self.stored.label)
+
+    def _open_source(self) -> TokenSource:
+        if self.stored.offset is not None:
+            has_rows = self.layout.has_rows and not self.stored.fortran
+            return ContiguousSource(self.stored) if has_rows else TransposedSource(self.stored)
+        if self.stored.kind in zarr_store.KINDS:
+            return zarr_store.source(self.stored)
+        from .h5.chunked import open_chunked
+
+        return open_chunked(self.stored, self._locking)
+
+    def _mapped(self) -> np.memmap:
+        """A memory map of the whole data set, created on first use."""
+        if self._map is None:
+            self._check_unchanged()
+            assert self.stored.offset is not None
+            order: Literal["C", "F"] = "F" if self.stored.fortran else "C"
+            try:
+                with open_data(self.stored.path, self.stored.compressed_member) as file:
+                    self._map = np.memmap(file, self.dtype, "r", self.stored.offset, self.shape, order)
+            except StorageError:
+                raise
+            except OSError as error:
+                raise StorageError(f"{self.stored.label}: cannot be mapped: {error.strerror}.") from error
+        return self._map
+
+    def _check_unchanged(self) -> None:
+        """Raise StorageError if the file has changed since it was inspected: offsets may be out of date."""
+        try:
+            found = os.stat(self.stored.path)
+        except OSError as error:
+            raise StorageError(f"{self.stored.label}: {error.strerror}. The file is no longer accessible.") from error
+        if (found.st_size, found.st_mtime_ns) != (self.stored.file_size, self.stored.file_mtime_ns):
+            raise StorageError(f"{self.stored.label}: the file has changed since it was opened. Open it again.")
+
+
+def dataset(
+    reference: str,
+    *,
+    layout: str | None = None,
+    locking: Locking = None,
+    argument: str = "array",
+    follow_links: bool = False,
+) -> DiskArray:
+    """Open one array: "file.h5:/path", "file.safetensors:name", "file.npy", "store.zarr/name", or a raw file.
+
+    Raises as open_file does, naming ``argument``.
+
+    >>> dataset("model.h5:/layers/0/q")                               # doctest: +SKIP
+    """
+    path, name = resolve_reference(reference, argument)
+    return dataset_in(path, name, layout=layout, locking=locking, argument=argument, follow_links=follow_links)
+
+
+def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
+    """Return the file and the name of an array. Except in HDF5, the only array of a file needs no name."""
+    path, name = split_reference(reference)
+    if name is not None:
+        return path, name
+    if not os.path.exists(path):
+        remedy = "Check the path, and name a data set after its file, such as file.h5:/q."
+        raise ArgumentError(argument, f"{reference!r}, which does not exist", "an existing file", remedy)
+    if (names := array_names(path)) is not None:
+        return path, flat.only_name(path) or (names[0] if len(names) == 1 else "")  # the error for "" lists the names
+    refuse_other_format(path)
+    remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
+    raise ArgumentError(argument, repr(reference), "an existing file and a data set in it", remedy)
+
+
+def array_names(path: str) -> list[str] | None:
+    """Return the names of all arrays of a file; None if it may be an HDF5 file."""
+    if (shards := flat.read_index(path)) is not None:
+        return list(shards)
+    return zarr_store.names(path) if (header := flat.flat_file(path)) is None else list(header.arrays)
+
+
+def input_names(path: str, locking: Locking) -> dict[str, str]:
+    """Return the names that q, k and v have in the root of a file, as far as it has them."""
+    candidates = set("qkv").union(*SPELLINGS)
+    if zarr_store.is_group(path):  # its arrays may be symbolic links, which are not listed
+        names = [name for name in candidates if zarr_store.metadata_file(path, name) is not None]
+    elif (listed := array_names(path)) is not None:
+        names = listed
+    else:
+        with opened(path, locking) as file:
+            root = file["/"]
+            names = [name for name in candidates if root.id.links.exists(name.encode())]
+    usual = {name: name for name in "qkv" if name in names}
+    complete = [spelling for spelling in SPELLINGS if set(spelling) <= set(names)]
+    return usual if usual or len(complete) != 1 else dict(zip("qkv", complete[0], strict=True))
+
+
+def dataset_in(
+    path: str,
+    name: str,
+    *,
+    layout: str | Layout | None = None,
+    locking: Locking = None,
+    argument: str = "array",
+    follow_links: bool = False,
+) -> DiskArray:
+    """Open the array ``name`` of the file ``path``, which may contain any characters. Raises as open_file does."""
+    open_array = partial(
+        _open_array, path, layout=layout, locking=locking, argument=argument, follow_links=follow_links
+    )
+    try:
+        return open_array(name)
+    except ArgumentError:
+        usual = name.lstrip("/")
+        if usual not in ("q", "k", "v") or (spelled := input_names(path, locking).get(usual, usual)) == usual:
+            raise
+    return open_array(f"/{spelled}")
+
+
+def _open_array(
+    path: str, name: str, *, layout: str | Layout | None, locking: Locking, argument: str, follow_links: bool
+) -> DiskArray:
+    visited: list[str] = []
+    if (shard := flat.shard_of(path, name, argument)) != path:
+        path, visited = shard, [os.path.abspath(path)]
+    for find_stored in (flat.stored, zarr_store.stored):
+        if (known := find_stored(path, name, argument, layout)) is not None:
+            return DiskArray(replace(known, linked_from=tuple(visited)), locking)
+    while True:
+        with opened(path, locking) as file:
+            from .h5.links import MAX_LINKS, External, check_external, find
+            from .h5.stored import inspect
+
+            found = find(file, name, argument)
+            if not isinstance(found, External):
+                stored = inspect(found, argument, layout)
+                return DiskArray(replace(stored, linked_from=tuple(visited)), locking)
+        visited.append(os.path.abspath(path))
+        if len(visited) > MAX_LINKS:
+            raise StorageError(f"{visited[0]} leads through more than {MAX_LINKS} external links, probably in a cycle.")
+        home = os.path.dirname(os.path.realpath(visited[0]))
+        path, name = check_external(found, path, home, follow_links=follow_links), found.name
+
+
+def split_reference(reference: str) -> tuple[str, str | None]:
+    """Split "file.h5:/path" into file and data set. The data set is None if the text is itself the name of a file.
+
+    Either part may contain colons: the longest text before a colon that names a file is used.
+
+    >>> split_reference("missing.h5:/q")
+    ('missing.h5', '/q')
+    """
+    if _is_store(reference):
+        return reference, None
+    colons = [i for i, letter in enumerate(reference) if letter == ":"]
+    for i in reversed(colons):
+        if _is_store(reference[:i]):
+            return reference[:i], reference[i + 1 :]
+    path, colon, name = reference.rpartition(":")
+    return (path, name) if colon else (reference, None)
+
+
+def _is_store(path: str) -> bool:
+    return os.path.isfile(path) or zarr_store.is_store(path)
+
+
+def check_locking(locking: object, argument: str = "locking") -> None:
+    """Raise ArgumentError if h5py does not accept ``locking``."""
+    if not (locking is None or isinstance(locking, bool) or locking == "best-effort"):
+        remedy = "Pass False for files on disks without locks."
+        raise ArgumentError(argument, repr(locking), "True, False, 'best-effort' or None", remedy)
+
+
+@contextmanager
+def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
+    """Open the file at ``path`` for reading in h5py. Errors of h5py are raised as StorageError."""
+    for name in ("links", "slabs", "stored", "chunked"):
+        preload(f"cqsa_arrays.storage.h5.{name}")
+    from .h5.slabs import open_for_reading
+
+    check_locking(locking)
+    try:
+        mode = os.stat(path).st_mode
+    except (OSError, ValueError) as error:  # ValueError: a null character or a lone surrogate in the path
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise StorageError(f"{path}: {reason}. Check the path.") from error
+    if not stat.S_ISREG(mode):
+        what = "a directory" if stat.S_ISDIR(mode) else "not a regular file"
+        raise StorageError(f"{path} is {what}; expected an HDF5 file. Name the file itself.")
+    try:
+        file = open_for_reading(path, locking)
+    except OSError as error:
+        refuse_other_format(path)
+        raise StorageError(why_not_opened(path, str(error))) from error
+    try:
+        with file:
+            yield file
+    except CqsaError:
+        raise
+    except (OSError, RuntimeError) as error:
+        raise StorageError(f"{path} is damaged: {error}") from error

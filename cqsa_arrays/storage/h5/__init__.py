@@ -1,0 +1,1 @@
+"""What needs the HDF5 library: links, chunks, filters and new files."""

@@ -1,0 +1,204 @@
+"""Read chunked, compressed and other data that need HDF5, block by block through h5py.
+
+This module imports h5py, so it is imported only when such a data set is opened.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator
+from functools import partial
+
+import h5py
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.errors import StorageError
+from ...system.maps import allocate
+from ...system.workers import reusable_workers
+from ..chunk_grid import ChunkGrid
+from ..dtypes import check_widening, copy_elements
+from ..layout import Shape4
+from ..rawfile import RawFile, coalesce
+from ..source import no_view
+from ..stored_array import StoredArray
+from .chunkmap import ChunkMap, chunk_count, chunk_map
+from .deflate import chunk_inflater
+from .errors import why_not_opened
+from .links import encoded, storage_errors
+from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, open_for_reading, read_slab
+
+# Resident memory of HDF5's metadata cache and free lists for one open file, and of our chunk map.
+LIBRARY_BYTES = 1 << 20
+# In chunks: the stored chunk, and the decompressed one while its buffer is copied to one of twice the size.
+FILTER_COPIES = 4
+# Chunks that are handed to the decoding threads together.
+CHUNKS_PER_BATCH = 512
+
+
+class ChunkedSource:
+    """A TokenSource over an open h5py ``dataset``, described by ``stored``. Closes its file if ``owns_file``."""
+
+    in_place = False
+
+    def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
+        self._dataset, self._stored, self._owns_file = dataset, stored, owns_file
+        chunk = stored.layout.logical_shape(stored.chunks) if stored.chunks else None
+        self._grid = ChunkGrid.of(stored.logical_shape, chunk, stored.dtype.itemsize, token_major=stored.token_major)
+        self._file = RawFile(stored.path, stored.label) if stored.on_disk else None
+        self._map: ChunkMap | None = None
+        self._inflater, self._threads = chunk_inflater(dataset, stored.dtype), 1
+        how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
+        self.description = f"{stored.description}, {how}, block reads through h5py"
+        self.layout = stored.layout
+        self.identity = stored.identity
+        self.bytes_read = 0
+
+    @property
+    def shape(self) -> Shape4:
+        return self._stored.logical_shape
+
+    @property
+    def dtype(self) -> np.dtype:
+        return self._stored.dtype
+
+    @property
+    def token_major(self) -> bool:
+        return self._stored.token_major
+
+    @property
+    def cell(self) -> Shape4:
+        b, h, n, d = (min(pair) for pair in zip(self._grid.chunk, self.shape, strict=True))
+        return b, h, n, d
+
+    @property
+    def held_bytes(self) -> int:
+        """Memory that HDF5 keeps between reads, including its larger caches if the caller opened the file."""
+        if self._owns_file or not self._stored.chunks:
+            return LIBRARY_BYTES
+        chunk_cache = self._dataset.id.get_access_plist().get_chunk_cache()[1]
+        return chunk_cache + LIBRARY_BYTES + INDEX_ENTRY_BYTES * chunk_count(self._dataset)
+
+    @property
+    def touched_bytes(self) -> int:
+        """Memory that HDF5 allocates for the chunks touched by one read."""
+        return CHUNKS_AT_ONCE * CHUNK_BYTES if self._stored.chunks else 0
+
+    def use_threads(self, threads: int, allowed_bytes: int) -> None:
+        """Decode gzip on at most ``threads`` threads: as many as fit in ``allowed_bytes``, or in what HDF5 needs."""
+        if self._inflater is not None:
+            room_bytes = max(allowed_bytes, self.staging_bytes(self.dtype))
+            self._threads = max(1, min(threads, room_bytes // self._inflater.thread_bytes))
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """One box, and the copies of a chunk that its filters make in buffers that grow by doubling."""
+        if not self._stored.chunks:
+            return self._grid.box_bytes
+        hdf5_bytes = self._grid.box_bytes + FILTER_COPIES * math.prod(self._stored.chunks) * self.dtype.itemsize
+        if self._inflater is None or self._threads == 1:
+            return hdf5_bytes
+        return max(hdf5_bytes, self._threads * self._inflater.thread_bytes)
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._stored.label)
+        if self._inflater is not None and self._inflate((batch, heads, tokens), out):
+            return
+        most = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
+        stage = allocate(most // self.dtype.itemsize, self.dtype)
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            copy_elements(target, self._read_box(*box, stage))
+
+    def _inflate(self, block: tuple[Range, Range, Range], out: np.ndarray) -> bool:
+        """Decode the chunks of ``block`` into ``out``. Return False if one needs HDF5: to fill it, or for its error."""
+        failed: list[tuple[int, ...]] = []
+        indices = self._chunk_indices(*block)
+        copy_chunk = partial(self._copy_chunk, block, self.layout.physical(out), failed)
+        while not failed and (chunks := list(itertools.islice(indices, CHUNKS_PER_BATCH))):
+            if self._threads == 1:
+                for index in chunks:
+                    copy_chunk(index)
+            else:
+                with reusable_workers(self._threads, "inflate") as workers:
+                    workers.run(chunks, copy_chunk)
+        self.bytes_read += 0 if failed else out.size * self.dtype.itemsize
+        return not failed
+
+    def _copy_chunk(
+        self, block: tuple[Range, Range, Range], out: np.ndarray, failed: list[tuple[int, ...]], index: tuple[int, ...]
+    ) -> None:
+        assert self._inflater is not None
+        sizes = self.layout.order(self._grid.chunk)
+        start = tuple(i * size for i, size in zip(index, sizes, strict=True))
+        in_chunk, in_block = [], []
+        wanted = self.layout.order((*block, Range(0, self.shape[3])))
+        for axis, first, size in zip(wanted, start, sizes, strict=True):
+            low, high = max(axis.start, first), min(axis.stop, first + size)
+            in_chunk.append(slice(low - first, high - first))
+            in_block.append(slice(low - axis.start, high - axis.start))
+        if failed or not self._inflater.copy(start, tuple(in_chunk), out[tuple(in_block)]):
+            failed.append(index)
+
+    def _read_box(self, batch: Range, heads: Range, tokens: Range, stage: np.ndarray) -> np.ndarray:
+        """Read one box into ``stage`` without conversion; return it as a view with logical axes."""
+        layout = self._stored.layout
+        start = layout.order((batch.start, heads.start, tokens.start, 0))
+        count = layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
+        block = stage[: int(np.prod(count))].reshape(count)
+        try:
+            read_slab(self._dataset, start, block)
+        except (OSError, RuntimeError, ValueError) as error:
+            if not self._dataset:  # another thread closed it
+                raise StorageError(f"{self._stored.label}: its file was closed while it was read.") from error
+            which = f"tokens {tokens.start} to {tokens.stop}"
+            raise StorageError(f"{self._stored.label}: {which} cannot be read: {error}") from error
+        self.bytes_read += block.nbytes
+        return layout.logical(block)
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        raise no_view(self)
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        if self._file is None or not self._dataset:  # closed: ``read`` will raise the error
+            return iter(())
+        return self._file.read_ahead(self._spans(batch, heads, tokens))
+
+    def overlaps(self, array: np.ndarray) -> bool:
+        """No array shares memory with a file that is read through h5py."""
+        return False
+
+    def close(self) -> None:
+        if self._owns_file:
+            self._dataset.file.close()
+        if self._file is not None:
+            self._file.close()
+
+    def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, int]]:
+        """Yield the byte ranges of the file that hold the chunks of these tokens, box by box."""
+        if self._map is None:
+            with storage_errors(self._stored.label):
+                self._map = chunk_map(self._dataset)
+        chunks, requested = self._map, set[int]()
+        if chunks is None:
+            return
+        for box in self._grid.boxes(batch, heads, tokens):
+            new = chunks.extents(self._chunk_indices(*box)) - requested
+            requested |= new
+            yield from coalesce(map(chunks.span, new))
+
+    def _chunk_indices(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, ...]]:
+        """Yield the indices, on the axes of the data set, of the chunks that hold these tokens."""
+        b, h, n, d = (
+            range(r.start // size, -(-r.stop // size))
+            for r, size in zip((batch, heads, tokens, Range(0, self.shape[3])), self._grid.chunk, strict=True)
+        )
+        return map(self._stored.layout.order, itertools.product(b, h, n, d))
+
+
+def open_chunked(stored: StoredArray, locking: bool | str | None) -> ChunkedSource:
+    """Reopen the file of ``stored`` to read it block by block."""
+    try:
+        file = open_for_reading(stored.path, locking)
+    except OSError as error:
+        raise StorageError(why_not_opened(stored.path, str(error))) from error
+    return ChunkedSource(file[encoded(stored.name)], stored, owns_file=True)

@@ -1,0 +1,177 @@
+"""Create HDF5 files with all disk space allocated, so that elements can be written in place afterwards.
+
+This module imports h5py, so it is imported only when a file is created.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Mapping
+from contextlib import ExitStack
+
+import h5py
+import numpy as np
+from h5py import h5d, h5f, h5p, h5s, h5t
+
+from ...system.errors import START_OVER, StorageError
+from ...system.units import format_bytes
+from ..dtypes import BFLOAT16
+from ..reserve import reserve
+from ..stored_array import NewDataset
+
+DATA_ALIGNMENT = 4096
+# Name of a scale that has no numbers.
+DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
+
+
+def create_contiguous(
+    path: str, datasets: list[NewDataset], attributes: Mapping[str, object], links: Mapping[str, str]
+) -> list[int]:
+    """Create the file ``path`` with contiguous ``datasets``, allocate its disk space, and return their byte offsets.
+
+    ``links`` are additional names for the data sets. On return, the structure, the attributes and the allocation are on
+    disk, and the elements are undefined. If the disk is full, raises StorageError with the size needed, and leaves no
+    file.
+    """
+    try:
+        with ExitStack() as undo:
+            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o666))
+            undo.callback(os.remove, path)  # also after an interrupt; O_EXCL ensures that the file is ours
+            offsets = _create(path, datasets, attributes, links)
+            undo.pop_all()
+    except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
+        raise no_room(path, sum(new.nbytes for new in datasets), error) from error
+    return offsets
+
+
+def _create(
+    path: str, datasets: list[NewDataset], attributes: Mapping[str, object], links: Mapping[str, str]
+) -> list[int]:
+    with _new_file(path) as file:
+        offsets = [_create_dataset(file, new) for new in datasets]
+        for new in datasets:
+            _name_dimensions(file, new)
+        for name, target in links.items():
+            file[name] = file[target]
+        write_attributes(file, attributes)
+    spans = [(offset, offset + new.nbytes) for offset, new in zip(offsets, datasets, strict=True)]
+    _reserve(path, spans)
+    sync_directory(path)
+    return offsets
+
+
+def contiguous_offsets(path: str, datasets: list[NewDataset], marks: Mapping[str, object]) -> list[int]:
+    """Return the byte offset of each of ``datasets`` in a file that create_contiguous made for them.
+
+    Raises StorageError if the file is missing, has other data sets, or lacks an attribute in ``marks``.
+    """
+    try:
+        with h5py.File(path, "r", locking=False) as file:  # the job has its own lock
+            for name, value in marks.items():
+                if file.attrs.get(name) != value:
+                    raise StorageError(f"{path}: found {name} = {file.attrs.get(name)}, expected {value}.")
+            offsets = []
+            for new in datasets:
+                found = file[new.name]
+                offset = found.id.get_offset()
+                if found.shape != new.shape or found.dtype != stored_form(new.dtype)[0] or offset is None:
+                    raise StorageError(f"{path}: {new.name} is {found.dtype} {found.shape}, not what was allocated.")
+                offsets.append(offset)
+        ends = max(offset + new.nbytes for offset, new in zip(offsets, datasets, strict=True))
+        if os.path.getsize(path) < ends:
+            raise StorageError(f"{path} is truncated.")
+    except StorageError as error:
+        raise StorageError(f"{error} It is not the file of this job. ", START_OVER) from None
+    except (OSError, RuntimeError, KeyError) as error:
+        raise StorageError(f"{path}: the unfinished output cannot be read: {error}. ", START_OVER) from error
+    return offsets
+
+
+def write_attributes(target: h5py.HLObject, attributes: Mapping[str, object]) -> None:
+    """Write ``attributes`` to ``target``. Dicts, lists and None are stored as JSON text."""
+    for name, value in attributes.items():
+        target.attrs[name] = value if isinstance(value, (str, int, float, bool)) else json.dumps(value)
+
+
+def stored_form(dtype: np.dtype) -> tuple[np.dtype, dict[str, object]]:
+    """The type in which HDF5 stores elements of ``dtype``, and the attributes that tell the original type.
+
+    bfloat16 is stored as uint16 bits, which every version of HDF5 can read.
+
+    >>> stored_form(np.dtype("f4"))
+    (dtype('float32'), {})
+    """
+    return (np.dtype("u2"), {"dtype": "bfloat16"}) if dtype == BFLOAT16 else (dtype, {})
+
+
+def sync_directory(path: str) -> None:
+    """Flush the directory that contains ``path``, so that its name survives a crash, on systems that support it."""
+    if os.name == "posix":
+        directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+
+def _new_file(path: str) -> h5py.File:
+    """Truncate the file ``path`` and open it. Unlike those of h5py before 3.15, its root group has no times."""
+    creation, access = h5p.create(h5p.FILE_CREATE), h5p.create(h5p.FILE_ACCESS)
+    creation.set_obj_track_times(False)  # so that the same job gives the same bytes
+    access.set_libver_bounds(h5f.LIBVER_V18, h5f.LIBVER_V110)  # plans, attributes over 64 KiB, need HDF5 1.8
+    access.set_alignment(DATA_ALIGNMENT, DATA_ALIGNMENT)
+    access.set_fclose_degree(h5f.CLOSE_STRONG)
+    access.set_file_locking(False, True)  # no other process uses the file yet, and some disks have no locks
+    return h5py.File(h5f.create(os.fsencode(path), h5f.ACC_TRUNC, fcpl=creation, fapl=access))
+
+
+def _create_dataset(file: h5py.File, new: NewDataset) -> int:
+    """Create a contiguous data set without writing elements; return its byte offset in the file."""
+    stored, marks = stored_form(new.dtype)
+    properties = h5p.create(h5p.DATASET_CREATE)
+    properties.set_layout(h5d.CONTIGUOUS)
+    properties.set_alloc_time(h5d.ALLOC_TIME_EARLY)
+    properties.set_fill_time(h5d.FILL_TIME_NEVER)
+    properties.set_obj_track_times(False)
+    space = h5s.create_simple(new.shape)
+    made = h5d.create(file.id, new.name.encode(), h5t.py_create(stored, logical=True), space, properties)
+    write_attributes(h5py.Dataset(made), {**marks, **new.attributes})
+    return made.get_offset()
+
+
+def _name_dimensions(file: h5py.File, new: NewDataset) -> None:
+    """Name the dimensions of a data set as netCDF-4 does, so that xarray and netCDF's library show them.
+
+    A dimension is a data set without elements, marked as a scale: Appendix C of the NetCDF users' guide.
+    """
+    made = file[new.name]
+    for axis, (name, length) in enumerate(zip(new.dimensions, new.shape, strict=bool(new.dimensions))):
+        if (place := f"/{name}") not in file:
+            properties = h5p.create(h5p.DATASET_CREATE)
+            properties.set_obj_track_times(False)
+            h5d.create(file.id, place.encode(), h5t.IEEE_F32BE, h5s.create_simple((length,)), properties)
+            file[place].make_scale(f"{DIMENSION_MARK} {length:10d}")
+        made.dims[axis].attach_scale(file[place])
+
+
+def _reserve(path: str, spans: list[tuple[int, int]]) -> None:
+    """Allocate disk space for the byte ranges ``spans``, so that writing in place cannot fail on a full disk."""
+    descriptor = os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0))
+    try:
+        for start, stop in spans:
+            reserve(descriptor, start, stop)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def no_room(path: str, needed_bytes: int, error: Exception) -> StorageError:
+    """The error for a file of ``needed_bytes`` that cannot be allocated."""
+    folder = os.path.dirname(path) or "."
+    free = shutil.disk_usage(folder).free
+    return StorageError(
+        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}; {format_bytes(free)} are free"
+        f" on the disk of {os.path.abspath(folder)}. Free some space, or write to another disk."
+    )

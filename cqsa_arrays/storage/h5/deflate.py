@@ -1,0 +1,84 @@
+"""Decode the gzip chunks of an HDF5 data set outside h5py, whose lock lets only one thread decode at a time."""
+
+from __future__ import annotations
+
+import math
+import sys
+
+import deflate
+import h5py
+import numpy as np
+from h5py._objects import phil as h5py_lock
+
+from ..dtypes import copy_elements
+from ..strides import compact_slices
+
+_DEFLATE, _SHUFFLE = 1, 2
+# For smaller chunks, Python's work per chunk outweighs what threads gain.
+MIN_CHUNK_BYTES = 16 << 10
+# The stack and heap of a thread, with libdeflate's tables.
+_THREAD_BYTES = 256 << 10
+# Bytes that are unshuffled at a time, so that no third copy of a chunk is needed.
+_UNSHUFFLE_BYTES = 256 << 10
+
+
+class ChunkInflater:
+    """Decodes single chunks of ``dataset``, whose elements are ``dtype``. Any number of threads may use it."""
+
+    def __init__(self, dataset: h5py.Dataset, dtype: np.dtype, *, shuffled: bool) -> None:
+        self._id, self._shape, self._dtype, self._shuffled = dataset.id, dataset.chunks, dtype, shuffled
+        self._chunk_bytes: int = math.prod(self._shape) * dtype.itemsize
+        self.thread_bytes = 2 * self._chunk_bytes + _THREAD_BYTES  # a chunk as stored, and inflated
+        self.thread_bytes += min(self._chunk_bytes, _UNSHUFFLE_BYTES) if shuffled else 0
+
+    def copy(self, start: tuple[int, ...], where: tuple[slice, ...], out: np.ndarray) -> bool:
+        """Copy the part ``where`` of the chunk that begins at ``start`` to ``out``.
+
+        Return False if the chunk is unwritten, damaged, or has skipped a filter.
+        """
+        try:
+            with h5py_lock:  # older releases of h5py do not take it here, and HDF5 is not thread-safe
+                skipped_filters, data = self._id.read_direct_chunk(start)
+            data = b"" if skipped_filters else deflate.zlib_decompress(data, self._chunk_bytes)
+        except (OSError, RuntimeError, ValueError, MemoryError, deflate.DeflateError):
+            return False
+        if len(data) != self._chunk_bytes:
+            return False
+        chunk = np.frombuffer(data, self._dtype).reshape(self._shape)[where]
+        if not self._shuffled:
+            _copy_rows(out, chunk)
+            return True
+        planes = np.frombuffer(data, np.uint8).reshape(chunk.itemsize, *self._shape)[:, *where]
+        for part in compact_slices(chunk.shape, chunk.strides, chunk.itemsize, max_bytes=_UNSHUFFLE_BYTES):
+            _copy_rows(out[part], _unshuffle(planes[:, *part]).view(self._dtype))
+        return True
+
+
+def chunk_inflater(dataset: h5py.Dataset, dtype: np.dtype) -> ChunkInflater | None:
+    """Return an inflater if ``dataset`` is read-only and has gzip as its only filter, or shuffle and gzip."""
+    if not dataset.chunks or math.prod(dataset.chunks) * dtype.itemsize < MIN_CHUNK_BYTES or dataset.file.mode != "r":
+        return None
+    properties = dataset.id.get_create_plist()
+    filters = [properties.get_filter(index) for index in range(properties.get_nfilters())]
+    codes = [code for code, *_ in filters]
+    shuffled = codes == [_SHUFFLE, _DEFLATE] and filters[0][2] == (dtype.itemsize,)
+    return ChunkInflater(dataset, dtype, shuffled=shuffled) if shuffled or codes == [_DEFLATE] else None
+
+
+def _copy_rows(out: np.ndarray, block: np.ndarray) -> None:
+    """Like ``copy_elements``, but faster for the rows of a few elements that h5py's default chunks have."""
+    if out.dtype == block.dtype and out.strides[-1] == block.strides[-1] == out.itemsize:
+        row = np.dtype((np.void, out.shape[-1] * out.itemsize))
+        out.view(row)[...] = block.view(row)
+    else:
+        copy_elements(out, block)
+
+
+def _unshuffle(planes: np.ndarray) -> np.ndarray:
+    """Join the first bytes of all elements, the second bytes and so on. Shifts are vectorized; a transpose is not."""
+    highest, *others = planes[::-1] if sys.byteorder == "little" else planes
+    elements = highest.astype(f"u{len(planes)}")
+    for plane in others:
+        elements <<= 8
+        elements |= plane
+    return elements

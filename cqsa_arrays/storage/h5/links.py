@@ -1,0 +1,153 @@
+"""Find data sets in an HDF5 file, link by link, so that no other file is opened without permission.
+
+This module imports h5py, so it is imported only when an HDF5 file is opened.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import h5py
+from h5py import h5l, h5o
+
+from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.wording import Choice
+from ..conventions import refuse_group
+
+MAX_LINKS = 64
+MAX_NAMES = 20
+
+H5PY_ERRORS = (OSError, RuntimeError, KeyError, ValueError, TypeError)
+"""Exceptions that h5py raises for a damaged file. It translates each class of HDF5 errors to one of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class External:
+    """The target of an external link: the file as named in the link, and the rest of the path inside that file."""
+
+    file: str
+    name: str
+
+
+@contextmanager
+def storage_errors(location: str) -> Iterator[None]:
+    """Convert errors that h5py raises in this block to a StorageError that names ``location``."""
+    try:
+        yield
+    except CqsaError:
+        raise
+    except H5PY_ERRORS as error:
+        raise StorageError(f"{location} is damaged: {error}. Copy or write it again.") from error
+
+
+def encoded(name: str) -> bytes:
+    """Encode ``name`` for HDF5. Surrogates stand for bytes that are not UTF-8, as in Python's file names.
+
+    Raises ArgumentError for text that cannot be encoded.
+    """
+    try:
+        return name.encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError as error:
+        raise ArgumentError("data set", ascii(name), "a name in UTF-8", "Correct the name.") from error
+
+
+def decoded(name: bytes | str) -> str:
+    """The inverse of ``encoded``."""
+    return name.decode("utf-8", "surrogateescape") if isinstance(name, bytes) else name
+
+
+def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
+    """Find the data set ``name`` of ``file``, through hard and soft links. Stops at an external link and returns it.
+
+    Raises ArgumentError, listing the data sets present, if there is none of that name; StorageError for a damaged file.
+    """
+    location, parts, followed = f"{file.filename}:{name}", _parts(encoded(name)), 0
+    with storage_errors(location):
+        here = file["/"]
+    while parts:
+        part = parts.pop(0)
+        with storage_errors(location):
+            if not isinstance(here, h5py.Group) or not here.id.links.exists(part):
+                raise _missing(file, name, argument)
+            kind = here.id.links.get_info(part).type
+            if kind == h5l.TYPE_HARD:
+                here = here[part]
+                continue
+            target = here.id.links.get_val(part)
+        if kind == h5l.TYPE_EXTERNAL:
+            return External(os.fsdecode(target[0]), "/" + decoded(b"/".join([*_parts(target[1]), *parts])))
+        followed += 1
+        if kind != h5l.TYPE_SOFT:
+            raise StorageError(f"{location} leads through a link of an unknown type. Name the data set directly.")
+        if followed > MAX_LINKS:
+            raise StorageError(f"{location} leads through more than {MAX_LINKS} soft links, probably in a cycle.")
+        parts = _parts(target) + parts
+        here = file["/"] if target.startswith(b"/") else here
+    if isinstance(here, h5py.Group):
+        with storage_errors(location):
+            refuse_group(here, location, argument)
+    if not isinstance(here, h5py.Dataset):
+        raise _missing(file, name, argument, "a group" if isinstance(here, h5py.Group) else "a data type")
+    return here
+
+
+def _parts(path: bytes) -> list[bytes]:
+    return [part for part in path.split(b"/") if part not in (b"", b".")]
+
+
+def check_external(link: External, origin: str, home: str, *, follow_links: bool) -> str:
+    """Return the path of the file to which ``link``, in the file ``origin``, leads.
+
+    Relative names start from the folder of ``origin``, as in HDF5. Raises StorageError if the file is missing or,
+    unless ``follow_links``, outside the folder ``home``.
+    """
+    path = os.path.join(os.path.dirname(os.path.realpath(origin)), link.file)
+    location = f"{origin} has an external link to {link.file}:{link.name}"
+    if not (follow_links or os.path.realpath(path).startswith(os.path.join(home, ""))):
+        raise StorageError(
+            f"{location}, which is outside {home} and not followed. Name that file and data set directly, or pass ",
+            Choice("follow_links", True), " if you trust this file.",
+        )  # fmt: skip
+    if not os.path.exists(path):
+        raise StorageError(f"{location}, which is missing. Copy it there, or name the data set directly.")
+    return path
+
+
+def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | StorageError]]:
+    """Yield the names and data sets of ``file`` in order, through hard links. Yields the error if one cannot be opened.
+
+    Each group is visited once, however many names it has. Raises StorageError if the root itself is damaged.
+    """
+    waiting, visited = [b"/"], set()
+    while waiting:
+        name = waiting.pop()
+        try:
+            with storage_errors(f"{file.filename}:{decoded(name)}"):
+                found = file[name]
+                if isinstance(found, h5py.Dataset):
+                    yield decoded(name), found
+                elif isinstance(found, h5py.Group) and (address := h5o.get_info(found.id).addr) not in visited:
+                    visited.add(address)
+                    waiting += reversed(_children(found, name))
+        except StorageError as error:
+            if name == b"/":
+                raise
+            yield decoded(name), error
+
+
+def _children(group: h5py.Group, name: bytes) -> list[bytes]:
+    """Full names of the objects to which ``group`` has hard links."""
+    names: list[bytes] = []
+    group.id.links.iterate(names.append)
+    hard = [one for one in names if group.id.links.get_info(one).type == h5l.TYPE_HARD]
+    return [name.rstrip(b"/") + b"/" + one for one in hard]
+
+
+def _missing(file: h5py.File, name: str, argument: str, what: str = "missing") -> ArgumentError:
+    names = [one for one, found in datasets(file) if isinstance(found, h5py.Dataset)]
+    present = ", ".join(names[:MAX_NAMES]) + (", ..." if len(names) > MAX_NAMES else "") if names else "none"
+    found = f"{name} in {file.filename} is {what} (data sets present: {present})"
+    return ArgumentError(argument, found, f"a data set {name}", "Name one that is present: file.h5:/path.")

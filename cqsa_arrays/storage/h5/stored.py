@@ -1,0 +1,234 @@
+"""Collect and check the properties of a data set before it is read, while its file is open in h5py.
+
+This module imports h5py, so it is imported only when an HDF5 file is opened.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+
+import h5py
+import numpy as np
+from h5py import h5d, h5t
+
+from ...system.errors import ArgumentError, StorageError
+from ...system.wording import Choice, Phrase
+from ..conventions import netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
+from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
+from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
+from ..stored_array import StoredArray
+from .filters import missing_filters
+from .links import H5PY_ERRORS, decoded, storage_errors
+
+_KINDS = {h5d.COMPACT: "compact", h5d.CONTIGUOUS: "contiguous", h5d.CHUNKED: "chunked", h5d.VIRTUAL: "virtual"}
+_CLASSES = {
+    h5t.INTEGER: "integers of an unusual width",
+    h5t.COMPOUND: "compound values (or complex numbers)",
+    h5t.STRING: "strings",
+    h5t.VLEN: "values of variable length",
+    h5t.ENUM: "enumerated values (or booleans)",
+    h5t.OPAQUE: "opaque values",
+    h5t.REFERENCE: "references",
+    h5t.ARRAY: "arrays",
+}
+_NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
+_NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
+_ON_DISK = ("sec2", "stdio", "direct", "mpio")
+"""h5py drivers that read one file on disk, under its own name. Others read from memory, several files or elsewhere."""
+
+_BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
+"""Position of the sign, position and size of the exponent, position and size of the mantissa, as HDF5 reports them."""
+
+
+def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None) -> StoredArray:
+    """Return the properties of ``dataset``.
+
+    ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
+    for elements that are not ordinary floats or integers, and if attributes of other programs change the
+    meaning of values or axes (an explicit ``layout`` names the stored axes). Raises StorageError for external storage,
+    virtual data sets and truncated files.
+    """
+    with storage_errors(location := _location(dataset)):
+        properties = dataset.id.get_create_plist()
+        kind = storage_kind(dataset)
+        _refuse_foreign_data(location, kind, properties.get_external_count())
+        refuse_decoded_values(dataset, location, argument)
+        dtype = stored_dtype(dataset, argument)
+        if layout is None:
+            refuse_reversed_axes(dataset, location, argument)
+        shape, chunks = dataset.shape, dataset.chunks
+        filters = tuple(properties.get_filter(i)[3].decode() for i in range(properties.get_nfilters()))
+        said_layout = dataset.attrs.get("layout") if layout is None else None
+        unreadable, named, fill = missing_filters(dataset), dimensions(dataset), netcdf_fill(dataset)
+    if shape is None:
+        raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
+    found = _file_on_disk(dataset.file)
+    size = math.prod(shape) * dtype.itemsize
+    reason = _why_not_mapped(dataset, kind, size, found is not None)
+    offset = dataset.id.get_offset() if reason is None else None
+    if found and offset is not None and found.st_size < (stop := offset + size):
+        raise StorageError(
+            f"{location}: its data end at byte {stop}, but the file ends at byte {found.st_size}. It is truncated:"
+            " copy or write it again."
+        )
+    return StoredArray(
+        path=os.path.abspath(dataset.file.filename),
+        name=decoded(dataset.name),
+        shape=shape,
+        layout=_layout(said_layout, layout, len(shape), argument, location),
+        dtype=dtype,
+        kind=kind,
+        chunks=chunks,
+        filters=filters,
+        offset=offset,
+        not_mapped=reason,
+        file_size=found.st_size if found else 0,
+        file_mtime_ns=found.st_mtime_ns if found else 0,
+        opaque=_is_unmarked_opaque(dataset),
+        unreadable=unreadable,
+        dimensions=named,
+        netcdf_fill=fill,
+    )
+
+
+def dimensions(dataset: h5py.Dataset) -> tuple[str, ...] | None:
+    """Return the names of the dimension scales of ``dataset``, as netCDF-4 uses them; None unless each axis has one."""
+    if "DIMENSION_LIST" not in dataset.attrs:
+        return None
+    try:
+        found = [one[0].name for one in dataset.dims if len(one)]
+    except H5PY_ERRORS:  # a copied data set refers to scales that are in another file
+        return None
+    names = [decoded(name).rpartition("/")[2] for name in found if name is not None]
+    return tuple(names) if len(names) == len(dataset.dims) else None
+
+
+def _file_on_disk(file: h5py.File) -> os.stat_result | None:
+    """The ``os.stat`` result of an open file; None if its name does not lead to what HDF5 reads."""
+    if file.driver not in _ON_DISK:
+        return None
+    try:
+        named = os.stat(file.filename)
+    except OSError:  # removed, or relative to another directory
+        return None
+    # h5py gives the descriptor only for this driver.
+    same = file.driver != "sec2" or os.path.samestat(named, os.fstat(file.id.get_vfd_handle()))
+    return named if same else None
+
+
+def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
+    """Raise ArgumentError if attributes change the meaning of ``dataset``; StorageError if it cannot be read."""
+    with storage_errors(location := _location(dataset)):
+        refuse_decoded_values(dataset, location, argument)
+        refuse_reversed_axes(dataset, location, argument)
+        reason = missing_filters(dataset)
+    if reason is not None:
+        raise StorageError(f"{location} cannot be read: {reason}.")
+
+
+def _location(dataset: h5py.Dataset) -> str:
+    """File and name of ``dataset``, for errors."""
+    return f"{dataset.file.filename}:{decoded(dataset.name)}"
+
+
+def storage_kind(dataset: h5py.Dataset) -> str:
+    """HDF5's layout of ``dataset``: compact, contiguous, chunked or virtual."""
+    return _KINDS[dataset.id.get_create_plist().get_layout()]
+
+
+def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
+    """Element type of ``dataset``, from its *stored* type. Raises ArgumentError if that is not supported.
+
+    bfloat16 is stored in one of three ways: as uint16 with the attribute dtype="bfloat16", which this package writes;
+    as HDF5's own 2-byte float, which h5py reports as float32; and as 2-byte opaque values. These must have no tag (h5py
+    stores ml_dtypes arrays so), the tag bfloat16, or the attribute.
+    """
+    stored = dataset.id.get_type()
+    if stored == h5t.py_create(np.dtype(bool)) and argument not in VECTOR_INPUTS:
+        return np.dtype(bool)
+    kind, size = stored.get_class(), stored.get_size()
+    said = dataset.attrs.get("dtype") if size == 2 and kind in (h5t.INTEGER, h5t.OPAQUE) else None
+    tagged = kind == h5t.INTEGER and _is_text(said, "bfloat16")
+    own_float = (
+        kind == h5t.FLOAT and size == 2 and stored.get_fields() == _BFLOAT16_FIELDS and stored.get_ebias() == 127
+    )
+    if kind == h5t.OPAQUE:
+        _check_opaque(stored, said, dataset.name, argument)
+        return BFLOAT16
+    for dtype in () if tagged else _NUMBERS:
+        if stored == h5t.py_create(dtype):
+            return element_dtype(dtype, argument)
+    if tagged or own_float:
+        if stored.get_order() == h5t.NATIVE_FLOAT.get_order():
+            return BFLOAT16
+    elif kind != h5t.FLOAT:
+        remedy = "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'."
+        raise ArgumentError(argument, f"{_CLASSES.get(kind, 'other values')} in {dataset.name}", NAMES, remedy)
+    order = "big-endian" if stored.get_order() == h5t.ORDER_BE else "little-endian"
+    found = f"a {order} float of {size} bytes in {dataset.name}"
+    raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
+
+
+def _check_opaque(stored: h5t.TypeOpaqueID, said: object, name: str, argument: str) -> None:
+    """Raise ArgumentError unless opaque values of this type, whose attribute dtype is ``said``, are bfloat16."""
+    tag, size = stored.get_tag(), stored.get_size()
+    if size == 2 and (_is_text(said, "bfloat16") or (said is None and tag.lower() in (b"", b"bfloat16"))):
+        return
+    found = f"opaque values of {size} bytes in {name}, tagged {shown(tag)}"
+    found += "" if said is None else f", with the attribute dtype = {shown(said)}"
+    remedy = "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'."
+    raise ArgumentError(argument, found, NAMES, remedy)
+
+
+def _is_unmarked_opaque(dataset: h5py.Dataset) -> bool:
+    """Whether its values are opaque, with neither a tag nor an attribute that names them."""
+    stored = dataset.id.get_type()
+    return stored.get_class() == h5t.OPAQUE and not stored.get_tag() and "dtype" not in dataset.attrs
+
+
+def _is_text(value: object, text: str) -> bool:
+    """Whether ``value``, an attribute of any type, is ``text``."""
+    return isinstance(value, (str, bytes)) and value in (text, text.encode())
+
+
+def _layout(said: object, asked: str | Layout | None, rank: int, argument: str, location: str) -> Layout:
+    """The layout that the caller asked for, else that of the data set's attribute, else the default for its rank."""
+    if asked is not None or said is None:
+        return parse_layout(asked, rank, argument)
+    name = said.reshape(())[()] if isinstance(said, np.ndarray) and said.size == 1 else said
+    name = decoded(name) if isinstance(name, bytes) else name
+    if isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == rank:
+        return Layout(name)
+    found = f"the attribute layout = {shown(said)} of {location}, which has {rank} dimensions"
+    remedy = Phrase.of("Pass ", Choice("layout", ...), ", which takes precedence, or correct the attribute.")
+    raise ArgumentError(argument, found, f"one of {', '.join(LAYOUTS)}", remedy)
+
+
+def _refuse_foreign_data(location: str, kind: str, external_count: int) -> None:
+    if kind == "virtual":
+        raise StorageError(
+            f"{location} is virtual: its data are in other data sets. Name those, or copy it to a regular data set."
+        )
+    if external_count:
+        remedy = "Copy it to a regular data set."
+        raise StorageError(f"{location} keeps its data in external files, which are not followed. {remedy}")
+
+
+def _why_not_mapped(dataset: h5py.Dataset, kind: str, size: int, on_disk: bool) -> str | None:
+    """Why the elements, ``size`` bytes, cannot be read directly from the file; None if they can."""
+    if kind != "contiguous":
+        return kind
+    if dataset.file.driver != "sec2":
+        return f"not a plain file (h5py driver {dataset.file.driver})"
+    if not on_disk:
+        return "its file was renamed or removed"
+    if dataset.file.mode != "r":
+        return "its file is open for writing"
+    stored_bytes = dataset.id.get_storage_size()  # not earlier: HDF5 adds up chunks one by one
+    if size == 0 or stored_bytes == 0:
+        # get_offset() is not enough: in a file with a user block it is a number even if nothing is allocated.
+        return "no space allocated yet"
+    if stored_bytes != size or dataset.id.get_offset() is None:
+        return "its size on disk differs from that of its elements"
+    return None

@@ -1,0 +1,104 @@
+"""Token sources for arrays on a GPU: used in place there, and copied to other GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import is_cupy, scope_of
+from ..chunk_grid import ChunkGrid
+from ..dtypes import copy_elements
+from ..layout import Layout, Shape4
+from .overlap import share_elements
+
+
+class DeviceSource:
+    """A TokenSource over the CuPy ``array`` in ``layout``. Only GPUs can use it."""
+
+    in_place = True
+    held_bytes = touched_bytes = 0
+    bytes_read = 0
+
+    def __init__(self, array: Any, layout: Layout, label: str) -> None:
+        self.layout = layout
+        self._array = _with_usual_strides(layout.logical(array))
+        if self._array.shape[3] > 1 and self._array.strides[3] != array.itemsize:
+            found = "a GPU array whose vectors are not contiguous"
+            remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
+            raise ArgumentError(label, found, "contiguous vectors", remedy)
+        self.device_index: int = array.device.id
+        self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
+        self.description = f"{label}, on cuda:{self.device_index}"
+        self.identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
+
+    @property
+    def shape(self) -> Shape4:
+        b, h, n, d = self._array.shape
+        return b, h, n, d
+
+    @property
+    def dtype(self) -> np.dtype:
+        return np.dtype(self._array.dtype)
+
+    @property
+    def cell(self) -> Shape4:
+        return 1, 1, 1, self.shape[3]
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """One box on the host if the elements are converted. Otherwise nothing is read."""
+        return 0 if compute_dtype == self.dtype else self._grid.box_bytes
+
+    @property
+    def _grid(self) -> ChunkGrid:
+        return ChunkGrid.of(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
+
+    def synchronize(self) -> None:
+        """Wait for the caller's stream, which computes the array, so that other threads can ``read`` it."""
+        import cupy
+
+        with scope_of(self._array):
+            cupy.cuda.get_current_stream().synchronize()
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        with scope_of(self._array):
+            for box, target in self._grid.targets(batch, heads, tokens, out):
+                bits = self.view(*box).view(f"u{self.dtype.itemsize}")  # CuPy cannot copy every element type
+                copy_elements(target, bits.get(order="C").view(self.dtype))
+
+    @property
+    def in_order(self) -> bool:
+        """Whether tokens follow each other in memory and do not overlap, so that other GPUs can copy them."""
+        return self._array.shape[2] == 1 or self._array.strides[2] >= self._array.shape[3] * self._array.itemsize
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
+        return self._array[batch.slice, heads.slice, tokens.slice]
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        """Nothing to do: it is in memory."""
+        return iter(())
+
+    def overlaps(self, array: Any) -> bool:
+        return is_cupy(array) and share_elements(self._array, array)
+
+    def close(self) -> None:
+        """Nothing to do: the caller owns the array."""
+
+
+def _with_usual_strides(array: Any) -> Any:
+    """Return ``array`` with the strides of C order on its axes of length 1.
+
+    Libraries give these any stride; PyTorch's DLPack gives one element. The fast kernels need multiples of 16 bytes.
+    """
+    strides = list(array.strides)
+    for axis in (2, 1, 0):
+        if array.shape[axis] == 1 and strides[axis] % 16:
+            strides[axis] = array.shape[axis + 1] * strides[axis + 1]
+    if tuple(strides) == array.strides or any(stride % 16 for stride in strides[:3]):
+        return array
+    import cupy
+
+    return cupy.lib.stride_tricks.as_strided(array, strides=tuple(strides))

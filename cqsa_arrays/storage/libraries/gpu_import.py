@@ -1,0 +1,76 @@
+"""Take the GPU arrays of any library as CuPy arrays: over the same memory, on the same GPU, after their producer."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ...system.gpu_health import cupy_obstacle
+from ...system.gpu_scope import gpu_scope, is_cupy, to_host
+from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, import_dlpack
+
+
+def is_on_gpu(array: Any) -> bool:
+    """Whether ``array``, of any library, is in the memory of an NVIDIA GPU."""
+    if type(array) is np.ndarray:  # a view of managed memory reports a GPU, but is used as a host array
+        return False
+    with suppress(*DLPACK_ERRORS):
+        return array.__dlpack_device__()[0] in CUDA_DEVICES
+    try:
+        return hasattr(array, "__cuda_array_interface__")
+    except DLPACK_ERRORS:  # it has the interface, but refuses to be exported
+        return True
+
+
+def as_numpy(array: Any, argument: str) -> np.ndarray:
+    """Like ``numpy.asarray``, but an array on a GPU is copied to the host. Raises as ``as_cupy`` does."""
+    if not is_on_gpu(array):
+        return np.asarray(array)
+    if not is_cupy(array) and hasattr(array, "__array__"):  # JAX copies by itself, and needs no CuPy
+        with suppress(*DLPACK_ERRORS):
+            return np.asarray(array)
+    return np.asarray(to_host(as_cupy(array, argument)))
+
+
+def as_cupy(array: Any, argument: str) -> Any:
+    """Return ``array``, which ``is_on_gpu``, as a CuPy array. Raises ArgumentError, naming ``argument``.
+
+    Later work on CuPy's current stream of that GPU follows the work that computes the array. DLPack is tried first,
+    because it always orders the streams; PyTorch's CUDA array interface names no stream.
+    """
+    if is_cupy(array):
+        return array
+    kind = f"{type(array).__module__}.{type(array).__qualname__} on a GPU"
+    copy_it = f"copy the array with {argument}.get() or {argument}.cpu() first."
+    if (obstacle := cupy_obstacle()) is not None:
+        raise ArgumentError(
+            argument, kind, f"an array on the host, as {obstacle.cause}", f"{obstacle.remedy} Or {copy_it}"
+        )
+    errors = []
+    for convert in (_from_dlpack, _from_interface) if hasattr(array, "__dlpack__") else (_from_interface,):
+        try:
+            return convert(array)
+        except (*DLPACK_ERRORS, KeyError) as error:
+            errors.append(error)
+    remedy = f"Pass {argument}.detach()." if hasattr(array, "detach") else f"Convert it, or {copy_it}"
+    expected = "an array with DLPack or the CUDA array interface"
+    raise ArgumentError(argument, f"{kind} that cannot be converted ({errors[0]})", expected, remedy) from errors[0]
+
+
+def _from_dlpack(array: Any) -> Any:
+    import cupy
+
+    with gpu_scope(array.__dlpack_device__()[1]):
+        return import_dlpack(array, cupy.from_dlpack)
+
+
+def _from_interface(array: Any) -> Any:
+    import cupy
+
+    address = array.__cuda_array_interface__["data"][0]  # 0 for an empty array
+    # With another device current, cupy.asarray would copy the array there.
+    with gpu_scope(cupy.cuda.runtime.pointerGetAttributes(address).device if address else None):
+        return cupy.asarray(array)

@@ -1,0 +1,233 @@
+"""Token sources for arrays in memory and memory maps."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Iterator
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ..dtypes import block_rows, check_widening, copy_elements
+from ..layout import Layout, Shape4
+from ..source import no_view
+from ..strides import compact_slices
+from .overlap import share_elements
+
+WINDOW_BYTES = 2 << 20
+"""Pages are released in units of this size. A page fault also maps the pages around it, up to a huge page if the page
+cache uses them."""
+
+ADVICE_BYTES = 128 << 10
+"""Bytes per call of madvise for read-ahead. Linux reads at most one read-ahead window (128 KiB by default) per call."""
+
+
+class HostSource:
+    """A TokenSource over a NumPy ``array`` in memory, in ``layout``. Only the blocks that are read are copied."""
+
+    held_bytes = touched_bytes = 0
+
+    def __init__(self, array: np.ndarray, layout: Layout, label: str) -> None:
+        self.layout = layout
+        self._array = layout.logical(array)
+        self._label = label
+        self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
+        self.vectors_together = self._array.shape[3] == 1 or self._array.strides[3] == array.itemsize
+        self.in_place = array.dtype in ("f4", "f8", "?") and self._array.flags.aligned and self.vectors_together
+        self.description = f"{label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
+        self.identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
+        self.bytes_read = 0
+
+    @property
+    def array(self) -> np.ndarray:
+        """The whole array as a view of shape (batch, heads, tokens, head_dim)."""
+        return self._array
+
+    @property
+    def shape(self) -> Shape4:
+        b, h, n, d = self._array.shape
+        return b, h, n, d
+
+    @property
+    def dtype(self) -> np.dtype:
+        return self._array.dtype
+
+    @property
+    def cell(self) -> Shape4:
+        return 1, 1, 1, self.shape[3]
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """0: NumPy converts directly into the block."""
+        return 0
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._label)
+        block = self._array[batch.slice, heads.slice, tokens.slice]
+        copy_elements(out, block)
+        self.bytes_read += block.nbytes
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        if not self.in_place:
+            raise no_view(self)
+        return self._array[batch.slice, heads.slice, tokens.slice]
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        """Nothing to do: it is in memory."""
+        return iter(())
+
+    def overlaps(self, array: np.ndarray) -> bool:
+        return isinstance(array, np.ndarray) and share_elements(self._array, array)
+
+    def close(self) -> None:
+        """Nothing to do: the caller owns the array."""
+
+
+class MemmapSource:
+    """A TokenSource over ``array``, which is any view of the np.memmap ``owner``.
+
+    Blocks are copied out of the map in slices of about 1 MiB, and the pages of each slice are released afterwards, so
+    that the map can be much larger than memory. Pages of a copy-on-write map (mode "c") are kept: they may hold changes
+    that are stored nowhere else. If the file is truncated while it is mapped, the system ends the process.
+    """
+
+    in_place = False
+    held_bytes = touched_bytes = 0
+
+    def __init__(self, array: np.ndarray, layout: Layout, label: str, owner: np.memmap) -> None:
+        self.layout = layout
+        self._array = layout.logical(array)
+        self._label = label
+        self._pages = _Pages(owner)
+        self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
+        kept = "" if self._pages.shared else ", copy-on-write: its pages stay in memory"
+        self.description = f"{label}, memory map, copied block by block{kept}"
+        self.identity = _map_identity(array, owner)
+        self.bytes_read = 0
+
+    @property
+    def shape(self) -> Shape4:
+        b, h, n, d = self._array.shape
+        return b, h, n, d
+
+    @property
+    def dtype(self) -> np.dtype:
+        return self._array.dtype
+
+    @property
+    def cell(self) -> Shape4:
+        return 1, self.shape[1] if self._heads_adjacent else 1, 1, self.shape[3]
+
+    @property
+    def _row_bytes(self) -> int:
+        """Bytes from one token to the next, but at least the size of the vectors read together for one token."""
+        _, heads, _, head_dim = self.shape
+        together = heads if self._heads_adjacent else 1
+        return max(abs(self._array.strides[2]), together * head_dim * self.dtype.itemsize)
+
+    @property
+    def _heads_adjacent(self) -> bool:
+        """Whether, by its strides, the heads of one token are closer together than consecutive tokens."""
+        _, head_stride, token_stride, _ = self._array.strides
+        return abs(head_stride) < abs(token_stride)
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """Bytes of the map that are in memory while one slice is copied: the slice and a window on either side."""
+        return min(self.shape[2], block_rows(self._row_bytes)) * self._row_bytes + 2 * WINDOW_BYTES
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._label)
+        for where, elements in self._slices(batch, heads, tokens):
+            copy_elements(out[where], elements)
+            self._pages.release(elements)
+            self.bytes_read += elements.nbytes
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        raise no_view(self)
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        for _, elements in self._slices(batch, heads, tokens):
+            self._pages.read_ahead(elements)
+            yield
+
+    def overlaps(self, array: np.ndarray) -> bool:
+        return isinstance(array, np.ndarray) and share_elements(self._array, array)
+
+    def close(self) -> None:
+        """Nothing to do: the caller owns the map."""
+
+    def _slices(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], np.ndarray]]:
+        """Yield slices of a block that are adjacent in the map, each with its position in the block."""
+        block = self._array[batch.slice, heads.slice, tokens.slice]
+        for where in compact_slices(block.shape, block.strides, block.itemsize):
+            yield where, block[where]
+
+
+class _Pages:
+    """The pages of one np.memmap, to be released or read ahead."""
+
+    def __init__(self, owner: np.memmap) -> None:
+        self._map = _base_mmap(owner)
+        self._start = np.frombuffer(self._map, np.uint8).__array_interface__["data"][0]
+        self.shared = owner.mode != "c"
+
+    def release(self, array: np.ndarray) -> None:
+        """Unmap the pages that hold ``array``, and those around them.
+
+        The page cache keeps their contents, including changes made through the map. Other users of the pages around
+        them have at most one more page fault.
+        """
+        if self.shared and hasattr(mmap, "MADV_DONTNEED"):
+            start, stop = self._span(array, WINDOW_BYTES)
+            self._map.madvise(mmap.MADV_DONTNEED, start, stop - start)
+
+    def read_ahead(self, array: np.ndarray) -> None:
+        """Ask the system to read the pages that hold ``array`` into the page cache, without mapping them."""
+        if hasattr(mmap, "MADV_WILLNEED"):
+            start, stop = self._span(array, mmap.PAGESIZE)
+            for position in range(start, stop, ADVICE_BYTES):
+                self._map.madvise(mmap.MADV_WILLNEED, position, min(ADVICE_BYTES, stop - position))
+
+    def _span(self, array: np.ndarray, unit: int) -> tuple[int, int]:
+        """First and past-the-last byte of ``array`` in the map, rounded outward to multiples of ``unit`` bytes."""
+        low, high = np.lib.array_utils.byte_bounds(array)
+        first = low // unit * unit
+        past = -(-high // unit) * unit
+        return max(0, first - self._start), min(len(self._map), past - self._start)
+
+
+def base_memmap(array: np.ndarray) -> np.memmap | None:
+    """The np.memmap that ``array`` is a view of, or None.
+
+    >>> base_memmap(np.zeros(3)) is None
+    True
+    """
+    base: object = array
+    while isinstance(base, np.ndarray):
+        if isinstance(base, np.memmap) and isinstance(base.base, mmap.mmap):
+            return base
+        base = base.base
+    return None
+
+
+def _base_mmap(owner: np.memmap) -> mmap.mmap:
+    assert isinstance(owner.base, mmap.mmap)
+    return owner.base
+
+
+def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:
+    identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
+    if owner.filename is None:
+        return identity
+    try:
+        found = os.stat(owner.filename)
+    except OSError:  # the file was removed after it was mapped, as temporary files are
+        return identity
+    skipped = array.__array_interface__["data"][0] - owner.__array_interface__["data"][0]
+    return identity | {
+        "path": os.path.abspath(owner.filename),
+        "size": found.st_size,
+        "mtime_ns": found.st_mtime_ns,
+        "offset": owner.offset + skipped,
+        "strides": list(array.strides),
+    }

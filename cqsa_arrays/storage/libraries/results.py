@@ -1,0 +1,64 @@
+"""Return results as arrays of the library that the queries came from."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import scope_of
+from ..adapters import as_source, type_name
+from ..dtypes import BFLOAT16
+from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode
+
+
+def dlpack_importer(model: Any) -> Callable[[Any], Any] | None:
+    """The ``from_dlpack`` function of the library of ``model``; None for NumPy arrays and objects without DLPack.
+
+    >>> dlpack_importer(np.zeros(3)) is None, dlpack_importer("in.h5:/q") is None
+    (True, True)
+    """
+    if isinstance(model, np.ndarray) or not hasattr(model, "__dlpack__"):
+        return None
+    names = [base.__module__.partition(".")[0] for base in type(model).__mro__]
+    libraries = [sys.modules.get(name) for name in names]
+    if hasattr(model, "__array_namespace__"):  # array API standard
+        libraries.insert(0, model.__array_namespace__())
+    found = (getattr(library, "from_dlpack", None) for library in libraries)
+    return next((take for take in found if take is not None), None)
+
+
+def like(array: Any, model: Any) -> Any:
+    """Convert ``array``, a NumPy or CuPy array, to the library of ``model`` through DLPack.
+
+    Returns ``array`` unchanged if that library cannot import it through DLPack. The memory is shared unless the library
+    copies it.
+    """
+    take = None if type(array) is type(model) else dlpack_importer(model)
+    if take is None:
+        return array
+    with scope_of(array):  # CuPy orders the importer's stream after the stream of the current device
+        return take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
+
+
+def check_like(array: Any, model: Any) -> None:
+    """Raise ArgumentError unless ``like`` preserves the element type of ``array``, a sample of shape (1, 1, 1, 1).
+
+    A library may not support the type, or may convert it to a narrower one.
+    """
+    try:
+        found = like(array, model)
+        dtype = array.dtype if found is array else as_source(found, "dtype").dtype
+        reason = None if dtype == array.dtype else f"it converts them to {dtype}"
+    except DLPACK_ERRORS as error:
+        reason = str(error)
+    if reason is not None:
+        raise ArgumentError(
+            "dtype",
+            f"{array.dtype}, which {type_name(model)} cannot hold ({reason})",
+            "an element type that q's library supports",
+            f"Pass out=numpy.empty(shape, {array.dtype.name!r}), q as a NumPy array, or another dtype.",
+        )

@@ -1,0 +1,248 @@
+"""Arrays of any other library that are read by slicing: of dask, xarray, zarr, netCDF4, tensorstore and others."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+import numpy.ma  # NumPy imports it only on first use
+
+from ...scoring.ranges import Range
+from ...system.errors import ArgumentError, CqsaError, StorageError
+from ..archives import READ_ERRORS
+from ..chunk_grid import ChunkGrid
+from ..conventions import check_zero_fill, decode_missing, library_of, missing_marks
+from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
+from ..layout import Layout, Shape4
+from ..source import no_view
+from .frames import FrameArray, is_frame
+
+# Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
+# threads rarely have so many at once.
+LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
+# netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
+NETCDF_LOCK = threading.RLock()
+if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay locked in the child
+    os.register_at_fork(
+        before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class LazyArray:
+    """An array whose blocks ``read`` makes from a slice of each axis."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    read: Callable[[tuple[slice, ...]], np.ndarray]
+
+    def __getitem__(self, key: tuple[slice, ...]) -> np.ndarray:
+        return self.read(key)
+
+
+def is_sliced(array: Any) -> bool:
+    """Whether ``array`` must be read by slicing: it has axes, a type, slices, and no plain memory to share."""
+    if isinstance(array, np.ma.MaskedArray) or _is_sparse(array) or is_frame(array):
+        return True
+    if any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__")):
+        return False
+    named = all(hasattr(array, name) for name in ("shape", "dtype", "__getitem__"))
+    return named and isinstance(array.shape, tuple) and len(array.shape) > 0
+
+
+def _is_sparse(array: object) -> bool:
+    sparse = sys.modules.get("scipy.sparse")
+    return sparse is not None and sparse.issparse(array)
+
+
+def _sliceable(array: Any, argument: str) -> Any:
+    """Return ``array`` with NumPy's slicing. A sparse matrix without fast slices is copied to compressed rows."""
+    if is_frame(array):
+        return FrameArray(array, argument)
+    return array.tocsr() if _is_sparse(array) and array.format != "csc" else array
+
+
+def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    """Return the values of ``array[key]`` as a dense NumPy array, in which missing floats are NaN.
+
+    Raises ArgumentError for other missing elements, and if attributes give the elements another meaning.
+    """
+    return _filled(masked_slice(array, key, argument), argument)
+
+
+def _filled(block: np.ndarray, argument: str) -> np.ndarray:
+    if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
+        if block.dtype.name not in SUPPORTED:
+            remedy = "Say what they stand for: np.ma.filled(array[...], value), or fillna(value) in pandas."
+            raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
+        block = np.where(block.mask, block.dtype.type(np.nan), block.data)
+    return np.asarray(block)
+
+
+def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    """Like ``read_slice``, but masked elements stay masked."""
+    block = _stored_slice(array, key, argument)
+    if marks := missing_marks(array, argument):
+        decode_missing(block := block.copy(), block.dtype, marks, argument)
+    return block
+
+
+def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    block = _sliceable(array, argument)[key]
+    if library_of(block) == "xarray":
+        block = block.data
+    if library_of(block) == "dask":  # np.asarray would drop the mask
+        block = block.compute()
+    if hasattr(block, "todense"):
+        block = block.todense()
+    return block if isinstance(block, np.ma.MaskedArray) else np.asarray(block)
+
+
+def element_type(array: Any, argument: str) -> np.dtype:
+    """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values.
+
+    Raises ArgumentError if the values are scaled, and the library does not decode them.
+    """
+    array = _sliceable(array, argument)
+    missing_marks(array, argument)
+    if argument in VECTOR_INPUTS:
+        check_zero_fill(array, argument)
+    with suppress(TypeError):  # a type of the library's own
+        if (said := np.dtype(array.dtype)).name in SUPPORTED:
+            return SUPPORTED[said.name]  # in this machine's byte order, to which slices are converted
+    with read_errors(argument, key := (slice(0, 1),) * len(array.shape)):
+        dtype = _stored_slice(array, key, argument).dtype
+    attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
+    if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
+        remedy = f"Pass an HDF5 data set by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
+        raise ArgumentError(argument, "integers that an attribute marks as bfloat16", "numbers, not their bits", remedy)
+    return dtype
+
+
+@contextmanager
+def read_errors(label: str, key: object) -> Iterator[None]:
+    """Raise the errors of a library that reads the slice ``key`` as StorageError."""
+    try:
+        yield
+    except CqsaError:
+        raise
+    except READ_ERRORS as error:
+        raise StorageError(f"{label}: its slice {key} cannot be read: {error}") from error
+
+
+class SlicedSource:
+    """A TokenSource over an ``array`` that is read by slicing, of elements ``dtype``. Only slices are ever computed.
+
+    ``identity`` says where it is in a file, if that is known. ``positions`` reorders axes of an array of xarray or
+    pandas: it has the indices to read, by the letter of the axis.
+    """
+
+    in_place = False
+    touched_bytes = 0
+
+    def __init__(
+        self,
+        array: Any,
+        dtype: np.dtype,
+        layout: Layout,
+        label: str,
+        identity: dict[str, object] | None = None,
+        *,
+        positions: Mapping[str, np.ndarray] | None = None,
+    ) -> None:
+        self._array, self._label = _sliceable(array, label), label
+        self._positions = positions or {}
+        self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self._positions.values())
+        self.layout, self.dtype = layout, dtype
+        if not all(isinstance(length, Integral) for length in array.shape):
+            remedy = f"Compute its lengths first: {label}.compute_chunk_sizes()."
+            raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy)
+        shape = tuple(map(int, array.shape))
+        self.shape = layout.logical_shape(shape)
+        self._lock = NETCDF_LOCK if type(array).__module__.startswith("netCDF4") else nullcontext()
+        self.token_major = layout.tokens_outside_heads and self.shape[1] > 1
+        chunks = chunks_of(self._array)
+        chunk = None if chunks is None else layout.logical_shape(chunks)
+        self._grid = ChunkGrid.of(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
+        kind = type(array)
+        how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
+        self.description = f"{label}, {kind.__module__.partition('.')[0]}.{kind.__name__}{how}, sliced block by block"
+        self.description += ", reordered by its labels" if positions else ""
+        self.identity: dict[str, object] = identity or {"shape": list(shape), "dtype": dtype.name}
+        if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
+            self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
+        self.bytes_read = 0
+
+    @property
+    def cell(self) -> Shape4:
+        b, h, n, d = (min(pair) for pair in zip(self._grid.chunk, self.shape, strict=True))
+        return b, h, n, d
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """The slice, and what the library needs to make it: another copy, and a chunk in several stages of decoding."""
+        return 2 * self._grid.box_bytes + CHUNK_COPIES * math.prod(self.cell) * self.dtype.itemsize
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._label)
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            copy_elements(target, self._read_box(*box))
+
+    def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        slices = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+        key = tuple(
+            self._positions[axis][part] if axis in self._positions else part
+            for axis, part in zip(self.layout.name, slices, strict=True)
+        )
+        expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
+        with read_errors(self._label, slices), self._lock:
+            block = _filled(_stored_slice(self._array, key, self._label), self._label)
+        if block.shape != expected:
+            raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
+        self.bytes_read += block.nbytes
+        return self.layout.logical(block)
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        raise no_view(self)
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        """Nothing to do: only the library knows where the elements are."""
+        return iter(())
+
+    def overlaps(self, array: np.ndarray) -> bool:
+        """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
+        unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
+        owner = _stored_slice(unmasked, (slice(0, 1),) * len(self._array.shape), self._label)
+        while isinstance(owner.base, np.ndarray):
+            owner = owner.base
+        return np.may_share_memory(owner, array)
+
+    def close(self) -> None:
+        """Nothing to do: the caller owns the array."""
+
+
+def chunks_of(array: Any) -> tuple[int, ...] | None:
+    """The shape of the largest chunks; None if the array names none."""
+    for named in _CHUNKS_OF:
+        with suppress(AttributeError, KeyError, TypeError, ValueError):
+            lengths = tuple(max(one) if isinstance(one, tuple) else one for one in named(array))
+            if len(lengths) == len(array.shape) and all(isinstance(one, int) and one > 0 for one in lengths):
+                return lengths
+    return None
+
+
+# How libraries name the shape of chunks. Dask lists the lengths of all chunks of an axis.
+_CHUNKS_OF: tuple[Callable[[Any], Any], ...] = (
+    lambda array: array.chunks,  # dask, zarr, and xarray over dask
+    lambda array: array.encoding["chunksizes"],  # xarray over netCDF
+    lambda array: array.encoding["chunks"],  # xarray over zarr
+    lambda array: array.chunking(),  # netCDF4
+    lambda array: array.chunk_layout.read_chunk.shape,  # tensorstore
+)

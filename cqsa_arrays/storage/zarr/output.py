@@ -1,0 +1,220 @@
+"""Zarr outputs: the result is computed into an .npy file, copied to a Zarr 3 group, and published by a rename.
+
+The group is built in a *staging folder* on the disk of the output. Any number of processes may run ``write_store`` and
+``publish_store`` on that folder, at once or after a crash; ``docs/design/durability.md`` says why.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import math
+import os
+import secrets
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from importlib.util import find_spec
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
+from ..content import Check, never_stop
+from ..dtypes import BFLOAT16
+from ..flat import FlatArray, npy
+from ..rawfile import CHECKSUM_BYTES, RawFile
+
+# Folders in the staging folder: the new store, and the one that it overwrites.
+NEW_STORE, REPLACED_STORE = "store", "replaced"
+# The attribute of the .npy file that lists the names of the dimensions of "out", if it has any.
+DIMENSIONS = "dimensions"
+# Dask can join chunks, but not split their reads; and a job that reads the store needs memory for several.
+MAX_CHUNK_BYTES = 8 << 20
+METADATA = "zarr.json"
+_DEFAULT_DIMENSIONS = {"b": "batch", "h": "head", "n": "token", "d": "value_dim"}
+_GROUP_FILES = {METADATA, ".zgroup"}
+_OUTPUT_FILES = {*_GROUP_FILES, "out", "lse", ".zattrs", ".zmetadata", ".DS_Store"}
+# Errors of renaming a folder to a name that is taken.
+_NAME_TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
+
+
+def is_zarr_name(path: str) -> bool:
+    """Whether an output of this name is a Zarr store."""
+    return os.path.splitext(path.rstrip(os.sep))[1].lower() == ".zarr"
+
+
+def check_writable(path: str, dtype: np.dtype) -> None:
+    """Raise ArgumentError if ``path`` names a Zarr output that could not be opened once it is written."""
+    if not is_zarr_name(path):
+        return
+    if dtype == BFLOAT16:
+        remedy = Phrase.of("Pass ", Choice("dtype", "float32"), ", or write an HDF5 or safetensors file.")
+        found = f"bfloat16 for {path}, which zarr and xarray cannot read"
+        raise ArgumentError("dtype", found, "float16, float32 or float64", remedy)
+    if find_spec("zarr") is None:
+        raise ArgumentError("out", f"{path}, a Zarr store", "the package zarr", "Install it: pip install zarr.")
+
+
+def check_replaceable(path: str, inputs: Sequence[str]) -> None:
+    """Raise ArgumentError if something is at ``path`` that a Zarr output must not replace, even to overwrite."""
+    store = Path(path).resolve()
+    for one in inputs:
+        if any(place.resolve().is_relative_to(store) for place in (Path(one), *Path(os.path.abspath(one)).parents)):
+            raise ArgumentError("out", f"{path}, which holds an input", "another name", "Inputs are never overwritten.")
+    if (reason := _why_kept(path)) is not None:
+        remedy = "Remove it yourself, or choose another name."
+        raise ArgumentError("out", f"{path}, which {reason}", "a new name, or an earlier output", remedy)
+
+
+def _why_kept(path: str) -> str | None:
+    """Say why ``path`` must not be replaced. Other arrays may be inputs, since lazy arrays do not name their store."""
+    try:
+        names = set(os.listdir(path))
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        return f"cannot be read as a Zarr store ({error.strerror})"
+    if not names & _GROUP_FILES:
+        return "is not a Zarr group"
+    return f"holds more than an output: {min(others)}" if (others := names - _OUTPUT_FILES) else None
+
+
+def require_space(part: str, size_bytes: int) -> None:
+    """Raise StorageError unless the disk has room for the file ``part`` of ``size_bytes``, and for its copy."""
+    from ..h5.create import no_room
+
+    if shutil.disk_usage(os.path.dirname(part) or ".").free < 2 * size_bytes:
+        raise no_room(part, 2 * size_bytes, OSError("a Zarr output takes twice its size until it is finished"))
+
+
+def chunk_shape(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
+    """Return chunks that keep the last axes whole, and split one axis evenly: Zarr stores the last chunk padded.
+
+    >>> chunk_shape((8, 100_000, 64), 4), chunk_shape((8, 10_000, 64), 4)
+    ((1, 25000, 64), (3, 10000, 64))
+    """
+    lengths = []
+    for axis, length in enumerate(shape):
+        max_length = max(1, MAX_CHUNK_BYTES // (math.prod(shape[axis + 1 :]) * itemsize))
+        lengths.append(math.ceil(length / math.ceil(length / max_length)))
+    return tuple(lengths)
+
+
+def write_store(part: str, staging: str, check: Check = never_stop) -> None:
+    """Copy the complete output ``part`` into the folder NEW_STORE of ``staging``, and sync it. Raises OSError.
+
+    Chunks that exist are kept. ``check`` may raise to stop after a chunk. The folder must exist: if it were created
+    here, a late process could leave an incomplete store in the place of one that was published.
+    """
+    header, store = npy.read(part), os.path.join(staging, NEW_STORE)
+    attributes, out = dict(header.attributes), header.arrays["out"]
+    named = json.loads(str(attributes.pop(DIMENSIONS)))
+    dimensions = _DEFAULT_DIMENSIONS | dict(zip(str(out.layout), named, strict=False))
+    # xarray wants a dimension to have the same chunks in all arrays.
+    lengths = dict(zip(str(out.layout), chunk_shape(out.shape, out.dtype.itemsize), strict=True))
+    members = {}
+    with closing(RawFile(part, part)) as source:
+        for name, array in header.arrays.items():
+            folder, chunk = os.path.join(store, name), [lengths[axis] for axis in str(array.layout)]
+            with suppress(FileExistsError):
+                os.mkdir(folder)
+            for index in product(*(range(math.ceil(n / step)) for n, step in zip(array.shape, chunk, strict=True))):
+                if not os.path.exists(path := os.path.join(folder, ".".join(["c", *map(str, index)]))):
+                    with _new_file(path, staging) as target:
+                        _copy_chunk(source, array, chunk, index, target)
+                    check()
+            members[name] = _array_metadata(array, chunk, dimensions)
+            _write_metadata(folder, members[name], staging)
+    consolidated = {"kind": "inline", "must_understand": False, "metadata": members}  # xarray warns without them
+    group = {"zarr_format": 3, "node_type": "group", "attributes": attributes, "consolidated_metadata": consolidated}
+    _write_metadata(store, group, staging)
+
+
+def _copy_chunk(source: RawFile, array: FlatArray, chunk: list[int], index: tuple[int, ...], target: RawFile) -> None:
+    """Copy one chunk, in runs that are contiguous in both files. Zeros pad it beyond the end of the array."""
+    buffer, itemsize = np.zeros(CHECKSUM_BYTES, "u1"), array.dtype.itemsize
+    target.write_from(buffer[:1], math.prod(chunk) * itemsize - 1)
+    corner = np.multiply(index, chunk)
+    extent = np.minimum(chunk, array.shape - corner).tolist()
+    split_axis = max((axis for axis, length in enumerate(chunk) if length < array.shape[axis]), default=0)
+    run_bytes = math.prod(extent[split_axis:]) * itemsize
+    for first in product(*(range(length if axis < split_axis else 1) for axis, length in enumerate(extent))):
+        read_at = array.offset + int(np.ravel_multi_index(tuple(corner + first), array.shape)) * itemsize
+        write_at = int(np.ravel_multi_index(first, chunk)) * itemsize
+        for done in range(0, run_bytes, len(buffer)):
+            source.read_into(block := buffer[: run_bytes - done], read_at + done)
+            target.write_from(block, write_at + done)
+
+
+def _array_metadata(array: FlatArray, chunk: list[int], dimensions: Mapping[str, str]) -> dict[str, object]:
+    return {
+        "zarr_format": 3,
+        "node_type": "array",
+        "shape": array.shape,
+        "data_type": array.dtype.name,
+        "chunk_grid": {"name": "regular", "configuration": {"chunk_shape": chunk}},
+        "chunk_key_encoding": {"name": "default", "configuration": {"separator": "."}},
+        "fill_value": "NaN",  # a chunk that a copy of the store has lost must not pass for zeros
+        "codecs": [{"name": "bytes", "configuration": {"endian": "big" if array.dtype.str[0] == ">" else "little"}}],
+        "dimension_names": [dimensions[axis] for axis in str(array.layout)],
+        "attributes": {"layout": array.layout},
+    }
+
+
+def _write_metadata(folder: str, metadata: Mapping[str, object], staging: str) -> None:
+    """Write the last file of ``folder``, and sync all its names."""
+    from ..h5.create import sync_directory
+
+    with _new_file(path := os.path.join(folder, METADATA), staging) as file:
+        file.write_from(np.frombuffer(json.dumps(metadata, indent=2).encode(), "u1"), 0)
+    sync_directory(path)
+
+
+@contextmanager
+def _new_file(path: str, staging: str) -> Iterator[RawFile]:
+    """Yield a temporary file outside the store, then sync it and rename it to ``path``."""
+    temporary = os.path.join(staging, f"chunk.new-{secrets.token_hex(4)}")
+    descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o666)
+    try:
+        with closing(RawFile.of_descriptor(descriptor, path)) as file:
+            yield file
+            file.sync()
+        try:
+            os.replace(temporary, path)
+        except FileNotFoundError:  # on a network file system, the rename may have succeeded
+            os.utime(os.path.dirname(path))  # forget that the name was missing
+            os.stat(path)
+    finally:
+        with suppress(OSError):
+            os.remove(temporary)
+
+
+def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
+    """Rename the complete store to ``out``; return False if that name is taken. An old store moves to ``staging``.
+
+    Raises FileNotFoundError if the store is gone, as after another process has published it.
+    """
+    from ..h5.create import sync_directory
+
+    replaced = os.path.join(staging, REPLACED_STORE)
+    if overwrite and _why_kept(out) is None:
+        with suppress(FileNotFoundError):
+            _rename_once(out, replaced)
+    # From here on that name is taken, so no late process can move the new store away in place of an old one.
+    with suppress(FileExistsError):
+        os.close(os.open(replaced, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
+    sync_directory(replaced)
+    return _rename_once(os.path.join(staging, NEW_STORE), out)
+
+
+def _rename_once(folder: str, target: str) -> bool:
+    try:
+        os.rename(folder, target)
+    except OSError as error:
+        if error.errno in _NAME_TAKEN:
+            return False
+        raise
+    return True

@@ -1,0 +1,234 @@
+"""Zarr arrays in folders and zip archives: "store.zarr/q", "store.zip:q". The package zarr, an extra, reads them.
+
+In records, a Zarr array is its metadata file or its archive, so that it can be found again like any other file.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import posixpath
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import IO, Any
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ..archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
+from ..content import BLOCKS
+from ..conventions import missing_marks
+from ..dtypes import element_dtype
+from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
+from ..layout import Layout, stored_layout
+from ..libraries.sliced import SlicedSource, chunks_of, element_type, read_slice
+from ..missing import with_missing
+from ..signatures import first_bytes
+from ..source import TokenSource
+from ..stored_array import WHOLE_FILE, StoredArray
+
+KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
+# Memory for the entry of one chunk in the directory of an open archive.
+_ZIP_ENTRY_BYTES = 700
+# Rough costs on a network disk: of reading a small chunk, in calls of stat, and of one such call, in bytes decoded.
+_STATS_PER_READ, _BYTES_PER_STAT = 16, 64 << 10
+# Of version 3 and 2 of the format.
+_METADATA = ("zarr.json", ".zarray")
+_GROUP_METADATA = ("zarr.json", ".zgroup")
+
+
+def metadata_file(path: str, name: str = WHOLE_FILE) -> str | None:
+    """Return the metadata file of the array ``name`` in the folder ``path``; None if there is no Zarr array.
+
+    ``path`` may also be that file.
+    """
+    folder = os.path.dirname(path) if os.path.basename(path) in _METADATA else os.path.join(path, name.strip("/"))
+    return next((file for one in _METADATA if _is_of_array(file := os.path.join(folder, one))), None)
+
+
+def is_group(path: str) -> bool:
+    """Whether the folder ``path`` is a Zarr group."""
+    return metadata_file(path) is None and any(os.path.isfile(os.path.join(path, one)) for one in _GROUP_METADATA)
+
+
+def is_store(path: str) -> bool:
+    """Whether the folder ``path`` is a Zarr array or group."""
+    return metadata_file(path) is not None or is_group(path)
+
+
+def root_attributes(path: str) -> dict[str, object]:
+    """Return the attributes of the Zarr 3 store in the folder ``path``; none if it has no readable ones."""
+    if is_store(path) and os.path.isfile(file := os.path.join(path, "zarr.json")):  # is_store limits its size
+        with suppress(OSError, ValueError, RecursionError, LookupError, TypeError), open(file, "rb") as opened:
+            return dict(json.load(opened, parse_constant=str)["attributes"])
+    return {}
+
+
+def enclosing_store(folder: str) -> str | None:
+    """Return the outermost Zarr array or group that has ``folder`` in it or is it; None if there is none."""
+    found, folder = None, os.path.abspath(folder)
+    while True:
+        found = folder if is_store(folder) else found
+        if (parent := os.path.dirname(folder)) == folder:
+            return found
+        folder = parent
+
+
+def elements(path: str, name: str, argument: str) -> np.ndarray | None:
+    """Read all elements of an array, of any type; None if ``path`` is no Zarr store."""
+    place = _locate(path, name, argument)
+    return None if place is None else read_slice(open_array(*place, argument), ..., argument)
+
+
+def names(path: str) -> list[str] | None:
+    """Return the names of all arrays of a store, ``WHOLE_FILE`` if it is itself one; None if ``path`` is no store."""
+    if metadata_file(path) is not None:
+        return [WHOLE_FILE]
+    return list(_names_in_folder(path)) if is_group(path) else sorted(_zipped_arrays(path)) or None
+
+
+def _zipped_arrays(path: str) -> dict[str, str]:
+    """Return the folder of each array in a zip archive by name. Names start at the store, which may be in a folder."""
+    if not (first_bytes(path) or b"").startswith(ZIP_SIGNATURE):
+        return {}
+    with open_archive(path) as archive:
+        nodes = [name for name in archive.namelist() if posixpath.basename(name) in _METADATA + _GROUP_METADATA]
+        root, arrays = posixpath.commonpath([posixpath.dirname(node) for node in nodes] or [""]), {}
+        for node in nodes:
+            with archive.open(node) as file:
+                if node.endswith(_METADATA) and _describes_array(file, archive.getinfo(node).file_size, path):
+                    folder = posixpath.dirname(node)
+                    arrays[folder.removeprefix(root).strip("/") or WHOLE_FILE] = folder
+    return arrays
+
+
+def _names_in_folder(path: str) -> Iterator[str]:
+    for folder, inner, _ in os.walk(path):
+        if metadata_file(folder) is None:
+            inner.sort()
+        else:
+            yield os.path.relpath(folder, path)
+            inner.clear()  # these hold chunks
+
+
+def part_statuses(path: str) -> Iterator[os.stat_result]:
+    """Yield the status of all folders and files of the Zarr array whose metadata file is ``path``; else nothing.
+
+    Writing or deleting a chunk leaves the metadata file as it is.
+    """
+    if os.path.basename(path) in _METADATA:
+        for folder, _, files in os.walk(os.path.dirname(path), followlinks=True):
+            for name in (os.curdir, *files):
+                with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
+                    yield os.stat(os.path.join(folder, name))
+
+
+def is_cheaper_to_sample(source: TokenSource) -> bool:
+    """Whether ``source`` is a Zarr array of so many chunks that its sampled hash costs less than ``part_statuses``."""
+    if os.path.basename(str(source.identity.get("path"))) not in _METADATA:
+        return False
+    chunks = math.prod(-(-length // step) for length, step in zip(source.shape, source.cell, strict=True))
+    sample_bytes = math.prod(source.cell[:3]) * source.shape[3] * source.dtype.itemsize
+    return chunks > BLOCKS * (_STATS_PER_READ + sample_bytes // _BYTES_PER_STAT)
+
+
+def _is_of_array(file: str) -> bool:
+    if first_bytes(file) is None:
+        return False
+    with open(file, "rb") as opened:
+        return _describes_array(opened, os.path.getsize(file), file)
+
+
+def _describes_array(file: IO[bytes], size_bytes: int, path: str) -> bool:
+    """Whether these metadata are those of an array. Raises StorageError if they are past the limits."""
+    if size_bytes > MAX_HEADER_BYTES:
+        raise damaged(path, f"Zarr metadata have at most {MAX_HEADER_BYTES} bytes")
+    try:
+        metadata = json.load(file)
+    except (OSError, ValueError, RecursionError):
+        return False
+    if not isinstance(metadata, dict):
+        return False
+    if isinstance(shape := metadata.get("shape"), list) and len(shape) > MAX_AXES:
+        raise damaged(path, f"its array has more than {MAX_AXES} axes")
+    return metadata.get("node_type", "array") == "array"
+
+
+def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
+    """Return the file and the name by which records know an array; None if ``path`` is no store."""
+    if (file := metadata_file(path, name)) is not None:
+        return file, WHOLE_FILE
+    if (present := names(path)) is None:
+        return None
+    if (name := name.strip("/") or WHOLE_FILE) not in present:
+        found = f"{name.strip('/') or 'a group'} in {path} (arrays: {', '.join(present) or 'none'})"
+        raise ArgumentError(argument, found, "an array", f"Name one that is present: {path}:name.")
+    return path, name
+
+
+def sibling(file: str, name: str, other: str) -> tuple[str, str] | None:
+    """Return the file and name of the array ``other`` in the group of the array ``name`` of ``file``, if it exists."""
+    if os.path.basename(file) not in _METADATA:
+        other = posixpath.join(posixpath.dirname(name), other)
+        return (file, other) if other in _zipped_arrays(file) else None
+    group = os.path.dirname(os.path.dirname(file))
+    metadata = metadata_file(group, other) if "/" not in other and is_group(group) else None
+    return None if metadata is None else (metadata, WHOLE_FILE)
+
+
+def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
+    """Return the properties of a Zarr array as an input of attention; None if ``path`` is no Zarr store.
+
+    Raises ArgumentError if it has no array ``name``, or one without numbers, and StorageError if it cannot be opened.
+    """
+    if (place := _locate(path, name, argument)) is None:
+        return None
+    file, name = place
+    array, kind = open_array(file, name, argument), KIND if os.path.basename(file) in _METADATA else ZIPPED_KIND
+    status = os.stat(file)
+    return StoredArray(
+        path=os.path.abspath(file), name=name, shape=tuple(array.shape),
+        layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
+        dtype=element_dtype(element_type(array, argument), argument), kind=kind, chunks=chunks_of(array), filters=(),
+        offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
+        dimensions=dimensions(array),
+    )  # fmt: skip
+
+
+def dimensions(array: Any) -> tuple[str, ...] | None:
+    """Return the names of the dimensions; None unless each axis has one. Version 2 has them as xarray stores them."""
+    names = getattr(array.metadata, "dimension_names", None) or array.attrs.get("_ARRAY_DIMENSIONS")
+    named = isinstance(names, (list, tuple)) and all(isinstance(one, str) for one in names)
+    return tuple(names) if named and len(names) == array.ndim else None
+
+
+def source(found: StoredArray) -> TokenSource:
+    """Return a token source for the array ``found``, which ``stored`` has described."""
+    array = open_array(found.path, found.name, found.label)
+    sliced = SlicedSource(array, found.dtype, found.layout, found.label, found.identity)
+    if found.kind == ZIPPED_KIND:
+        with open_archive(found.path) as archive:
+            sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
+    return with_missing(sliced, missing_marks(array, found.label), found.label)
+
+
+def open_array(file: str, name: str, argument: str) -> Any:
+    """Open the array whose metadata are in ``file``, or the array ``name`` if that is an archive."""
+    zipped = os.path.basename(file) not in _METADATA
+    store = file if zipped else os.path.dirname(file)
+    try:
+        import zarr
+    except ImportError as error:
+        remedy = "Install it: pip install zarr."
+        raise ArgumentError(argument, f"{store}, a Zarr array", "the package zarr", remedy) from error
+    try:
+        if zipped:
+            array = zarr.open_array(zarr.storage.ZipStore(store, mode="r"), path=_zipped_arrays(store)[name], mode="r")
+        else:
+            array = zarr.open_array(store, mode="r")
+    except (*READ_ERRORS, TypeError, KeyError, ArithmeticError) as error:
+        raise damaged(store, error) from error
+    if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
+        raise damaged(store, "its chunks have an axis of length 0")
+    return array

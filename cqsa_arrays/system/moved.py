@@ -1,0 +1,66 @@
+"""Keep the released names of modules that have moved, for imports and for pickles."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+_PREFIX = "cqsa_arrays."
+MOVED = {
+    "calls.doctor": "diagnostics.doctor",
+    "calls.jobs": "jobs.control",
+    "calls.reading": "diagnostics.reading",
+    "calls.resumable": "jobs.resumable",
+    "calls.tuning": "diagnostics.tuning",
+    "demo.mask_plot": "plotting.masks",
+    "demo.timeline_plot": "plotting.timeline",
+    "scoring.band": "scoring.masking.band",
+    "scoring.condition": "scoring.masking.condition",
+    "scoring.distance": "scoring.scores.bias",
+    "scoring.expression": "scoring.expressions.tree",
+    "scoring.formula": "scoring.expressions.formula",
+    "scoring.head_masks": "scoring.masking.head_masks",
+    "scoring.mask": "scoring.masking.base",
+    "scoring.masks": "scoring.masking.intervals",
+    "scoring.patterns": "scoring.masking.patterns",
+    "scoring.score": "scoring.scores.score",
+    "scoring.tables": "scoring.masking.tables",
+    "scoring.visible": "scoring.masking.visible",
+    "storage.array_library": "storage.libraries.results",
+    "storage.arrays": "storage.libraries.host",
+    "storage.chunked": "storage.h5.chunked",
+    "storage.chunkmap": "storage.h5.chunkmap",
+    "storage.create": "storage.h5.create",
+    "storage.device": "storage.libraries.device",
+    "storage.dlpack": "storage.libraries.dlpack",
+    "storage.filters": "storage.h5.filters",
+    "storage.hdf5": "storage.disk_array",
+    "storage.indexing": "storage.h5.indexing",
+    "storage.links": "storage.h5.links",
+    "storage.overlap": "storage.libraries.overlap",
+    "storage.slabs": "storage.h5.slabs",
+    "storage.sliced": "storage.libraries.sliced",
+    "storage.stored": "storage.h5.stored",
+    "storage.zarr_store": "storage.zarr.store",
+}
+
+
+class _AliasImporter:
+    """Imports a module under its earlier name. Both names then mean the same object."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        is_moved = name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED
+        return ModuleSpec(name, self) if is_moved else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(_PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)])
+
+
+def install() -> None:
+    """Add the importer after all others, so that it sees only names that no file has."""
+    sys.meta_path.append(_AliasImporter())
