@@ -15,11 +15,19 @@ from .base import KeyBlock
 
 # A computed tile has whole spans of keys, and whole panels or thread blocks of rows.
 TILE_KEYS, HOST_TILE_ROWS, DEVICE_TILE_ROWS = 3072, 192, 1536
+# Plans with the smallest query chunks have tiles of at most this area, so that a mask does not raise the least budget.
+_LEAN_ROWS, _LEAN_KEYS = 96, 384
+LEAN_TILE_BYTES = _LEAN_ROWS * _LEAN_KEYS
+
+
+def tile_keys(chunk_rows: int) -> int:
+    """Return the keys of a computed tile, for query chunks of ``chunk_rows`` rows."""
+    return TILE_KEYS if chunk_rows > _LEAN_ROWS else min(TILE_KEYS, _LEAN_ROWS // chunk_rows * _LEAN_KEYS)
 
 
 def temporary_bytes(tile_bytes: int) -> int:
     """Return the memory for NumPy's temporary arrays, which limits how much of a tile is computed at once."""
-    return min(max(2 * tile_bytes, 1 << 17), 1 << 20)
+    return min(2 * max(tile_bytes, LEAN_TILE_BYTES), 1 << 20)
 
 
 def part_of(array: Any, rows: slice, keys: slice = slice(None)) -> Any:
@@ -33,16 +41,18 @@ def computed_tiles(
     blocks: Sequence[KeyBlock],
     arrays: Sequence[Any],
     to_host: Callable[[Any], np.ndarray] = np.asarray,
+    chunk_rows: int = DEVICE_TILE_ROWS,
 ) -> Iterator[tuple[KeyBlock, np.ndarray]]:
     """Yield the keys and the booleans (rows, keys) of each tile that is not empty. The next tile overwrites them.
 
     ``arrays`` (rows, all keys) are those of the mask. Tiles begin at fixed keys of a block, so the sums of a row do not
-    depend on the rows computed with it.
+    depend on the rows computed with it. ``chunk_rows`` is the query chunk of the plan.
     """
-    memory = np.empty(len(rows) * min(TILE_KEYS, max(len(block.tokens) for block in blocks)), bool)
+    width = tile_keys(chunk_rows)
+    memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
     runs, pairs_at_once = mask.runs(rows), temporary_bytes(len(memory)) // (1 + pair_bytes(mask.node)[1])
     for block in blocks:
-        for keys, live in _live_tiles(block.tokens, runs):
+        for keys, live in _live_tiles(block.tokens, runs, width):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))
             shown[:], given = False, [to_host(part_of(array, slice(None), live.slice)) for array in arrays]
             for some in rows.split(max(1, pairs_at_once // len(live))):
@@ -52,12 +62,12 @@ def computed_tiles(
                 yield block.part(keys), shown
 
 
-def _live_tiles(tokens: Range, runs: Sequence[Range]) -> Iterator[tuple[Range, Range]]:
+def _live_tiles(tokens: Range, runs: Sequence[Range], width: int) -> Iterator[tuple[Range, Range]]:
     """Yield the tiles of ``tokens`` that meet ``runs``, each with the range from its first such key to its last."""
     parts = (
-        (tile := Range(start, start + TILE_KEYS) & tokens, tile & run)
+        (tile := Range(start, start + width) & tokens, tile & run)
         for run in filter(len, (run & tokens for run in runs))
-        for start in range(run.start - (run.start - tokens.start) % TILE_KEYS, run.stop, TILE_KEYS)
+        for start in range(run.start - (run.start - tokens.start) % width, run.stop, width)
     )
     for keys, group in groupby(parts, key=lambda part: part[0]):
         live = [part for _, part in group]
