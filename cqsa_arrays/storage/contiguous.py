@@ -21,6 +21,8 @@ from .strides import compact_slices
 MAX_GAP_BYTES = 32 << 10
 # Tokens whose vectors are filled together, column by column, so that they stay in the processor's cache.
 TRANSPOSED_TOKENS = 8192
+# Size and alignment of the buffer through which rows are converted. The system copies slowly to other addresses.
+STAGE_BYTES, CACHE_LINE_BYTES = SLICE_BYTES // 2, 64
 
 
 class ContiguousSource:
@@ -29,6 +31,8 @@ class ContiguousSource:
     A block is read directly into memory if its element type and memory order are those of the file. Otherwise it is
     read through a buffer of at most 1 MiB, or one row if that is longer. If only some heads of a token-major row are
     wanted, the whole row is read and the rest discarded: this is faster than one call per token.
+
+    Several threads may read at the same time, each with its own buffer.
     """
 
     in_place = False
@@ -77,8 +81,14 @@ class ContiguousSource:
                 self._file.read_into(target, run.position)
                 continue
             if stage is None:
-                stage = allocate((min(len(tokens), self._rows.slice_tokens), *self._rows.row_shape), self.dtype)
+                stage = self._stage(len(tokens))
             self._read_through(run, stage, target)
+
+    def _stage(self, tokens: int) -> np.ndarray:
+        """Return a buffer of rows. It comes from the heap: the page faults of a new map cost more than the read."""
+        tokens = max(1, min(tokens, STAGE_BYTES // max(1, self._rows.row_bytes)))
+        buffer = np.empty(tokens * self._rows.row_bytes + CACHE_LINE_BYTES, np.uint8)
+        return np.ndarray((tokens, *self._rows.row_shape), self.dtype, buffer, -buffer.ctypes.data % CACHE_LINE_BYTES)
 
     def _read_through(self, run: Run, stage: np.ndarray, target: np.ndarray) -> None:
         for tokens in Range(0, len(target)).split(len(stage)):

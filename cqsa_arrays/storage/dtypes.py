@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import permutations
 
 import ml_dtypes
 import numpy as np
 
 from ..system.errors import ArgumentError
+from . import halves
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SUPPORTED = {dtype.name: dtype for dtype in (np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8"))}
 NAMES = ", ".join(SUPPORTED)
+_HALF_CONVERSIONS = {pair for pair in permutations(SUPPORTED.values(), 2) if sum(t.itemsize == 2 for t in pair) == 1}
 
 INTEGERS = tuple(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
 
@@ -60,6 +63,9 @@ def check_widening(stored: np.dtype, compute: np.dtype, label: str) -> None:
 
 def copy_elements(out: np.ndarray, block: np.ndarray) -> None:
     """Copy ``block`` to ``out``, converting the type. Does not warn about signalling NaN: they are valid data."""
+    is_large = out.size >= halves.MIN_ELEMENTS and isinstance(out, np.ndarray) and isinstance(block, np.ndarray)
+    if is_large and (block.dtype, out.dtype) in _HALF_CONVERSIONS and halves.convert(out, block):
+        return
     with np.errstate(invalid="ignore"):
         np.copyto(out, block, casting="same_kind")
 

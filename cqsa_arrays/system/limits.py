@@ -105,6 +105,12 @@ def room_bytes() -> int | None:
     return min(left, default=None)
 
 
+def has_room_for_compiler() -> bool:
+    """Whether the limits of this process leave ample memory for compiled code that it can also do without."""
+    room = room_bytes()
+    return machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20)
+
+
 def hierarchies() -> Iterator[Hierarchy]:
     """Yield the trees of control groups, of version 1, 2 or both, that may limit the memory of this process."""
     mounts = _mounts()
