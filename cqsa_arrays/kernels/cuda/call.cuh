@@ -118,36 +118,79 @@ __device__ __forceinline__ int64 element_of(const Strides& strides, const Place&
     return place.batch * strides.batch + place.head * strides.head + row * strides.token;
 }
 
-// Leave out the first and last keys of `views[0]` that the mask hides from all rows of a block. Each thread searches every
-// THREADS-th key from both ends, so a dense mask costs it two columns. A barrier.
+#ifdef SELECTS
+// A bit for each cell of keys: whether the mask shows one of them to a row of the block. It is written before the first
+// walk and only read afterwards, so all threads skip the same tiles, and agree on that without a barrier.
+// Cell c of a piece begins at its key  c << shift, and has bit  c % share  of the piece's share of the map. Cells grow
+// until those in the block's view fit.
+constexpr int MAP_CELLS = 2048, MIN_CELL_SHIFT = 4;
+struct KeyMap {
+    uint32 words[MAP_CELLS / 32];
+    int shift, share;
+};
+__shared__ KeyMap key_map;
+
+// Whether one of `rows` x `columns` bytes is not 0. Eight rows are in flight at once; a dense mask costs only these.
+template <typename Word>
+__device__ __forceinline__ bool any_shown(const unsigned char* bytes, int64 stride, int rows, int columns) {
+    Word shown = 0;
+#pragma unroll 1
+    for (int row = 0; row < rows && !shown; row += 8)
+#pragma unroll 1
+        for (int column = 0; column < columns && !shown; column += sizeof(Word))
+#pragma unroll
+            for (int i = 0; i < 8; ++i) shown |= *reinterpret_cast<const Word*>(bytes + min(row + i, rows - 1) * stride + column);
+    return shown;
+}
+
+// Fill `key_map` for the keys `seen`, a cell by each thread. All THREADS threads take part; a barrier.
 template <int THREADS>
-__device__ void trim_view(const Call& call, const Place& block, int rows, BlockView* views) {
-    if (call.piece_count == 0) return;
-    const Piece& piece = call.pieces[call.piece_count - 1];
-    const int64 begin = most(views[0].outer.low, call.pieces[0].start);
-    const int64 end = least(views[0].outer.high, piece.start + piece.tokens);
+__device__ __forceinline__ void map_keys(const Call& call, const Place& block, int rows, const Interval seen) {
     const unsigned char* mask = call.mask + element_of(call.mask_strides, block, block.row);
-    rows = call.mask_strides.token ? int(least(rows, call.query_tokens - block.row)) : 1;
-    auto hidden = [&](int64 key) {
-        const unsigned char* column = mask + least(key - call.mask_start, call.mask_keys - 1);
-        int shown = 0;
-        for (int row = 0; row < rows; ++row) shown |= column[row * call.mask_strides.token];
-        return !shown;
-    };
-    int64 low = begin + threadIdx.x, high = 0;
-    while (low < end && hidden(low)) low += THREADS;
-    if (low < end) {
-        high = low + (end - 1 - low) / THREADS * THREADS + 1;
-        while (high - 1 > low && hidden(high - 1)) high -= THREADS;
+    const int64 stride = call.mask_strides.token;
+    rows = stride ? int(least(rows, call.query_tokens - block.row)) : 1;
+    auto inside = [&](int piece, int64 key) { return most(0, least(key - call.pieces[piece].start, call.pieces[piece].tokens)); };
+    int shift = MIN_CELL_SHIFT, share = MAP_CELLS;
+    while (share * call.piece_count > MAP_CELLS) share /= 2;
+    for (int piece = 0; piece < call.piece_count; ++piece)
+        while (((inside(piece, seen.high) - 1) >> shift) - (inside(piece, seen.low) >> shift) >= share) ++shift;
+    static_assert(MAP_CELLS / MAX_PIECES % 32 == 0, "a warp stays together, in one piece");
+#pragma unroll 1
+    for (int bit = threadIdx.x; bit < share * call.piece_count; bit += THREADS) {
+        const int piece = bit / share;
+        const int64 low = inside(piece, seen.low), first = low >> shift, cell = first + ((bit - first) & (share - 1));
+        const int64 begin = most(cell << shift, low), end = least((cell + 1) << shift, inside(piece, seen.high));
+        bool shown = false;
+        if (begin < end) {
+            const int64 column = least(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
+            const int columns = int(least(end - begin, call.mask_keys - column));
+            const bool whole_words = ((reinterpret_cast<int64>(mask + column) | stride | columns) & 7) == 0;
+            shown = whole_words ? any_shown<int64>(mask + column, stride, rows, columns)
+                                : any_shown<unsigned char>(mask + column, stride, rows, columns);
+        }
+        const uint32 word = __ballot_sync(~0u, shown);
+        if (bit % 32 == 0) key_map.words[bit / 32] = word;
     }
-    for (int offset = 16; offset; offset >>= 1)
-        low = least(low, __shfl_xor_sync(~0u, low, offset)), high = most(high, __shfl_xor_sync(~0u, high, offset));
+    if (threadIdx.x == 0) key_map.shift = shift, key_map.share = share;
     __syncthreads();
-    if (threadIdx.x % 32 == 0) views[threadIdx.x / 32].outer = {low, high};
-    __syncthreads();
-    if (threadIdx.x == 0)
-        for (int warp = 1; warp < THREADS / 32; ++warp) views[0].outer = joined(views[0], views[warp]).outer;
-    __syncthreads();
+}
+#endif
+
+// Where the first tile of a piece from `offset` on begins that the mask does not hide; from `end` on if there is none.
+template <int TILE>
+__device__ __forceinline__ int next_tile(int piece, int offset, int end) {
+#ifdef SELECTS
+    const int shift = key_map.shift, share = key_map.share;
+#pragma unroll 1
+    for (int cell = offset >> shift; cell <= (end - 1) >> shift;) {
+        const uint32 ahead = key_map.words[(piece * share + (cell & (share - 1))) >> 5] >> (cell & 31);
+        if (ahead & 1) return max(offset, (cell << shift) / TILE * TILE);
+        cell += ahead ? 1 : 32 - (cell & 31);
+    }
+    return end;
+#else
+    return offset;
+#endif
 }
 
 // The view of the ROWS rows of a block that exist, in shared memory. All THREADS threads take part; a barrier.
@@ -180,7 +223,7 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
     }
     __syncthreads();
 #ifdef SELECTS
-    trim_view<THREADS>(call, block, rows, views);
+    map_keys<THREADS>(call, block, rows, views[0].outer);
 #endif
     return views[0];
 }
@@ -195,19 +238,14 @@ struct Walk {
             const Piece& p = call.pieces[piece];
             offset = int(least(most(view.outer.low - p.start, 0), p.tokens)) / TILE * TILE;
             end = int(most(least(view.outer.high - p.start, p.tokens), 0));
+            offset = next_tile<TILE>(piece, offset, end);
             if (offset < end) return;
         }
     }
     __device__ Walk(const Call& call, const BlockView& view) : piece(0), offset(0), end(0) { enter(call, view); }
-    // The walk as it was when its tile began at `begin` of piece `in`.
-    __device__ static Walk back_at(const Call& call, const BlockView& view, int in, int begin) {
-        Walk walk(call, view);
-        walk.piece = in, walk.enter(call, view), walk.offset = begin;
-        return walk;
-    }
     __device__ bool more(const Call& call) const { return piece < call.piece_count; }
     __device__ void step(const Call& call, const BlockView& view) {
-        offset += TILE;
+        offset = next_tile<TILE>(piece, offset + TILE, end);
         if (offset >= end) ++piece, enter(call, view);
     }
     // Keys of the current tile that exist in the piece.

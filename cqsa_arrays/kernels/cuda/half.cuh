@@ -148,6 +148,13 @@ struct Course {
             int seen = (end - walk.offset + BLOCK_KEYS - 1) / BLOCK_KEYS, whole = int(piece.tokens - walk.offset) / BLOCK_KEYS;
             stretch.tiles = min(min(seen, whole), int(call.span_keys - span_keys) / BLOCK_KEYS);
         }
+#ifdef SELECTS  // it ends before a tile that the mask hides
+#pragma unroll 1
+        for (int tile = 1; tile < stretch.tiles; ++tile) {
+            const int offset = walk.offset + tile * BLOCK_KEYS;
+            if (next_tile<BLOCK_KEYS>(walk.piece, offset, offset + BLOCK_KEYS) != offset) stretch.tiles = tile;
+        }
+#endif
         // First full tile and the one behind the last, counted in the stretch.
         int64 first = (view.inner.low - piece.start - walk.offset + BLOCK_KEYS - 1) / BLOCK_KEYS;
         int64 behind = (view.inner.high - piece.start - walk.offset) / BLOCK_KEYS;

@@ -143,9 +143,10 @@ def _like(attention: Attention, head_dim: int) -> Attention:
 
 
 def _shown(rng: np.random.Generator, rows: int, keys: int, tile: int) -> np.ndarray:
-    """Return a mask for each head. The second hides the first and last tiles, which kernels then skip."""
+    """Return a mask for each head. The second hides the first, the last and an inner tile, which kernels then skip."""
     shown = rng.random((1, HEADS, rows, keys), "f4") < 0.8
     shown[..., ::3, : keys // 2] = shown[0, 1, :, : 2 * tile + 9] = shown[0, 1, :, -tile:] = False
+    shown[0, 1, :, 3 * tile : 4 * tile] = False
     return shown
 
 

@@ -3,7 +3,7 @@
 //   SCORE    an expression of `x`, the product q . k, and of `at`, which pair it is; score.py writes it
 //   SQUARES  `x` is the sum of the squares of (q - k) times `factors` instead
 //   NEAR     a bias by distance is added, whose numbers begin at column NEAR of those of the head
-//   PAIRS    an array of this ElementKind is added, which has a number for each pair
+//   PAIRS    an array of this ElementKind is added, which has a number for each pair; -inf hides a NaN, too
 //   SELECTS  pairs that `call.mask` hides get the score -inf, whatever they had
 //
 // Without them nothing happens here. Operations are functions that round once: the compiler may not contract them, and
@@ -161,7 +161,10 @@ __device__ __forceinline__ void score_pairs(
                 const void* numbers = element_at<PAIRS>(call.pairs, element_of(call.pair_strides, block, first.row) + key);
                 int last = int(least(call.pair_keys - 1 - key, width));
 #pragma unroll
-                for (int n = 0; n < KEYS; ++n) at_row(n) += load_element<PAIRS, REAL>(numbers, min(step(n), last));
+                for (int n = 0; n < KEYS; ++n) {
+                    const REAL added = load_element<PAIRS, REAL>(numbers, min(step(n), last));
+                    at_row(n) = added == negative_infinity(REAL(0)) ? added : at_row(n) + added;
+                }
             }
 #ifdef SELECTS
             const int64 column = least(key - call.mask_start, call.mask_keys - 1);

@@ -16,7 +16,8 @@
 // Scales: each tile of K and of V, and the block's Q, is multiplied by the power of two that brings its largest magnitude
 // to 2^14 .. 2^15; so are the weights that a row has in a tile. A pair has 22 significant bits, and at least steps of 2^-24,
 // 2^-39 of the largest. Weights that lose digits by that (`SHADE`), as where one key of a tile outweighs the others by far,
-// are multiplied in further parts.
+// are multiplied in further parts. Values that would lose digits (`FAINT`) stay in the raw tile, and the loop takes that
+// tile again, with their own scale: the large value beside them may be hidden, have no weight, or be of another column.
 //
 // Tensor cores cut off what does not fit where an ordinary sum rounds, so errors of a long sum would all point the same way.
 // Therefore P V of one tile starts from zero and is added to O by an ordinary sum. Scores are long sums as well: that is
@@ -152,9 +153,10 @@ __device__ __forceinline__ void best_of_rows(float (&best)[ROWS], const Scores& 
 }
 
 // Weights of a tile, 2^(s c - tile + TOP), split. Whether some are so small beside the others that they lost digits, or
-// zero. They are summed tile by tile, so that a long sum has few terms.
+// zero. They are summed tile by tile, so that a long sum has few terms; not if the tile comes `again`.
 __device__ __forceinline__ bool weigh(
-    Weights& weights, const Scores& scores, Rows& rows, const float (&tile)[ROWS], const float (&factor)[ROWS], float unit) {
+    Weights& weights, const Scores& scores, Rows& rows, const float (&tile)[ROWS], const float (&factor)[ROWS], float unit,
+    bool again) {
     float sum[ROWS];
     uint32 least_pair = 0x7bff7bff;
 #pragma unroll
@@ -169,7 +171,7 @@ __device__ __forceinline__ bool weigh(
             asm("min.f16x2 %0, %0, %1;" : "+r"(least_pair) : "r"(high));
         }
 #pragma unroll
-    for (int i = 0; i < ROWS; ++i) rows.sum[i] = fmaf(sum[i], factor[i], rows.sum[i]);
+    for (int i = 0; i < ROWS; ++i) rows.sum[i] = again ? rows.sum[i] : fmaf(sum[i], factor[i], rows.sum[i]);
     constexpr uint32 SMALL = (15 + TOP - SHADE) << 10;  // 2^(TOP - SHADE), float16
     return (least_pair & 0xffff) < SMALL || least_pair >> 16 < SMALL;
 }
@@ -239,7 +241,7 @@ __device__ __forceinline__ void add_values(
 // One tile whose parts are there: scores become weights, weights and values join the rows. `unit` is what scores are
 // multiples of, in powers of 2. The bases of the tile are its `best` scores, rounded up.
 __device__ __forceinline__ void attend_tile(
-    Rows& rows, const Scores& scores, const float (&best)[ROWS], uint32 values, float unit, int value_scale) {
+    Rows& rows, const Scores& scores, const float (&best)[ROWS], uint32 values, float unit, int value_scale, bool again) {
     float tile[ROWS], factor[ROWS], late[ROWS];
     const float back = power_of_two(-value_scale);
     const bool far = value_scale > EARLY_SCALE;
@@ -250,7 +252,7 @@ __device__ __forceinline__ void attend_tile(
         late[i] = far ? factor[i] : factor[i] * back;
     }
     Weights weights;
-    bool shaded = weigh(weights, scores, rows, tile, factor, unit);
+    bool shaded = weigh(weights, scores, rows, tile, factor, unit, again);
     add_values(rows, weights, values, far ? back : 1, late);
     if (__builtin_expect(!__any_sync(~0u, shaded), 1)) return;
 #pragma unroll 1
@@ -346,11 +348,15 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             unfit = loses_vectors(call, block, shared, query_scale, key_scale, queries_checked) || step > MAX_FLOAT;
         if (unfit) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         split_rows<BLOCK_KEYS * HEAD_DIM, HEAD_DIM>(shared.keys, shared.raw_keys, power_of_two(key_scale));
-        split_rows<BLOCK_KEYS * VALUE_DIM, VALUE_DIM>(shared.values, shared.raw_values, power_of_two(value_scale));
-        __syncthreads();
-        walk.step(call, view), span_keys += BLOCK_KEYS;
+        const bool again = __syncthreads_or(
+            split_rows<BLOCK_KEYS * VALUE_DIM, VALUE_DIM, true>(shared.values, shared.raw_values, power_of_two(value_scale)));
+        if (__builtin_expect(again, 0)) {
+            keep_faint<BLOCK_KEYS * VALUE_DIM>(shared.raw_values, power_of_two(value_scale));
+        } else {
+            walk.step(call, view), span_keys += BLOCK_KEYS;
+            if (walk.more(call)) fetch(shared, call, block, walk);
+        }
         bool last = !walk.more(call);
-        if (!last) fetch(shared, call, block, walk);
 
         Scores scores;
         score_tile(scores, queries, keys);
@@ -362,7 +368,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         raise_bases<2 * SCORE_TILES>(
             rows, totals, origins, best, c, unit,
             [&](int i, int n) -> float& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; }, element);
-        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_scale);
+        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_scale, again);
         if (!last && span_keys >= call.span_keys)
             close_span<QUAD>(totals, rows.base, rows.sum, element, first), first = false, span_keys = 0;
     }

@@ -89,18 +89,41 @@ __device__ __forceinline__ uint32 largest_of(const float* raw) {
     return largest;
 }
 
-// The parts of COUNT numbers times `scale`, rows of WIDTH to rows of WIDTH + 8.
-template <int COUNT, int WIDTH, typename PARTS>
-__device__ __forceinline__ void split_rows(PARTS& parts, const float* raw, float scale) {
+// Scaled numbers below this keep fewer than 20 bits in their parts.
+constexpr float FAINT = 0x1p-5f;
+
+// Zeros and subnormal numbers are not faint, so the largest number of a tile never is.
+__device__ __forceinline__ bool is_faint(float x, float scale) { return fabsf(x * scale) < FAINT && fabsf(x) >= 0x1p-126f; }
+
+// Of the words that this thread splits, only the faint numbers stay.
+template <int COUNT>
+__device__ __forceinline__ void keep_faint(float* raw, float scale) {
+#pragma unroll 1
+    for (int i = 0; i < COUNT; i += 4 * THREADS)
+        for (int e = 0; e < 4; ++e)
+            if (float& x = raw[i + 4 * threadIdx.x + e]; !is_faint(x, scale)) x = 0;
+}
+
+// The parts of COUNT numbers times `scale`, rows of WIDTH to rows of WIDTH + 8. With DEFERS, faint numbers get parts of 0;
+// whether this thread has met one.
+template <int COUNT, int WIDTH, bool DEFERS = false, typename PARTS>
+__device__ __forceinline__ bool split_rows(PARTS& parts, const float* raw, float scale) {
+    bool deferred = false;
+    auto scaled = [&](float x) {
+        const bool faint = DEFERS && is_faint(x, scale);
+        deferred |= faint;
+        return faint ? 0 : x * scale;
+    };
 #pragma unroll
     for (int i = 0; i < COUNT; i += 4 * THREADS) {
         int at = i + 4 * threadIdx.x;
         float4 word = *reinterpret_cast<const float4*>(raw + at);
         uint2 high, low;
-        split(high.x, low.x, word.x * scale, word.y * scale), split(high.y, low.y, word.z * scale, word.w * scale);
+        split(high.x, low.x, scaled(word.x), scaled(word.y)), split(high.y, low.y, scaled(word.z), scaled(word.w));
         int to = at / WIDTH * (WIDTH + 8) + at % WIDTH;
         *reinterpret_cast<uint2*>(parts.high + to) = high, *reinterpret_cast<uint2*>(parts.low + to) = low;
     }
+    return deferred;
 }
 
 // The largest of all threads' numbers, two at once; a barrier, after which `shared` may be written once one more has passed.
@@ -155,7 +178,7 @@ __device__ __forceinline__ bool has_faint_vector(const float* vectors, int64 str
         for (int begin = 0; begin < HEAD_DIM; begin += 32)
             largest = larger_of(largest, vectors[row * stride + min(begin + int(threadIdx.x % 32), columns - 1)]);
         largest = __reduce_max_sync(~0u, largest);
-        faint |= largest != 0 && __uint_as_float(largest) * power_of_two(scale) < 0x1p-5f;
+        faint |= largest != 0 && __uint_as_float(largest) * power_of_two(scale) < FAINT;
     }
     return faint;
 }

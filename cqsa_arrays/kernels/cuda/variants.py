@@ -30,8 +30,8 @@ HOPPER = (9, 0)
 # Shared memory that one block may use, by compute capability; all others allow at least 99 KiB.
 _SHARED_KIB = {(8, 0): 163, (8, 7): 163, (9, 0): 227, (10, 0): 227, (10, 3): 227, (11, 0): 227}
 _LEAST_SHARED_KIB = 99
-# Static shared memory that a kernel uses besides, at most, for each warp.
-_STATIC_BYTES = 80
+# Static shared memory that a kernel uses besides, at most: for a block with its map of a mask, and for each warp.
+_STATIC_BYTES, _WARP_BYTES = 328, 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,9 +255,9 @@ def choose_variant(
     head, value = (_padded(dim) for dim in (max(head_dim, value_dim // 2), value_dim))
     tiles = next(tiles for limit, tiles in family.tiles.items() if max(head, value) <= limit)
     sized = ((tile, family.shared_bytes(tile, head, value)) for tile in tiles)
-    limit = shared_limit_bytes(capability)
+    limit = shared_limit_bytes(capability) - _STATIC_BYTES
     fitting = (
-        (t, used) for t, used in sized if used + _STATIC_BYTES * t.warps <= limit and capability[0] not in t.not_on
+        (t, used) for t, used in sized if used + _WARP_BYTES * t.warps <= limit and capability[0] not in t.not_on
     )
     found = next(fitting, None)
     if found is None:

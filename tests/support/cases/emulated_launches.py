@@ -44,11 +44,11 @@ def device_array(array: np.ndarray) -> SimpleNamespace:
     )  # fmt: skip
 
 
-def launch(variant, call: np.ndarray, arrays, *, text: str | None = None, seed: int = 0) -> None:
+def launch(variant, call: np.ndarray, arrays, *, text: str | None = None, seed: int = 0) -> int:
     """Run a kernel, or ``text`` with its options, on one batch entry. It may touch nothing but ``arrays``."""
     entry = call[0]
     blocks = -(-int(entry["query_tokens"]) // variant.block_rows) * int(entry["heads"]) * max(1, int(entry["parts"]))
-    Machine(
+    return Machine(
         compiled_text(variant, text), blocks, variant.threads, variant.shared_bytes, call.tobytes(),
         arrays=[(one.ctypes.data, one.ctypes.data + one.nbytes) for one in arrays],
         random=np.random.default_rng(seed),

@@ -118,6 +118,7 @@ static void run_block(Block *block) {
         steps = 0;
         for (u32 i = 0; !steps && i < block->warp_count; i++)
             steps = run_warp(&block->warps[(first + i) % block->warp_count], limit);
+        block->launch->instructions += steps;
         if (!steps) fail(block, "all threads wait: a deadlock");
         if (total > MAX_STEPS) fail(block, "the kernel does not end");
     }

@@ -41,7 +41,7 @@ typedef struct {
     u8 *constants;                 // with the kernel's arguments
     u64 literal_count, array_count, constant_bytes, registers, local_bytes, shared_bytes;
     u64 entry, blocks, threads, backing_offset, seed;
-    u64 failed_at;
+    u64 failed_at, instructions;
     char error[256];
 } Launch;
 

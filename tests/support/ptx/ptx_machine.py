@@ -18,6 +18,7 @@ class _Launch(ctypes.Structure):
     _WORDS = (
         "code", "operands", "literals", "arrays", "constants", "literal_count", "array_count", "constant_bytes",
         "registers", "local_bytes", "shared_bytes", "entry", "blocks", "threads", "backing_offset", "seed", "failed_at",
+        "instructions",
     )  # fmt: skip
     _fields_ = (*((name, ctypes.c_uint64) for name in _WORDS), ("error", ctypes.c_char * 256))
 
@@ -47,8 +48,12 @@ class Machine:
         )  # fmt: skip
 
     def run(self):
-        """Raises AssertionError for an invalid access, a deadlock, or an instruction that the emulator lacks."""
+        """Return how many instructions the warps have run.
+
+        Raises AssertionError for an invalid access, a deadlock, or an instruction that the emulator lacks.
+        """
         library().run(ctypes.byref(self._launch))
         if self._launch.error:
             statement = self._code.listing.splitlines()[self._launch.failed_at]
             raise AssertionError(f"{self._launch.error.decode()}: {statement}")
+        return self._launch.instructions
