@@ -1,9 +1,11 @@
 """Jobs and outputs that hold a mask in the place of the bias, or as many layers, continue and verify."""
 
 import os
+import pickle
 
 import numpy as np
 import pytest
+import store_pickles
 from store_masks import ARCHIVE, CALLS, attend
 
 import cqsa_arrays as cqsa
@@ -44,3 +46,18 @@ def test_a_mask_that_differs_in_one_pair_is_refused(unpack):
         mask = CALLS["layers"]["mask"] & (lambda query, key, row=row: (query != row) | (key != row))
         with pytest.raises(cqsa.CqsaError, match=r"^mask"):
             attend("out.h5", {"mask": mask})
+
+
+@pytest.mark.parametrize("release", ["dc534db", "2f2028e"])
+def test_pickles_give_the_results_of_their_release(release):
+    cases = pickle.loads((store_pickles.STORED / f"{release}.pickle").read_bytes())
+    for name, value, expected in [*cases, *pickle.loads(pickle.dumps(cases))]:
+        np.testing.assert_allclose(store_pickles.attend(name, value), expected, atol=1e-13)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_mask_is_true_without_a_warning():
+    mask, default = cqsa.causal(), cqsa.window(1, 1)
+    assert (mask or default) is mask
+    assert (mask and default & mask) == cqsa.window(1, 0)
+    assert [one for one in (mask, None) if one and default] == list(filter(None, [mask]))

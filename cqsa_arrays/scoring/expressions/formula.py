@@ -11,7 +11,7 @@ from .tree import FUNCTIONS, Array, Node, Table, of_tokens, walk
 
 PRODUCT, SQUARE = "product", "squared_distance"
 VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
-OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder"}
+OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder", "power"}
 # Entries of all tables, which a GPU gets with every launch.
 MAX_ENTRIES = 1 << 16
 # What an operation costs, in additions; others cost one.

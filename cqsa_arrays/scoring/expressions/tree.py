@@ -22,7 +22,7 @@ MAX_OPERATIONS = 200
 
 _UFUNCS = (
     np.add, np.subtract, np.multiply, np.divide, np.floor_divide, np.remainder, np.minimum, np.maximum, np.less,
-    np.less_equal, np.equal, np.negative, np.absolute, np.floor, np.exp, np.log, np.sqrt, np.tanh,
+    np.less_equal, np.equal, np.negative, np.absolute, np.floor, np.exp, np.log, np.sqrt, np.tanh, np.power,
 )  # fmt: skip
 FUNCTIONS: dict[str, Any] = {function.__name__: function for function in _UFUNCS}
 FUNCTIONS |= {"and": np.logical_and, "or": np.logical_or, "not": np.logical_not, "where": np.where}
@@ -38,6 +38,9 @@ class Table:
         self.numbers = np.add(numbers, 0.0, dtype=np.float64)  # a copy, without -0
         self.extremes = self.numbers.min(), self.numbers.max()
         self._hash = zlib.crc32(self.numbers)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(vars(Table(state["_numbers"])) if "_numbers" in state else state)  # as 2f2028e pickled it
 
     def __getitem__(self, index: Any) -> Any:
         if hasattr(index, "look_up"):

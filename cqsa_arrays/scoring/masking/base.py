@@ -7,6 +7,7 @@ so that a new one only needs a subclass.
 
 from __future__ import annotations
 
+import sys
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
@@ -16,6 +17,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from ...system.bytecode import is_dropped_by_and
 from ...system.errors import ArgumentError
 from ..ranges import Range
 from ..recipes import keeps_labels
@@ -96,8 +98,9 @@ class Mask(ABC):
         return _conditions().inverted(self)
 
     def __bool__(self) -> bool:
-        text = "a mask is always true, so `and` and `or` drop one of two masks: use & and |, or `mask is not None`"
-        warnings.warn(text, stacklevel=2)
+        caller = sys._getframe().f_back
+        if caller is not None and is_dropped_by_and(caller.f_code, caller.f_lasti):
+            warnings.warn("a mask is always true, so `and` drops it: use & and | to combine masks", stacklevel=2)
         return True
 
     def runs(self, rows: Range) -> tuple[Range, ...]:

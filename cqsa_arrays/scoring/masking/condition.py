@@ -57,6 +57,12 @@ class Condition(Mask):
             found, expected = "too many nested masks", f"at most {MAX_OPERATIONS} levels of operations"
             raise ArgumentError("mask", found, expected, "Look the cases up in a cqsa.table.")
 
+    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
+        if isinstance(state, list):  # 2f2028e pickled a tree, and the operators and masks that follow it
+            first = Condition(from_json(state[0], VARIABLES, OPERATIONS))
+            state = vars(reduce(lambda mask, step: step[0](mask, step[1]), state[1], first))
+        vars(self).update(state)
+
     @lazy_attribute
     def by_batch(self) -> bool:
         return self.intervals.by_batch or "batch" in variables_of(self.node)
@@ -93,9 +99,9 @@ class Condition(Mask):
         )
 
     def keys_of(self, row: int, key_tokens: int) -> tuple[Range, ...]:
-        if self.arrays or self.by_batch or self.by_head:  # an upper bound
-            return self.intervals.keys_of(row, key_tokens)
         runs = self.intervals.keys_of(row, key_tokens)
+        if self.arrays or self.by_batch or self.by_head:  # an upper bound
+            return runs
         edges = (true_runs(values(self.node, Range(row, row + 1), keys), keys) for keys in runs)
         return joined(Range(*run) for some in edges for run in some.tolist())
 

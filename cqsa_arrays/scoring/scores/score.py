@@ -28,6 +28,9 @@ class Score(ABC):
     first_head: int = 0
     variable: ClassVar[str]
 
+    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
+        vars(self).update(vars(type(self)(*state)) if isinstance(state, list) else state)  # as 2f2028e pickled it
+
     @property
     @abstractmethod
     def node(self) -> Node:

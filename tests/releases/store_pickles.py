@@ -1,0 +1,48 @@
+"""Store pickles of a release's masks, tables, scores and biases.
+
+PYTHONPATH=CHECKOUT python tests/releases/store_pickles.py COMMIT
+"""
+
+import pickle
+import sys
+
+import numpy as np
+from store_release import STORED
+
+import cqsa_arrays as cqsa
+
+X = np.random.default_rng(0).standard_normal((2, 2, 12, 2))
+
+
+def values_of(release):
+    """Return pairs of an argument's name and its value."""
+    if release == "dc534db":
+        return [("mask", cqsa.causal(3))]
+    ids, near, widths = cqsa.table(np.arange(12) % 3), cqsa.table([0, 1, 0, 2, 0]), cqsa.table([2, 5])
+    masks = [
+        cqsa.causal(3),
+        cqsa.window(1, 2) | cqsa.global_tokens(1),
+        cqsa.lengths([5, 9], [7, 12]) & cqsa.causal([0, 2]),
+        cqsa.segments(np.arange(12) // 2 % 3),
+        cqsa.block_sparse(X[0, :, :2] > 0, 6),
+        cqsa.visible(lambda query, key: (ids[query] == ids[key]) | (near[key - query] > 0)),
+        (cqsa.visible(lambda key, head, batch: key % 7 < widths[head] + batch) & cqsa.causal()) | cqsa.lengths([1, 3]),
+    ]
+    return [
+        *(("mask", mask) for mask in masks),
+        ("table", near),
+        ("score", cqsa.gaussian([0.5, 2])),
+        ("score", cqsa.laplacian(2)),
+        ("bias", cqsa.alibi([0.5, 0.1], 2)),
+        ("bias", cqsa.relative_bias([1, 2, 4])),
+    ]
+
+
+def attend(name, value):
+    call = {"score": lambda product, query, key: product + value[key - query]} if name == "table" else {name: value}
+    return cqsa.attention(X, X, X, device="cpu", **call)
+
+
+if __name__ == "__main__":
+    cases = [(name, value, attend(name, value)) for name, value in values_of(sys.argv[1])]
+    (STORED / f"{sys.argv[1]}.pickle").write_bytes(pickle.dumps(cases))
