@@ -64,7 +64,8 @@ def visible(function: Callable[..., Any]) -> Mask:
     function : callable
         Its parameters are some of ``query``, ``key``, ``head`` and ``batch``, the numbers of each from 0. It returns a
         condition, made with ``+ - *``, ``// % **`` by positive constants, comparisons, ``& | ^ ~``, ``abs``,
-        ``np.minimum``, ``np.maximum``, ``np.clip``, ``np.where`` and tables of whole numbers: see `table`.
+        ``np.minimum``, ``np.maximum``, ``np.clip``, ``np.where`` and tables of whole numbers: see `table`. Divisors
+        and exponents may also depend on ``head`` and ``batch``.
 
     Returns
     -------

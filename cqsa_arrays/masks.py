@@ -248,13 +248,15 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     return head_masks([[visible_blocks(np.nonzero(one), shape, (rows, columns)) for one in entry] for entry in every])
 
 
-def global_tokens(count: int) -> Mask:
+def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     """Return the mask of tokens that see all and that all see: the first ``count``.
 
     Parameters
     ----------
     count : int
-        Number of global tokens, at the start of queries and keys.
+        Number of global tokens, at the start of queries and keys. A call may have fewer tokens.
+    offset : int or (batch,) integers, default 0
+        The token of the first query, as for `window`. Queries that continue a sequence are then not global themselves.
 
     Returns
     -------
@@ -264,7 +266,7 @@ def global_tokens(count: int) -> Mask:
     Raises
     ------
     ArgumentError
-        If ``count`` is not an integer or is negative.
+        If an argument is not an integer or is negative.
 
     Examples
     --------
@@ -275,7 +277,12 @@ def global_tokens(count: int) -> Mask:
     array([4., 2., 3., 4.])
     """
     number = as_whole(count, "count", _COUNTS, "Pass the number of global tokens.")
-    return first_tokens(None, number) | first_tokens(number, None)
+
+    def from_row(row: Any) -> Mask:
+        queries = max(number - as_whole(row, "offset", _COUNTS, "Pass Nk - Nq, as to the window."), 0)
+        return masks.piecewise(first_tokens(None, queries).table) | masks.piecewise(first_tokens(number, None).table)
+
+    return _of_each(from_row, offset=offset)
 
 
 def _of_each(build: Callable[..., Mask], **values: Any) -> Mask:

@@ -18,7 +18,7 @@ from ..scoring.masking.visible import resolved
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..system.errors import ArgumentError
-from ..system.gpu_scope import to_host
+from ..system.gpu_scope import synchronize, to_host
 from .arguments import compute_dtype, shown
 
 _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
@@ -78,8 +78,9 @@ def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = 
     """Open an array of the "mask", or the "bias". Raises ArgumentError or StorageError."""
     if isinstance(array, Mask):
         raise ArgumentError(argument, "a mask", "numbers to add to the scores", "Pass it as the mask.")
-    if transposed and is_on_gpu(array):  # kernels cannot read it in place
-        device = as_array(array, argument)
+    device: Any = as_array(array, argument) if is_on_gpu(array) else np.empty(())
+    if device.ndim and (transposed or (device.shape[-1] > 1 and device.strides[-1] != device.itemsize)):
+        synchronize(device)  # kernels cannot read it in place, so other threads copy it
         array = LazyArray(device.shape, device.dtype, lambda key: to_host(device[key]))
     if type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not transposed:  # the shape in stored jobs
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))

@@ -25,6 +25,12 @@ def to_host(array: Any) -> Any:
         return array.get() if is_cupy(array) else array
 
 
+def synchronize(array: Any) -> None:
+    """Wait for the caller's stream on the GPU of a CuPy array, so that other threads can read the array."""
+    with scope_of(array):
+        sys.modules["cupy"].cuda.get_current_stream().synchronize()
+
+
 def scope_of(array: Any) -> AbstractContextManager[Any]:
     """Return ``gpu_scope`` for the GPU of a CuPy array; for other arrays, a context that does nothing."""
     return gpu_scope(array.data.device_id) if is_cupy(array) else nullcontext()

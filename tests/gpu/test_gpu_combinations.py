@@ -49,6 +49,15 @@ def test_device_arrays_that_pass_through_the_host():
     assert_close(out.get(), dense(x, x, x, first.T | second | np.eye(40, dtype=bool)))
 
 
+def test_device_arrays_with_any_strides():
+    rng = np.random.default_rng(0)
+    x, numbers = rng.standard_normal((40, 8), "f4"), rng.standard_normal((40, 80), "f4")
+    for view in (lambda a: a[:, :40].T, lambda a: a[:, ::2], lambda a: a[0, ::-2]):
+        mask, bias = view(cupy.asarray(numbers) > 0), view(cupy.asarray(numbers))
+        out = cqsa.attention(*[cupy.asarray(x)] * 3, mask=mask, bias=bias)
+        assert_close(out.get(), dense(x, x, x, view(numbers) > 0, view(numbers)))
+
+
 KERNELS = [
     in_ci("f4", 8, 40, False), ("f2", 8, 140, False), ("f2", 12, 140, False), ("f2", 64, 2, False),
     ("f4", 64, 2, False), ("f4", 136, 40, False), ("f8", 8, 40, False), ("f4", 3, 40, True), ("f4", 40, 40, True),

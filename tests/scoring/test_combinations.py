@@ -23,6 +23,7 @@ from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking import tables
 from cqsa_arrays.scoring.masking.condition import Condition, as_mask
+from cqsa_arrays.scoring.ranges import Range
 
 Q, K, V = np.random.default_rng(0).standard_normal((3, 300, 8), "f4")
 ROW, KEY = np.ogrid[:300, :300]
@@ -146,7 +147,8 @@ def test_what_is_no_mask():
     with pytest.raises(cqsa.ArgumentError, match="mask: found 3; expected a mask"):
         cqsa.causal() & 3
     with pytest.warns(UserWarning, match=r"use & and \|"):
-        assert (cqsa.causal() and cqsa.window(1, 1)) == cqsa.window(1, 1)
+        mask = cqsa.causal() and cqsa.window(1, 1)
+    assert mask == cqsa.window(1, 1)
 
 
 @pytest.mark.parametrize("join", [and_, or_])
@@ -155,6 +157,36 @@ def test_blocks_stay_intervals_when_combined_and_transposed(join):
     mask = join(cqsa.block_sparse(first, (3, 4)), cqsa.block_sparse(second, (3, 4))).transposed()
     assert not isinstance(mask, Condition)
     assert np.array_equal(pairs_of(mask, 300, 300).T, join(first, second)[ROW // 3, KEY // 4])
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_blocks_with_diagonals_stay_intervals_when_transposed(seed):
+    rng = np.random.default_rng(seed)
+    blocks, (left, right, offset) = cqsa.block_sparse(rng.random((9, 14)) < 0.3, (7, 5)), rng.integers(0, 20, 3)
+    window = cqsa.window(left, right, offset=offset - 10)
+    for mask in (blocks & window, blocks | window | cqsa.global_tokens(2), blocks | cqsa.causal(-offset)):
+        assert not isinstance(transposed := mask.transposed(), Condition)
+        assert np.array_equal(pairs_of(transposed, 70, 63).T, pairs_of(mask, 63, 70))
+        assert transposed.pairs(Range(0, 70), Range(0, 63)) == mask.pairs(Range(0, 63), Range(0, 70))
+
+
+def test_a_transpose_of_too_many_intervals_is_computed():
+    x, (i, j) = np.random.default_rng(0).standard_normal((2200, 2), "f4"), np.ogrid[:2200, :2200:50]
+    mask = cqsa.plan(x, x, x, mask=lambda query: query % 2 == 1, causal=True).problem.attention.mask.transposed()
+    assert isinstance(mask, Condition)
+    assert_close(cqsa.attention(x, x, x, mask=mask)[::50], dense(x[::50], x, x, ((i % 2 == 1) & (j <= i)).T))
+
+
+def test_ids_in_runs_are_intervals_and_scattered_ones_have_one_layer():
+    assert not isinstance(cqsa.segments(np.arange(8192) // 16 % 4), Condition)
+    assert len(cqsa.segments(np.random.default_rng(0).integers(0, 500, 8192)).transposed().layers) == 1
+
+
+@pytest.mark.parametrize("row", [0, 1, 2, 299])
+def test_global_tokens_with_a_single_query(row):
+    mask = cqsa.window(3, 0, offset=row) | cqsa.global_tokens(2, offset=row)
+    shown = ((row >= KEY) & (row - KEY <= 3)) | (KEY < 2) | (row < 2)
+    assert_close(cqsa.attention(Q[:1], K, V, mask=mask), dense(Q[:1], K, V, shown))
 
 
 def test_wide_strides_stay_intervals_and_fine_ones_fit_a_small_budget():

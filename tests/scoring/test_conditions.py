@@ -56,6 +56,12 @@ WITH_TABLES: dict[str, tuple[Callable, Callable]] = {
         lambda query, key, head: abs(query - key) < of_head[head],
         lambda query, key, head: abs(query - key) < WIDTHS[head],
     ),
+    "strides of heads": (
+        lambda query, key, head: ((query - key) % (head + 1) == 0) & (key // of_head[head] < 9),
+        lambda query, key, head: ((query - key) % (head + 1) == 0) & (key // WIDTHS[head] < 9),
+    ),
+    "powers": (lambda query, key, head: ((key - query) ** (head + 1) < 9 * 2**head) & (key % 2**head == 0),) * 2,
+    "chosen strides": (lambda query, key, head: (key + query) // np.where(head == 1, 100, 1 + head) < 2,) * 2,
     "heads": (
         lambda query, key, head: (key + head) % 7 < 3,
         lambda query, key, head: (key + head) % 7 < 3,
@@ -184,6 +190,9 @@ def test_what_does_not_fit_the_arrays_is_refused() -> None:
     for large in (lambda key: key * 2**52 * 4096 < 5, lambda query, key: query * 2**52 * 4096 < key):
         with pytest.raises(cqsa.ArgumentError, match=r"expected less than 2\^62"):
             cqsa.attention(x, x, x, mask=cqsa.visible(large))
+    for undefined in (lambda key, head: key % head == 0, lambda key, head: key < 2 ** (head - 1)):
+        with pytest.raises(cqsa.ArgumentError, match=r"np\.(remainder by 0|power by -1); expected at least"):
+            cqsa.attention(x, x, x, mask=undefined)
     odd = cqsa.visible(lambda query, key: (query * key) % 3 == 0)
     with pytest.raises(cqsa.ArgumentError, match="mask: found a mask for 40 queries"):
         cqsa.attention(x, x, x, mask=odd & cqsa.segments(np.zeros(40, int)))

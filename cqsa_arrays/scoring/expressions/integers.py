@@ -19,6 +19,8 @@ from .tree import FUNCTIONS, PREDICATES, Array, Node, Table, of_tokens, variable
 Interval = tuple[Array, Array]  # the least and the largest value
 VARIABLES = ("batch", "head", "query", "key")
 _BOUNDS_AT_ONCE = 1024
+# Numbers that are compared with more than so many others are first converted to the shortest type, which is faster.
+_NARROWING_GAIN = 8
 
 
 def _extremes(*values: Array) -> Interval:
@@ -30,9 +32,16 @@ def _remainder(a: Interval, b: Interval) -> Interval:
     return np.where(wraps, 0, a[0] % b[0]), np.where(wraps, b[0] - 1, a[1] % b[0])
 
 
+def _where(condition: Interval, a: Interval, b: Interval) -> Interval:
+    always, never = (condition[0] > 0) | (condition[1] < 0), (condition[0] == 0) & (condition[1] == 0)
+    return _extremes(*(np.where(first, x, y) for first in (always, ~never) for x, y in zip(a, b, strict=True)))
+
+
+# Their second argument is a constant for each head, and at least this number.
+MIN_OPERANDS = {"floor_divide": 1, "remainder": 1, "power": 0}
 # The values that an operation can have, from those of its arguments. None: it rises with each of them.
 OPERATIONS: Mapping[str, Callable[..., Interval] | None] = {
-    **dict.fromkeys(("add", "minimum", "maximum", "floor_divide", "and", "or")),  # divisors are constants
+    **dict.fromkeys(("add", "minimum", "maximum", "floor_divide", "and", "or")),
     "subtract": lambda a, b: (a[0] - b[1], a[1] - b[0]),
     "multiply": lambda a, b: _extremes(*(x * y for x in a for y in b)),
     "negative": lambda a: (-a[1], -a[0]),
@@ -41,7 +50,8 @@ OPERATIONS: Mapping[str, Callable[..., Interval] | None] = {
     "less": lambda a, b: (a[1] < b[0], a[0] < b[1]),
     "equal": lambda a, b: ((a[0] == b[1]) & (a[1] == b[0]), (a[0] <= b[1]) & (b[0] <= a[1])),
     "not": lambda a: (1 - a[1], 1 - a[0]),
-    "where": lambda _, a, b: _extremes(*a, *b),
+    "where": _where,
+    "power": lambda a, b: _extremes(*(x ** b[0] for x in (*a, np.clip(0, *a)))),
 }
 
 
@@ -110,6 +120,9 @@ def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -
             return table.at(values(index, rows, keys)).astype(np.int64)
         case (name, *arguments):
             parts = [values(argument, rows, keys, arrays) for argument in arguments]
+            if name in ("less", "equal") and max(part.size for part in parts) * _NARROWING_GAIN < len(rows) * len(keys):
+                narrow = np.min_scalar_type(-1 - max(int(abs(part).max()) for part in parts))
+                parts = [part.astype(narrow) for part in parts]
             return FUNCTIONS[name](*parts, **({} if name in (*PREDICATES, "where") else {"dtype": np.int64}))
     return np.array(node, np.int64)
 

@@ -54,7 +54,7 @@ def _compared(name: str, a: Node, b: Node) -> Node:
 
 
 def _by_constant(name: str, a: Node, b: Node) -> Node:
-    if not isinstance(b, float) or b < 1:
+    if variables_of(b) - {"batch", "head"} or (isinstance(b, float) and b < integers.MIN_OPERANDS[name]):
         raise Refused(f"np.{name} by something else than a positive whole number")
     return name, a, b
 
@@ -89,17 +89,17 @@ def _variable_power(base: Node, exponent: Node) -> Node:
 _RULES: dict[str, Callable[..., Node]] = {
     "positive": lambda a: a,
     "square": lambda a: _power(a, 2.0),
-    "power": _power,
     **{f"{kind}_{name}": partial(_logical, name) for kind in ("bitwise", "logical") for name in ("and", "or", "xor")},
     **dict.fromkeys(("invert", "logical_not"), partial(_logical, "not")),
 }
 _FORMULA_RULES: dict[str, Callable[..., Node]] = {
     **{name: partial(_compared, name) for name in ("less", "less_equal", "equal")},
+    "power": _power,
     "floor_divide": lambda a, b: ("floor", ("divide", a, b)),
     "remainder": lambda a, b: ("subtract", a, ("multiply", b, ("floor", ("divide", a, b)))),
 }
 _CONDITION_RULES: dict[str, Callable[..., Node]] = {
-    **{name: partial(_by_constant, name) for name in ("floor_divide", "remainder")},
+    **{name: partial(_by_constant, name) for name in integers.MIN_OPERANDS},
     "less_equal": lambda a, b: ("not", ("less", b, a)),
 }
 _COMMON = "comparisons, & | ^ ~, abs, np.minimum, np.maximum, np.clip, np.where, cqsa.table"
@@ -109,7 +109,7 @@ FORMULAS = Language(
 )  # fmt: skip
 CONDITIONS = Language(
     "mask", "a condition", integers.VARIABLES, integers.OPERATIONS, _RULES | _CONDITION_RULES,
-    f"Conditions have + - *, // % ** by constants, {_COMMON}.",
+    f"Conditions have + - *, // % ** by constants or functions of head and batch, {_COMMON}.",
 )  # fmt: skip
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, reduce
+from heapq import heappop, heappush
 from itertools import product
 
 import numpy as np
@@ -14,7 +15,7 @@ from . import tables
 from .base import ANY, Mask, common_sizes
 from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
-from .patterns import FEW_LAYERS, Outline, everything, of_rectangles
+from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, everything, of_rectangles
 
 # Each pair of layers is an operation on tables. Any mask may meet one with the layers of a window and global tokens.
 _MAX_LAYER_PAIRS, _CHEAP_LAYERS = 128, 4
@@ -42,8 +43,10 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     fewer, more = sorted((first, second), key=len)
     is_cheap = len(fewer) <= _CHEAP_LAYERS or len(fewer) * len(more) <= _MAX_LAYER_PAIRS
     if not is_cheap:  # a pair lies in at most one piece of each mask
-        outline = _of_pieces(first + second, tuple(tokens), depth=2 if operation == "and" else 1)
-        return outline if outline.is_exact or operation == "or" else Outline(layered(fewer), False)
+        rows, keys, slopes = tables.rectangles([layer.table for layer in first + second], ANY)
+        intervals, is_exact = of_rectangles(rows, keys, tuple(tokens), depth=2 if operation == "and" else 1)
+        is_exact = is_exact and not slopes.any()
+        return Outline(intervals if is_exact or operation == "or" else layered(fewer), is_exact)
     if operation == "and":
         return Outline(layered(_common(a, b) for a, b in product(first, second)), True)
     return Outline(_union(*((first, second) if len(first) <= FEW_LAYERS else (fewer, more)), tuple(tokens)), True)
@@ -66,7 +69,7 @@ def transposed(mask: Mask) -> Outline:
         return Outline(everything((keys, queries)), False)
     with suppress(ValueError):  # a bound falls
         return Outline(layered(piecewise(tables.transposed(layer.table), (keys, queries)) for layer in layers), True)
-    return _of_pieces(layers, (keys, queries), transpose=True)
+    return _transposed_by_pieces([layer.table for layer in layers], (keys, queries))
 
 
 def is_listed(mask: Mask) -> bool:
@@ -95,10 +98,17 @@ def _union(layers: list[PiecewiseMask], rest: list[PiecewiseMask], tokens: tuple
     return layered([*(piecewise(layer.table, tokens) for layer in layers), *rest])
 
 
-def _of_pieces(
-    layers: list[PiecewiseMask], tokens: tuple[Range, ...], *, depth: int = 1, transpose: bool = False
-) -> Outline:
-    """Return ``of_rectangles`` of the rectangles around all pieces, which is exact if no bound has a slope."""
-    rows, keys, slopes = tables.rectangles([layer.table for layer in layers], ANY)
-    intervals, is_exact = of_rectangles(keys if transpose else rows, rows if transpose else keys, tokens, depth)
-    return Outline(intervals, is_exact and not slopes.any())
+def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range]) -> Outline:
+    """Return the transpose: rectangles are merged, and pieces with a slope go to the first layer that has room."""
+    _, keys, slopes = pieces = np.array(tables.rectangles(layers, ANY))
+    (start, stop), is_sloped = keys.clip(0, ANY.stop - 1), slopes.any(axis=0)
+    flat, is_exact = of_rectangles(keys[:, ~is_sloped], pieces[0][:, ~is_sloped], tokens)
+    heap: list[tuple[int, list[int]]] = []  # where each layer ends, and its pieces
+    for piece in sorted(np.flatnonzero(is_sloped & (start < stop)).tolist(), key=start.item):
+        group = heappop(heap)[1] if heap and heap[0][0] <= start[piece] else []
+        group.append(piece)
+        heappush(heap, (stop[piece], group))
+    if not is_exact or len(heap) + len(flat.layers) > MAX_LAYERS:
+        return Outline(piecewise(tables.transposed(tables.envelope(layers, Range(0, tokens[1].stop))), tokens), False)
+    sloped = (piecewise(tables.transposed_pieces(*pieces[..., group]), tokens) for _, group in heap)
+    return Outline(layered([*_layers(flat), *sloped]), True)

@@ -106,12 +106,8 @@ class Window(BandMask):
         return Window(self.left, self.right, self.offset + rows)
 
     def __str__(self) -> str:
-        sides = (f"{'all' if keys is None else keys} keys {where}" for keys, where in self._sides)
-        return f"window of {' and '.join(sides)}, offset {self.offset}"
-
-    @property
-    def _sides(self) -> tuple[tuple[int | None, str], tuple[int | None, str]]:
-        return (self.left, "before"), (self.right, "after")
+        before, after = ("all" if keys is None else keys for keys in (self.left, self.right))
+        return f"window of {before} keys before and {after} keys after, offset {self.offset}"
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:

@@ -11,7 +11,7 @@ from ...system.errors import ArgumentError
 from ..ranges import Range
 from .base import ANY, Mask
 from .intervals import PiecewiseMask, layered, piecewise
-from .tables import END, NOTHING, distinct, table_of
+from .tables import END, NOTHING, bridged, distinct, table_of
 
 Integers = NDArray[np.int64]
 # The most intervals of keys that a row may see: each is a pass over the rows.
@@ -49,12 +49,15 @@ def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
     first, last = (np.searchsorted(ids[order], row_ids, side) for side in ("left", "right"))
     counts, low, high = last - first, starts[order], np.append(starts[1:], len(key_ids))[order]
     tokens = Range(len(query_ids), len(query_ids) + 1), Range(len(key_ids), len(key_ids) + 1)
-    if counts.max() <= max(FEW_LAYERS, min(MAX_LAYERS, len(query_ids) // len(row_starts))):
+    if counts.max() <= min(MAX_LAYERS, FEW_LAYERS * len(query_ids) // len(row_starts)):  # few pieces for each token
         seen = _ranges(first, counts)
         return Outline(_layers(row_starts, counts, low[seen], high[seen], tokens), True)
     groups = runs_of(row_starts // TILE)[0]
     low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
     high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
+    rising = np.minimum.accumulate(low[::-1])[::-1], np.maximum.accumulate(high)
+    if (rising[1] - rising[0]).clip(0).sum() <= 1.25 * (high - low).clip(0).sum():  # their transpose is one layer
+        low, high = rising
     return Outline(piecewise(table_of(row_starts[groups], low, high), tokens), False)
 
 
@@ -64,7 +67,7 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], dep
     starts, edges = distinct(np.zeros(1, np.int64), *rows), distinct(np.zeros(1, np.int64), *keys)
     first, last = np.searchsorted(starts, rows)
     heights = (last - first) * (keys[0] < keys[1])
-    if 0 < heights.sum() <= _MAX_RECTANGLES:
+    if heights.sum() <= _MAX_RECTANGLES:
         # With the strips of rows laid end to end, this is a union of intervals.
         low, high = np.sort(np.searchsorted(edges, keys).repeat(heights, 1) + _ranges(first, heights) * len(edges))
         low, high = low[depth - 1 :], high[: len(high) - depth + 1]
@@ -90,12 +93,6 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     ]
     bounds = (first % width * size[1], end % width * size[1])
     return _layers(np.arange(blocks[0]) * size[0], counts, *bounds, tuple(tokens))
-
-
-def bridged(runs: Integers, gap: int) -> Integers:
-    """Return sorted ``runs``, of which those at most ``gap`` apart are merged."""
-    near = 2 * np.flatnonzero(runs[1:, 0] - runs[:-1, 1] <= gap)
-    return np.delete(runs.ravel(), np.append(near + 1, near + 2)).reshape(-1, 2)
 
 
 def runs_of(ids: Integers) -> tuple[Integers, Integers]:

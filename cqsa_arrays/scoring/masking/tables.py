@@ -61,12 +61,15 @@ def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Tabl
 
 def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
     """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees in one of the layers."""
-    low, high = np.maximum(rectangles(layers, rows)[1], 0)
-    order = np.argsort(low[low < high], kind="stable")
-    low, reached = low[low < high][order], np.maximum.accumulate(high[low < high][order])
-    gaps = np.flatnonzero(low[1:] > reached[:-1])
-    firsts, lasts = np.append(0, gaps + 1), np.append(gaps, len(low) - 1)
-    return tuple(map(Range, low[firsts].tolist(), reached[lasts].tolist())) if len(low) else ()
+    keys = np.maximum(rectangles(layers, rows)[1], 0)
+    return tuple(Range(*run) for run in bridged(np.sort(keys[:, keys[0] < keys[1]]).T, 0).tolist())
+
+
+def bridged(runs: NDArray[np.int64], gap: int) -> NDArray[np.int64]:
+    """Return ``runs`` (n, 2), whose starts and stops are sorted, with those at most ``gap`` apart merged."""
+    kept = np.ones(runs.shape, bool)
+    kept[1:, 0] = kept[:-1, 1] = runs[1:, 0] - runs[:-1, 1] > gap
+    return runs[kept].reshape(-1, 2)
 
 
 def pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
@@ -120,6 +123,17 @@ def transposed(table: Table) -> Table:
     starts = distinct(low[START], high[START])
     parts = (each[1:, np.searchsorted(each[START], starts, "right") - 1] for each in (high, low))
     return simplified(np.concatenate([starts[None], *parts]))
+
+
+def transposed_pieces(rows: Table, keys: Table, slopes: Table) -> Table:
+    """Return the transposed table of pieces as ``rectangles`` has them, whose keys follow each other."""
+    first = np.where(slopes[1], rows[1] - keys[1], -END), slopes[1]
+    stop = np.where(slopes[0], rows[0] - keys[0] + 1, END), slopes[0]
+    bands = np.stack([np.append(-END, keys[0, 1:]), *first, *stop])
+    starts = np.append(-END, keys.T.clip(0, MAX_TOKENS - 1))
+    boxes = np.zeros((2, len(starts)), np.int64)
+    boxes[:, 1::2], kept = rows, np.diff(starts, append=END) > 0
+    return common(bands, table_of(starts[kept], *boxes[:, kept]))
 
 
 def distinct(*values: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -8,7 +8,7 @@ from functools import partial, reduce
 import numpy as np
 
 from ...system.errors import ArgumentError
-from ..expressions.integers import is_of_difference, magnitude, possible, values
+from ..expressions.integers import MIN_OPERANDS, is_of_difference, magnitude, possible, values
 from ..expressions.tracing import check_tables
 from ..expressions.tree import Node, nodes_of, substituted, variables_of
 from ..ranges import Range
@@ -16,8 +16,8 @@ from . import algebra
 from .base import Mask
 from .condition import Condition, joined_by, true_runs
 from .intervals import Full, layered, piecewise
-from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, bridged, common_segments, runs_of
-from .tables import END, NOTHING, table_of
+from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments, runs_of
+from .tables import END, NOTHING, bridged, table_of
 
 # Stretches of so many tokens are computed token by token, and never more than _MAX_TOKENS in all.
 _SHORT, _MAX_TOKENS = 4096, 1 << 28
@@ -30,22 +30,32 @@ _ZERO = Range(0, 1)
 def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
     """Return ``mask`` with tight intervals, for axes of these ``lengths``. Raises ArgumentError if it does not fit."""
     check_tables(mask.node, lengths, "mask")
-    if (size := magnitude(mask.node, lengths)) >= 2**62:
-        raise ArgumentError("mask", f"numbers of up to {size:.3g}", "less than 2^62", "Multiply by smaller numbers.")
     parts, arrays = _parts("and", mask.node), nodes_of(mask.node, "array")
     if not (others := [part for part in parts if part not in arrays]):
         return mask
     node = joined_by("and", others)
 
     def of_head(batch: int, head: int) -> Outline:
-        return _outline(
-            substituted(node, {"batch": float(batch), "head": float(head)}), lengths["query"], lengths["key"]
-        )
+        own = substituted(node, {"batch": float(batch), "head": float(head)})
+        _check_numbers(own, lengths)
+        return _outline(own, lengths["query"], lengths["key"])
 
     counts = (lengths[name] if name in variables_of(node) else 1 for name in ("batch", "head"))
     intervals, is_exact = algebra.per_head(of_head, *counts)
     left = [part for part in parts if part in arrays or not is_exact]
     return (Condition(joined_by("and", left), intervals) if left else intervals) & mask.intervals
+
+
+@np.errstate(all="ignore")
+def _check_numbers(node: Node, lengths: Mapping[str, int]) -> None:
+    """Raise ArgumentError unless the condition of one head can be computed in 64-bit integers."""
+    for name, least in MIN_OPERANDS.items():
+        for _, _, operand in nodes_of(node, name):
+            if (number := possible(operand, {}, float)[0]) < least:
+                remedy = "Heads and batch entries count from 0."
+                raise ArgumentError("mask", f"np.{name} by {number:g}", f"at least {least}", remedy)
+    if (size := magnitude(node, lengths)) >= 2**62:
+        raise ArgumentError("mask", f"numbers of up to {size:.3g}", "less than 2^62", "Multiply by smaller numbers.")
 
 
 def _outline(node: Node, queries: int, keys: int) -> Outline:

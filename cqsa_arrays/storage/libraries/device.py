@@ -9,7 +9,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
-from ...system.gpu_scope import is_cupy, scope_of
+from ...system.gpu_scope import is_cupy, scope_of, synchronize
 from ..chunk_grid import ChunkGrid
 from ..dtypes import copy_elements
 from ..layout import Layout, Shape4
@@ -58,10 +58,7 @@ class DeviceSource:
 
     def synchronize(self) -> None:
         """Wait for the caller's stream, which computes the array, so that other threads can ``read`` it."""
-        import cupy
-
-        with scope_of(self._array):
-            cupy.cuda.get_current_stream().synchronize()
+        synchronize(self._array)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         with scope_of(self._array):
