@@ -6,11 +6,13 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .calls.batches import merged_batches
-from .calls.job import collect_statistics, prepared
+from .calls.job import prepared
 from .calls.options import Options
 from .calls.repeated import kind_of, known, remember
 from .calls.request import Request
+from .jobs.passes import run_call
 from .jobs.resumable import run_job
+from .operations.attention import LogSumExp, Statistics
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics
 from .scoring.scores.score import Distance
@@ -137,7 +139,7 @@ def attention(
     )  # fmt: skip
     request, restored = merged_batches(request)
     with prepared(request) as job:
-        found = restored(run_job(job)[0])
+        found = restored(run_job(job)[0])["out"]
         remember(kind, job, found)
         return found
 
@@ -293,12 +295,9 @@ def statistics(
     """
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, options=options,
+        layout=layout, memory=memory, device=device, options=options, reduction=Statistics(),
     )  # fmt: skip
-    request, restored = merged_batches(request)
-    with prepared(request, as_statistics=True) as job:
-        found: BlockStatistics = restored(collect_statistics(job))
-        return found
+    return BlockStatistics(**run_call(request))
 
 
 def log_sum_exp(
@@ -314,6 +313,7 @@ def log_sum_exp(
     layout: str | None = None,
     memory: int | str | None = None,
     device: str | Sequence[str] = "auto",
+    out: Any = None,
     options: Options = DEFAULTS,
 ) -> Any:
     """Compute the logarithm of the sum of ``exp(score)`` over the keys that each query sees.
@@ -345,8 +345,10 @@ def log_sum_exp(
         Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
     device : str, default "auto"
         "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    out : array or path, optional
+        An array to fill, or a new file, which gets the result as /lse; as for `attention`.
     options : Options, optional
-        Less common settings.
+        Less common settings, such as jobs that can be resumed.
 
     Returns
     -------
@@ -370,10 +372,7 @@ def log_sum_exp(
     array([0.16])
     """
     request = Request(
-        q=q, k=k, v=None, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, options=options, has_values=False,
+        q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
+        layout=layout, memory=memory, device=device, out=out, options=options, reduction=LogSumExp(),
     )  # fmt: skip
-    request, restored = merged_batches(request)
-    with prepared(request, as_statistics=True) as job:
-        found = restored(collect_statistics(job))
-        return found.lse(out=found.m)
+    return run_call(request)["lse"]

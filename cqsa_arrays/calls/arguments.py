@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 
 from ..engine import Inputs
-from ..planner import COVERS, MASKS, MAX_LANES, Budget, Machine, Operand, Problem, Rates, Result
+from ..planner import COVERS, MAX_LANES, Budget, Machine, Operand, Problem, Rates, Result
+from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..storage import (
     LAYOUTS,
     DeviceSource,
     HostSource,
-    Layout,
     TokenSource,
     as_source,
     check_locking,
@@ -26,8 +26,6 @@ from ..storage import (
     converted,
     dataset,
     match_arrays,
-    overlaps_itself,
-    refuse_mask,
     unconverted,
 )
 from ..system.devices import Gpu, resolve_devices
@@ -79,7 +77,7 @@ def check_layout(layout: object) -> None:
 def check_shapes(inputs: Inputs) -> None:
     """Raise ArgumentError unless the shapes of q, k and v match."""
     axes = ("batch", "heads", "tokens", "head_dim")
-    shapes = {"q": inputs.q.shape, "k": inputs.k.shape, "v": inputs.v.shape}
+    shapes = {name: inputs.named.get(name, inputs.k).shape for name in "qkv"}  # without values, keys stand in
     for name, shape in shapes.items():
         for axis, length in zip(axes, shape, strict=True):
             if length < 1:
@@ -102,11 +100,12 @@ def check_shapes(inputs: Inputs) -> None:
             )  # fmt: skip
 
 
-def promoted(inputs: Inputs, *least: np.dtype) -> Inputs:
-    """Return ``inputs`` with q, k and v of one float type."""
-    dtype = common_dtype({inputs.q.dtype, inputs.k.dtype, inputs.v.dtype, *least})
-    q, k, v = (converted(inputs.named[name], dtype, name) for name in "qkv")
-    return replace(inputs, q=q, k=k, v=v)
+def promoted(inputs: Inputs, reduction: Reduction, *least: np.dtype) -> Inputs:
+    """Return ``inputs`` with the types that kernels read; see ``Input``."""
+    read = [one for one in reduction.inputs if one.along is not None and one.name in inputs.named]
+    dtype = common_dtype({*(inputs[one.name].dtype for one in read if one.promoted), *least})
+    dtypes = {one.name: dtype if one.promoted else np.dtype(compute_dtype(dtype)) for one in read}
+    return inputs.updated(**{name: converted(inputs[name], wanted, name) for name, wanted in dtypes.items()})
 
 
 def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
@@ -286,19 +285,22 @@ def result_of_lanes(result: Result) -> Result:
     return replace(result, holds_states=False)
 
 
-def build_problem(inputs: Inputs, result: Result, attention: Attention, gpu: Gpu | None) -> Problem:
+def build_problem(
+    reduction: Reduction, inputs: Inputs, result: Result, attention: Attention, gpu: Gpu | None
+) -> Problem:
     """Return the problem for the planner. The arithmetic is float64 for float64 inputs, otherwise float32."""
-    compute = compute_dtype(inputs.q.dtype)
-    operands = {name: _operand(source, compute, gpu) for name, source in inputs.named.items()}
-    masks = tuple(operands.pop(name) for name in MASKS[: len(inputs.masks)])
-    return Problem(**operands, masks=masks, result=result, compute_dtype=compute, attention=attention)
+    compute = compute_dtype(inputs[reduction.inputs[0].name].dtype)
+    operands = tuple(
+        (name, _operand(one, compute, gpu)) for name, one in inputs.named.items() if reduction.axis_of(name)
+    )
+    return Problem(reduction, operands, result, compute, attention)
 
 
 def check_visible(problem: Problem) -> None:
     """Raise ArgumentError if there are queries and keys, but the mask hides every key from every query."""
-    if not problem.pairs and all(problem.q.shape) and problem.key_tokens:
+    if not problem.pairs and all(problem.rows.shape) and problem.key_tokens:
         remedy = "Check its offset: 0 aligns the first query with the first key."
-        raise ArgumentError("mask", f"{problem.attention}, which hides all keys", "one that shows some", remedy)
+        raise ArgumentError("mask", f"{problem.definition}, which hides all keys", "one that shows some", remedy)
 
 
 def compute_dtype(dtype: np.dtype) -> str:
@@ -309,14 +311,9 @@ def compute_dtype(dtype: np.dtype) -> str:
 def shared_problem(inputs: Inputs, problem: Problem) -> Problem:
     """Return ``problem`` for several GPUs: each copies what it needs, also of arrays on a GPU."""
     named = {name: replace(operand, in_place=False) for name, operand in problem.named.items()}
-    q, k, v, bias = (named.get(name) for name in ("q", "k", "v", "bias"))
-    assert q is not None
-    assert k is not None
-    assert v is not None
     for source in inputs.named.values():
         check_copied(source)
-    masks = tuple(named[name] for name in MASKS if name in named)
-    return replace(problem, q=q, k=k, v=v, bias=bias, masks=masks, result=result_of_lanes(problem.result))
+    return replace(problem.with_operands(**named), result=result_of_lanes(problem.result))
 
 
 def check_copied(source: TokenSource) -> None:
@@ -340,12 +337,6 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     )  # fmt: skip
 
 
-def result_shape(inputs: Inputs) -> tuple[int, int, int, int]:
-    """Return (batch, heads, Nq, Dv)."""
-    batch, heads, tokens, _ = inputs.q.shape
-    return batch, heads, tokens, inputs.v.shape[3]
-
-
 def check_out_path(out: object) -> None:
     """Raise ArgumentError unless ``out`` is a valid path: not empty, with no character that the system rejects."""
     path = os.fspath(out) if isinstance(out, (str, os.PathLike)) else None
@@ -357,29 +348,6 @@ def check_out_path(out: object) -> None:
         found = ascii(path) if isinstance(path, (str, bytes)) else f"type {type(out).__name__}"
         remedy = "No file can have that name: choose another one." if path else "Leave it out for a new array."
         raise ArgumentError("out", found, "a NumPy or CuPy array, a path or None", remedy)
-
-
-def check_out_array(out: Any, shape: tuple[int, ...], layout: Layout, inputs: Inputs) -> None:
-    """Raise ArgumentError unless ``out`` is a writable float array of ``shape``, separate from the ``inputs``."""
-    refuse_mask(out, "out")
-    if out.shape != shape:
-        raise ArgumentError("out", f"shape {out.shape}", f"{shape}, layout {layout}", "Pass an array of that shape.")
-    if out.dtype.name not in FLOATS or not out.dtype.isnative:
-        raise ArgumentError("out", f"dtype {out.dtype}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
-    if overlaps_itself(out):
-        raise ArgumentError("out", "an array whose elements overlap", "separate elements", "Pass np.empty(...).")
-    if any(source.overlaps(out) for source in inputs.named.values()):
-        raise ArgumentError("out", "memory of an input", "an array of its own", "Inputs are never overwritten.")
-    if not isinstance(out, np.ndarray):
-        if out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
-            raise ArgumentError(
-                "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."
-            )
-        return
-    if not out.flags.writeable:
-        raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
-    if isinstance(out, np.memmap):
-        raise ArgumentError("out", "a memory map", "an array in memory or a path", "Pass the path of a new HDF5 file.")
 
 
 def shown(value: object) -> str:

@@ -9,12 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from ..scoring.block_statistics import BlockStatistics
+from ..planner.groups import WHOLE
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
 from .masks import with_arrays
 from .request import Request
+from .results import given_arrays
 
 
 def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
@@ -23,39 +24,42 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     An output file keeps the single axis. Raises ArgumentError if arrays have other batch axes than ``q``, or must be
     copied.
     """
-    axes = _batch_axes(request.q)
+    axes = _batch_axes(request.row_array)
     if len(axes) < 2 or request.layout is not None:
-        return request, lambda result: result
-    names = {"q", "k", *(["out"] if _batch_axes(request.out) else [])}
-    names |= {"v"} if request.has_values else set()
-    merged = {name: _merged(getattr(request, name), name, axes) for name in sorted(names)}
-    merged["mask"] = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))
-    merged["bias"] = _broadcast(request.bias, "bias", axes)
+        return request, lambda results: results
+    given, outs, merged = request.arrays, given_arrays(request.out), {}
+    for one in request.reduction.all_inputs:
+        if one.along != WHOLE and (one.made_by is None or hasattr(given.get(one.name), "reshape")):
+            merged[one.name] = _merged(given.get(one.name), one.name, axes, 2 if one.scalars else 3)
+    mask = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))
+    out = tuple(_merged(one, "out", axes, 2 if one.ndim == len(axes) + 2 else 3) for one in outs) or request.out
 
-    def restored(result: Any) -> Any:
-        if isinstance(result, BlockStatistics):
-            return BlockStatistics(*(one.reshape((*axes, *one.shape[1:])) for one in (result.acc, result.m, result.l)))
+    def restored(results: dict[str, Any]) -> dict[str, Any]:
         if request.out is not None:
-            return request.out if "out" in merged else result
-        return like(result.reshape((*axes, *result.shape[1:])), request.q)
+            return results | dict(zip(results, outs, strict=False))
+        shaped = {name: array.reshape((*axes, *array.shape[1:])) for name, array in results.items()}
+        if not request.reduction.keeps_library:
+            return shaped
+        return {name: like(array, request.row_array) for name, array in shaped.items()}
 
-    return replace(request, **merged), restored
+    bias = _broadcast(request.bias, "bias", axes)
+    return replace(request.with_arrays(merged), mask=mask, bias=bias, out=out), restored
 
 
-def _batch_axes(array: Any) -> tuple[int, ...]:
+def _batch_axes(array: Any, inner: int = 3) -> tuple[int, ...]:
     """Return the lengths of the axes before (heads, tokens, dim); none for anything but an array in memory."""
-    return tuple(array.shape)[:-3] if hasattr(array, "reshape") else ()
+    return tuple(array.shape)[:-inner] if hasattr(array, "reshape") else ()
 
 
-def _merged(array: Any, name: str, axes: tuple[int, ...]) -> Any:
+def _merged(array: Any, name: str, axes: tuple[int, ...], inner: int = 3) -> Any:
     """Return ``array`` as a NumPy or CuPy array over the same memory, with a single axis of batch entries."""
-    own = _batch_axes(array)
+    own = _batch_axes(array, inner)
     if own != axes:
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
         raise ArgumentError(name, f"batch axes {own}", f"{axes}, as q has", remedy)
     found = as_array(array, name)
     with scope_of(found):
-        merged = found.reshape((math.prod(own), *found.shape[-3:]))
+        merged = found.reshape((math.prod(own), *found.shape[-inner:]))
     if merged.size and not share_elements(found, merged):
         expected = "batch axes that are next to each other in memory"
         raise ArgumentError(name, "batch axes that can only be merged in a copy", expected, "Copy it, or transpose it.")

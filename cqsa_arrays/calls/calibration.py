@@ -30,6 +30,7 @@ from ..planner import (
     priced_on,
     rate_source,
 )
+from ..planner.reduction import GpuCode
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
 from ..system.gpu_models import model_key
@@ -75,6 +76,8 @@ def learn(plan: Plan, gpu: Gpu | None, report: RunReport) -> None:
     """Remember how fast the device has computed a long run, unless it waited for a disk or shared the machine."""
     problem = plan.problem
     alone = plan.lanes == 1 and (gpu is None or not problem.on_disk_bytes)
+    if gpu is None and problem.reduction.to_dict():  # the speed of a processor is that of attention
+        return
     if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
         return
     name, share = speed_key(problem, plan.chosen, gpu), speed_of(plan, gpu, report)
@@ -99,6 +102,8 @@ def speed_key(problem: Problem, candidate: Candidate, gpu: Gpu | None) -> str:
     if gpu is None:
         return name_of(None, problem.compute_dtype)
     kernel = kernel_of(problem, candidate, gpu)
+    if isinstance(kernel, GpuCode):
+        return f"{name_of(gpu, problem.rows.dtype)} {kernel.source}"
     dim = max(MAX_SHORT_DIM, kernel.head_dim, kernel.value_dim)
     return " ".join([name_of(gpu, kernel.element), kernel.source, str(dim), *kernel.hook])
 
@@ -157,5 +162,5 @@ def _name(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -
     for name in (*problem.named, "result"):
         described[name] = {key: value for key, value in described[name].items() if key != "description"}
     limits = budget.memory_bytes, budget.host_bytes, machine.threads
-    text = json.dumps([described, limits, name_of(gpu, problem.q.dtype)], sort_keys=True, default=str)
+    text = json.dumps([described, limits, name_of(gpu, problem.rows.dtype)], sort_keys=True, default=str)
     return hashlib.sha256(text.encode()).hexdigest()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import product
 
 import numpy as np
@@ -31,9 +30,7 @@ def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs:
     if isinstance(stored, Condition) and stored.node == FIRST_ARRAY:  # the record has a hash of the booleans
         shape = batch if given.by_batch else 1, heads if given.by_head else 1, queries, keys
         array = LazyArray(shape, np.dtype(bool), lambda key: _booleans(given, key, keys))
-        return Condition(FIRST_ARRAY, Causal() if causal else Full()), replace(
-            inputs, masks=(as_source(array, "mask"),)
-        )
+        return Condition(FIRST_ARRAY, Causal() if causal else Full()), inputs.with_masks((as_source(array, "mask"),))
     counts = batch if mask.by_batch or stored.by_batch else 1, heads if mask.by_head or stored.by_head else 1
     parts = Range(queries - 1, queries), *Range(0, queries).split(_TILE_ROWS)  # one row tells most masks apart
     fits = all(count < sizes.stop for count, sizes in zip(counts, stored.sizes, strict=False))

@@ -8,10 +8,8 @@ from dataclasses import replace
 
 from ..durable import KnownInput, describe_inputs
 from ..engine import Inputs
-from ..planner import MASKS
-from ..storage import Check, file_dimensions, never_stop
+from ..storage import Check, never_stop
 from ..version import __version__
-from . import arguments
 from .request import Job
 
 
@@ -31,17 +29,8 @@ def input_paths(inputs: Inputs) -> list[str]:
 def known_inputs(job: Job, check: Check = never_stop) -> dict[str, KnownInput]:
     """Return the records by which the inputs are recognized later. ``check`` may raise to stop long reads."""
     request = job.request
-    given = {"q": request.q, "k": request.k, "v": request.v, "bias": request.bias}
-    given |= dict(zip(MASKS, request.mask_arrays, strict=False))
     full = request.options.check_inputs == "full"
-    return describe_inputs(job.inputs, os.fspath(request.out), given=given, full=full, check=check)
-
-
-def output_dimensions(job: Job) -> tuple[str, ...]:
-    """Return the names of the dimensions of the output; none if the queries have none."""
-    request = job.request
-    q, v = (arguments.named_array(getattr(request, name), name, request.layout, request.options) for name in "qv")
-    return file_dimensions(q, v, job.inputs.q, job.inputs.v)
+    return describe_inputs(job.inputs, os.fspath(request.out), given=request.arrays, full=full, check=check)
 
 
 def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, object]:
@@ -54,6 +43,6 @@ def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, ob
     return {
         "creator": f"cqsa_arrays {__version__}",
         "inputs": {name: {**one.attributes, **locking} for name, one in known.items()},
-        **problem.attention.to_dict(),
+        **problem.facts,
         "plan": replace(plan, budget=replace(plan.budget, scratch=None)).to_dict(),
     }

@@ -42,7 +42,7 @@ def plan_for(
         return with_kernel(calibrated(plan, machine, gpu), gpu)
     except BudgetError as error:
         # The result could go to a file instead, but statistics cannot.
-        if problem.result.place != "new array" or problem.result.row_scalars:
+        if problem.result.place != "new array" or problem.reduction.returns_state:
             raise
         size = format_bytes(problem.output_bytes)
         place = Choice("out", "out.h5")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -16,16 +16,23 @@ from ..durable.job_record import JobRecord, read_job_record
 from ..engine import (
     Inputs,
 )
-from ..planner import Plan
+from ..planner import INPUTS, MASKS, Plan
+from ..planner.groups import WHOLE
+from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..scoring.expressions.formula import needs_float64
 from ..scoring.masking.condition import GivenArray
+from ..scoring.masking.intervals import Full
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.bias import BiasSum, DistanceBias
+from ..scoring.scores.score import DotProduct
 from ..storage import (
     DiskArray,
+    Layout,
     Locking,
+    MatchedArray,
     TokenSource,
+    as_source,
     match_parameters,
 )
 from ..system.devices import Gpu
@@ -38,9 +45,11 @@ from .options import Options
 class Request:
     """The arguments of a call, unchecked."""
 
-    q: Any
-    k: Any
-    v: Any
+    reduction: Reduction = field(default_factory=lambda: Reduction.from_dict({}))  # attention
+    q: Any = None
+    k: Any = None
+    v: Any = None
+    others: Mapping[str, Any] = field(default_factory=dict)  # further inputs of the reduction
     causal: bool = False
     mask: Any = None
     scale: ArrayLike | None = None
@@ -60,7 +69,6 @@ class Request:
     moves: bool = False  # an unfinished job may continue on another device
     resumes: bool = False  # continue an existing job; never start a new one
     dry_run: bool = False  # only the plan is wanted
-    has_values: bool = True  # otherwise only the log-sum-exp is wanted, and v is None
 
     def __post_init__(self) -> None:
         if isinstance(bias := BiasSum(self.bias, None) if isinstance(self.bias, DistanceBias) else self.bias, BiasSum):
@@ -68,9 +76,28 @@ class Request:
             object.__setattr__(self, "bias", bias.array)
 
     @property
+    def arrays(self) -> dict[str, Any]:
+        """The arguments that are inputs, by name. Those of the mask are known once the inputs are open."""
+        given = {"q": self.q, "k": self.k, "v": self.v, **self.others, "bias": self.bias}
+        given |= dict(zip(MASKS, self.mask_arrays, strict=False))
+        return {name: array for name, array in given.items() if array is not None}
+
+    def with_arrays(self, arrays: Mapping[str, Any]) -> Request:
+        """Return the request with these inputs."""
+        others = self.arrays | dict(arrays)
+        usual = {name: others.pop(name, None) for name in INPUTS}
+        mask_arrays = tuple(others.pop(name) for name in MASKS if name in others)
+        return replace(self, **usual, others=others, mask_arrays=mask_arrays)
+
+    @property
+    def row_array(self) -> Any:
+        """The argument that gives the rows. New results are like it."""
+        return self.arrays.get(self.reduction.inputs[0].name)
+
+    @property
     def locking(self) -> Locking:
         """How files are locked: as in the options, or else as for the first input that says so."""
-        opened = (one.locking for one in (self.q, self.k, self.v) if isinstance(one, DiskArray))
+        opened = (one.locking for one in (self.q, self.k, self.v, *self.others.values()) if isinstance(one, DiskArray))
         return next((one for one in (self.options.locking, *opened) if one is not None), None)
 
 
@@ -91,6 +118,27 @@ def _earlier_job(request: Request) -> JobRecord | None:
 
 def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
     """Open and check the inputs, which ``stack`` closes, and check what is to be computed from them."""
+    if {"q", "k"} <= {one.name for one in request.reduction.inputs}:
+        request, inputs, attention = _open_attention(request, stack)
+    else:
+        inputs = arguments.promoted(_open_sources(request, {}, stack), request.reduction)
+        attention = Attention(Full(), DotProduct(1.0))
+    return request, request.reduction.checked(inputs), attention
+
+
+def _open_sources(request: Request, matched: Mapping[str, Any], stack: ExitStack) -> Inputs:
+    """Open the inputs that the reduction lists."""
+    sources, arrays = {}, request.arrays | dict(matched)
+    for one in request.reduction.inputs:
+        layout = None if one.scalars or one.along == WHOLE else request.layout
+        array = arguments.named_array(arrays.get(one.name), one.name, layout, request.options)
+        if one.scalars and 1 <= (rank := len(np.shape(array))) <= 3:
+            array = MatchedArray(array, Layout("bhn"[-rank:]), {})
+        sources[one.name] = stack.enter_context(closing(as_source(array, one.name, layout)))
+    return Inputs(**sources)
+
+
+def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
     options, stored = request.options, request.attention
     if recipe_of(request.mask) or recipe_of(request.score):
         q, k = (arguments.named_array(getattr(request, name), name, request.layout, options) for name in "qk")
@@ -98,17 +146,12 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
         request = replace(request, **remade)
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
-    sources = []
-    for name in "qkv" if request.has_values else "qk":
-        sources.append(stack.enter_context(closing(arguments.open_source(arrays[name], name, request.layout, options))))
-    inputs = Inputs(sources[0], sources[1], sources[-1])  # keys are checked in the place of values that are not there
+    inputs = _open_sources(request, arrays, stack)
     arguments.check_shapes(inputs)
-    unpromoted, inputs = inputs, arguments.promoted(inputs)
+    unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
     if score.formula is not None and needs_float64(score.formula, inputs.lengths):
         request, inputs = _in_float64(request, unpromoted, inputs)
-    if not request.has_values:
-        inputs = replace(inputs, v=scores.no_values(inputs.k))
 
     def opened(array: Any, name: str, transposed: bool = False) -> TokenSource:
         source = stack.enter_context(closing(masks.open_pairs(array, name, inputs, transposed=transposed)))
@@ -123,11 +166,11 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
     if stored is not None:
         masks.check_sizes(stored.mask, inputs)
         arrays_of_mask = tuple(opened(one, "mask") for one in request.mask_arrays)
-        return request, replace(inputs, bias=bias, masks=arrays_of_mask), stored
+        return request, inputs.updated(bias=bias).with_masks(arrays_of_mask), stored
     if bias is not None and bias.dtype == np.bool_:  # releases took it for a mask
         mask, bias = mask & request.bias, None
     mask_arrays = masks.given_arrays(mask)
-    inputs = replace(inputs, bias=bias, masks=tuple(map(opened_mask, mask_arrays)))
+    inputs = inputs.updated(bias=bias).with_masks(tuple(map(opened_mask, mask_arrays)))
     resolved = masks.resolve_mask(request.causal, mask, inputs)
     if request.mask is not None and (record := _earlier_job(request)) is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
@@ -140,9 +183,9 @@ def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[R
     record = _earlier_job(request)
     if inputs.q.dtype == np.float64 or (record is not None and record.problem["q"][1] != "float64"):
         return request, inputs
-    if request.dtype is None and not hasattr(request.out, "dtype"):
+    if request.dtype is None and not (hasattr(request.out, "dtype") or isinstance(request.out, tuple)):
         request = replace(request, dtype=inputs.q.dtype)
-    return request, arguments.promoted(unpromoted, np.dtype(np.float64))
+    return request, arguments.promoted(unpromoted, request.reduction, np.dtype(np.float64))
 
 
 @dataclass(frozen=True, slots=True)

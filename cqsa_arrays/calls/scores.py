@@ -16,7 +16,7 @@ from ..scoring.expressions.tracing import check_tables, trace
 from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..storage import HostSource, Layout, TokenSource, as_floats, is_on_gpu
+from ..storage import as_floats, is_on_gpu
 from ..system.errors import ArgumentError
 from .arguments import compute_dtype, shown
 
@@ -126,8 +126,3 @@ def checked_bias(bias: DistanceBias | None, heads: int) -> DistanceBias | None:
         remedy = "Pass one for each head of q, or one for all."
         raise ArgumentError("bias", f"a bias for {bias.heads} heads", f"one for {heads} heads", remedy)
     return bias
-
-
-def no_values(k: TokenSource) -> TokenSource:
-    """Return values without elements for the keys ``k``, where only the log-sum-exp is wanted."""
-    return HostSource(np.empty((*k.shape[:3], 0), k.dtype), Layout("bhnd"), "no values")

@@ -131,7 +131,8 @@ def _stop(arguments: Namespace) -> Stop:
 def _run(request: Request, arguments: Namespace) -> None:
     """Run a durable job and print a summary. A signal or the time limit makes it commit its progress and stop."""
     with prepared(request) as job:
-        output, report = run_job(job, _stop(arguments), REASONS)
+        outputs, report = run_job(job, _stop(arguments), REASONS)
+        output = outputs["out"]
         if arguments.json:
             print(json.dumps({"out": arguments.out, **asdict(report), "plan": job.plan.to_dict()}))
         elif not arguments.quiet:

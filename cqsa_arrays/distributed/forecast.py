@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ..engine.schedule import Schedule
 from ..planner import Plan, Rates, lanes_read_bytes, longest_lane, shared_rows
-from ..planner.problem import KEYS, QUERIES
+from ..planner.groups import COLUMNS, ROWS
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.limits import machine_bytes
@@ -123,18 +123,18 @@ def _read_bytes(plan: Plan, workers: int) -> int:
     """
     problem, total = plan.problem, 0.0
     counted_groups = min(len(plan.groups), max(LEAST_GROUPS, 2 * workers))
-    vectors = dict.fromkeys((QUERIES, KEYS), 0.0)  # bytes of a token of one head
+    vectors = dict.fromkeys((ROWS, COLUMNS), 0.0)  # bytes of a token of one head
     for along in vectors:
         for one in problem.along(along).values():
             vectors[along] += one.file_bytes / (problem.batch * one.shape[1] * one.shape[2])
     for index in range(counted_groups):
-        blocks: dict[str, set[Range]] = {QUERIES: set(), KEYS: set()}
+        blocks: dict[str, set[Range]] = {ROWS: set(), COLUMNS: set()}
         for lane in range(min(workers, plan.lanes) // 2, plan.lanes, workers):
             order = Schedule.of(plan, lane)
             for task in order.cover_of(index).tasks(order.tasks(index)):
-                blocks[QUERIES].update(task.query_ranges())
-                blocks[KEYS].update(task.key_ranges())
+                blocks[ROWS].update(task.query_ranges())
+                blocks[COLUMNS].update(task.key_ranges())
         group = plan.groups[index]
-        for along, heads in ((QUERIES, group.query_heads), (KEYS, group.key_heads)):
+        for along, heads in ((ROWS, group.query_heads), (COLUMNS, group.key_heads)):
             total += len(group.batch) * len(heads) * sum(map(len, blocks[along])) * vectors[along]
     return int(total * len(plan.groups) / counted_groups)

@@ -42,11 +42,11 @@ def is_result_of(setup: Setup) -> bool:
         mask = upgraded({"mask": json.loads(str(found.attributes.get("mask")))}, inputs)
     except (OSError, ValueError, RecursionError):
         return False
-    now = setup.watch.known
+    now, dtypes = setup.watch.known, {one.name.strip("/"): one.dtype for one in found.datasets}
     return (
         _facts({**found.attributes, **mask}) == _facts(setup.output.attributes)
         and stored.keys() == now.keys()
-        and any(one.name.strip("/") == "out" and one.dtype == setup.output.dtype.name for one in found.datasets)
+        and all(dtypes.get(one.name) == one.dtype.name for one in setup.output.outputs)
         and not any(differences(stored[name], one) for name, one in now.items())
         and not any(one.full is not None and stored[name].full is None for name, one in now.items())
         and all(_is_in_place(stored[name], one, setup.out) for name, one in now.items())
@@ -65,5 +65,5 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
 
 def _facts(attributes: Mapping[str, object]) -> list[object]:
     """The attributes of an output that describe its problem, without the inputs."""
-    facts = [attributes.get(name) for name in ("creator", *Attention.facts)]
+    facts = [attributes.get(name) for name in ("creator", "reduction", *Attention.facts)]
     return [one if isinstance(one, (str, float)) else json.dumps(one) for one in facts]

@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from ..engine import Inputs
-from ..planner import INPUTS, MASKS
+from ..planner import MASKS
 from ..storage import (
     INTEGERS,
     SUPPORTED,
@@ -177,11 +177,11 @@ def read_known_inputs(found: object, out: str) -> dict[str, KnownInput]:
 
 
 def read_inputs(found: object) -> dict[str, KnownInput]:
-    """Read the inputs from a job's record or an output. Raises ValueError if q, k or v is missing or one is invalid."""
-    if not isinstance(found, dict) or not all(isinstance(found.get(name), dict) for name in "qkv"):
-        raise ValueError("it does not name q, k and v")
+    """Read the inputs from a job's record or an output. Raises ValueError if there are none, or one is invalid."""
+    if not isinstance(found, dict) or not found or not all(isinstance(one, dict) for one in found.values()):
+        raise ValueError("it does not name its inputs")
     known, found = {}, upgraded(found, found)
-    for name in (name for name in (*INPUTS, *MASKS) if name in found):
+    for name in found:
         try:
             known[name] = read_known(found[name])
         except ValueError as error:

@@ -114,8 +114,8 @@ class OpenJob:
 
     def results(self, output: OutputFile) -> OutputResults:
         """Return the destination of finished rows that writes to ``output``."""
-        size = self.plan.chosen.residency
-        return OutputResults(output, output_block_rows(self.plan.problem, size), size.threads, None)
+        problem, size = self.plan.problem, self.plan.chosen.residency
+        return OutputResults(problem, output, output_block_rows(problem, size), size.threads, None)
 
     def committed_output(self, records: list[LaneRecord]) -> CommittedOutput:
         """Return the parts of the output that the journals of ``records`` say were committed."""

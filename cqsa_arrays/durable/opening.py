@@ -232,8 +232,7 @@ def _create_job_directory(setup: Setup, folder: JobFolder, job: JobRecord) -> No
         undo.callback(remove_files, new.directory, JOB_FILE)
         try:
             OutputFile.create(
-                setup.out, shape=spec.shape, dtype=spec.dtype, layout=spec.layout, lse_dtype=spec.lse_dtype,
-                attributes={**spec.attributes, "job": job.mark}, dimensions=spec.dimensions,
+                setup.out, spec.outputs, attributes={**spec.attributes, "job": job.mark},
                 overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
             ).keep()  # fmt: skip
             if zarr_output.is_zarr_name(setup.out):

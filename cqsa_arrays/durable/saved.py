@@ -19,8 +19,8 @@ import numpy as np
 from ..engine.schedule import Position, Schedule
 from ..engine.statefile import StateFile
 from ..planner import Group, Plan
-from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
+from ..scoring.state_layout import State, rows_of_state
 from ..storage import OutputFile, Rows, copy_elements
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Phrase
@@ -74,7 +74,7 @@ class SavedLane:
     record: LaneRecord
     places: tuple[Place, ...]
 
-    def state_of(self, place: Place, rows: np.ndarray) -> BlockStatistics:
+    def state_of(self, place: Place, rows: np.ndarray) -> State:
         """The saved state of ``rows``, (batch, heads, R). Raises StorageError if it has been overwritten since."""
         layout, shape = self.plan.problem.state, place.group.rows_shape(place.chunk)
         flat = np.empty(math.prod(shape) * layout.row_elements, layout.dtype)
@@ -82,8 +82,7 @@ class SavedLane:
             states.restore(self.record.versions)
             states.begin(place.group.index)
             states.read(place.chunk, flat)
-        state, some = layout.view(flat, shape), rows - place.chunk.start
-        return BlockStatistics(state.acc[:, :, some], state.m[:, :, some], state.l[:, :, some])
+        return rows_of_state(layout.view(flat, shape), rows - place.chunk.start)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +125,7 @@ class SavedJob:
         return SavedLane(states, self.plan, record, places)
 
     def rows(self, record: LaneRecord, spec: OutputSpec) -> tuple[OutputFile, list[SavedRows]]:
-        """The rows of /out and /lse that a lane has written. Close the returned file with ``keep``."""
+        """The rows of the outputs that a lane has written. Close the returned file with ``keep``."""
         output = spec.reopen(self.folder.out, self.fact.mark, self._output(), write=False)
         with ExitStack() as undo:
             undo.callback(output.keep)

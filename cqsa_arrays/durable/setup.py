@@ -7,11 +7,9 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-import numpy as np
-
 from ..engine import Inputs, Progress
 from ..planner import Plan, Problem
-from ..storage import Layout, OutputFile, Shape4
+from ..storage import Layout, Output, OutputFile
 from ..system.errors import DeviceMemoryError
 from .inputs import KnownInput
 from .job_record import JobRecord
@@ -20,25 +18,16 @@ from .watch import InputWatch
 
 @dataclass(frozen=True, slots=True)
 class OutputSpec:
-    """The output file: logical shape, element types, layout, attributes and names of dimensions.
+    """The output file: its arrays and attributes. ``layout`` is that of the call, ``inputs`` paths not to overwrite."""
 
-    ``inputs`` are paths not to overwrite.
-    """
-
-    shape: Shape4
-    dtype: np.dtype
+    outputs: tuple[Output, ...]
     layout: Layout
-    lse_dtype: np.dtype
     attributes: Mapping[str, object]
     inputs: tuple[str, ...]
-    dimensions: tuple[str, ...]
 
     def reopen(self, out: str, mark: str, part: str, *, write: bool = True) -> OutputFile:
         """Open ``part``, the unfinished output of the job with this ``mark``. Raises StorageError for another file."""
-        return OutputFile.reopen(
-            out, shape=self.shape, dtype=self.dtype, layout=self.layout, lse_dtype=self.lse_dtype, marks={"job": mark},
-            part=part, write=write,
-        )  # fmt: skip
+        return OutputFile.reopen(out, self.outputs, marks={"job": mark}, part=part, write=write)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +83,7 @@ def problem_fields(problem: Problem, layout: Layout) -> dict[str, object]:
     return {
         **{name: [list(operand.shape), operand.dtype] for name, operand in problem.named.items()},
         "dtype": problem.result.dtype,
-        **problem.attention.to_dict(),
+        **problem.facts,
         "layout": layout.name,
     }
 

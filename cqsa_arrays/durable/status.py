@@ -276,7 +276,10 @@ def finished_status(out: str) -> JobStatus:
         plan = json.loads(str(attributes["plan"]))
         flops, device, problem = int(plan["flops"]), str(plan["device"]), plan["problem"]
         lanes = range(min(int(plan.get("lanes", 0)), MAX_LANES))
-        pairs = flops // (2 * (int(problem["q"]["shape"][3]) + int(problem["v"]["shape"][3])))
+        if "pairs" in plan:
+            pairs = int(plan["pairs"])
+        else:
+            pairs = flops // (2 * (int(problem["q"]["shape"][3]) + int(problem["v"]["shape"][3])))
     except (LookupError, TypeError, ValueError, RecursionError, ZeroDivisionError, AttributeError) as error:
         found = f"{out}, which no job has written"
         raise ArgumentError("out", found, "the output of a job", "Name the file that the job writes.") from error

@@ -6,9 +6,9 @@ from .executor import RunReport, run
 from .lanes import run_lanes
 from .progress import Progress, ProgressBar, ProgressLines, Silent
 from .resident import Inputs
-from .results import OutputResults, StatisticsResults
+from .results import OutputResults
 
 __all__ = [
     "Checkpoint", "Inputs", "OutputResults", "Progress", "ProgressBar", "ProgressLines", "RunReport", "Silent",
-    "StatisticsResults", "make_ready", "run", "run_lanes",
+    "make_ready", "run", "run_lanes",
 ]  # fmt: skip

@@ -8,11 +8,9 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 
-from ..kernels.cpu.tiles import SMALL_FLOPS
-from ..planner import Plan, Problem
-from ..scoring.masking.condition import Condition
+from ..planner import Plan
 from ..system import maps
-from ..system.forks import preload
+from ..system.gpu_scope import gpu_scope
 from ..system.trace import span
 from ..system.workers import stack_bytes
 from .pages import Pages
@@ -37,35 +35,20 @@ def make_ready(plan: Plan) -> None:
 
     On a GPU, load and test the kernels instead. Raises DeviceError.
     """
+    problem, size = plan.problem, plan.chosen.residency
     if plan.device == "cpu":
         if "numba" not in sys.modules and importlib.util.find_spec("scipy") is not None:
             maps.allocate(SCIPY_BYTES, np.uint8)
-        preload("cqsa_arrays.kernels.cpu.small")  # which imports the others
-        from ..kernels.cpu.kernel import load
-        from ..kernels.cpu.rows import load_rows
-
-        problem, size, by_rows = plan.problem, plan.chosen.residency, _by_rows(plan.problem)
-        (load_rows if by_rows else load)(problem.compute_dtype)
-        if problem.flops <= SMALL_FLOPS:  # repeated calls then take no lock of LLVM
-            from ..kernels.cpu.small import load_small
-
-            load_small(problem.compute_dtype, by_rows)
+        problem.reduction.load(problem, size, gpu=False)
         threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
     else:
-        from .cuda.self_test import check_ahead
+        from .cuda.arena import make_room
 
-        check_ahead(plan)
-
-
-def _by_rows(problem: Problem) -> bool:
-    """Whether single rows are computed, not panels of them."""
-    from ..kernels.cpu.rows import suits
-
-    attention, shape = problem.attention, (problem.query_tokens, problem.head_dim, problem.value_dim)
-    is_plain = attention.score.is_product and attention.bias is None and problem.bias is None
-    is_plain &= not isinstance(attention.mask, Condition)
-    return is_plain and suits(problem.compute_dtype, *shape, problem.key_tokens)
+        first, *_ = plan.device.split(",")  # the others are of the same model
+        with gpu_scope(int(first.removeprefix("cuda:"))):
+            make_room(plan.memory_bytes)
+            problem.reduction.load(problem, size, gpu=True)
 
 
 def allocate(
@@ -80,19 +63,16 @@ def allocate(
         from .cuda.resident import allocate_on_device
 
         return allocate_on_device(plan, inputs, results, saved, first, stack)
-    from ..kernels.cpu.kernel import CpuKernel
 
-    problem, size, scratch = plan.problem, plan.chosen.residency, plan.chosen.buffer("scratch")
-    kernel = CpuKernel(
-        problem.compute_dtype, rows=size.query_chunk, head_dim=problem.head_dim, value_dim=problem.value_dim,
-        scratch=[maps.allocate(scratch.shape[1:], scratch.dtype) for _ in range(scratch.shape[0])],
-        enough_items=-(-2 * size.threads // size.query_heads), key_tokens=problem.key_tokens,
-        by_rows=_by_rows(problem),
-    )  # fmt: skip
-    stack.enter_context(closing(kernel))
+    def slots_of(name: str) -> list[np.ndarray]:
+        buffer = plan.chosen.buffer(name)
+        return [maps.allocate(buffer.shape[1:], buffer.dtype) for _ in range(buffer.shape[0])]
+
+    problem = plan.problem
+    kernel = stack.enter_context(closing(problem.reduction.host_kernel(problem, plan.chosen.residency, slots_of)))
     accumulator = results.accumulator if plan.states_in_result else None
     if saved is None and plan.chosen.states_on_disk:
         saved = stack.enter_context(closing(scratch_file(plan.budget.scratch, plan.chosen.buffer("state file"))))
     states = stack.enter_context(closing(open_states(plan, accumulator, saved)))
-    operands = Operands({name: Pages(source, plan.chosen.buffer(name)) for name, source in inputs.named.items()})
-    return HostResident(kernel, operands, states, results, problem)
+    pages = {name: Pages(inputs[name], plan.chosen.buffer(name), axis) for name, axis in problem.axes.items()}
+    return HostResident(kernel, Operands(pages, problem), states, results)

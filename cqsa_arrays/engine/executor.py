@@ -79,11 +79,11 @@ def run(
                 resident.begin(current := work.group)
             if work.step is not None:
                 with span("load blocks"):
-                    blocks = resident.operands.load(work.step)
+                    part = resident.operands.load(work, _progress_callback(plan, work, pace, progress))
                 ahead.request()  # after load(), which decides what this step evicts
                 pace.submitted(work.pairs(plan.problem.attention))
                 with span("compute"):
-                    resident.accumulate(work, blocks, _progress_callback(plan, work, pace, progress), upcoming)
+                    resident.accumulate(work, part, upcoming)
                 with span("wait for the device"):
                     while pace.queue_is_full and resident.catch_up():
                         pass

@@ -18,7 +18,6 @@ from queue import SimpleQueue
 import numpy as np
 
 from ..planner import Group, Plan
-from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..system.maps import allocate
 from .checkpoint import NoCheckpoint, Saving
@@ -135,8 +134,8 @@ def _merge_lane(plan: Plan, total: StateFile, own: StateFile) -> None:
             own.read(chunk, flat)
             if total.rows_of(chunk):
                 total.read(chunk, other_flat)
-                merged = other.merge(state)
-                state.acc[...], state.m[...], state.l[...] = merged.acc, merged.m, merged.l
+                for name, merged in plan.problem.reduction.merge(other, state).items():
+                    state[name][...] = merged
             total.write(chunk, (flat,))
 
 
@@ -154,11 +153,12 @@ def merge_lanes(
         (state, flat), merged = block.view(group, Range(0, len(chunk))), None
         for _ in states_of(group, chunk, flat):
             if merged is None:
-                merged = BlockStatistics(state.acc.copy(), state.m.copy(), state.l.copy())
+                merged = {name: array.copy() for name, array in state.items()}
             else:
-                merged = merged.merge(state)
-        empty = BlockStatistics.empty(state.m.shape, state.acc.shape[-1], state.acc.dtype)
-        results.take(group, chunk, merged or empty, in_place=False)
+                merged = plan.problem.reduction.merge(merged, state)
+        if merged is None:
+            block.layout.clear(state, whole=True)
+        results.take(group, chunk, merged or state, in_place=False)
 
 
 def _states_in(file: StateFile) -> StatesOf:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from ..planner import Buffer, Group
+from ..planner.groups import WHOLE
 from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..system.maps import allocate
@@ -25,8 +26,8 @@ class Pages:
     If all slots are taken, the least recently used block is evicted. An array that can be used in place takes no slots.
     """
 
-    def __init__(self, source: TokenSource, buffer: Buffer) -> None:
-        self._source, self._name = source, buffer.name
+    def __init__(self, source: TokenSource, buffer: Buffer, along: str | None) -> None:
+        self._source, self._along = source, along
         self._in_place = source.in_place and source.dtype == buffer.dtype
         self._resident: OrderedDict[Range, int] = OrderedDict()
         self._free = list(range(buffer.shape[0]))
@@ -34,10 +35,11 @@ class Pages:
         self._slots = allocate(buffer.shape, buffer.dtype)
 
     def begin(self, group: Group) -> None:
-        """Switch to the heads of ``group``, and drop all blocks."""
+        """Switch to the heads of ``group``, and drop the blocks of others."""
         self._group = group
-        self._free += self._resident.values()
-        self._resident.clear()
+        if self._along != WHOLE:
+            self._free += self._resident.values()
+            self._resident.clear()
 
     def load(self, tokens: Range) -> np.ndarray:
         """The block of ``tokens``, (batch, heads, tokens, dim), for the current group.
@@ -78,7 +80,7 @@ class Pages:
         return self._group
 
     def _part(self, group: Group, tokens: Range) -> tuple[Range, Range, Range]:
-        return group.block_of(self._name, tokens, self._source.shape)
+        return group.block_of(self._along, tokens, self._source.shape)
 
     def _block(self, slot: int, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         """The memory of a slot as a block, in the axis order of the file, so that each read is one long run."""

@@ -7,45 +7,17 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
 from ..cover import Step
-from ..kernels.base import Kernel, KeyBlock
-from ..kernels.selection import part_of
 from ..planner import Group, Problem
-from ..planner.problem import INPUTS, KEYS, MASKS, OPERANDS, QUERIES
-from ..scoring.block_statistics import BlockStatistics
+from ..planner.groups import COLUMNS, ROWS, WHOLE
+from ..planner.reduction import Block, HostKernel, Part
 from ..scoring.ranges import Range
-from ..storage import TokenSource
+from ..scoring.state_layout import rows_of_state
+from ..storage.inputs import Inputs as Inputs
 from . import ahead
 from .pages import Pages
 from .results import Results
 from .schedule import Work
 from .states import StateStore
-
-
-@dataclass(frozen=True, slots=True)
-class Inputs:
-    """The sources of one problem; see ``Problem``."""
-
-    q: TokenSource
-    k: TokenSource
-    v: TokenSource
-    bias: TokenSource | None = None
-    masks: tuple[TokenSource, ...] = ()
-
-    @property
-    def lengths(self) -> dict[str, int]:
-        """The lengths of the axes of all pairs, by the names of their indices."""
-        return dict(zip(("batch", "head", "query", "key"), (*self.q.shape[:3], self.k.shape[2]), strict=True))
-
-    @property
-    def named(self) -> dict[str, TokenSource]:
-        """The sources by the names that plans use."""
-        named = {name: source for name in INPUTS if (source := getattr(self, name)) is not None}
-        return named | dict(zip(MASKS, self.masks, strict=False))
-
-    @property
-    def bytes_read(self) -> int:
-        """Bytes read from all sources so far, by all runs that share them."""
-        return sum(source.bytes_read for source in {id(one): one for one in self.named.values()}.values())
 
 
 class Blocks(ahead.Blocks, Protocol):
@@ -58,21 +30,6 @@ class Blocks(ahead.Blocks, Protocol):
         """The block of ``tokens``, (batch, heads, tokens, dim), for the current group."""
 
 
-@dataclass(frozen=True, slots=True)
-class StepBlocks:
-    """The blocks that a step needs: ``queries`` (batch, heads, rows, D), any ``bias`` and ``masks``, and keys."""
-
-    queries: Any
-    bias: Any
-    keys: list[KeyBlock]
-    masks: list[Any]
-
-    def of_rows(self, rows: slice) -> tuple[Any, Any, list[Any]]:
-        """Return some rows of the queries, the bias and the masks."""
-        bias = None if self.bias is None else part_of(self.bias, rows)
-        return self.queries[:, :, rows], bias, [part_of(mask, rows) for mask in self.masks]
-
-
 AnyBlocks = TypeVar("AnyBlocks", bound=Blocks)
 
 
@@ -81,6 +38,7 @@ class Operands(Generic[AnyBlocks]):
     """The resident blocks of every input, by name."""
 
     named: Mapping[str, AnyBlocks]
+    problem: Problem
 
     def __iter__(self) -> Iterator[AnyBlocks]:
         return iter(self.named.values())
@@ -90,20 +48,23 @@ class Operands(Generic[AnyBlocks]):
         for blocks in self:
             blocks.begin(group)
 
-    def load(self, step: Step) -> StepBlocks:
-        """Return the blocks of ``step``. Those that are not resident are read."""
-        queries, bias = (self.named[name].load(step.queries) if name in self.named else None for name in ("q", "bias"))
-        masks = [blocks.load(step.queries) for name, blocks in self.named.items() if name in MASKS]
-        keys, values = self.named["k"], self.named["v"]
-        return StepBlocks(queries, bias, [KeyBlock(r.start, keys.load(r), values.load(r)) for r in step.keys], masks)
+    def load(self, work: Work, done: Callable[[Range], None]) -> Part:
+        """Return the blocks of ``work``. Those that are not resident are read."""
+
+        def block(axis: str, tokens: Range) -> Block:
+            return Block(tokens, {name: self.named[name].load(tokens) for name in self.problem.along(axis)})
+
+        assert work.step is not None
+        rows, whole = block(ROWS, work.step.queries).part(work.rows), block(WHOLE, work.rows).arrays
+        columns = sorted((block(COLUMNS, tokens) for tokens in work.step.keys), key=lambda one: one.tokens.start)
+        return Part(work.group, rows, columns, whole, work.group.share(self.problem.attention), done)
 
     def of(self, step: Step) -> Iterator[tuple[AnyBlocks, Range]]:
         """Iterate over the blocks of ``step`` as (input, token range)."""
-        for along, ranges in ((QUERIES, (step.queries,)), (KEYS, step.keys)):
+        for along, ranges in ((ROWS, (step.queries,)), (COLUMNS, step.keys)):
             for tokens in ranges:
-                for name in OPERANDS[along]:
-                    if name in self.named:
-                        yield self.named[name], tokens
+                for name in self.problem.along(along):
+                    yield self.named[name], tokens
 
 
 class Resident(Protocol):
@@ -124,8 +85,8 @@ class Resident(Protocol):
     def begin(self, group: Group) -> None:
         """Switch to another group of heads."""
 
-    def accumulate(self, work: Work, blocks: StepBlocks, done: Callable[[Range], None], upcoming: Work | None) -> None:
-        """Compute the rows of ``work`` against the blocks loaded last, and merge the statistics into their state.
+    def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
+        """Compute the ``part`` that was loaded last, and merge it into the state of its rows.
 
         On a GPU, this also starts to copy the blocks of ``upcoming`` to the device.
         """
@@ -158,28 +119,21 @@ class MovedStates(Protocol):
 class HostResident:
     """``Resident`` on the CPU. Every call returns only when its work is done."""
 
-    kernel: Kernel
+    kernel: HostKernel
     operands: Operands[Pages]
     states: StateStore
     results: Results
-    problem: Problem
     read_ahead_bytes: int = 0
 
     def begin(self, group: Group) -> None:
         self.operands.begin(group)
         self.states.begin(group)
 
-    def accumulate(self, work: Work, blocks: StepBlocks, done: Callable[[Range], None], upcoming: Work | None) -> None:
+    def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         step = work.step
         assert step is not None
         state = self.states.load(step.queries)
-        rows = slice(work.rows.start - step.queries.start, work.rows.stop - step.queries.start)
-        part = BlockStatistics(state.acc[:, :, rows], state.m[:, :, rows], state.l[:, :, rows])
-        queries, bias, masks = blocks.of_rows(rows)
-        self.kernel.accumulate(
-            queries, work.rows.start, blocks.keys, part,
-            attention=work.group.share(self.problem.attention), done=done, bias=bias, masks=masks,
-        )  # fmt: skip
+        self.kernel.accumulate(part, rows_of_state(state, work.rows.within(step.queries)))
         if work.ends_step:
             self.states.store(step.queries, state)
 

@@ -12,9 +12,8 @@ from typing import Protocol
 import numpy as np
 
 from ..planner import Buffer, Group, Plan
-from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
-from ..scoring.state_layout import StateLayout
+from ..scoring.state_layout import State, StateLayout
 from ..storage import RawFile, reserve
 from ..system.errors import StorageError
 from ..system.maps import allocate
@@ -33,10 +32,10 @@ class StateStore(Protocol):
     def begin(self, group: Group) -> None:
         """Switch to ``group``. Its states are empty, except for those that an earlier run has saved."""
 
-    def load(self, rows: Range) -> BlockStatistics:
+    def load(self, rows: Range) -> State:
         """The state of ``rows``, to be updated in place. It is empty at first."""
 
-    def store(self, rows: Range, state: BlockStatistics) -> None:
+    def store(self, rows: Range, state: State) -> None:
         """Keep ``state``, which was returned by ``load``."""
 
     def finished(self, rows: Range) -> None:
@@ -59,18 +58,20 @@ class StateBlock:
     memory: np.ndarray
     layout: StateLayout
 
-    def view(self, group: Group, rows: Range, acc: np.ndarray | None = None) -> tuple[BlockStatistics, np.ndarray]:
+    def view(self, group: Group, rows: Range, acc: np.ndarray | None = None) -> tuple[State, np.ndarray]:
         """The state of a chunk, and the memory that it takes as one flat array.
 
-        ``rows`` are counted from the start of the block. Pass ``acc`` if it is stored elsewhere.
+        ``rows`` are counted from the start of the block. ``acc`` is the first field, if it is stored elsewhere.
         """
         memory, shape = self.memory[rows.slice], group.rows_shape(rows)
         return self.layout.view(memory, shape, acc), self.layout.flat(memory, shape)
 
-
-def _clear(state: BlockStatistics) -> None:
-    """Make the state empty. ``acc`` may keep its contents: kernels do not read it for a row that has seen no key."""
-    state.m[...], state.l[...] = -np.inf, 0
+    def load(self, rows: Range, state: State, flat: np.ndarray, file: StateFile | None) -> None:
+        """Fill ``state`` with the saved state of ``rows``, or make it empty if none was saved."""
+        if file is not None and file.rows_of(rows):
+            file.read(rows, flat)
+        else:
+            self.layout.clear(state)
 
 
 class ResidentStates:
@@ -94,15 +95,15 @@ class ResidentStates:
         if self._file is not None:
             self._file.begin(group.index)
 
-    def load(self, rows: Range) -> BlockStatistics:
+    def load(self, rows: Range) -> State:
         state, flat = self._view(rows)
         if rows not in self._started:
-            _load_or_clear(rows, state, flat, self._file)
+            self._block.load(rows, state, flat, self._file)
             self._started.add(rows)
         self._changed.add(rows)
         return state
 
-    def store(self, rows: Range, state: BlockStatistics) -> None:
+    def store(self, rows: Range, state: State) -> None:
         """Nothing to do: ``state`` is the memory itself."""
 
     def finished(self, rows: Range) -> None:
@@ -117,7 +118,7 @@ class ResidentStates:
     def close(self) -> None:
         self._group = None
 
-    def _view(self, rows: Range) -> tuple[BlockStatistics, np.ndarray]:
+    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
         group = self._group
         assert group is not None, "call begin() first"
         acc = (
@@ -126,14 +127,6 @@ class ResidentStates:
             else self._accumulator[group.batch.slice, group.query_heads.slice, rows.slice]
         )
         return self._block.view(group, rows, acc)
-
-
-def _load_or_clear(rows: Range, state: BlockStatistics, flat: np.ndarray, file: StateFile | None) -> None:
-    """Fill ``state`` with the saved state of ``rows``, or make it empty if none was saved."""
-    if file is not None and file.rows_of(rows):
-        file.read(rows, flat)
-    else:
-        _clear(state)
 
 
 class TileStates:
@@ -151,14 +144,14 @@ class TileStates:
         if self._file is not None:
             self._file.begin(group.index)
 
-    def load(self, rows: Range) -> BlockStatistics:
+    def load(self, rows: Range) -> State:
         state, flat = self._view(rows)
         if rows != self._rows:
-            _load_or_clear(rows, state, flat, self._file)
+            self._block.load(rows, state, flat, self._file)
             self._rows = rows
         return state
 
-    def store(self, rows: Range, state: BlockStatistics) -> None:
+    def store(self, rows: Range, state: State) -> None:
         """Nothing to do: ``state`` is the memory itself."""
 
     def finished(self, rows: Range) -> None:
@@ -172,7 +165,7 @@ class TileStates:
     def close(self) -> None:
         self._group = self._rows = None
 
-    def _view(self, rows: Range) -> tuple[BlockStatistics, np.ndarray]:
+    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
         assert self._group is not None, "call begin() first"
         return self._block.view(self._group, Range(0, len(rows)))
 
@@ -196,15 +189,15 @@ class FileStates:
         self._group, self._loaded = group, None
         self._file.begin(group.index)
 
-    def load(self, rows: Range) -> BlockStatistics:
+    def load(self, rows: Range) -> State:
         state, flat = self._view(rows)
         if rows != self._loaded:
             self._loaded = None
-            _load_or_clear(rows, state, flat, self._file)
+            self._block.load(rows, state, flat, self._file)
             self._loaded = rows
         return state
 
-    def store(self, rows: Range, state: BlockStatistics) -> None:
+    def store(self, rows: Range, state: State) -> None:
         self._loaded = None
         self._file.write(rows, (self._view(rows)[1],))
 
@@ -219,7 +212,7 @@ class FileStates:
     def close(self) -> None:
         self._group = self._loaded = None
 
-    def _view(self, rows: Range) -> tuple[BlockStatistics, np.ndarray]:
+    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
         assert self._group is not None, "call begin() first"
         return self._block.view(self._group, Range(0, len(rows)))
 

@@ -134,7 +134,7 @@ def resume(
     if finished(path) is None:
         try:
             with prepared(resumed(path, device=device, memory=memory, options=options, named=named)) as job:
-                output: DiskArray = run_job(job)[0]
+                output: DiskArray = next(iter(run_job(job)[0].values()))
                 return output
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it

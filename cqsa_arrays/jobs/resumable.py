@@ -13,18 +13,19 @@ from typing import Any
 import numpy as np
 
 from .. import durable
-from ..calls import arguments
 from ..calls.calibration import learn
 from ..calls.job import Job, compute, wait_for_inputs
 from ..calls.options import Options
-from ..calls.origins import input_paths, known_inputs, output_attributes, output_dimensions
+from ..calls.origins import input_paths, known_inputs, output_attributes
 from ..calls.plans import adopted_plan, smaller_plan, with_lanes
 from ..calls.request import Request
+from ..calls.results import file_outputs, stored_results
 from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
 from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
-from ..planner import MASKS, Plan
+from ..planner import Plan
+from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
-from ..storage import dataset_in, target_of
+from ..storage import target_of
 from ..system.devices import Gpu, gpus
 from ..system.errors import (
     START_OVER,
@@ -50,7 +51,7 @@ CTRL_C = {int(signal.SIGINT): "interrupted"}
 
 
 def run_job(job: Job, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> tuple[Any, RunReport]:
-    """Run the job, and return its output and a report as ``job.compute`` does.
+    """Run the job, and return its outputs and a report as ``job.compute`` does.
 
     Raises JobBusyError if other processes compute what is left of a durable job.
     """
@@ -63,7 +64,7 @@ def run_job(job: Job, stop: Stop | None = None, signals: Mapping[int, str] = NO_
             f"{job.request.out}: this process has finished its share; {processes(ended)}; the last process finishes the"
             " file"
         )
-    return dataset_in(os.fspath(job.request.out), "/out", locking=job.request.locking, argument="out"), ended.report
+    return stored_results(job), ended.report
 
 
 def run_share(job: Job, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> Ended:
@@ -122,12 +123,8 @@ def plan_of(job: Job, record: durable.JobRecord) -> Plan:
 
 def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     """Return the description of the file that the job writes."""
-    problem, inputs = job.plan.problem, job.inputs
-    dtype = arguments.resolve_dtype(problem.result.dtype, inputs.q.dtype)
-    return OutputSpec(
-        arguments.result_shape(inputs), dtype, inputs.q.layout.of_result, np.dtype(problem.compute_dtype),
-        attributes, tuple(input_paths(inputs)), output_dimensions(job),
-    )  # fmt: skip
+    layout = job.inputs[job.request.reduction.inputs[0].name].layout.of_result
+    return OutputSpec(file_outputs(job), layout, attributes, tuple(input_paths(job.inputs)))
 
 
 def _setup(job: Job, stop: Stop) -> Setup:
@@ -155,7 +152,7 @@ def _request_record(job: Job) -> dict[str, object]:
     """Return the request for JSON, without its inputs. ``resumed`` restores it."""
     request, problem, options = job.request, job.plan.problem, job.request.options
     return {
-        **problem.attention.to_dict(),
+        **problem.facts,
         "memory": _python_number(request.memory),
         "device": job.plan.device,
         "dtype": problem.result.dtype,
@@ -216,12 +213,11 @@ def resumed(
             **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
         )  # fmt: skip
         return Request(
-            q=arrays["q"], k=arrays["k"], v=arrays["v"], bias=arrays.get("bias"), attention=Attention.from_dict(stored),
-            mask_arrays=tuple(arrays[name] for name in MASKS if name in arrays),
+            reduction=Reduction.from_dict(stored), attention=Attention.from_dict(stored),
             memory=stored["memory"] if memory is None and not moves and alike else memory,
             device=device or _device_here(stored["device"]), dtype=stored["dtype"], out=out, options=chosen,
             moves=moves, resumes=True,
-        )  # fmt: skip
+        ).with_arrays(arrays)  # fmt: skip
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         if isinstance(error, CqsaError):
             raise

@@ -1,6 +1,5 @@
 """Planning: choose how to run a problem within its memory budget. Pure arithmetic, no I/O."""
 
-from .buffers import DISK, HOST, MEMORY, Buffer
 from .candidates import DEVICE_PART_S, HOST_PART_S, Candidate
 from .choose import COVERS, adopt_plan, choices_of, choose, expected_s, rivals, same_for
 from .cost import Traffic
@@ -12,6 +11,7 @@ from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
 from .plan import Budget, Plan
 from .problem import INPUTS, MASKS, Operand, Problem, Result
+from .sizes import DISK, HOST, MEMORY, Buffer
 
 __all__ = [
     "COVERS",

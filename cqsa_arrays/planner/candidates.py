@@ -8,7 +8,7 @@ from math import ceil
 from ..cover import Cover, CqsCover, RectangularCover, set_size
 from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import StateLayout
-from .buffers import DISK, MEMORY, Buffer, Residency, all_buffers, needs_no_state
+from .buffers import all_buffers
 from .cost import AccessPattern, Traffic, estimate_device_s, estimate_s, traffic
 from .edges import edge_tiles
 from .machine import TILE_TOKENS, Machine
@@ -20,6 +20,7 @@ from .memory_table import (
     total_bytes,
 )
 from .problem import Problem
+from .sizes import DISK, MEMORY, Buffer, Residency
 
 # Memory per chunk while the tables of a CQS cover are built: owners of pairs, and the key chunks each chunk sees.
 CHUNK_TABLE_BYTES = 80
@@ -103,7 +104,7 @@ class Candidate:
 
 def _key_heads(problem: Problem, group: tuple[int, int]) -> int:
     """Return the number of key heads that the query heads of a group use."""
-    return group[0] * -(-group[1] // problem.heads_per_key)
+    return group[0] * -(-group[1] // problem.heads_per_key) * problem.heads_per_row
 
 
 def _visible_blocks(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
@@ -139,7 +140,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
         if chunks <= 2 and problem.batch * problem.query_heads > 2 * group[0] * group[1]:
             # Groups of one or two launches are short: two are computed at a time while the next is copied in.
             key_slots = query_slots = state_slots = chunks + 2
-        state = None if needs_no_state(problem, chunks) else state
+        state = None if chunks == 1 and problem.reduction.finishes_in_one_launch(problem) else state
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots,
         queries.longest if on_disk else problem.query_tokens, state, chunks * CHUNK_TABLE_BYTES, machine.threads,
@@ -180,7 +181,7 @@ def rectangular_residency(
     if machine.gpu:
         # During compute, the next blocks are copied in and finished rows are copied out.
         key_slots, query_slots = min(3, int(key_parts * groups)), min(2, int(query_parts * groups))
-        state = None if needs_no_state(problem, 1 if keys_stay else key_parts) else state
+        state = None if (keys_stay or key_parts == 1) and problem.reduction.finishes_in_one_launch(problem) else state
     if keys_stay:
         key_slots = key_parts + (min(key_parts, TILES_IN_FLIGHT) if machine.gpu and groups > 1 else 0)
         query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups)) if machine.gpu else 1
@@ -256,7 +257,7 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
     """Return the query rows of a part of a step against ``keys`` keys, its seconds, and the unit of its rows."""
     rates, per_pair, heads = machine.rates, problem.flops_per_pair, residency.query_heads
     if machine.gpu:
-        pair_s, most_s = rates.device_s(problem.q.dtype, per_pair), DEVICE_PART_S
+        pair_s, most_s = rates.device_s(problem.rows.dtype, per_pair), DEVICE_PART_S
         unit = -(-rates.device_wave_rows // (heads * DEVICE_PART_ROWS)) * DEVICE_PART_ROWS
     else:
         pair_s, most_s = rates.cpu_s(problem.compute_dtype, per_pair, machine.threads), HOST_PART_S

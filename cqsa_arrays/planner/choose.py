@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
-from .buffers import DISK, HOST, MEMORY
 from .candidates import Candidate, cqs_candidate, rectangular_candidate
 from .durability import min_interval_s
 from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
@@ -20,6 +19,7 @@ from .machine import Machine
 from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
 from .problem import Problem
+from .sizes import DISK, HOST, MEMORY
 
 COVERS = ("auto", "cqs", "rectangular")
 # What distinguishes the candidates of a problem.

@@ -7,9 +7,11 @@ from dataclasses import dataclass
 
 from ..kernels.cpu.segments import LEAST_KEYS, MOST_ITEMS
 from ..scoring.ranges import Range
-from .buffers import DISK, HOST, Residency
+from ..storage.inputs import PAIRS
+from .groups import COLUMNS, ROWS
 from .machine import Rates
-from .problem import KEYS, QUERIES, Problem
+from .problem import Problem
+from .sizes import DISK, HOST, Residency
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +47,8 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
 
     A bias or mask that ``query_heads`` heads share is read for each group of as many heads.
     """
-    query_bytes, key_bytes = (sum(o.file_bytes for o in problem.along(t).values()) for t in (QUERIES, KEYS))
-    for shared in filter(None, (problem.bias, *problem.masks)):
+    query_bytes, key_bytes = (sum(o.file_bytes for o in problem.along(t).values()) for t in (ROWS, COLUMNS))
+    for shared in (operand for name, operand in problem.along(ROWS).items() if name in PAIRS):
         own, groups = math.prod(shared.shape[:2]), problem.batch * problem.query_heads / query_heads
         query_bytes += int(shared.file_bytes * (max(1.0, groups * min(query_heads, own) / own) - 1))
     state_bytes = problem.batch * problem.query_heads * problem.query_tokens * problem.state.row_bytes
@@ -79,7 +81,7 @@ def estimate_s(
     merge_s = rows * problem.state.row_bytes / rates.merged_bytes / residency.threads
     compute_s = (problem.pairs * pair_s + merge_s) * idle
     first_rows = residency.key_heads * residency.key_chunk * residency.key_slots * problem.compute_itemsize
-    first_s = first_rows * (problem.head_dim + problem.value_dim) / rates.disk_read_bytes if once else 0.0
+    first_s = first_rows * problem.column_dim / rates.disk_read_bytes if once else 0.0
     return max(compute_s, disk_s) + copies_s + first_s + access.steps * rates.step_s + rates.run_s
 
 
@@ -108,7 +110,7 @@ def estimate_device_s(
     output_bytes = 0 if problem.result.on_device else problem.output_bytes
     link_s = (moved.input_read_bytes + output_bytes) / rates.transfer_bytes
     rows = residency.query_heads * min(access.rows_per_step, problem.query_tokens)
-    pair_s = rates.device_s(problem.q.dtype, problem.flops_per_pair)
+    pair_s = rates.device_s(problem.rows.dtype, problem.flops_per_pair)
     compute_s = problem.pairs * pair_s * (1 + _idle_share(rows, access, rates))
     compute_s += access.steps * rows * rates.row_launch_s
     groups = problem.batch * problem.key_heads / residency.key_heads
@@ -118,8 +120,8 @@ def estimate_device_s(
     first_bytes = sum(
         operand.file_bytes / (problem.batch * operand.shape[1] * operand.shape[2]) * heads * first_tokens
         for along, heads, first_tokens in (
-            (QUERIES, residency.query_heads, residency.query_chunk),
-            (KEYS, residency.key_heads, access.first_keys),
+            (ROWS, residency.query_heads, residency.query_chunk),
+            (COLUMNS, residency.key_heads, access.first_keys),
         )
         for operand in problem.along(along).values()
     )

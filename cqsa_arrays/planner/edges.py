@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from ..cover import Cover, RectangularCover
 from ..scoring.ranges import Cut
-from .buffers import Residency
 from .machine import Rates
 from .problem import Problem
+from .sizes import Residency
 
 # Three tiles take longer: their launches are issued too late and do not fill the device.
 EDGE_TILES = 2
@@ -23,7 +23,7 @@ def edge_tiles(problem: Problem, residency: Residency, parts: tuple[int, int], r
     """
     groups = problem.batch * problem.key_heads / residency.key_heads
     per_pair = problem.flops_per_pair
-    group_s = problem.pairs / groups * rates.device_s(problem.q.dtype, per_pair)
+    group_s = problem.pairs / groups * rates.device_s(problem.rows.dtype, per_pair)
     rows_are_copied = residency.state is None and not problem.result.on_device
     several = rows_are_copied and parts == (1, 1) and groups > 2 and group_s > rates.tile_s
     return EDGE_TILES if several else 1

@@ -9,7 +9,6 @@ from math import gcd
 
 from ..cover import perfect_sizes
 from ..scoring.masking.condition import is_computed
-from .buffers import DISK, HOST, MEMORY, Residency
 from .candidates import (
     Candidate,
     cqs_candidate,
@@ -21,6 +20,7 @@ from .lanes import group_count
 from .machine import Machine
 from .memory_table import needed_bytes
 from .problem import Problem
+from .sizes import DISK, HOST, MEMORY, Residency
 
 # More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
 MAX_CHUNKS = 1 << 20
@@ -40,7 +40,7 @@ def head_groups(problem: Problem) -> list[tuple[int, int]]:
 
     All heads of a group see the same keys. Query heads that use the same key head stay together if the mask allows it.
     """
-    heads, mask = problem.key_heads, problem.attention.mask
+    heads, mask = min(problem.query_heads, problem.key_heads), problem.attention.mask
     shapes = [array.shape for array in problem.masks if is_computed(mask)]  # a group shares its computed tiles
     by_batch = mask.by_batch or any(shape[0] > 1 for shape in shapes)
     if mask.by_head or any(shape[1] > 1 for shape in shapes):
@@ -171,8 +171,8 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     tiles = machine.tiles(problem.key_tokens)
     if problem.keys_in_place:
         return [tiles]
-    itemsize = problem.k.itemsize if machine.gpu else problem.compute_itemsize
-    tile_bytes = machine.tile_tokens * (problem.head_dim + problem.value_dim) * itemsize
+    itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize
+    tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
     longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the

@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import lru_cache
 
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, SIMPLE, Variant
-from ..kernels.cuda.variants import variant_for
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
 from .buffers import keys_of_block
@@ -17,6 +16,7 @@ from .candidates import DEVICE_PART_S, Candidate
 from .choose import expected_s
 from .machine import Machine, Rates
 from .problem import Problem
+from .reduction import GpuCode
 
 REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of
@@ -39,10 +39,13 @@ BANDWIDTH_SHARE, MMA_SHARE = 0.8, {9: 0.62, 10: 0.31}
 FLOAT64_EXP_FLOPS = 40
 
 
-def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> Variant:
+def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> GpuCode | Variant:
     """Return the kernel that computes ``candidate`` on ``gpu``."""
-    p, rows = problem, candidate.residency.rows_per_key_head
-    return variant_for(p.q.dtype, p.head_dim, p.value_dim, gpu.capability, p.attention, pairs=p.bias_dtype, rows=rows)
+    return problem.reduction.gpu_code(problem, candidate.residency, gpu)
+
+
+def _timed_source(kernel: GpuCode | Variant) -> str:
+    return kernel.similar if isinstance(kernel, GpuCode) else UNMEASURED.get(kernel.source, kernel.source)
 
 
 def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
@@ -61,8 +64,10 @@ def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
 def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     """Return the seconds of a (query, key) pair on a busy ``gpu``: of its products, its exponential, or its reads."""
     kernel, model = kernel_of(problem, candidate, gpu), closest_model(gpu.model, gpu.total_bytes, gpu.capability)
-    (units, tflops), dtype = MEASURED[UNMEASURED.get(kernel.source, kernel.source)], problem.compute_dtype
+    (units, tflops), dtype = MEASURED[_timed_source(kernel)], problem.compute_dtype
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
+    if isinstance(kernel, GpuCode):
+        return problem.flops_per_pair / rate
     if kernel.source == SIMPLE:  # it converts each value to float64, and adds it there
         rate = min(rate, _peak_flops(model, "plain", "float64") / 2)
     # Kernels compute their padding too, and all scores again for each slice of long values.
@@ -88,22 +93,22 @@ def priced_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine
     The parts of its steps become as much shorter as the kernel is slower. That changes no bit of the result.
     """
     kernel, pair_s = kernel_of(problem, candidate, gpu), gpu_pair_s(problem, candidate, gpu)
-    part_keys = keys_of_block(problem, candidate.residency)
+    part_keys = isinstance(kernel, Variant) and keys_of_block(problem, candidate.residency)
     key_parts = -(-problem.key_tokens // part_keys) if part_keys else 1
     wave_rows = MULTIPROCESSORS * min(kernel.block_rows, candidate.residency.rows_per_key_head) // key_parts
-    flops = ((problem.q.dtype, problem.flops_per_pair / pair_s),)
+    flops = ((problem.rows.dtype, problem.flops_per_pair / pair_s),)
     rates = replace(machine.rates, device_flops=flops, device_pair_s=0.0, device_wave_rows=max(1, wave_rows))
     seconds = expected_s(problem, candidate, replace(machine, rates=rates.computing(speed)))
-    slowdown = pair_s / speed / machine.rates.device_s(problem.q.dtype, problem.flops_per_pair)
+    slowdown = pair_s / speed / machine.rates.device_s(problem.rows.dtype, problem.flops_per_pair)
     row_s, unit = slowdown * candidate.part_s / candidate.part_rows, candidate.part_unit
     rows = min(candidate.part_rows, max(unit, int(DEVICE_PART_S / row_s) // unit * unit))
     return replace(candidate, estimated_s=seconds, part_rows=rows, part_s=rows * row_s)
 
 
-def rate_source(kernel: Variant, gpu: Gpu) -> str:
+def rate_source(kernel: GpuCode | Variant, gpu: Gpu) -> str:
     """Say what the estimated rate of ``kernel`` on ``gpu`` is derived from."""
     model = closest_model(gpu.model, gpu.total_bytes, gpu.capability)
-    source = f"{'a similar' if kernel.source in UNMEASURED else 'this'} kernel on an H200"
+    source = f"{'a similar' if kernel.source not in MEASURED else 'this'} kernel on an H200"
     if model_key(gpu.model) is None:
         return f"{source}; {gpu.model} is unknown and counts as an {model.title}"
     return source if model is REFERENCE else f"{source} and the data sheet of the {model.title}"

@@ -8,7 +8,10 @@ from typing import overload
 
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
-from .problem import OPERANDS, QUERIES
+
+# The axes along which inputs are cut into blocks. In attention, and in most names here, rows are queries and columns
+# are keys. An input that is WHOLE is not cut.
+ROWS, COLUMNS, WHOLE = "rows", "columns", "whole"
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,18 +26,20 @@ class Group:
     key_heads: Range
     index: int = field(default=0, compare=False)
 
-    def heads_of(self, operand: str) -> Range:
-        """Return the heads of the input called ``operand``."""
-        return self.query_heads if operand in OPERANDS[QUERIES] else self.key_heads
+    def heads_of(self, along: str | None) -> Range:
+        """Return the heads of an input ``along`` that axis."""
+        return self.query_heads if along == ROWS else self.key_heads
 
-    def block_of(self, operand: str, tokens: Range, shape: tuple[int, ...]) -> tuple[Range, Range, Range]:
-        """Return the batch entries, heads and tokens of a block of the input ``operand``, which has this ``shape``.
+    def block_of(self, along: str | None, tokens: Range, shape: tuple[int, ...]) -> tuple[Range, Range, Range]:
+        """Return the batch entries, heads and tokens of a block of an input ``along`` that axis, of this ``shape``.
 
         An axis of length 1 is the same for all.
         """
+        if along == WHOLE:
+            return Range(0, shape[0]), Range(0, shape[1]), Range(0, shape[2])
         batch, heads, part = (
             Range(0, 1) if length == 1 else wanted
-            for length, wanted in zip(shape, (self.batch, self.heads_of(operand), tokens), strict=False)
+            for length, wanted in zip(shape, (self.batch, self.heads_of(along), tokens), strict=False)
         )
         return batch, heads, part
 
@@ -51,8 +56,8 @@ class Group:
 class Groups(Sequence[Group]):
     """``batch`` x ``heads`` query heads cut into groups of at most ``batches`` x ``together``, in the order they run.
 
-    Each key head is used by ``heads_per_key`` query heads. Groups are computed from their index, never listed: there
-    may be millions.
+    Each key head is used by ``heads_per_key`` query heads, or each head of rows sums ``heads_per_row`` heads of
+    columns. Groups are computed from their index, never listed: there may be millions.
     """
 
     batch: int
@@ -60,6 +65,7 @@ class Groups(Sequence[Group]):
     heads: int
     together: int
     heads_per_key: int = 1
+    heads_per_row: int = 1
 
     def __len__(self) -> int:
         return -(-self.batch // self.batches) * self._across
@@ -79,5 +85,6 @@ class Groups(Sequence[Group]):
             raise IndexError(index)
         batch, head = (index // self._across) * self.batches, (index % self._across) * self.together
         queries = Range(head, min(head + self.together, self.heads))
-        keys = Range(queries.start // self.heads_per_key, -(-queries.stop // self.heads_per_key))
+        first, last = queries.start // self.heads_per_key, -(-queries.stop // self.heads_per_key)
+        keys = Range(first * self.heads_per_row, last * self.heads_per_row)
         return Group(Range(batch, min(batch + self.batches, self.batch)), queries, keys, index)

@@ -10,8 +10,9 @@ from ..cover import difference_set, set_size
 from .candidates import Candidate
 from .cost import evenness
 from .deal import Deal
+from .groups import COLUMNS
 from .machine import Machine
-from .problem import KEYS, Problem
+from .problem import Problem
 
 MAX_LANES = 1 << 16
 # Several lanes for each worker: those that are faster take more of them, and all end together.
@@ -71,7 +72,7 @@ def lanes_read_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
     """Return the bytes of inputs that all ``lanes`` read at most. Each lane loads resident keys for itself."""
     resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
     again = min(lanes, chosen.query_parts) - 1 if resident else 0
-    return chosen.traffic.input_read_bytes + again * sum(one.file_bytes for one in problem.along(KEYS).values())
+    return chosen.traffic.input_read_bytes + again * sum(one.file_bytes for one in problem.along(COLUMNS).values())
 
 
 def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) -> float:

@@ -6,18 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, temporary_bytes
-from .buffers import (
-    HOST,
-    MEMORY,
-    OUTPUT_SLOTS,
-    Buffer,
-    Residency,
-    aligned,
-    cpu_buffers,
-    device_buffers,
-    mask_tile_bytes,
-)
+from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .problem import Problem
+from .sizes import HOST, MEMORY, Buffer, Residency, aligned
 
 READER_THREADS = 6
 # Rows are finished (divided, and converted to the output's type) in pieces whose float arrays are about this large.
@@ -37,7 +28,7 @@ class MemoryTerm:
 def output_block_rows(problem: Problem, residency: Residency) -> int:
     """Return how many rows, of one batch entry and all heads of a group, are finished at once."""
     heads = min(residency.query_heads, problem.query_heads)
-    return max(1, OUTPUT_PIECE_BYTES // (heads * max(1, problem.value_dim) * problem.compute_itemsize))
+    return max(1, OUTPUT_PIECE_BYTES // (heads * max(field.row_bytes for field in problem.state.fields)))
 
 
 def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
@@ -46,7 +37,7 @@ def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer])
     piece = min(r.query_heads, problem.query_heads) * min(output_block_rows(problem, r), r.query_chunk)
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == MEMORY),
-        MemoryTerm("output pieces", r.threads * piece * (problem.value_dim + 2) * problem.compute_itemsize),
+        MemoryTerm("output pieces", r.threads * piece * problem.state.row_bytes),
         MemoryTerm("read and write staging", _staging_bytes(problem, 1, r.threads)),
         MemoryTerm("threads", (2 * r.threads + 1) * THREAD_BYTES),
         *_input_terms(problem),

@@ -13,7 +13,6 @@ from ..system.gpu_models import MODELS
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice
-from .buffers import DISK, HOST, MEMORY, Buffer
 from .candidates import Candidate
 from .deal import BALANCED, CYCLIC
 from .durability import Durability
@@ -22,6 +21,7 @@ from .groups import Groups
 from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
 from .problem import Problem
+from .sizes import DISK, HOST, MEMORY, Buffer
 
 # Workers merge the rows that lanes share in at most this many ranges. Each reads the records of all lanes.
 MOST_MERGE_PARTS = 64
@@ -139,7 +139,7 @@ class Plan:
     def groups(self) -> Groups:
         """The groups of heads in the order they run."""
         p, c = self.problem, self.chosen
-        return Groups(p.batch, c.batches, p.query_heads, c.heads, p.heads_per_key)
+        return Groups(p.batch, c.batches, p.query_heads, c.heads, p.heads_per_key, p.heads_per_row)
 
     def build_cover(self) -> Cover:
         """Return the cover of one group of heads."""
@@ -157,7 +157,7 @@ class Plan:
             "inputs": [[list(operand.shape), operand.dtype] for operand in p.operands],
             "result": p.result.dtype,
             "state": p.compute_dtype,
-            "attention": p.attention.to_dict(),
+            "attention": p.facts,
             "cover": [c.cover, c.query_parts, c.key_parts, c.tile_tokens, c.keys_stay, c.edge_tiles],
             "heads": [c.batches, c.heads],
             "lanes": self.lanes,
@@ -181,6 +181,7 @@ class Plan:
             "budget": {**asdict(self.budget), "origin": str(self.budget.origin)},
             "memory_bytes": self.memory_bytes,
             "flops": self.problem.flops,
+            "pairs": self.problem.pairs,
             "reason": self.reason,
             "chosen": _candidate_dict(self.chosen),
             "alternative": _candidate_dict(self.alternative) if self.alternative else None,
@@ -208,17 +209,27 @@ class Plan:
     def _problem_lines(self) -> list[str]:
         p = self.problem
         threads = f", {counted(self.chosen.residency.threads, 'thread')}" if self.device == "cpu" else ""
-        heads = f"heads {p.query_heads}" + (f", key heads {p.key_heads}" if p.heads_per_key > 1 else "")
         return [
             f"plan {self.identity} on {self.device}{threads}",
             *self._model_lines(),
-            f"  attention    batch {p.batch}, {heads}, queries {p.query_tokens:,}, keys {p.key_tokens:,},"
-            f" D {p.head_dim}, Dv {p.value_dim}, {p.attention}",
-            f"  arithmetic   {p.q.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
+            *([f"  reduction    {p.reduction}"] if p.reduction.to_dict() else []),
+            self._shapes_line(),
+            f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
             *([f"  kernel       {self.kernel}"] if self.kernel else []),
             *(f"  {name:<12} {one_line(operand.description)}" for name, operand in p.named.items()),
             f"  output       {one_line(p.result.description)}, {p.result.dtype}, {format_bytes(p.output_bytes)}",
         ]
+
+    def _shapes_line(self) -> str:
+        p = self.problem
+        if not p.named.keys() >= {"q", "k"}:
+            return f"  rows         batch {p.batch}, heads {p.query_heads}, tokens {p.query_tokens:,}, D {p.head_dim}"
+        (_, heads, queries, dim), (_, key_heads, keys, _) = p.q.shape, p.k.shape
+        grouped, values = f", key heads {key_heads}" * (key_heads < heads), f", Dv {p.value_dim}" * ("v" in p.named)
+        return (
+            f"  attention    batch {p.batch}, heads {heads}{grouped}, queries {queries:,}, keys {keys:,},"
+            f" D {dim}{values}, {p.definition}"
+        )
 
     def _model_lines(self) -> list[str]:
         """Return a line that names the GPU model if the plan is for a model, not for a GPU of this machine."""
@@ -307,10 +318,11 @@ class Plan:
 
 
 def _candidate_dict(candidate: Candidate) -> dict[str, object]:
-    """Return the fields of ``candidate``, with two keys that scripts for the first release may read."""
+    """Return the fields of ``candidate``, with the keys that scripts for earlier releases may read."""
     sizes = candidate.residency
     released = {"heads": sizes.query_heads, "state_row_bytes": sizes.state_row_bytes}
-    return {**asdict(candidate), "residency": asdict(sizes) | released}
+    state = sizes.state and {"value_dim": sizes.state.fields[0].width, "dtype": sizes.state.dtype}
+    return {**asdict(candidate), "residency": asdict(sizes) | released | {"state": state}}
 
 
 def _term_line(term: MemoryTerm) -> str:

@@ -1,25 +1,28 @@
-"""The attention problem in numbers: shapes, element types, mask and score. No arrays and no files."""
+"""A problem in numbers: shapes, element types, mask and score. No arrays and no files."""
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from itertools import product
+from typing import Any
 
 import numpy as np
 
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import MAX_ARRAYS, intervals_of
+from ..scoring.masking.condition import intervals_of
 from ..scoring.ranges import Range
-from ..scoring.state_layout import StateLayout
+from ..scoring.state_layout import Field, StateLayout
+from ..storage.inputs import MASKS as MASKS
+from ..storage.inputs import PAIRS
 from ..system.deprecation import warn_deprecated
+from ..system.lazy import lazy_attribute
+from .groups import COLUMNS
+from .reduction import Reduction
 
-# The token axis of each input: blocks of an input are chunks of these tokens. Not every problem has a bias.
-QUERIES, KEYS = "queries", "keys"
-MASKS = tuple(f"mask{number + 1}" for number in range(MAX_ARRAYS))
-OPERANDS = {QUERIES: ("q", "bias", *MASKS), KEYS: ("k", "v")}
+# The inputs that commands and functions can name, if they have moved.
 INPUTS = ("q", "k", "v", "bias")
 
 
@@ -49,47 +52,100 @@ class Operand:
 class Result:
     """The result: its element type and its place ("new array", "array" for one of the caller's, or "file").
 
-    ``row_scalars`` is the number of scalars per row besides the output vector: 1 with log-sum-exp, 2 for statistics
-    (m and l). ``holds_states``: unfinished rows may be accumulated in the result's own memory. ``on_device``: the
-    result is an array on the computing device.
+    ``outputs`` are its arrays. ``holds_states``: unfinished rows may be accumulated in the memory of the first.
+    ``on_device``: they are arrays on the computing device.
     """
 
     dtype: str
     itemsize: int
     place: str
-    row_scalars: int
+    outputs: tuple[Field, ...]
     staging_bytes: int
     description: str
     holds_states: bool = False
     on_device: bool = False
 
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """Exact attention of ``q`` (B, Hq, Nq, D) over ``k`` (B, Hk, Nk, D) and ``v`` (B, Hk, Nk, Dv).
-
-    Query head h uses key head ``h // heads_per_key``. ``bias`` (B, Hq, Nq, Nk) is added to the scores, and the boolean
-    ``masks`` of that shape are the arrays of ``attention.mask``. Each of their axes may also have length 1.
-    """
-
-    q: Operand
-    k: Operand
-    v: Operand
-    result: Result
-    compute_dtype: str
-    attention: Attention
-    bias: Operand | None = None
-    masks: tuple[Operand, ...] = ()
-
-    def along(self, tokens: str) -> dict[str, Operand]:
-        """The inputs whose token axis is ``QUERIES`` or ``KEYS``, by name."""
-        return {name: operand for name, operand in self.named.items() if name in OPERANDS[tokens]}
+    @property
+    def row_scalars(self) -> int:
+        """Number of outputs with one number for each row."""
+        return sum(output.width is None for output in self.outputs)
 
     @property
+    def row_bytes(self) -> int:
+        return sum(output.row_bytes for output in self.outputs)
+
+
+@dataclass(frozen=True)
+class Problem:
+    """A ``reduction`` of named ``inputs``, with the mask, score and bias by distance of its ``definition``.
+
+    For attention these are q (B, Hq, Nq, D), k (B, Hk, Nk, D) and v (B, Hk, Nk, Dv), and query head h uses key head
+    ``h // heads_per_key``. For other reductions, "query" and "key" in the names below mean row and column.
+    """
+
+    reduction: Reduction
+    inputs: tuple[tuple[str, Operand], ...]
+    result: Result
+    compute_dtype: str
+    definition: Attention
+
+    @lazy_attribute
     def named(self) -> dict[str, Operand]:
         """All inputs by name."""
-        named = {name: operand for name in INPUTS if (operand := getattr(self, name)) is not None}
-        return named | dict(zip(MASKS, self.masks, strict=False)) if self.masks else named
+        return dict(self.inputs)
+
+    @lazy_attribute
+    def axes(self) -> dict[str, str | None]:
+        """The axis of each input."""
+        return {name: self.reduction.axis_of(name) for name in self.named}
+
+    @lazy_attribute
+    def attention(self) -> Attention:
+        """The attention of rows over columns."""
+        return self.reduction.oriented(self)
+
+    def along(self, axis: str) -> dict[str, Operand]:
+        """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name."""
+        return {name: operand for name, operand in self.inputs if self.axes[name] == axis}
+
+    def with_operands(self, **operands: Operand) -> Problem:
+        """Return the problem with these inputs."""
+        return replace(self, inputs=tuple((self.named | operands).items()))
+
+    @lazy_attribute
+    def rows(self) -> Operand:
+        """The input that gives the rows."""
+        return self.named[self.reduction.inputs[0].name]
+
+    @lazy_attribute
+    def column_shape(self) -> tuple[int, int]:
+        """The numbers of heads and tokens of the columns."""
+        return next((operand.shape[1:3] for operand in self.along(COLUMNS).values()), (self.query_heads, 1))
+
+    @lazy_attribute
+    def column_dim(self) -> int:
+        """Number of elements in all vectors of a column."""
+        return sum(operand.shape[3] for name, operand in self.along(COLUMNS).items() if name not in PAIRS)
+
+    @property
+    def q(self) -> Operand:
+        return self.named["q"]
+
+    @property
+    def k(self) -> Operand:
+        return self.named["k"]
+
+    @property
+    def v(self) -> Operand:
+        return self.named["v"]
+
+    @property
+    def bias(self) -> Operand | None:
+        return self.named.get("bias")
+
+    @property
+    def masks(self) -> tuple[Operand, ...]:
+        return tuple(operand for name, operand in self.inputs if name in MASKS)
 
     @property
     def operands(self) -> tuple[Operand, ...]:
@@ -98,11 +154,11 @@ class Problem:
     @property
     def keys_in_place(self) -> bool:
         """Whether keys and values are used in place, so that key blocks of any length take no memory."""
-        return all(operand.in_place for operand in self.along(KEYS).values())
+        return all(operand.in_place for operand in self.along(COLUMNS).values())
 
     @property
     def batch(self) -> int:
-        return self.q.shape[0]
+        return self.rows.shape[0]
 
     @property
     def heads(self) -> int:
@@ -124,32 +180,37 @@ class Problem:
 
     @property
     def query_heads(self) -> int:
-        return self.q.shape[1]
+        return self.rows.shape[1]
 
     @property
     def key_heads(self) -> int:
-        return self.k.shape[1]
+        return self.column_shape[0]
 
     @property
     def heads_per_key(self) -> int:
         """Number of query heads that use each key head."""
-        return self.query_heads // self.key_heads
+        return max(1, self.query_heads // self.key_heads)
+
+    @property
+    def heads_per_row(self) -> int:
+        """Number of heads of columns that each head of rows sums: several if the rows are grouped keys."""
+        return max(1, self.key_heads // self.query_heads)
 
     @property
     def query_tokens(self) -> int:
-        return self.q.shape[2]
+        return self.rows.shape[2]
 
     @property
     def key_tokens(self) -> int:
-        return self.k.shape[2]
+        return self.column_shape[1]
 
     @property
     def head_dim(self) -> int:
-        return self.q.shape[3]
+        return self.rows.shape[3]
 
     @property
     def value_dim(self) -> int:
-        return self.v.shape[3]
+        return self.v.shape[3] if "v" in self.named else 0
 
     @property
     def compute_itemsize(self) -> int:
@@ -160,15 +221,15 @@ class Problem:
         """The type of the elements of ``bias``, or None if there is none."""
         return None if self.bias is None else self.bias.dtype
 
-    @property
+    @lazy_attribute
     def state(self) -> StateLayout:
         """Layout of the row states in memory and in files."""
-        return StateLayout(self.value_dim, self.compute_dtype)
+        return StateLayout(self.reduction.state(self), self.compute_dtype)
 
     @property
     def state_beside_result(self) -> StateLayout:
-        """Layout of the states without ``acc`` if the result holds it, else the same as ``state``."""
-        return StateLayout(0, self.compute_dtype) if self.result.holds_states else self.state
+        """Layout of the states without the first field if the result holds it, else the same as ``state``."""
+        return self.state.without_first if self.result.holds_states else self.state
 
     @property
     def token_major(self) -> bool:
@@ -183,12 +244,12 @@ class Problem:
     @property
     def flops_per_pair(self) -> int:
         """Operations of a (query, key) pair by which its time is estimated: those of the score, too."""
-        return 2 * (self.head_dim + self.value_dim) + self.attention.score.extra_flops(self.head_dim)
+        return self.reduction.flops_per_pair(self) + self.attention.score.extra_flops(self.head_dim)
 
     @property
     def flops(self) -> int:
-        """Floating-point operations of the two matrix products: 2 (D + Dv) per visible pair."""
-        return 2 * (self.head_dim + self.value_dim) * self.pairs
+        """Floating-point operations of all visible pairs: in attention 2 (D + Dv) each."""
+        return self.reduction.flops_per_pair(self) * self.pairs
 
     @property
     def file_bytes(self) -> int:
@@ -204,16 +265,22 @@ class Problem:
     def output_bytes(self) -> int:
         """Size of the result."""
         rows = self.batch * self.query_heads * self.query_tokens
-        return rows * (self.value_dim * self.result.itemsize + self.result.row_scalars * self.compute_itemsize)
+        return rows * self.result.row_bytes
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """What is computed from the inputs, as JSON-compatible values."""
+        return self.definition.to_dict() | self.reduction.to_dict()
 
     def to_dict(self) -> dict[str, object]:
         """Return the problem as JSON-compatible values."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
+        names = [output.name for output in self.result.outputs]
         return {
             **operands,
-            "result": asdict(self.result),
+            "result": asdict(self.result) | {"outputs": names, "row_scalars": self.result.row_scalars},
             "compute_dtype": self.compute_dtype,
-            **self.attention.to_dict(),
+            **self.facts,
         }
 
 

@@ -131,7 +131,8 @@ def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
                 run_job(job, Stop(1e-9))  # computes one part, and commits it
             request = resumed(request.out, device=None, memory=None, options=request.options)
         with prepared(request) as job:
-            out, report = run_job(job)
+            outputs, report = run_job(job)
+            out = outputs["out"]
             return _Run(as_numpy(out[...], "out"), job.plan.arithmetic, report.elapsed_s, report.rate)
 
 

@@ -15,6 +15,7 @@ from ..calls.job import Job, prepared
 from ..calls.options import Options
 from ..durable import Depth, Listing, Place, SavedJob, SavedLane
 from ..jobs.resumable import output_spec, plan_of, resumed
+from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..storage import Locking, target_of
 from ..system.errors import ArgumentError, StorageError
@@ -196,7 +197,8 @@ class _Check:
         sampled = [_sampled(place, max(1, self.rows // PLACES_PER_LANE), rng) for place in places]
         # All states are read before the slow comparison, because the job may overwrite them.
         states = [
-            None if place.finished else lane.state_of(place, rows) for place, rows in zip(places, sampled, strict=True)
+            None if place.finished else BlockStatistics(**lane.state_of(place, rows))
+            for place, rows in zip(places, sampled, strict=True)
         ]
         reports = []
         for place, rows, state in zip(places, sampled, states, strict=True):

@@ -15,6 +15,7 @@ from ..calls.job import prepared
 from ..calls.request import Request
 from ..engine import Inputs
 from ..jobs.resumable import run_job
+from ..operations.attention import SoftmaxAttention
 from ..planner import MASKS
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource
@@ -94,7 +95,7 @@ def compare_with_device(
     with ExitStack() as stack:
         found = opened_inputs(os.fspath(path), locking)
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = promoted(Inputs(sources["q"], sources["k"], sources["v"])).named.values()
+        q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
         out, lse = opened_outputs(os.fspath(path), q, v, locking)
         tokens = q.shape[2]
         start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))
@@ -111,7 +112,7 @@ def compare_with_device(
             attention=found.attention.shifted(start), device=device, dtype=out.dtype,
         )  # fmt: skip
         with prepared(request) as job:
-            again = run_job(job)[0]
+            again = run_job(job)[0]["out"]
         stored_as, again_as = (tolerance_dtype(out.dtype, q.dtype, where) for where in (found.device, device))
         stored_out, stored_lse = (read_rows(array, indices, stack) for array in (out, lse))
         return PathComparison(

@@ -15,6 +15,7 @@ import numpy as np
 from ..calls.arguments import check_depth, compute_dtype, promoted, whole_number
 from ..durable import Depth, Finder, named_inputs, read_inputs, require_finished, upgraded
 from ..engine import Inputs
+from ..operations.attention import SoftmaxAttention
 from ..planner import MASKS, Group
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
@@ -99,7 +100,7 @@ def verify(
     found = opened_inputs(path, locking, named, "full" if check_inputs == "full" else "sampled")
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = promoted(Inputs(sources["q"], sources["k"], sources["v"])).named.values()
+        q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
         out, lse = opened_outputs(path, q, v, locking)
         tokens = q.shape[2]
         sampled = np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)

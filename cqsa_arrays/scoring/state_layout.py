@@ -3,43 +3,98 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
+import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 import numpy as np
 
-from .block_statistics import Array, BlockStatistics
+from ..system.lazy import lazy_attribute
+
+Array = Any  # numpy.ndarray or cupy.ndarray
+# Arrays by the names of their fields: (batch, heads, rows), with a fourth axis for a field that has a width.
+State = dict[str, Array]
 
 
 @dataclass(frozen=True, slots=True)
-class StateLayout:
-    """The statistics of some rows in one flat array: ``acc`` of all of them, then every ``m``, then every ``l``.
+class Field:
+    """What each row has in a state or an output: ``width`` elements, or one without an axis if that is None.
 
-    ``value_dim`` is 0 if ``acc`` is stored elsewhere.
-
-    >>> StateLayout(4, "float32").row_bytes
-    24
+    A row that has seen nothing holds ``empty``. With None, kernels do not read the field of such a row.
     """
 
-    value_dim: int
+    name: str
+    width: int | None
     dtype: str
+    empty: float | None = 0
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return () if self.width is None else (self.width,)
+
+    @property
+    def itemsize(self) -> int:
+        return np.dtype(self.dtype).itemsize
+
+    @property
+    def row_bytes(self) -> int:
+        return math.prod(self.shape) * self.itemsize
+
+
+def part_of_state(state: State, *index: Any) -> State:
+    """Return the same ``index`` of each field."""
+    return {name: array[index] for name, array in state.items()}
+
+
+def rows_of_state(state: State, rows: Any) -> State:
+    """Return some ``rows`` of all heads."""
+    return part_of_state(state, slice(None), slice(None), rows)
+
+
+@dataclass(frozen=True)
+class StateLayout:
+    """The state of some rows in one flat array of ``dtype``: one field of all rows after the other, wider types first.
+
+    No field has a narrower type than ``dtype``.
+
+    >>> StateLayout((Field("score", None, "float32"), Field("index", None, "int64")), "float32").row_bytes
+    16
+    """
+
+    fields: tuple[Field, ...]
+    dtype: str
+
+    @lazy_attribute
+    def row_bytes(self) -> int:
+        """Bytes of one row, padded so that a state is aligned at whichever row it begins."""
+        unit = max(field.itemsize for field in self.fields)
+        return -(-sum(field.row_bytes for field in self.fields) // unit) * unit
 
     @property
     def row_elements(self) -> int:
         """Number of elements of one row."""
-        return self.value_dim + 2
+        return self.row_bytes // np.dtype(self.dtype).itemsize
 
-    @property
-    def row_bytes(self) -> int:
-        """Bytes of one row."""
-        return self.row_elements * np.dtype(self.dtype).itemsize
+    @lazy_attribute
+    def without_first(self) -> StateLayout:
+        """The layout if the first field is stored elsewhere."""
+        return StateLayout((replace(self.fields[0], width=0), *self.fields[1:]), self.dtype)
 
     def flat(self, memory: Array, shape: tuple[int, ...]) -> Array:
         """Return the part at the start of ``memory`` that holds the state of rows of ``shape``."""
         return memory.reshape(-1)[: math.prod(shape) * self.row_elements]
 
-    def view(self, memory: Array, shape: tuple[int, ...], acc: Array | None = None) -> BlockStatistics:
-        """Return the state of rows of ``shape`` at the start of ``memory``; pass ``acc`` if it is stored elsewhere."""
-        flat, count = self.flat(memory, shape), math.prod(shape)
-        values, scalars = flat[: count * self.value_dim], flat[count * self.value_dim :]
-        acc = values.reshape(*shape, self.value_dim) if acc is None else acc
-        return BlockStatistics(acc, scalars[:count].reshape(shape), scalars[count:].reshape(shape))
+    def view(self, memory: Array, shape: tuple[int, ...], first: Array | None = None) -> State:
+        """Return the state of rows of ``shape`` at the start of ``memory``; ``first`` replaces the first field."""
+        flat, state, start = self.flat(memory, shape), {}, 0
+        for field in sorted(self.fields, key=lambda field: -field.itemsize):
+            elements = flat[start : (start := start + math.prod(shape) * field.row_bytes // flat.itemsize)]
+            typed = elements if field.dtype == self.dtype else elements.view(field.dtype)
+            state[field.name] = typed.reshape(*shape, *field.shape)
+        return state if first is None else state | {self.fields[0].name: first}
+
+    def clear(self, state: State, *, whole: bool = False) -> None:
+        """Make ``state`` that of rows which have seen nothing. ``whole``: also zero the fields that no kernel reads."""
+        for field in self.fields:
+            if whole or field.empty is not None:
+                state[field.name][...] = field.empty or 0

@@ -19,7 +19,7 @@ from .libraries.results import check_like, dlpack_importer, like
 from .libraries.sliced import LazyArray, is_sliced, masked_slice
 from .matching import match_arrays, match_parameters
 from .opened import OpenedFile, open_file, open_raw
-from .output import ArraySink, OutputFile, Sink, output_staging_bytes, write_rows
+from .output import ArraySink, Output, OutputFile, Sink, write_rows
 from .parameters import as_floats, as_integers, as_whole, read_whole
 from .partfile import JOB_SUFFIX, PART_SUFFIX, PartFile, check_name, check_target, remove_leftover, target_of
 from .rawfile import RawFile
@@ -52,6 +52,7 @@ __all__ = [
     "MatchedArray",
     "NewDataset",
     "OpenedFile",
+    "Output",
     "OutputFile",
     "PartFile",
     "RawFile",
@@ -92,7 +93,6 @@ __all__ = [
     "never_stop",
     "open_file",
     "open_raw",
-    "output_staging_bytes",
     "overlaps_itself",
     "parse_layout",
     "part_statuses",

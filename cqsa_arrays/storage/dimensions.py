@@ -68,6 +68,11 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
         return array
     names = result_dimensions(q, v, q_source, v_source)
     assert names is not None
+    if v is None:  # its last axis, if it has one, is none of the inputs'
+        by_axis = dict(zip(q_source.layout.of_result.name, names, strict=True))
+        rows = tuple(by_axis[axis] for axis in q_source.layout.lse_name)
+        coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(rows)}
+        return xarray.DataArray(array, coords=coords, dims=rows if array.ndim == len(rows) else (*names[:-1], "rank"))
     coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(names[:-1])}
     last = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
     if isinstance(last, xarray.DataArray):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import product
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import Any, Protocol, Self
 
 import numpy as np
 
@@ -16,36 +19,49 @@ from .layout import Layout, Shape4
 from .partfile import PartFile, check_target
 from .rawfile import RawFile
 from .rows import Rows
+from .source import TokenSource
+from .stored_array import NewDataset
 
-if TYPE_CHECKING:
-    from .stored_array import NewDataset
 
+@dataclass(frozen=True, slots=True)
+class Output:
+    """An array of a result, of logical ``shape``. HDF5 and Zarr keep the names of its ``dimensions``.
 
-class Sink(Protocol):
-    """The destination of results: blocks of output rows and of their log-sum-exp, each written once, in any order."""
+    One with a ``source`` is not computed: it is copied from there when its file is created.
+    """
+
+    name: str
+    shape: Shape4
+    dtype: np.dtype
+    layout: Layout
+    dimensions: tuple[str, ...] = ()
+    source: TokenSource | None = None
+
+    @property
+    def physical_shape(self) -> tuple[int, ...]:
+        return self.layout.physical_shape(self.shape)
+
+    @property
+    def dataset(self) -> NewDataset:
+        attributes = {"layout": self.layout.name}
+        return NewDataset(f"/{self.name}", self.physical_shape, self.dtype, attributes, self.dimensions)
 
     @property
     def staging_bytes(self) -> int:
-        """Maximum bytes that one write allocates besides its block."""
+        """Maximum bytes that one write to a file allocates besides its block."""
+        rows = self.rows(0)
+        return rows.slice_tokens * rows.row_bytes
 
-    @property
-    def has_lse(self) -> bool:
-        """Whether log-sum-exps are stored; ``write_lse`` is not called otherwise."""
+    def rows(self, offset: int) -> Rows:
+        """Return where its rows are, if it begins at that ``offset`` of a file."""
+        return Rows(self.shape, self.dtype, offset, self.layout.tokens_outside_heads and self.shape[1] > 1)
 
-    def write_out(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        """Store ``block``, (batch, heads, tokens, head_dim), converted to the type of the output."""
 
-    def write_lse(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        """Store ``block``, (batch, heads, tokens): natural logarithms."""
+class Sink(Protocol):
+    """The destination of results: blocks of rows of named outputs, each written once, in any order."""
 
-    def sync(self) -> None:
-        """Return once everything written so far would survive a power failure."""
-
-    def finish(self) -> None:
-        """Complete the result, after all blocks are written."""
-
-    def abandon(self) -> None:
-        """Discard the output."""
+    def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
+        """Store ``block``, (batch, heads, tokens) with or without a fourth axis, in the type of the output."""
 
 
 class Writer(Protocol):
@@ -58,111 +74,80 @@ class Writer(Protocol):
         """Write the C-contiguous ``vectors``, the first at ``position`` and the next ones ``stride`` bytes apart."""
 
 
+@dataclass(frozen=True, slots=True)
 class ArraySink:
-    """A Sink over NumPy arrays: ``out`` in ``layout``, and ``lse`` (or None) with the axes ``layout.lse_name``."""
+    """A Sink over ``arrays`` by name, whose first axes are (batch, heads, tokens)."""
 
-    def __init__(self, out: np.ndarray, lse: np.ndarray | None, layout: Layout) -> None:
-        self.out = layout.logical(out)
-        self._lse = None if lse is None else np.expand_dims(lse, tuple(range(3 - lse.ndim)))
+    arrays: Mapping[str, Any]
 
     @property
-    def staging_bytes(self) -> int:
-        return 0
+    def first(self) -> Any:
+        return next(iter(self.arrays.values()))
 
-    @property
-    def has_lse(self) -> bool:
-        return self._lse is not None
-
-    def write_out(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        copy_elements(self.out[batch.slice, heads.slice, tokens.slice], block)
-
-    def write_lse(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        assert self._lse is not None, "has_lse"
-        copy_elements(self._lse[batch.slice, heads.slice, tokens.slice], block)
-
-    def sync(self) -> None:
-        """Nothing to do: memory does not outlast the process."""
-
-    def finish(self) -> None:
-        """Nothing to do: the arrays are the result."""
-
-    def abandon(self) -> None:
-        """Nothing to do: the caller drops the arrays."""
+    def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
+        copy_elements(self.arrays[name][batch.slice, heads.slice, tokens.slice], block)
 
 
 class OutputFile:
-    """A Sink over an HDF5, .npy or safetensors file with the contiguous arrays "out" and, if wanted, "lse".
+    """A Sink over an HDF5, .npy or safetensors file with a contiguous array for each output.
 
     The whole file is allocated as ``path + ".part"``. Blocks are then written by position, without changes to the
     structure of the file, and ``finish`` renames the file: an unfinished file never has the final name. As a context
     manager it discards the file unless it was finished. A Zarr store is copied from such a file at the end.
-
-    >>> with OutputFile.create(                                       # doctest: +SKIP
-    ...     "out.h5", shape=(1, 8, 4096, 64), dtype=np.dtype("f2"), layout=Layout("bhnd"), lse_dtype=np.dtype("f4"),
-    ...     attributes={"plan": {...}},
-    ... ) as sink:
-    ...     sink.write_out(Range(0, 1), Range(0, 8), Range(0, 128), block)
-    ...     sink.finish()
     """
 
-    def __init__(self, part: PartFile, out: Rows, lse: Rows | None, writer: Writer | None = None) -> None:
-        self._part, self._out, self._lse = part, out, lse
+    def __init__(self, part: PartFile, outputs: Sequence[Output], writer: Writer | None = None) -> None:
+        self._part, self._outputs = part, outputs
+        self._rows = {one.name: one.rows(offset) for one, offset in zip(outputs, part.offsets, strict=True)}
         self._writer: Writer = part.file if writer is None else writer
 
     @classmethod
     def create(
         cls,
         path: str | os.PathLike[str],
+        outputs: Sequence[Output],
         *,
-        shape: Shape4,
-        dtype: np.dtype,
-        layout: Layout,
-        lse_dtype: np.dtype | None,
         attributes: Mapping[str, object],
-        dimensions: tuple[str, ...] = (),
         overwrite: bool = False,
         inputs: Sequence[str] = (),
         part: str | None = None,
     ) -> Self:
-        """Allocate the file for an output of logical ``shape``, stored in ``layout``.
+        """Allocate the file for ``outputs``, and copy those that have a source.
 
-        /lse has the axes ``layout.lse_name``. ``attributes`` are stored in the file's root, nested ones as JSON text;
-        HDF5 and Zarr also keep the names of the ``dimensions`` of /out. ``inputs`` are paths that must not be
+        ``attributes`` are stored in the file's root, nested ones as JSON text. ``inputs`` are paths that must not be
         overwritten. An existing file is refused without ``overwrite``, and is not changed before ``finish``. ``part``
         is the name of the unfinished file of a job that can be resumed. Raises ArgumentError for a path that cannot be
         an output, or that has an unfinished job if ``part`` is not given; StorageError if the disk is full, leaving no
         file.
         """
         check_target(path := os.fspath(path), inputs, overwrite=overwrite, of_job=part is not None)
-        if dtype not in SUPPORTED.values():
-            raise ArgumentError("dtype", dtype, NAMES, "Leave it out for that of the inputs.")
-        new = _datasets(shape, dtype, layout, lse_dtype, dimensions)
-        made = PartFile.create(path, new, attributes=attributes, links={}, overwrite=overwrite, part=part)
-        return cls._over(made, shape, dtype, layout, lse_dtype)
+        for one in outputs:
+            if one.dtype not in (*SUPPORTED.values(), np.int64):
+                raise ArgumentError("dtype", one.dtype, NAMES, "Leave it out for that of the inputs.")
+        new = [one.dataset for one in outputs]
+        made = cls(PartFile.create(path, new, attributes=attributes, links={}, overwrite=overwrite, part=part), outputs)
+        with ExitStack() as undo:
+            undo.enter_context(made)
+            if copied := [one for one in outputs if one.source is not None]:
+                for one in copied:
+                    copy_output(one, made)
+                made.sync()
+            undo.pop_all()
+        return made
 
     @classmethod
     def reopen(
-        cls,
-        path: str,
-        *,
-        shape: Shape4,
-        dtype: np.dtype,
-        layout: Layout,
-        lse_dtype: np.dtype | None,
-        marks: Mapping[str, object],
-        part: str,
-        write: bool = True,
+        cls, path: str, outputs: Sequence[Output], *, marks: Mapping[str, object], part: str, write: bool = True
     ) -> Self:
         """Open the unfinished file ``part``, which ``create`` made elsewhere with the same arguments.
 
         ``marks`` are the attributes that identify it.
         """
-        found = PartFile.reopen(path, _datasets(shape, dtype, layout, lse_dtype), marks, part, write=write)
-        return cls._over(found, shape, dtype, layout, lse_dtype)
+        return cls(PartFile.reopen(path, [one.dataset for one in outputs], marks, part, write=write), outputs)
 
     def through(self, writer: Writer) -> Self:
         """The same file, written through ``writer``."""
-        return type(self)(self._part, self._out, self._lse, writer)
+        return type(self)(self._part, self._outputs, writer)
 
     @property
     def file(self) -> RawFile:
@@ -170,8 +155,8 @@ class OutputFile:
 
     @property
     def data_sets(self) -> tuple[Rows, ...]:
-        """The rows of /out and, if present, of /lse."""
-        return (self._out,) if self._lse is None else (self._out, self._lse)
+        """The rows of each output that is computed."""
+        return tuple(self._rows[one.name] for one in self._outputs if one.source is None)
 
     @property
     def place(self) -> Range:
@@ -179,33 +164,16 @@ class OutputFile:
         places = [rows.place for rows in self.data_sets]
         return Range(min(place.start for place in places), max(place.stop for place in places))
 
-    @classmethod
-    def _over(cls, part: PartFile, shape: Shape4, dtype: np.dtype, layout: Layout, lse_dtype: np.dtype | None) -> Self:
-        token_major = layout.tokens_outside_heads and shape[1] > 1
-        out = Rows(shape, dtype, part.offsets[0], token_major)
-        lse = None if lse_dtype is None else Rows((*shape[:3], 1), lse_dtype, part.offsets[1], token_major=False)
-        return cls(part, out, lse)
-
-    @property
-    def staging_bytes(self) -> int:
-        return self._out.slice_tokens * self._out.row_bytes
-
-    @property
-    def has_lse(self) -> bool:
-        return self._lse is not None
-
-    def write_out(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        write_rows(self._writer, self._out, (batch, heads, tokens), block)
-
-    def write_lse(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        assert self._lse is not None, "has_lse"
-        write_rows(self._writer, self._lse, (batch, heads, tokens), block[..., None])
+    def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
+        vectors = block if block.ndim == 4 else block[..., None]
+        write_rows(self._writer, self._rows[name], (batch, heads, tokens), vectors)
 
     def keep(self) -> None:
         """Close the unfinished file, so that another run can continue it. Does nothing after ``finish``."""
         self._part.keep()
 
     def sync(self) -> None:
+        """Return once everything written so far would survive a power failure."""
         self._part.file.sync()
 
     def finish(self) -> None:
@@ -223,24 +191,15 @@ class OutputFile:
         self.abandon()
 
 
-def _datasets(
-    shape: Shape4, dtype: np.dtype, layout: Layout, lse_dtype: np.dtype | None, dimensions: tuple[str, ...] = ()
-) -> list[NewDataset]:
-    """The data sets of an output file."""
-    from .stored_array import NewDataset
-
-    new = [NewDataset("/out", layout.physical_shape(shape), dtype, {"layout": layout.name}, dimensions)]
-    if lse_dtype is not None:
-        names = dict(zip(layout.name, dimensions, strict=True)) if dimensions else {}
-        rows = tuple(names[axis] for axis in layout.lse_name if names)
-        new.append(NewDataset("/lse", layout.lse_shape(shape), lse_dtype, {"layout": layout.lse_name}, rows))
-    return new
-
-
-def output_staging_bytes(shape: Shape4, dtype: np.dtype, layout: Layout) -> int:
-    """The ``staging_bytes`` of an OutputFile that ``create`` makes with these arguments."""
-    rows = Rows(shape, dtype, 0, layout.tokens_outside_heads and shape[1] > 1)
-    return rows.slice_tokens * rows.row_bytes
+def copy_output(output: Output, sink: Sink) -> None:
+    """Write the source of ``output`` to ``sink``, a slice at a time."""
+    assert output.source is not None
+    rows, (batch, heads, tokens, dim) = output.rows(0), output.shape
+    steps = zip((batch, heads, tokens), (1, rows.row_shape[0], rows.slice_tokens), strict=True)
+    for b, h, n in product(*(Range(0, length).split(step) for length, step in steps)):
+        block = np.empty((1, len(h), len(n), dim), output.source.dtype)
+        output.source.read(b, h, n, block)
+        sink.write(output.name, b, h, n, block)
 
 
 def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], block: np.ndarray) -> None:

@@ -60,7 +60,7 @@ class PartFile:
         remove_leftover(part)
         if is_zarr_name(path):
             zarr_output.require_space(part, sum(new.nbytes for new in datasets))
-            attributes = {**attributes, zarr_output.DIMENSIONS: datasets[0].dimensions}
+            attributes = {**attributes, zarr_output.DIMENSIONS: [new.dimensions for new in datasets]}
         if (extension := flat_extension(path)) is None:
             from .h5.create import create_contiguous
 

@@ -21,6 +21,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.engine.states import FileStates, StateBlock, scratch_file
+from cqsa_arrays.operations.attention.reduction import statistics_fields
 from cqsa_arrays.planner import Buffer, Group
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.state_layout import StateLayout
@@ -440,7 +441,7 @@ def test_several_lanes_in_one_call_whose_states_do_not_fit_in_memory():
 @pytest.fixture
 def states(tmp_path):
     """States of 2 heads, 300 rows in 3 chunks, and what is written to each."""
-    block = StateBlock(np.zeros((100, 2 * 6), "f4"), StateLayout(4, "f4"))
+    block = StateBlock(np.zeros((100, 2 * 6), "f4"), StateLayout(statistics_fields(4, "f4"), "f4"))
     space = Buffer("state file", "disk space", "disk", (2 * 300, 2 * 6), "f4")
     with closing(scratch_file(str(tmp_path), space)) as file:
         made = FileStates(block, file)
@@ -451,21 +452,21 @@ def states(tmp_path):
 
 def fill(states: FileStates, rows: Range, number: float) -> None:
     state = states.load(rows)
-    for part in (state.acc, state.m, state.l):
+    for part in (state["acc"], state["m"], state["l"]):
         part[...] = number
     states.store(rows, state)
 
 
 def holds(states: FileStates, rows: Range, number: float) -> bool:
     state = states.load(rows)
-    return all((part == number).all() for part in (state.acc, state.m, state.l))
+    return all((part == number).all() for part in (state["acc"], state["m"], state["l"]))
 
 
 def test_file_states_are_empty_at_first_and_for_each_group(states):
     for group in range(2):
         for rows in Range(0, 300).split(100):
             state = states.load(rows)
-            assert (state.m == -np.inf).all() and (state.l == 0).all()  # noqa: PT018
+            assert (state["m"] == -np.inf).all() and (state["l"] == 0).all()  # noqa: PT018
             fill(states, rows, rows.start + 1.0)
         assert all(holds(states, rows, rows.start + 1.0) for rows in Range(0, 300).split(100))
         states.begin(Group(Range(0, 1), Range(0, 2), Range(0, 2), index=group + 1))

@@ -201,7 +201,7 @@ def replay(plan) -> list[tuple[set, list]]:
                 for name, ranges in (("q", (step.queries,)), ("k", step.keys), ("v", step.keys)):
                     slots = 1 if name == "q" else plan.chosen.residency.key_slots
                     for tokens in ranges:
-                        block = (name, group.batch, group.heads_of(name), tokens)
+                        block = (name, group.batch, group.heads_of(plan.problem.axes[name]), tokens)
                         if block in resident[name]:
                             resident[name].remove(block)
                         else:

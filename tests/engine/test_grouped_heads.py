@@ -160,7 +160,8 @@ def test_keys_are_read_once_for_all_heads_that_use_them(device, cover, tmp_path:
     q, k, v = written(arrays)
     options = Options(cover=cover)
     with prepared(Request(q=q, k=k, v=v, device=device, out="out.h5", options=options)) as job:
-        out, report = compute(job)
+        outputs, report = compute(job)
+        out = outputs["out"]
         assert report.input_read_bytes == job.plan.chosen.traffic.input_read_bytes == sum(x.nbytes for x in arrays)
     close(out, exact(*arrays))
 

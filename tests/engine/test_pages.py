@@ -23,7 +23,7 @@ def slots_of(slots, heads) -> Buffer:
 
 def pages_of(slots, *, heads=2, **options) -> tuple[Pages, FakeSource]:
     source = FakeSource("k", normal(2, 3, 58, 4), [], **options)
-    return Pages(source, slots_of(0 if source.in_place else slots, heads)), source
+    return Pages(source, slots_of(0 if source.in_place else slots, heads), "columns"), source
 
 
 def wanted(source, of, tokens) -> np.ndarray:
@@ -122,7 +122,7 @@ def test_an_array_in_place_is_shown_itself() -> None:
 
 def test_narrower_elements_are_widened() -> None:
     source = FakeSource("k", normal(1, 1, 10, 4, dtype="float16"), [])
-    pages = Pages(source, slots_of(1, 1))
+    pages = Pages(source, slots_of(1, 1), "columns")
     pages.begin(group())
     block = pages.load(BLOCKS[0])
     assert block.dtype == np.float32

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.cases.engine_cases import TILE, CountingSink, case, group, normal
+from support.cases.engine_cases import TILE, CountingSink, case, fields_of, group, normal, statistics_results
 from support.effort import examples
 from support.our_threads import ours_alive
 
-from cqsa_arrays.engine import OutputResults, StatisticsResults
+from cqsa_arrays.engine import OutputResults
 from cqsa_arrays.planner import Group
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Causal
@@ -39,12 +39,12 @@ def test_every_row_is_written_once_in_pieces(batch, heads, rows, piece, threads,
     sink = CountingSink((batch, heads, rows), 3)
     together = data.draw(st.integers(1, heads))
     cuts = sorted({0, rows, *(border for border in borders if border < rows)})
-    with closing(OutputResults(sink, piece, threads, None)) as results:
+    with closing(OutputResults(case().problem, sink, piece, threads, None)) as results:
         for first in range(0, heads, together):
             of = group(min(together, heads - first), batch, first)
             for start, stop in pairwise(cuts):
                 part = (of.batch.slice, of.query_heads.slice, slice(start, stop))
-                results.take(of, Range(start, stop), rows_of(state, part), in_place=False)
+                results.take(of, Range(start, stop), fields_of(rows_of(state, part)), in_place=False)
     sink.check_once()
     assert sink.longest <= piece
     assert sink.out.tobytes() == state.output().tobytes()
@@ -60,8 +60,10 @@ def test_pieces_are_of_all_heads_of_one_batch_entry() -> None:
             super().write_out(batch, heads, tokens, block)
 
     sink = Sink((3, 5, 30), 3)
-    with closing(OutputResults(sink, 7, 1, None)) as results:
-        results.take(Group(Range(1, 3), Range(2, 4), Range(2, 4)), Range(10, 30), state_of(2, 2, 20), in_place=False)
+    with closing(OutputResults(case().problem, sink, 7, 1, None)) as results:
+        results.take(
+            Group(Range(1, 3), Range(2, 4), Range(2, 4)), Range(10, 30), fields_of(state_of(2, 2, 20)), in_place=False
+        )
     expected = [
         (Range(b, b + 1), Range(2, 4), Range(t, min(t + 7, 30)))
         for b in (1, 2) for t in (10, 17, 24)
@@ -73,8 +75,8 @@ def test_pieces_are_of_all_heads_of_one_batch_entry() -> None:
 
 def test_rows_without_a_key_end_as_zero_and_minus_infinity() -> None:
     sink = CountingSink((1, 2, 9), 3)
-    with closing(OutputResults(sink, 4, 2, None)) as results:
-        results.take(group(2), Range(0, 9), BlockStatistics.empty((1, 2, 9), 3, "float32"), in_place=False)
+    with closing(OutputResults(case().problem, sink, 4, 2, None)) as results:
+        results.take(group(2), Range(0, 9), fields_of(BlockStatistics.empty((1, 2, 9), 3, "float32")), in_place=False)
     assert (sink.out == 0).all()
     assert (sink.lse == -np.inf).all()
 
@@ -84,8 +86,11 @@ def test_an_error_of_the_sink_is_raised_and_threads_end() -> None:
         def write_out(self, batch, heads, tokens, block) -> None:
             raise OSError("disk")
 
-    with closing(OutputResults(Broken((1, 1, 90), 3), 10, 3, None)) as results, pytest.raises(OSError, match="disk"):
-        results.take(group(), Range(0, 90), state_of(1, 1, 90), in_place=False)
+    with (
+        closing(OutputResults(case().problem, Broken((1, 1, 90), 3), 10, 3, None)) as results,
+        pytest.raises(OSError, match="disk"),
+    ):
+        results.take(group(), Range(0, 90), fields_of(state_of(1, 1, 90)), in_place=False)
     assert not ours_alive()
 
 
@@ -94,9 +99,9 @@ def test_output_may_lie_where_its_own_states_are() -> None:
     wanted = state.output()
 
     sink = CountingSink((1, 2, 50), 3)
-    with closing(OutputResults(sink, 8, 2, state.acc)) as results:
+    with closing(OutputResults(case().problem, sink, 8, 2, state.acc)) as results:
         assert results.accumulator is state.acc
-        results.take(group(2), Range(0, 50), state, in_place=True)
+        results.take(group(2), Range(0, 50), fields_of(state), in_place=True)
     assert (sink.out_times == 0).all()
     assert (sink.lse_times == 1).all()
     assert state.acc.tobytes() == wanted.tobytes()
@@ -106,15 +111,13 @@ def test_output_may_lie_where_its_own_states_are() -> None:
 
 
 def test_statistics_keep_the_states_themselves() -> None:
-    results = StatisticsResults((2, 3, 20), 4, "float64")
-    assert results.accumulator is results.statistics.acc
-    assert (results.statistics.m == -np.inf).all()
+    statistics, results = statistics_results(case(20, batch=2, heads=3, value_dim=4, dtype="float64").problem)
     state = state_of(1, 2, 8, dim=4, dtype="float64")
-    results.take(Group(Range(1, 2), Range(1, 3), Range(1, 3)), Range(5, 13), state, in_place=False)
-    kept = rows_of(results.statistics, np.s_[1:2, 1:3, 5:13])
+    results.take(Group(Range(1, 2), Range(1, 3), Range(1, 3)), Range(5, 13), fields_of(state), in_place=False)
+    kept = rows_of(statistics, np.s_[1:2, 1:3, 5:13])
     for field in ("acc", "m", "l"):
         assert getattr(kept, field).tobytes() == getattr(state, field).tobytes()
-    assert results.statistics.saw_no_key.sum() == 2 * 3 * 20 - 2 * 8
+    assert statistics.saw_no_key.sum() == 2 * 3 * 20 - 2 * 8
     results.close()
 
 

@@ -24,6 +24,7 @@ from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.job import Request, compute, prepared
+from cqsa_arrays.operations.attention import Statistics
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.storage import OutputFile
 from cqsa_arrays.system import codefiles
@@ -107,7 +108,8 @@ def test_states_wait_where_the_plan_says(gpu, states, offset, tmp_path) -> None:
         plan = cqsa.plan(*arrays, memory=memory, **call)
     assert plan.chosen.states == states
     with prepared(Request(q=arrays[0], k=arrays[1], v=arrays[2], memory=memory, **call)) as job:
-        out, report = compute(job)
+        outputs, report = compute(job)
+        out = outputs["out"]
     close(out, exact(*arrays, offset))
     assert (report.state_moved_bytes > 0) == (states != "memory")
 
@@ -157,7 +159,7 @@ def test_statistics_on_the_host(gpu, cover, dtype, offset) -> None:
     arrays = qkv(2, 2, 900, 700, value_dim=8, dtype=dtype)
     mask = None if offset is None else cqsa.causal(offset)
     call = {"mask": mask, "device": "cuda", "options": Options(cover=cover)}
-    with prepared(Request(q=arrays[0], k=arrays[1], v=arrays[2], **call), as_statistics=True) as job:
+    with prepared(Request(q=arrays[0], k=arrays[1], v=arrays[2], **call, reduction=Statistics())) as job:
         names = [term.name for term in (*job.plan.chosen.terms, *job.plan.chosen.host_terms)]
     assert not {"output pieces", "page-locked output"} & set(names)
     stats = cqsa.statistics(*arrays, **call)
@@ -305,7 +307,7 @@ def test_the_first_and_the_last_heads_are_computed_in_two_launches(gpu, cover, o
 def test_rows_that_are_written_do_not_keep_the_memory_of_their_state(gpu, keys_stay, tmp_path, monkeypatch) -> None:
     """Four states for eight tiles; the rows of the first four are not written before the fifth is launched."""
     arrays, kernel = qkv(1, 1, 8 * 128), importlib.import_module("cqsa_arrays.kernels.cuda.kernel").CudaKernel
-    launched, fifth, accumulate, write = [], threading.Event(), kernel.accumulate, OutputFile.write_out
+    launched, fifth, accumulate, write = [], threading.Event(), kernel.accumulate, OutputFile.write
 
     def counted(*given, **named):
         launched.append(given[2])
@@ -318,7 +320,7 @@ def test_rows_that_are_written_do_not_keep_the_memory_of_their_state(gpu, keys_s
         write(*given)
 
     monkeypatch.setattr(kernel, "accumulate", counted)
-    monkeypatch.setattr(OutputFile, "write_out", late)
+    monkeypatch.setattr(OutputFile, "write", late)
     call = {"causal": True, "device": "cuda", "memory": "64MiB", "options": keys_stay(8, 8)}
     assert cqsa.plan(*arrays, **call).chosen.residency.state_slots == 4
     close(cqsa.attention(*arrays, out=tmp_path / "out.h5", **call), exact(*arrays, 0))

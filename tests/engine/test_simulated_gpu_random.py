@@ -16,7 +16,8 @@ from test_simulated_gpu import exact
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.job import Request, collect_statistics, compute, prepared
+from cqsa_arrays.calls.job import Request, compute, prepared
+from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
 
 RANDOM = examples(80)
 TOLERANCE = {"float16": 6e-4, "float32": 1e-6, "float64": 1e-13}
@@ -68,10 +69,10 @@ def drawn(draw) -> Drawn:
     )
 
 
-def least_or_any(request: dict, as_statistics: bool) -> int:
+def least_or_any(request: dict) -> int:
     """The smallest budget, or 0 where nothing is taken from the device."""
     try:
-        with prepared(Request(**request, memory=1), as_statistics=as_statistics):
+        with prepared(Request(**request, memory=1)):
             return 0
     except cqsa.BudgetError as error:
         return int(re.search(r"Pass memory=(\d+)", str(error))[1])
@@ -88,11 +89,13 @@ def test_any_problem_is_exact_and_within_its_plan(one) -> None:
         request = {
             "q": q, "k": k, "v": v, "layout": one.layout, "device": "cuda", "options": Options(cover=one.cover),
             "mask": None if one.offset is None else cqsa.causal(one.offset),
+            "reduction": Statistics() if one.statistics else SoftmaxAttention(),
         }  # fmt: skip
-        memory = max(1, int(one.room * least_or_any(request, one.statistics)))
-        with prepared(Request(**request, memory=memory), as_statistics=one.statistics) as job:
+        memory = max(1, int(one.room * least_or_any(request)))
+        with prepared(Request(**request, memory=memory)) as job:
             assert job.plan.memory_bytes <= memory
-            out = collect_statistics(job).output() if one.statistics else compute(job)[0]
+            outputs = compute(job)[0]
+            out = cqsa.BlockStatistics(**outputs).output() if one.statistics else outputs["out"]
             assert gpu.peak_bytes == max(job.plan.memory_bytes, 512)  # one unit is the least that is asked for
         found = np.asarray(out)
         if one.layout == "bnhd" and not one.statistics:

@@ -14,8 +14,8 @@ from support.cases.engine_cases import TILE, case, group, open_files_below
 from support.effort import examples
 
 from cqsa_arrays.engine.states import FileStates, ResidentStates, StateBlock, TileStates, open_states, scratch_file
+from cqsa_arrays.operations.attention.reduction import statistics_fields
 from cqsa_arrays.planner import Buffer
-from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.scoring.state_layout import StateLayout
@@ -27,7 +27,7 @@ CHUNKS = [CUT[i] for i in range(3)]
 
 
 def block(rows: int, heads: int, dim: int, dtype: str) -> StateBlock:
-    return StateBlock(np.zeros((rows, heads * (dim + 2)), dtype), StateLayout(dim, dtype))
+    return StateBlock(np.zeros((rows, heads * (dim + 2)), dtype), StateLayout(statistics_fields(dim, dtype), dtype))
 
 
 def file_states(cut: Cut, heads: int, dim: int, dtype: str, directory: str) -> FileStates:
@@ -56,23 +56,23 @@ def store(request, tmp_path):
     made.close()
 
 
-def fill(state: BlockStatistics, value: float) -> None:
+def fill(state, value: float) -> None:
     """Distinct numbers everywhere, ``value`` more than their place."""
-    for part in (state.acc, state.m, state.l):
+    for part in (state["acc"], state["m"], state["l"]):
         part[...] = np.arange(part.size, dtype=part.dtype).reshape(part.shape) + value
 
 
-def parts(state: BlockStatistics) -> list[np.ndarray]:
-    return [state.acc.copy(), state.m.copy(), state.l.copy()]
+def parts(state) -> list[np.ndarray]:
+    return [state["acc"].copy(), state["m"].copy(), state["l"].copy()]
 
 
 def same(a: list[np.ndarray], b: list[np.ndarray]) -> bool:
     return all(x.shape == y.shape and x.tobytes() == y.tobytes() for x, y in zip(a, b, strict=True))
 
 
-def is_empty(state: BlockStatistics) -> bool:
+def is_empty(state) -> bool:
     """No row has seen a key; what ``acc`` holds then is of no account."""
-    return bool((state.m == -np.inf).all() and (state.l == 0).all())
+    return bool((state["m"] == -np.inf).all() and (state["l"] == 0).all())
 
 
 def put(store, rows: Range, value: float) -> list[np.ndarray]:
@@ -89,7 +89,7 @@ def test_at_first_no_row_has_seen_a_key(store) -> None:
     store.begin(group(HEADS))
     for rows in CHUNKS:
         state = store.load(rows)
-        assert state.acc.shape == (1, HEADS, len(rows), DIM)
+        assert state["acc"].shape == (1, HEADS, len(rows), DIM)
         assert is_empty(state)
 
 
@@ -121,7 +121,7 @@ def test_begin_forgets(store, following) -> None:
     store.begin(replace(following, index=1))
     for rows in CHUNKS:
         state = store.load(rows)
-        assert state.acc.shape == (1, len(following.query_heads), len(rows), DIM)
+        assert state["acc"].shape == (1, len(following.query_heads), len(rows), DIM)
         assert is_empty(state)
         put(store, rows, 3)
         assert not is_empty(store.load(rows))
@@ -137,9 +137,9 @@ def test_states_in_the_output_accumulate_in_the_result_itself() -> None:
     store = ResidentStates(block(ROWS, 2, 0, "float64"), accumulator)
     store.begin(group(2, first_head=1))
     state = store.load(Range(4, 12))
-    assert np.shares_memory(state.acc, accumulator)
+    assert np.shares_memory(state["acc"], accumulator)
     fill(state, 1)
-    assert same([accumulator[:1, 1:, 4:12]], [state.acc])
+    assert same([accumulator[:1, 1:, 4:12]], [state["acc"]])
     assert np.isnan(accumulator[:, 0]).all()
     assert np.isnan(accumulator[1]).all()
 

@@ -24,6 +24,7 @@ from support.cases.gpu_cases import (
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.operations.attention import Statistics
 from cqsa_arrays.system.errors import DeviceMemoryError
 
 # On the mock, tokens and budgets are smaller by this factor.
@@ -87,7 +88,7 @@ def statistics_plan(operands, call) -> cqsa.Plan:
     from cqsa_arrays.calls.job import Request, prepared
 
     q, k, v = operands
-    with prepared(Request(q=q, k=k, v=v, **call), as_statistics=True) as job:
+    with prepared(Request(q=q, k=k, v=v, **call, reduction=Statistics())) as job:
         return job.plan
 
 

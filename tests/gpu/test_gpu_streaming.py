@@ -30,6 +30,7 @@ from support.our_threads import ours_alive
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.engine import OutputResults
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.storage import ArraySink, OutputFile
 from cqsa_arrays.storage.libraries.host import MemmapSource
@@ -227,10 +228,10 @@ def test_an_error_midway_is_raised_and_leaves_nothing(folder, cover, error, wher
         "source": (CopyThreads, "send"),
         "map": (MemmapSource, "read"),
         "array": (Transfers, "receive"),
-        "file": (OutputFile, "write_out"),
-        "lse": (OutputFile, "write_lse"),
+        "file": (OutputFile, "write"),
+        "lse": (OutputFile, "write"),
     }[where]
-    midway = Midway(monkeypatch, owner, name, error)
+    midway = Midway(monkeypatch, owner, name, error, at=5 + (where == "lse"))
     with pytest.raises(type(error)) as caught:
         cqsa.attention(*arrays, **call)
     assert caught.value is error
@@ -275,9 +276,8 @@ def test_what_cuda_reports_becomes_an_error_that_names_the_device(monkeypatch):
 
 def test_progress_reaches_all_pairs(monkeypatch):
     """The executor tells of every pair once, although it runs ahead of the device."""
-    from cqsa_arrays.calls.job import Request, _output_results, prepared
+    from cqsa_arrays.calls.job import Request, prepared
     from cqsa_arrays.engine import executor
-    from cqsa_arrays.storage import Layout
 
     class Counter:
         pairs = 0
@@ -293,8 +293,8 @@ def test_progress_reaches_all_pairs(monkeypatch):
         call = {"causal": True, "device": "cuda", "options": Options(cover=cover)}
         out, counter = np.empty(q.shape, "f2"), Counter()
         with prepared(Request(q=q, k=k, v=v, out=out, memory=least_bytes(q, k, v, **call), **call)) as job:
-            sink = ArraySink(out, None, Layout("bhnd"))
-            report = executor.run(job.plan, job.inputs, _output_results(job, sink, None), counter)
+            sink = ArraySink({"out": out})
+            report = executor.run(job.plan, job.inputs, OutputResults(job.plan.problem, sink, 1, 1, None), counter)
         assert counter.pairs == job.plan.problem.pairs
         assert report.input_read_bytes >= q.nbytes + k.nbytes + v.nbytes
 

@@ -6,10 +6,12 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.job import Request, collect_statistics, prepared
+from cqsa_arrays.calls.job import Request, compute, prepared
 from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.kernels.cuda.variants import variant_for
+from cqsa_arrays.operations.attention import Statistics
+from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.condition import FIRST_ARRAY, Condition
 from cqsa_arrays.scoring.ranges import Range
 
@@ -32,8 +34,8 @@ SCORES = {
 def on_the_cpu(probe, visible):
     attention = replace(probe.attention, mask=Condition(FIRST_ARRAY))
     request = Request(q=probe.q, k=probe.k, v=probe.v, attention=attention, mask_arrays=(visible,), device="cpu")
-    with prepared(request, as_statistics=True) as job:
-        statistics = collect_statistics(job)
+    with prepared(replace(request, reduction=Statistics())) as job:
+        statistics = BlockStatistics(**compute(job)[0])
     return statistics.output(probe.q.dtype), statistics.lse()
 
 

@@ -13,16 +13,11 @@ from support.cases.planner_cases import BRIEF, budget, problem, problems
 
 from cqsa_arrays.cover import check_cover
 from cqsa_arrays.planner import Budget, Machine, Plan, Rates, adopt_plan, choose
-from cqsa_arrays.planner.buffers import (
-    DEVICE_ALIGNMENT,
-    OUTPUT_SLOTS,
-    STAGING_BUFFERS,
-    STAGING_BYTES,
-    output_slot,
-)
+from cqsa_arrays.planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES, output_slot
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.machine import DEVICE_TILE_TOKENS
 from cqsa_arrays.planner.memory_table import READER_THREADS, THREAD_BYTES
+from cqsa_arrays.planner.sizes import DEVICE_ALIGNMENT
 from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.system.errors import BudgetError
 
@@ -36,7 +31,7 @@ def plan_for(one, size_bytes: int, *, cover="auto", chunks=None) -> Plan:
 
 def on_device(one):
     """The same with the result on the device."""
-    return replace(one, result=replace(one.result, on_device=True, place="array", row_scalars=0))
+    return replace(one, result=replace(one.result, on_device=True, place="array", outputs=one.result.outputs[:1]))
 
 
 def whole(size_bytes: int) -> int:
@@ -225,7 +220,7 @@ def device_problems(draw):
     stays = one.result.place != "file" and draw(st.booleans())
     result = replace(
         one.result, on_device=stays, holds_states=stays and one.result.holds_states,
-        row_scalars=0 if stays else one.result.row_scalars,
+        outputs=one.result.outputs[: 1 if stays else None],
     )  # fmt: skip
     places = {name: draw(st.booleans()) for name in "qkv"}
     places["q"] &= not (stays and all(places.values()))

@@ -75,7 +75,7 @@ def test_rates_are_below_the_peaks_of_the_model(key):
 def test_one_row_takes_as_long_as_its_keys_are_read():
     plan = planned("a100", tokens=1 << 24, heads=8, rows=1)
     resident = {name: replace(one, in_place=True) for name, one in plan.problem.named.items()}
-    plan = plan_for(replace(plan.problem, **resident), plan.budget, cqsa.Options(), A100, 1)
+    plan = plan_for(plan.problem.with_operands(**resident), plan.budget, cqsa.Options(), A100, 1)
     assert plan.kernel.startswith("few.cu")
     assert 1 < plan.expected_s / (32 * GIB / 2039e9) < 2
     assert "a similar kernel" in plan.rate_source

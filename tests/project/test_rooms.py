@@ -20,6 +20,7 @@ LAYERS = (
     ("durable",),
     ("calls",),
     ("jobs", "diagnostics", "plotting"),
+    ("operations",),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),
     ("reference", "testing"),
@@ -66,4 +67,5 @@ def test_no_modules_import_each_other() -> None:
                     graph[module].add(next(place for place in places if place in paths))
     # The operators of the base class of masks return its subclasses.
     graph["scoring", "masking", "base"].remove(("scoring", "masking", "condition"))
+    graph["planner", "reduction"].remove(("planner", "problem"))  # for annotations alone
     assert len(list(TopologicalSorter(graph).static_order())) == len(paths)

@@ -60,7 +60,7 @@ def test_any_transposed_attention(seed):
     bias = np.atleast_2d(bias).mT if isinstance(bias, np.ndarray) else None
     case.arrays, case.scores, case.shown = [k, q, q], case.scores.mT, case.shown.mT
     with prepared(Request(q=k, k=q, v=q, attention=Attention.from_dict(stored), mask_arrays=arrays, bias=bias)) as job:
-        assert_close(compute(job)[0], case.expected())
+        assert_close(compute(job)[0]["out"], case.expected())
 
 
 @pytest.mark.parametrize("seed", range(200, 212))
@@ -294,4 +294,4 @@ def test_a_table_by_difference_is_transposed():
     table = cqsa.table(numbers := np.random.default_rng(0).standard_normal(41))
     plan = cqsa.plan(Q, K, V, score=lambda product, query, key: product + table[key - query])
     with prepared(Request(q=K[9:], k=Q, v=V, attention=plan.problem.attention.transposed().shifted(9))) as job:
-        assert_close(compute(job)[0], dense(K, Q, V, bias=numbers[np.clip(ROW - KEY, -20, 20) + 20])[9:])
+        assert_close(compute(job)[0]["out"], dense(K, Q, V, bias=numbers[np.clip(ROW - KEY, -20, 20) + 20])[9:])

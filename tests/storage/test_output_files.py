@@ -14,7 +14,7 @@ import pytest
 from support.cases.storage_files import AXES, BFLOAT16, DTYPES, normal, qkv
 
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LAYOUTS, ArraySink, Layout, OutputFile, dataset
+from cqsa_arrays.storage import LAYOUTS, ArraySink, Layout, Output, OutputFile, dataset
 from cqsa_arrays.system.errors import ArgumentError, StorageError
 
 MIB = 1 << 20
@@ -22,15 +22,10 @@ SHAPE = (1, 2, 50, 8)
 
 
 def _create(path, shape=SHAPE, dtype="f4", layout="bhnd", lse="f4", attributes=None, **options):
-    return OutputFile.create(
-        path,
-        shape=shape,
-        dtype=np.dtype(dtype),
-        layout=Layout(layout),
-        lse_dtype=lse and np.dtype(lse),
-        attributes=attributes or {},
-        **options,
-    )
+    outputs = [Output("out", shape, np.dtype(dtype), Layout(layout))]
+    if lse:
+        outputs.append(Output("lse", (*shape[:3], 1), np.dtype(lse), Layout(Layout(layout).lse_name)))
+    return OutputFile.create(path, outputs, attributes=attributes or {}, **options)
 
 
 def _fill(sink, out, lse):
@@ -39,9 +34,9 @@ def _fill(sink, out, lse):
     for head, tokens in reversed(list(product(range(h), (Range(0, 17), Range(17, 41), Range(41, n))))):
         where = (Range(0, b), Range(head, head + 1), tokens)
         block = tuple(r.slice for r in where)
-        sink.write_out(*where, out[block])
-        if sink.has_lse:
-            sink.write_lse(*where, lse[block])
+        sink.write("out", *where, out[block])
+        if lse is not None:
+            sink.write("lse", *where, lse[block])
 
 
 def _logical_shape(layout):
@@ -74,16 +69,15 @@ def test_an_array_sink_holds_what_is_written(layout):
     out, lse = normal(shape), normal(shape[:3], seed=1)
     into = np.zeros(Layout(layout).physical_shape(shape), "f2")
     into_lse = np.zeros(Layout(layout).lse_shape(shape), "f4")
-    sink = ArraySink(into, into_lse, Layout(layout))
+    sink = ArraySink({"out": Layout(layout).logical(into), "lse": into_lse.reshape(lse.shape)})
     _fill(sink, out, lse)
-    sink.finish()
     assert np.array_equal(Layout(layout).logical(into), out.astype("f2"))
     assert np.array_equal(into_lse.reshape(lse.shape), lse)
 
 
 def test_log_sum_exp_is_optional(tmp_path):
     with _create(tmp_path / "out.h5", lse=None) as sink:
-        _fill(sink, normal(SHAPE), normal(SHAPE[:3]))
+        _fill(sink, normal(SHAPE), None)
         sink.finish()
     with h5py.File(tmp_path / "out.h5") as file:
         assert list(file) == ["out"]
@@ -92,7 +86,7 @@ def test_log_sum_exp_is_optional(tmp_path):
 def test_strided_and_wider_blocks_are_narrowed_whole(tmp_path):
     out = normal((1, 60_000, 4, 32)).swapaxes(1, 2)  # longer than a piece, token-major in memory
     with _create(tmp_path / "out.h5", out.shape, "f2", "bhnd", lse=None) as sink:
-        sink.write_out(Range(0, 1), Range(0, 4), Range(0, 60_000), out)
+        sink.write("out", Range(0, 1), Range(0, 4), Range(0, 60_000), out)
         sink.finish()
     assert np.array_equal(dataset(f"{tmp_path}/out.h5:/out")[...], out.astype("f2"))
 
@@ -123,7 +117,7 @@ def test_blocks_are_on_the_disk_before_anything_is_written(tmp_path):
 
 def test_an_unfinished_file_is_whole_hdf5_at_any_time(tmp_path):
     sink = _create(tmp_path / "out.h5")
-    sink.write_out(Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
+    sink.write("out", Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
     with h5py.File(tmp_path / "out.h5.part") as file:
         assert np.array_equal(file["out"][0, 0], normal((50, 8)))
     sink.abandon()
@@ -276,11 +270,11 @@ def test_a_file_size_limit_is_refused_like_a_full_disk(tmp_path):
     code = f"""
 import numpy as np, os, resource, sys
 from cqsa_arrays.system.errors import StorageError
-from cqsa_arrays.storage import Layout, OutputFile
+from cqsa_arrays.storage import Layout, Output, OutputFile
 resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
 try:
-    OutputFile.create({str(tmp_path / "out.h5")!r}, shape=(1, 1, 100_000, 64), dtype=np.dtype("f4"),
-                      layout=Layout("bhnd"), lse_dtype=None, attributes={{}})
+    OutputFile.create({str(tmp_path / "out.h5")!r}, [Output("out", (1, 1, 100_000, 64), np.dtype("f4"),
+                      Layout("bhnd"))], attributes={{}})
 except StorageError as error:
     print(error)
 """
@@ -297,7 +291,7 @@ def test_errors_while_writing_name_file_and_byte(tmp_path, monkeypatch, code):
     with _create(tmp_path / "out.h5") as sink:
         monkeypatch.setattr(os, "pwrite", fail)
         with pytest.raises(StorageError, match=rf"out.h5: writing at byte \d+: {os.strerror(code)}"):
-            sink.write_out(Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
+            sink.write("out", Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
 
 
 def test_short_system_writes_are_completed(tmp_path, monkeypatch):
@@ -313,21 +307,21 @@ def test_whole_token_rows_are_written_in_one_call(tmp_path, monkeypatch):
     whole_write, calls = os.pwrite, []
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: calls.append(len(data)) or whole_write(fd, data, at))
     with _create(tmp_path / "out.h5", layout="bnhd", lse=None) as sink:
-        sink.write_out(Range(0, 1), Range(0, 2), Range(0, 50), normal(SHAPE))
+        sink.write("out", Range(0, 1), Range(0, 2), Range(0, 50), normal(SHAPE))
     assert calls == [50 * 2 * 8 * 4]
 
 
 def test_writing_holds_no_more_than_its_staging(tmp_path):
     out = np.ones((1, 1, 200_000, 64), "f4")  # 48.8 MiB, narrowed
     with _create(tmp_path / "out.h5", out.shape, "f2", lse=None) as sink:
-        sink.write_out(Range(0, 1), Range(0, 1), Range(0, 100), out[:, :, :100])
+        sink.write("out", Range(0, 1), Range(0, 1), Range(0, 100), out[:, :, :100])
         tracemalloc.start()
         try:
-            sink.write_out(Range(0, 1), Range(0, 1), Range(0, 200_000), out)
+            sink.write("out", Range(0, 1), Range(0, 1), Range(0, 200_000), out)
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
-        assert peak <= sink.staging_bytes + MIB // 2  # room for Python's objects, not for a second slice
+        assert peak <= sink._outputs[0].staging_bytes + MIB // 2  # room for Python's objects, not for a second slice
 
 
 @pytest.mark.parametrize("dtype", ["i4", ">f4", "c8"])

@@ -158,7 +158,7 @@ def test_an_edited_zarr_chunk_is_noticed(finished):
 
 def test_commits_do_not_list_a_million_chunks(monkeypatch):
     array = zarr.create_array("x.zarr", shape=(10**8, 1), chunks=(100, 1), dtype="f4")
-    inputs = Inputs(*[cqsa.open("x.zarr").source()] * 3)
+    inputs = Inputs(**dict.fromkeys("qkv", cqsa.open("x.zarr").source()))
     watch = InputWatch(inputs, describe_inputs(inputs, "out.h5", given={}), locking=None)
     monkeypatch.setattr("cqsa_arrays.durable.inputs.part_statuses", pytest.fail)
     watch.check()

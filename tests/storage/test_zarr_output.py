@@ -16,7 +16,7 @@ import zarr
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage import Layout, OutputFile
+from cqsa_arrays.storage import Layout, Output, OutputFile
 from cqsa_arrays.storage.zarr import output as zarr_output
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -160,8 +160,8 @@ def test_a_full_disk_keeps_the_old_store_and_the_new_result(monkeypatch):
 
 
 def test_the_copy_holds_no_chunk_in_memory():
-    arrays = {"shape": (1, 1, 1 << 16, 64), "dtype": X.dtype, "layout": Layout("nd"), "lse_dtype": X.dtype}
-    with OutputFile.create("out.zarr", **arrays, attributes={}) as file:
+    outputs = [Output("out", (1, 1, 1 << 16, 64), X.dtype, Layout("nd"))]
+    with OutputFile.create("out.zarr", outputs, attributes={}) as file:
         tracemalloc.start()
         try:
             file.finish()

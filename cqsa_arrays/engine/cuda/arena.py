@@ -11,7 +11,8 @@ import cupy
 import numpy as np
 
 from ...planner import Buffer
-from ...planner.buffers import DEVICE_ALIGNMENT, OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES, aligned
+from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
+from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...system.cupy_internals import pool_error, runtime_error
 from ...system.errors import DeviceMemoryError
 from ...system.units import format_bytes

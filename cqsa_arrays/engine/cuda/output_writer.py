@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -47,7 +47,7 @@ class OutputStaging:
 class OutputWriter:
     """Writes slices of rows, each of at most ``buffer_bytes``, to ``sink``, several at a time.
 
-    ``transfers`` is given if the sink is an array that takes the rows' bytes unchanged and no log-sum-exp.
+    ``transfers`` is given if the sink is an array that takes the rows' bytes unchanged, and the only output.
     """
 
     sink: Sink
@@ -90,29 +90,31 @@ class OutputWriter:
             return OutputStaging(staging_buffer(self.buffer_bytes), stream, Event(block=True, disable_timing=True))
 
     def write(
-        self, staging: OutputStaging, location: Location, out: Any, lse: Any | None, ready: Event | None = None
+        self, staging: OutputStaging, location: Location, outputs: Mapping[str, Any], ready: Event | None = None
     ) -> None:
         """Copy finished rows, (1, heads, rows, Dv) and contiguous in some order of axes, to ``location`` of the sink.
 
         The rows are finished at the event ``ready``, or already if it is None.
         """
         batch, heads, tokens = location
-        tokens_outside = out.strides[1] < out.strides[2]
         if self.transfers is not None:
             assert isinstance(self.sink, ArraySink)
-            to = self.sink.out[batch.start, heads.slice, tokens.slice]
-            block = BlockCopy(to.swapaxes(0, 1) if tokens_outside else to, out.data.ptr)
+            [out] = outputs.values()
+            to = self.sink.first[batch.start, heads.slice, tokens.slice]
+            block = BlockCopy(to.swapaxes(0, 1) if _is_token_major(out) else to, out.data.ptr)
             self.transfers.receive(block, staging.buffer, staging.stream.ptr, ready, staging.blocking_event)
             return
         with self.device:
             if ready is not None:
                 staging.wait(ready)
-            rows = self._copy_to_host(staging, 0, out.swapaxes(1, 2) if tokens_outside else out)
-            sums = None if lse is None else self._copy_to_host(staging, -(-out.nbytes // 8) * 8, lse)
+            blocks, offset = {}, 0
+            for name, out in outputs.items():
+                swapped = (1, 2) if _is_token_major(out) else (0, 0)
+                blocks[name] = self._copy_to_host(staging, offset, out.swapaxes(*swapped)).swapaxes(*swapped)
+                offset += -(-out.nbytes // 8) * 8
             staging.stream.synchronize()
-        self.sink.write_out(*location, rows.swapaxes(1, 2) if tokens_outside else rows)
-        if sums is not None:
-            self.sink.write_lse(*location, sums)
+        for name, rows in blocks.items():
+            self.sink.write(name, *location, rows)
 
     def _copy_to_host(self, staging: OutputStaging, offset: int, array: Any) -> np.ndarray:
         """Put a copy of ``array``, C-contiguous, to the staging buffer on the stream; return the array it will fill."""
@@ -141,6 +143,10 @@ class OutputWriter:
         with suppress(queue.Empty):
             while True:
                 recycle(self._free.get_nowait().buffer)
+
+
+def _is_token_major(rows: Any) -> bool:
+    return rows.strides[1] < rows.strides[2]
 
 
 class Countdown:

@@ -55,9 +55,15 @@ class DevicePages:
     """
 
     def __init__(
-        self, source: TokenSource, access: Access, upload: UploadPipeline, arena: Arena, buffer: Buffer
+        self,
+        source: TokenSource,
+        access: Access,
+        upload: UploadPipeline,
+        arena: Arena,
+        buffer: Buffer,
+        along: str | None,
     ) -> None:
-        self._source, self._name, self._access, self._upload = source, buffer.name, access, upload
+        self._source, self._along, self._access, self._upload = source, along, access, upload
         self._in_place = access is Access.IN_PLACE
         self._resident: OrderedDict[Place, Slot] = OrderedDict()
         self._loaded: list[Slot] = []  # since the last release
@@ -139,7 +145,7 @@ class DevicePages:
         return self._group
 
     def _place(self, group: Group, tokens: Range) -> Place:
-        return group.block_of(self._name, tokens, self._source.shape)
+        return group.block_of(self._along, tokens, self._source.shape)
 
     def _fill(self, slot: Slot, place: Place) -> None:
         """Start to copy a block to ``slot``."""

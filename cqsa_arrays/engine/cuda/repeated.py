@@ -49,7 +49,7 @@ class RepeatedLaunches:
         arrays |= {"out": inputs.q.layout.logical(out), "partial": cupy.empty(*self._partial)}
         bounds, numbers = ([cupy.empty(*_slot(plan, name))] for name in ("bounds", "numbers"))
         slots = {"bounds": bounds, "numbers": numbers, "mask tiles": [], "partial states": [arrays["partial"]]}
-        kernel = checked_kernel(plan, slots.__getitem__)
+        kernel = checked_kernel(problem, plan.chosen.residency, slots.__getitem__)
         calls, _ = kernel.calls(
             arrays["q"], 0, [KeyBlock(0, arrays["k"], arrays["v"])], None, attention=problem.attention, fresh=True,
             finish=Finish(arrays["out"], None),

@@ -2,33 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Any
 
 import cupy
-import numpy as np
 
-from ...kernels.cuda.kernel import CudaKernel
 from ...planner import Group, Plan, Problem
-from ...planner.buffers import DISK, HOST, OUTPUT_SLOTS, output_slot
+from ...planner.buffers import OUTPUT_SLOTS, output_slot
 from ...planner.memory_table import READER_THREADS
+from ...planner.reduction import Part
+from ...planner.sizes import DISK, HOST
 from ...scoring.ranges import Range
 from ...storage import ArraySink
 from ...system.gpu_scope import gpu_scope
 from ...system.workers import Workers, reusable_workers
-from ..resident import Inputs, Operands, StepBlocks
-from ..results import OutputResults, Results, StatisticsResults
+from ..resident import Inputs, Operands
+from ..results import OutputResults, Results
 from ..schedule import Work
 from ..statefile import StateFile
 from ..states import scratch_file
 from .arena import Arena, StagingPool, allocate_pinned
 from .copy_threads import CopyThreads, started
+from .kernel import DeviceKernel
 from .output_writer import OutputWriter
 from .pages import Access, DevicePages, access_to
 from .results import DeviceArrayOutput, DeviceOutput, DeviceResults, DeviceStatistics, DeviceTiles, FinishedRows
-from .self_test import checked_kernel
 from .states import DeviceStates, NoStates, PinnedStates, SavedStates, SpillStore, StatesOnDisk
 from .streams import ComputeStreams
 from .transfer import Transfers, open_transfers
@@ -43,13 +43,12 @@ READ_AHEAD_BYTES = 1 << 30
 class DeviceResident:
     """``Resident`` on a GPU: methods put work on streams, and wait at most until copies are on their stream."""
 
-    kernel: CudaKernel
+    kernel: DeviceKernel
     operands: Operands[DevicePages]
     states: DeviceStates | NoStates
     results: DeviceResults
     compute: ComputeStreams
     upload: UploadPipeline
-    problem: Problem
     read_ahead_bytes: int | None
     group: Group | None = None  # the current one
 
@@ -59,29 +58,24 @@ class DeviceResident:
         self.states.begin(group)
         self.group = group
 
-    def accumulate(self, work: Work, blocks: StepBlocks, done: Callable[[Range], None], upcoming: Work | None) -> None:
+    def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         """Launch ``work`` on the stream of its rows, with the blocks that were loaded last."""
-        step, part = work.step, work.rows
+        step, rows = work.step, work.rows
         assert step is not None
         assert self.group is not None, "begin() comes first"
         self.upload.submit()
         _preload(self.operands, self.upload, upcoming)
         stream = self.compute.stream_of(self.group, step.queries)
-        state = self.states.load(step.queries, part, stream)
-        finish = self.results.direct_target(self.group, step.queries, part) if state.statistics is None else None
-        queries, bias, masks = blocks.of_rows(part.within(step.queries))
+        state = self.states.load(step.queries, rows, stream)
+        out = self.results.direct_target(self.group, step.queries, rows) if state.fields is None else None
 
         def loaded() -> None:
             for pages in self.operands:
                 pages.make_stream_wait(stream)
 
         with stream:
-            used = self.kernel.accumulate(
-                queries, part.start, blocks.keys, state.statistics,
-                attention=work.group.share(self.problem.attention), done=done, bias=bias, masks=masks,
-                fresh=state.fresh, finish=finish, loaded=loaded,
-            )  # fmt: skip
-        self.states.store(step.queries, part, used)
+            used = self.kernel.accumulate(part, state, out, loaded)
+        self.states.store(step.queries, rows, used)
         for pages in self.operands:
             pages.release(stream, used)
         _preload(self.operands, self.upload, upcoming)  # the rest, in slots that this launch reads
@@ -110,7 +104,8 @@ class DeviceResident:
     def finish(self) -> None:
         """Stop the upload pipeline, because no more blocks will be requested, and wait for all launches and writes."""
         self.upload.close()
-        self.kernel.synchronize()
+        while self.kernel.catch_up():
+            pass
         self.results.wait()
         self.compute.synchronize()
 
@@ -125,7 +120,7 @@ def allocate_on_device(
     """
     device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
     device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
-    problem, named = plan.problem, inputs.named
+    problem, named = plan.problem, {name: inputs[name] for name in plan.problem.named}
     accesses = {name: access_to(one, in_place=problem.named[name].in_place) for name, one in named.items()}
     transfers = _transfers(accesses.values(), results, problem)
     arena = stack.enter_context(closing(Arena()))
@@ -137,18 +132,20 @@ def allocate_on_device(
     arena.allocate(plan.memory_bytes)  # takes about as long as the copy threads take to start
     compute = _compute_streams(plan)
     blocks = {
-        name: DevicePages(source, accesses[name], upload, arena, plan.chosen.buffer(name))
+        name: DevicePages(source, accesses[name], upload, arena, plan.chosen.buffer(name), problem.axes[name])
         for name, source in named.items()
     }
-    operands = Operands(blocks)
+    operands = Operands(blocks, problem)
     _preload(operands, upload, first)
-    kernel = stack.enter_context(closing(checked_kernel(plan, lambda name: arena.take(plan.chosen.buffer(name)))))
+    kernel = problem.reduction.device_kernel(
+        problem, plan.chosen.residency, lambda name: arena.take(plan.chosen.buffer(name))
+    )
     workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
     device_results = stack.enter_context(closing(_device_results(plan, results, kernel, arena, transfers, workers)))
     saved_states = None if saved is None else SavedStates(saved, staging)
     states = stack.enter_context(closing(_states(plan, device_results.accumulator, arena, saved_states, stack)))
     ahead = READ_AHEAD_BYTES if problem.on_disk_bytes else None
-    return DeviceResident(kernel, operands, states, device_results, compute, upload, problem, ahead)
+    return DeviceResident(kernel, operands, states, device_results, compute, upload, ahead)
 
 
 def _compute_streams(plan: Plan) -> ComputeStreams:
@@ -205,40 +202,42 @@ def _states(
 
 def _transfers(accesses: Collection[Access], results: Results, problem: Problem) -> Transfers | None:
     """Return the compiled copy loops, or None if no host array is copied from or to."""
-    into = isinstance(results, OutputResults) and not problem.result.on_device and isinstance(results.sink, ArraySink)
-    return open_transfers() if into or Access.COPIED in accesses else None
+    return open_transfers() if _takes_bytes(results, problem) or Access.COPIED in accesses else None
 
 
 def _device_results(
     plan: Plan,
     results: Results,
-    kernel: CudaKernel,
+    kernel: DeviceKernel,
     arena: Arena,
     transfers: Transfers | None,
     workers: Workers,
 ) -> DeviceResults:
     problem, holds_states = plan.problem, plan.states_in_result
-    if isinstance(results, StatisticsResults):
-        return DeviceStatistics(results.statistics, holds_states=holds_states)
     assert isinstance(results, OutputResults)
+    if problem.reduction.returns_state:
+        assert isinstance(results.sink, ArraySink)
+        return DeviceStatistics(results.sink, problem.state, holds_states=holds_states)
     if problem.result.on_device:
         assert isinstance(results.sink, ArraySink)
-        return DeviceArrayOutput(results.sink.out, kernel, holds_states=holds_states)
-    dtype, slots = np.dtype(problem.result.dtype), arena.take(plan.chosen.buffer("output"))
+        return DeviceArrayOutput(results.sink, kernel, holds_states=holds_states)
+    slots = arena.take(plan.chosen.buffer("output"))
     layout = output_slot(problem, plan.chosen.residency)
-    unchanged = isinstance(results.sink, ArraySink) and not layout.lse_itemsize and _takes(results.sink.out, dtype)
     writer = OutputWriter(
         results.sink,
-        transfers if unchanged else None,
+        transfers if _takes_bytes(results, problem) else None,
         workers,
         cupy.cuda.Device(),
         plan.chosen.buffer("locked output").slot_bytes,
     )
     if plan.no_states:
         return DeviceTiles(writer, slots, problem)
-    return DeviceOutput(writer, kernel, slots, layout, dtype)
+    return DeviceOutput(writer, kernel, slots, layout, problem.result.outputs)
 
 
-def _takes(array: Any, dtype: np.dtype) -> bool:
-    """Whether vectors of ``dtype`` can be copied to ``array`` byte by byte."""
-    return array.dtype == dtype and (array.shape[3] == 1 or array.strides[3] == dtype.itemsize)
+def _takes_bytes(results: Results, problem: Problem) -> bool:
+    """Whether the only output is a host array to which vectors can be copied byte by byte."""
+    if not (isinstance(results, OutputResults) and isinstance(results.sink, ArraySink)) or problem.result.on_device:
+        return False
+    array, *others = results.sink.arrays.values()
+    return not others and array.ndim == 4 and (array.shape[3] == 1 or array.strides[3] == array.itemsize)

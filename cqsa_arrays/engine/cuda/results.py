@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import queue
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,12 +14,12 @@ import cupy
 import numpy as np
 from cupy.cuda import Event, Stream
 
-from ...kernels.cuda.call import Finish
-from ...kernels.cuda.kernel import CudaKernel
 from ...planner import Group, Problem
 from ...planner.buffers import OutputSlot
-from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
+from ...scoring.state_layout import Field, StateLayout, part_of_state
+from ...storage import ArraySink
+from .kernel import DeviceKernel
 from .output_writer import Countdown, Location, OutputWriter
 from .states import DeviceState
 
@@ -45,7 +46,7 @@ class DeviceResults(Protocol):
 
     accumulator: Any | None
 
-    def direct_target(self, group: Group, chunk: Range, part: Range) -> Finish | None:
+    def direct_target(self, group: Group, chunk: Range, part: Range) -> Any | None:
         """Return where a launch with all keys of the rows ``part`` of ``chunk`` writes finished rows.
 
         None if the rows have a state instead.
@@ -70,19 +71,24 @@ class DeviceOutput:
     accumulator = None
 
     def __init__(
-        self, writer: OutputWriter, kernel: CudaKernel, slots: Iterable[Any], layout: OutputSlot, dtype: np.dtype
+        self,
+        writer: OutputWriter,
+        kernel: DeviceKernel,
+        slots: Iterable[Any],
+        layout: OutputSlot,
+        outputs: tuple[Field, ...],
     ) -> None:
-        self._writer, self._kernel, self._layout, self._dtype = writer, kernel, layout, dtype
+        self._writer, self._kernel, self._layout, self._outputs = writer, kernel, layout, outputs
         self._slots = queue.SimpleQueue[Any]()  # as many as threads
         for slot in slots:
             self._slots.put(slot)
 
-    def direct_target(self, group: Group, chunk: Range, part: Range) -> Finish | None:
+    def direct_target(self, group: Group, chunk: Range, part: Range) -> Any | None:
         return None
 
     def take(self, finished: FinishedRows) -> None:
         self._writer.raise_errors()
-        ready, state = finished.stream.record(), finished.state.statistics
+        ready, state = finished.stream.record(), finished.state.fields
         assert state is not None, "these rows need a state"
         row_bytes = self._layout.size_bytes // self._layout.rows
         cut = self._writer.cut(len(finished.rows), row_bytes, self._layout.rows)
@@ -90,11 +96,10 @@ class DeviceOutput:
         slices = [(b, batch, rows) for b, batch in batches for rows in map(cut.__getitem__, range(len(cut)))]
         countdown = Countdown(len(slices), lambda: finished.release(None))
         for b, batch, rows in slices:
-            part = (slice(b, b + 1), slice(None), rows.slice)
             tokens = Range(finished.rows.start + rows.start, finished.rows.start + rows.stop)
-            statistics = BlockStatistics(state.acc[part], state.m[part], state.l[part])
+            fields = part_of_state(state, slice(b, b + 1), slice(None), rows.slice)
             location = (batch, finished.group.query_heads, tokens)
-            slice_state = DeviceState(statistics, finished.state.fresh)
+            slice_state = DeviceState(fields, finished.state.fresh)
             self._writer.submit(self._write_slice, ready, slice_state, location, countdown)
 
     def _write_slice(self, ready: Event, state: DeviceState, location: Location, countdown: Countdown) -> None:
@@ -105,9 +110,10 @@ class DeviceOutput:
                 slot = stack.enter_context(self._slot())
                 with self._writer.device, staging.stream:
                     staging.stream.wait_event(ready)
-                    out, lse = self._finish(state, slot)
+                    outputs = self._arrays(slot, tuple(map(len, location)))
+                    self._kernel.finalize(state, outputs)
                     staging.wait()
-            self._writer.write(staging, location, out, lse)
+            self._writer.write(staging, location, outputs)
 
     @contextmanager
     def _slot(self) -> Iterator[Any]:
@@ -117,19 +123,14 @@ class DeviceOutput:
         finally:
             self._slots.put(slot)
 
-    def _finish(self, state: DeviceState, slot: Any) -> tuple[Any, Any | None]:
-        """Launch the kernel that normalises rows into ``slot``: output, then log-sum-exp at a multiple of 8 bytes."""
-        statistics = state.statistics
-        assert statistics is not None
-        shape, dim = statistics.acc.shape[:3], statistics.acc.shape[3]
-        count = int(np.prod(shape))
-        out_bytes = count * dim * self._dtype.itemsize
-        out, lse = slot[:out_bytes].view(self._dtype).reshape(*shape, dim), None
-        if self._layout.lse_itemsize:
-            start = -(-out_bytes // 8) * 8
-            lse = slot[start : start + count * self._layout.lse_itemsize].view(statistics.m.dtype).reshape(shape)
-        self._kernel.finish(statistics, Finish(out, lse), fresh=state.fresh)
-        return out, lse
+    def _arrays(self, slot: Any, shape: tuple[int, ...]) -> dict[str, Any]:
+        """Return the outputs of rows of ``shape`` in ``slot``, each at a multiple of 8 bytes."""
+        arrays, start = {}, 0
+        for output in self._outputs:
+            stop = start + math.prod(shape) * output.row_bytes
+            arrays[output.name] = slot[start:stop].view(np.dtype(output.dtype)).reshape(*shape, *output.shape)
+            start = -(-stop // 8) * 8
+        return arrays
 
     def wait(self) -> None:
         self._writer.wait()
@@ -141,7 +142,7 @@ class DeviceOutput:
 class DeviceTiles:
     """Output tiles for launches that finish their rows: each of ``slots`` holds one query chunk until it is written.
 
-    For sinks that take no log-sum-exp. A tile has the axis order of the result, so that slices of its rows are
+    For a single output. A tile has the axis order of the result, so that slices of its rows are
     contiguous on both sides.
     """
 
@@ -149,17 +150,18 @@ class DeviceTiles:
 
     def __init__(self, writer: OutputWriter, slots: Iterable[Any], problem: Problem) -> None:
         self._writer, self._dtype = writer, np.dtype(problem.result.dtype)
-        self._dim, self._token_major = problem.value_dim, problem.token_major
+        [output] = problem.result.outputs
+        self._name, self._dim, self._token_major = output.name, output.shape[0], problem.token_major
         self._free = queue.SimpleQueue[Any]()
         for slot in slots:
             self._free.put(slot)
         self._tiles: dict[Range, tuple[Any, Any]] = {}  # slot and tile of each chunk of the current group
 
-    def direct_target(self, group: Group, chunk: Range, part: Range) -> Finish | None:
+    def direct_target(self, group: Group, chunk: Range, part: Range) -> Any | None:
         if chunk not in self._tiles:
             self._tiles[chunk] = self._new_tile(group, chunk)
         _, out = self._tiles[chunk]
-        return Finish(out[:, :, part.start - chunk.start : part.stop - chunk.start], None)
+        return out[:, :, part.within(chunk)]
 
     def take(self, finished: FinishedRows) -> None:
         self._writer.raise_errors()
@@ -197,7 +199,7 @@ class DeviceTiles:
 
     def _write_slice(self, ready: Event, location: Location, out: Any, countdown: Countdown) -> None:
         with countdown, self._writer.staging() as staging:
-            self._writer.write(staging, location, out, None, ready)
+            self._writer.write(staging, location, {self._name: out}, ready)
 
     def wait(self) -> None:
         self._writer.wait()
@@ -207,26 +209,23 @@ class DeviceTiles:
 
 
 class DeviceArrayOutput:
-    """Normalises rows into a CuPy array ``out`` (B, H, Nq, Dv); ``holds_states``: their ``acc`` is there already."""
+    """Normalises rows into the CuPy arrays of ``sink``; ``holds_states``: their first field is there already."""
 
-    def __init__(self, out: Any, kernel: CudaKernel, *, holds_states: bool) -> None:
-        self._out, self._kernel = out, kernel
-        self.accumulator = out if holds_states else None
+    def __init__(self, sink: ArraySink, kernel: DeviceKernel, *, holds_states: bool) -> None:
+        self._sink, self._kernel = sink, kernel
+        self.accumulator = sink.first if holds_states else None
 
-    def direct_target(self, group: Group, chunk: Range, part: Range) -> Finish | None:
-        return Finish(self._rows(group, part), None)
+    def direct_target(self, group: Group, chunk: Range, part: Range) -> Any | None:
+        return self._sink.first[_index(group, part)]
 
     def take(self, finished: FinishedRows) -> None:
-        state, out = finished.state, self._rows(finished.group, finished.rows)
+        state, index = finished.state, _index(finished.group, finished.rows)
         with finished.stream:
-            if state.statistics is not None:
-                self._kernel.finish(state.statistics, Finish(out, None), fresh=state.fresh)
+            if state.fields is not None:
+                self._kernel.finalize(state, {name: array[index] for name, array in self._sink.arrays.items()})
             elif state.fresh:  # no launch has written them
-                out[...] = 0
+                self._sink.first[index] = 0
         finished.release(finished.stream.record())
-
-    def _rows(self, group: Group, rows: Range) -> Any:
-        return self._out[group.batch.slice, group.query_heads.slice, rows.slice]
 
     def wait(self) -> None:
         """Nothing to do: the kernels are on their streams."""
@@ -236,27 +235,24 @@ class DeviceArrayOutput:
 
 
 class DeviceStatistics:
-    """Copies states to ``kept``, on the host or the device; ``holds_states``: their ``acc`` is there already."""
+    """Copies states to ``sink``, on the host or the device; ``holds_states``: their first field is there already."""
 
-    def __init__(self, kept: BlockStatistics, *, holds_states: bool) -> None:
-        self._kept = kept
-        self.accumulator = kept.acc if holds_states else None
+    def __init__(self, sink: ArraySink, layout: StateLayout, *, holds_states: bool) -> None:
+        self._kept, self._layout = dict(sink.arrays), layout
+        self.accumulator = sink.first if holds_states else None
 
-    def direct_target(self, group: Group, chunk: Range, part: Range) -> Finish | None:
+    def direct_target(self, group: Group, chunk: Range, part: Range) -> Any | None:
         return None
 
     def take(self, finished: FinishedRows) -> None:
-        part = (finished.group.batch.slice, finished.group.query_heads.slice, finished.rows.slice)
-        kept, state = self._kept, finished.state.statistics
+        kept, state = part_of_state(self._kept, *_index(finished.group, finished.rows)), finished.state.fields
         assert state is not None, "statistics are computed in a state"
         with finished.stream:
             if finished.state.fresh:
-                kept.acc[part], kept.m[part], kept.l[part] = 0, -np.inf, 0
+                self._layout.clear(kept, whole=True)
             else:
-                _copy(state.m, kept.m[part])
-                _copy(state.l, kept.l[part])
-                if self.accumulator is None:
-                    _copy(state.acc, kept.acc[part])
+                for field in self._layout.fields[self.accumulator is not None :]:
+                    _copy(state[field.name], kept[field.name])
         finished.release(finished.stream.record())
 
     def wait(self) -> None:
@@ -264,6 +260,10 @@ class DeviceStatistics:
 
     def close(self) -> None:
         """Nothing to release."""
+
+
+def _index(group: Group, rows: Range) -> tuple[slice, slice, slice]:
+    return group.batch.slice, group.query_heads.slice, rows.slice
 
 
 def _copy(source: Any, to: Any) -> None:

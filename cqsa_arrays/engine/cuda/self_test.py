@@ -22,15 +22,16 @@ from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.variant import Variant
-from ...planner import Plan, Problem
-from ...planner.buffers import aligned, keys_of_block
+from ...planner import Problem
+from ...planner.buffers import keys_of_block
+from ...planner.sizes import Residency, aligned
 from ...scoring.block_statistics import BlockStatistics
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceError
 from ...system.gpu_health import driver_version
-from ...system.gpu_scope import USE_THE_CPU, gpu_scope
+from ...system.gpu_scope import USE_THE_CPU
 from ...version import __version__
-from .arena import allocate_device, make_room
+from .arena import allocate_device
 
 logger = logging.getLogger("cqsa_arrays")
 _REPORT = "Please report this with the output of cqsa doctor --check."
@@ -39,27 +40,17 @@ _CLEARED: set[object] = set()
 _MISMATCHES: dict[object, str] = {}
 
 
-def checked_kernel(plan: Plan, slots_of: Callable[[str], Sequence[Any]]) -> CudaKernel:
-    """Return the kernel of ``plan`` on the current device; it launches only variants that pass their self-test.
+def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], Sequence[Any]]) -> CudaKernel:
+    """Return the kernel of attention on the current device; it launches only variants that pass their self-test.
 
     ``slots_of`` returns the device arrays for a buffer of the plan, by its name.
     """
-    problem, size = plan.problem, plan.chosen.residency
     return CudaKernel(
         problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
         pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
         tiles=slots_of("mask tiles"), check=partial(require_sound, problem),
     )  # fmt: skip
-
-
-def check_ahead(plan: Plan) -> None:
-    """Load and test the kernels of ``plan`` before its memory is taken and its files are made. Raises DeviceError."""
-    first, *_ = plan.device.split(",")  # the others are of the same model
-    with gpu_scope(int(first.removeprefix("cuda:"))):
-        make_room(plan.memory_bytes)
-        variant = checked_kernel(plan, lambda _: ()).variant
-        require_sound(plan.problem, variant, merged=bool(plan.chosen.buffer("partial states").size_bytes))
 
 
 def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:

@@ -12,9 +12,8 @@ import numpy as np
 from cupy.cuda import Event, Stream, runtime
 
 from ...planner import Group
-from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
-from ...scoring.state_layout import StateLayout
+from ...scoring.state_layout import State, StateLayout, rows_of_state
 from ..statefile import StateFile
 from .arena import StagingPool, allocate_pinned
 
@@ -139,7 +138,7 @@ class SavedStates:
 class DeviceState:
     """The state of some rows on the device, None if they need none; ``fresh``: no launch has written it."""
 
-    statistics: BlockStatistics | None
+    fields: State | None
     fresh: bool
 
 
@@ -195,10 +194,7 @@ class DeviceStates:
         slot = self._make_resident(chunk)
         slot.make_stream_wait(stream)
         first = part.start - chunk.start
-        whole = self._view(slot, chunk)
-        rows = slice(first, first + len(part))
-        state = BlockStatistics(whole.acc[:, :, rows], whole.m[:, :, rows], whole.l[:, :, rows])
-        return DeviceState(state, first >= slot.rows)
+        return DeviceState(rows_of_state(self._view(slot, chunk), part.within(chunk)), first >= slot.rows)
 
     def store(self, chunk: Range, part: Range, used: Event) -> None:
         """Note that ``used`` follows the work on the state that ``load`` returned."""
@@ -249,7 +245,7 @@ class DeviceStates:
         if slot.rows < len(chunk):
             state, rest = self._view(slot, chunk), slice(slot.rows, None)
             with self._to_host:  # the stream that copies the state next
-                state.acc[:, :, rest], state.m[:, :, rest], state.l[:, :, rest] = 0, -np.inf, 0
+                self._layout.clear(rows_of_state(state, rest), whole=True)
 
     def _slices(self, flat: Any, staging: StagingPool) -> Iterator[np.ndarray]:
         """Copy ``flat`` to the host, slice by slice; each slice is valid until the next one."""
@@ -323,7 +319,7 @@ class DeviceStates:
         assert self._group is not None, "begin() comes first"
         return self._layout.flat(slot.memory, self._group.rows_shape(chunk))
 
-    def _view(self, slot: StateSlot, chunk: Range) -> BlockStatistics:
+    def _view(self, slot: StateSlot, chunk: Range) -> State:
         group = self._group
         assert group is not None, "begin() comes first"
         acc = (

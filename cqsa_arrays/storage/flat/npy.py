@@ -29,7 +29,7 @@ _MAGIC = b"\x93NUMPY"
 _LENGTH_BYTES = {1: 2, 2: 4, 3: 4}
 _MAX_HEADER_BYTES = 1 << 16
 # Arrays of an output. Others that follow the first array of a file are ignored.
-_MOST_ARRAYS, _MOST_RECORD_BYTES = 3, 1 << 26
+_MOST_ARRAYS, _MOST_RECORD_BYTES = 16, 1 << 26
 # As every library writes them: {'descr': '<f4', 'fortran_order': False, 'shape': (3, 4), }
 _DTYPE = re.compile(r"""['"]descr['"]\s*:\s*(?:['"]([<>|=]?[a-zA-Z?]\d{0,4})['"])?""")
 _ORDER = re.compile(r"""['"]fortran_order['"]\s*:\s*(True|False)""")

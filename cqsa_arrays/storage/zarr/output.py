@@ -29,10 +29,12 @@ from ..rawfile import CHECKSUM_BYTES, RawFile
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE, REPLACED_STORE = "store", "replaced"
-# The attribute of the .npy file that lists the names of the dimensions of "out", if it has any.
+# The attribute of the .npy file that lists the names of the dimensions of each array, if it has any.
 DIMENSIONS = "dimensions"
 # Dask can join chunks, but not split their reads; and a job that reads the store needs memory for several.
 MAX_CHUNK_BYTES = 8 << 20
+# The attribute of the store that lists its arrays.
+ARRAYS = "cqsa_arrays"
 METADATA = "zarr.json"
 _DEFAULT_DIMENSIONS = {"b": "batch", "h": "head", "n": "token", "d": "value_dim"}
 _GROUP_FILES = {METADATA, ".zgroup"}
@@ -79,7 +81,15 @@ def _why_kept(path: str) -> str | None:
         return f"cannot be read as a Zarr store ({error.strerror})"
     if not names & _GROUP_FILES:
         return "is not a Zarr group"
-    return f"holds more than an output: {min(others)}" if (others := names - _OUTPUT_FILES) else None
+    return f"holds more than an output: {min(others)}" if (others := names - _OUTPUT_FILES - _written(path)) else None
+
+
+def _written(path: str) -> set[str]:
+    """Return the names of the arrays that a job has written to the store."""
+    try:
+        return set(json.loads(Path(path, METADATA).read_bytes())["attributes"][ARRAYS].split())
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return set()
 
 
 def require_space(part: str, size_bytes: int) -> None:
@@ -110,15 +120,19 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     here, a late process could leave an incomplete store in the place of one that was published.
     """
     header, store = npy.read(part), os.path.join(staging, NEW_STORE)
-    attributes, out = dict(header.attributes), header.arrays["out"]
-    named = json.loads(str(attributes.pop(DIMENSIONS)))
-    dimensions = _DEFAULT_DIMENSIONS | dict(zip(str(out.layout), named, strict=False))
-    # xarray wants a dimension to have the same chunks in all arrays.
-    lengths = dict(zip(str(out.layout), chunk_shape(out.shape, out.dtype.itemsize), strict=True))
+    attributes = {
+        **header.attributes,
+        **({ARRAYS: " ".join(header.arrays)} if header.arrays.keys() - _OUTPUT_FILES else {}),
+    }
+    dimensions = _dimensions(header.arrays, json.loads(str(attributes.pop(DIMENSIONS))))
+    lengths: dict[str, int] = {}  # xarray wants a dimension to have the same chunks in all arrays
+    for name, array in header.arrays.items():
+        for dimension, length in zip(dimensions[name], chunk_shape(array.shape, array.dtype.itemsize), strict=True):
+            lengths[dimension] = min(length, lengths.get(dimension, length))
     members = {}
     with closing(RawFile(part, part)) as source:
         for name, array in header.arrays.items():
-            folder, chunk = os.path.join(store, name), [lengths[axis] for axis in str(array.layout)]
+            folder, chunk = os.path.join(store, name), [lengths[axis] for axis in dimensions[name]]
             with suppress(FileExistsError):
                 os.mkdir(folder)
             for index in product(*(range(math.ceil(n / step)) for n, step in zip(array.shape, chunk, strict=True))):
@@ -126,11 +140,21 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
                     with _new_file(path, staging) as target:
                         _copy_chunk(source, array, chunk, index, target)
                     check()
-            members[name] = _array_metadata(array, chunk, dimensions)
+            members[name] = _array_metadata(array, chunk, dimensions[name])
             _write_metadata(folder, members[name], staging)
     consolidated = {"kind": "inline", "must_understand": False, "metadata": members}  # xarray warns without them
     group = {"zarr_format": 3, "node_type": "group", "attributes": attributes, "consolidated_metadata": consolidated}
     _write_metadata(store, group, staging)
+
+
+def _dimensions(arrays: Mapping[str, FlatArray], named: list[list[str]]) -> dict[str, list[str]]:
+    """Return the dimensions of each array: those ``named``, or default ones, which differ where their lengths do."""
+    lengths: dict[str, int] = {}
+    dimensions = {}
+    for (name, array), own in zip(arrays.items(), named, strict=True):
+        defaults = zip((_DEFAULT_DIMENSIONS[axis] for axis in str(array.layout)), array.shape, strict=True)
+        dimensions[name] = own or [one if lengths.setdefault(one, n) == n else f"{one}_{n}" for one, n in defaults]
+    return dimensions
 
 
 def _copy_chunk(source: RawFile, array: FlatArray, chunk: list[int], index: tuple[int, ...], target: RawFile) -> None:
@@ -149,7 +173,7 @@ def _copy_chunk(source: RawFile, array: FlatArray, chunk: list[int], index: tupl
             target.write_from(block, write_at + done)
 
 
-def _array_metadata(array: FlatArray, chunk: list[int], dimensions: Mapping[str, str]) -> dict[str, object]:
+def _array_metadata(array: FlatArray, chunk: list[int], dimensions: list[str]) -> dict[str, object]:
     return {
         "zarr_format": 3,
         "node_type": "array",
@@ -157,9 +181,10 @@ def _array_metadata(array: FlatArray, chunk: list[int], dimensions: Mapping[str,
         "data_type": array.dtype.name,
         "chunk_grid": {"name": "regular", "configuration": {"chunk_shape": chunk}},
         "chunk_key_encoding": {"name": "default", "configuration": {"separator": "."}},
-        "fill_value": "NaN",  # a chunk that a copy of the store has lost must not pass for zeros
+        # A chunk that a copy of the store has lost must not pass for zeros.
+        "fill_value": -1 if array.dtype.kind == "i" else "NaN",
         "codecs": [{"name": "bytes", "configuration": {"endian": "big" if array.dtype.str[0] == ">" else "little"}}],
-        "dimension_names": [dimensions[axis] for axis in str(array.layout)],
+        "dimension_names": dimensions,
         "attributes": {"layout": array.layout},
     }
 

@@ -5,20 +5,22 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
 import numpy as np
 
-from cqsa_arrays.engine import Inputs, OutputResults, StatisticsResults, executor
+from cqsa_arrays.engine import Inputs, OutputResults, executor
+from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
 from cqsa_arrays.planner import Budget, Group, Machine, Operand, Plan, Problem, Rates, Result
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.machine import TILE_TOKENS
 from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import DotProduct
-from cqsa_arrays.storage import Layout
+from cqsa_arrays.storage import ArraySink, Layout
 
 TILE = TILE_TOKENS
 TOLERANCE = {"float32": 1e-6, "float64": 2e-14}
@@ -78,15 +80,15 @@ class FakeSource:
 class CountingSink:
     """A Sink into arrays of NaN that counts how often each row is written."""
 
-    staging_bytes = 0
-    has_lse = True
-
     def __init__(self, shape, value_dim, dtype="float32", lse_dtype=None) -> None:
         self.out = np.full((*shape, value_dim), np.nan, dtype)
         self.lse = np.full(shape, np.nan, lse_dtype or dtype)
         self.out_times, self.lse_times = np.zeros(shape, int), np.zeros(shape, int)
         self.longest = 0
         self._lock = threading.Lock()
+
+    def write(self, name, *block) -> None:
+        getattr(self, f"write_{name}")(*block)
 
     def write_out(self, batch, heads, tokens, block) -> None:
         part = (batch.slice, heads.slice, tokens.slice)
@@ -195,9 +197,10 @@ class Case:
             )
 
         itemsize = np.dtype(self.compute).itemsize
-        result = Result(self.compute, itemsize, "array", 1, 0, "counted", self.holds_states)
-        operands = (operand(self.sources[name]) for name in "qkv")
-        return Problem(*operands, result, self.compute, Attention(self.mask, DotProduct(self.scale)))
+        outputs = SoftmaxAttention().outputs(self.inputs, self.compute, self.compute, in_file=True)
+        result = Result(self.compute, itemsize, "array", outputs, 0, "counted", self.holds_states)
+        operands = tuple((name, operand(self.sources[name])) for name in "qkv")
+        return Problem(SoftmaxAttention(), operands, result, self.compute, Attention(self.mask, DotProduct(self.scale)))
 
     def _plan(self, candidate, scratch) -> Plan:
         budget = Budget(candidate.memory_bytes, "made to measure", str(scratch))
@@ -224,7 +227,7 @@ class Case:
         """The rows in a counting sink, each written once, and the report."""
         sink = CountingSink(self.rows_shape, self.v.shape[3], self.compute)
         accumulator = np.full((*self.rows_shape, self.v.shape[3]), np.nan, self.compute) if self.holds_states else None
-        with closing(OutputResults(sink, block_rows, self.threads, accumulator)) as results:
+        with closing(OutputResults(plan.problem, sink, block_rows, self.threads, accumulator)) as results:
             report = executor.run(plan, self.inputs, results, progress or Counter())
         if plan.states_in_result:  # rows are divided where they lie and never written
             assert (sink.out_times == 0).all()
@@ -234,9 +237,10 @@ class Case:
         return sink, report
 
     def statistics(self, plan):
-        results = StatisticsResults(self.rows_shape, self.v.shape[3], self.compute)
-        executor.run(plan, self.inputs, results, Counter())
-        return results.statistics
+        statistics, results = statistics_results(plan.problem)
+        with closing(results):
+            executor.run(plan, self.inputs, results, Counter())
+        return statistics
 
     def check(self, sink) -> None:
         out, lse = reference(self.q, self.k, self.v, self.mask, self.scale)
@@ -279,3 +283,13 @@ def group(heads=1, batch=1, first_head=0) -> Group:
     """As many query heads as key heads."""
     heads = Range(first_head, first_head + heads)
     return Group(Range(0, batch), heads, heads)
+
+
+def fields_of(statistics) -> dict:
+    return {"acc": statistics.acc, "m": statistics.m, "l": statistics.l}
+
+
+def statistics_results(problem):
+    statistics = BlockStatistics.empty(problem.q.shape[:3], problem.value_dim, problem.compute_dtype)
+    problem = replace(problem, reduction=Statistics(), result=replace(problem.result, outputs=problem.state.fields))
+    return statistics, OutputResults(problem, ArraySink(fields_of(statistics)), 50, 2, statistics.acc)

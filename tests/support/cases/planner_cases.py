@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
+from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
 from cqsa_arrays.planner import Budget, Candidate, Machine, Operand, Plan, Problem, Rates, Result, choose
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.enumeration import KEY_BLOCK_TOKENS, chunk_counts, head_groups
@@ -15,6 +16,7 @@ from cqsa_arrays.planner.machine import TILE_TOKENS
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import DotProduct
+from cqsa_arrays.scoring.state_layout import Field
 from support.effort import examples
 
 THOROUGH, BRIEF = examples(300), examples(100)
@@ -56,13 +58,19 @@ def problem(
         where = f"qkv.h5:/{name}"
         return Operand(shape, dtype, size, in_place, token_major, staging, held, where, touched_bytes=touched)
 
-    result = Result(
-        result_dtype, ITEMSIZE[result_dtype], place, row_scalars, result_staging, "out.h5:/out", holds_states
-    )
     compute = "float64" if dtype == "float64" else "float32"
+    outputs = (Field("out", value_dim, result_dtype), *[Field("lse", None, compute)] * row_scalars)
+    reduction = Statistics() if row_scalars == 2 else SoftmaxAttention()
+    result = Result(result_dtype, ITEMSIZE[result_dtype], place, outputs, result_staging, "out.h5:/out", holds_states)
     q = operand("q", heads * heads_per_key, queries, dim)
     k, v = operand("k", heads, keys, dim), operand("v", heads, keys, value_dim)
-    return Problem(q, k, v, result, compute, Attention(Full() if mask is None else mask, DotProduct(dim**-0.5)))
+    return Problem(
+        reduction,
+        (("q", q), ("k", k), ("v", v)),
+        result,
+        compute,
+        Attention(Full() if mask is None else mask, DotProduct(dim**-0.5)),
+    )
 
 
 def budget(size_bytes: int) -> Budget:

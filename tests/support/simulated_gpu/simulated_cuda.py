@@ -467,7 +467,13 @@ def forget_devices() -> None:
 def simulated_gpu(seed: int):
     """``cupy`` is the simulator meanwhile, and what was imported with it is forgotten afterwards."""
     here = "cqsa_arrays.kernels.cuda"
-    ours = ("cupy", "cqsa_arrays.engine.cuda", f"{here}.kernel", f"{here}.cubin")
+    ours = (
+        "cupy",
+        "cqsa_arrays.engine.cuda",
+        f"{here}.kernel",
+        f"{here}.cubin",
+        "cqsa_arrays.operations.attention.cuda",
+    )
 
     def concerned() -> list[str]:
         kept = "cqsa_arrays.engine.cuda.native"  # compiled once; it knows nothing of CuPy

@@ -1,0 +1,1 @@
+"""What the engine computes: a folder for each operation, with its reductions, kernels and reference."""

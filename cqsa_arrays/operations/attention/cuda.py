@@ -1,0 +1,47 @@
+"""Attention by the CUDA kernels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import cupy
+
+from ...engine.cuda.self_test import checked_kernel, require_sound
+from ...engine.cuda.states import DeviceState
+from ...kernels.cuda.call import Finish
+from ...planner import Problem
+from ...planner.reduction import Part, Slots
+from ...planner.sizes import Residency
+from ...scoring.block_statistics import BlockStatistics
+from .cpu import key_blocks
+from .workspace import partial_buffer
+
+
+def check_ahead(problem: Problem, sizes: Residency) -> None:
+    """Load and test the kernels of ``problem`` on the current device. Raises DeviceError."""
+    variant = checked_kernel(problem, sizes, lambda _: ()).variant
+    require_sound(problem, variant, merged=bool(partial_buffer(problem, sizes).size_bytes))
+
+
+class DeviceAttention:
+    """The DeviceKernel of attention."""
+
+    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+        self._kernel = checked_kernel(problem, sizes, slots_of)
+
+    def accumulate(self, part: Part, state: DeviceState, out: Any, loaded: Callable[[], None]) -> cupy.cuda.Event:
+        rows, statistics = part.rows, None if state.fields is None else BlockStatistics(**state.fields)
+        return self._kernel.accumulate(
+            rows["q"], rows.tokens.start, key_blocks(part), statistics, attention=part.attention, done=part.done,
+            bias=rows.arrays.get("bias"), masks=rows.masks, fresh=state.fresh,
+            finish=None if out is None else Finish(out, None), loaded=loaded,
+        )  # fmt: skip
+
+    def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
+        assert state.fields is not None
+        out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]  # gets no element
+        self._kernel.finish(BlockStatistics(**state.fields), Finish(out, outputs.get("lse")), fresh=state.fresh)
+
+    def catch_up(self) -> bool:
+        return self._kernel.catch_up()

@@ -1,0 +1,130 @@
+"""The reductions whose state is the block statistics (acc, m, l)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from ...kernels.cpu.tiles import largest_scratch_bytes
+from ...kernels.cuda.variant import Variant
+from ...kernels.cuda.variants import variant_for
+from ...planner import Problem
+from ...planner.groups import COLUMNS, ROWS
+from ...planner.reduction import HostKernel, Input, Reduction, Slots
+from ...planner.sizes import MEMORY, Buffer, Residency
+from ...scoring.block_statistics import BlockStatistics
+from ...scoring.masking.condition import is_computed
+from ...scoring.state_layout import Field, State
+from ...storage.inputs import Inputs
+from ...system.devices import Gpu
+from . import cpu, workspace
+
+_INPUTS = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
+
+
+def statistics_fields(value_dim: int, dtype: str) -> tuple[Field, ...]:
+    """Return the fields of ``BlockStatistics``."""
+    return Field("acc", value_dim, dtype, None), Field("m", None, dtype, -float("inf")), Field("l", None, dtype)
+
+
+@dataclass(frozen=True)
+class SoftmaxAttention(Reduction):
+    """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
+
+    kind = "attention"
+    accumulates_in_output = True
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        return _INPUTS
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        out = Field("out", inputs.v.shape[3], dtype)
+        return (out, Field("lse", None, compute)) if in_file else (out,)
+
+    def labelled_like(self, output: str) -> tuple[str, str]:
+        return "q", "v" if output == "out" else ""
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return statistics_fields(problem.value_dim, problem.compute_dtype)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        return 2 * (problem.head_dim + problem.value_dim)
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        if gpu:
+            return workspace.device_workspace(problem, sizes)
+        dtype, dims = problem.compute_dtype, (problem.head_dim, problem.value_dim)
+        elements = (
+            largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch) // problem.compute_itemsize
+        )
+        return (Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, elements), dtype),)
+
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
+        if gpu:
+            from .cuda import check_ahead
+
+            check_ahead(problem, sizes)
+        else:
+            cpu.load_kernel(problem)
+
+    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        return cpu.HostAttention(problem, sizes, slots_of)
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
+        shape = problem.q.dtype, problem.head_dim, problem.value_dim
+        rows = sizes.rows_per_key_head
+        return variant_for(*shape, gpu.capability, problem.attention, pairs=problem.bias_dtype, rows=rows)
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        from .cuda import DeviceAttention
+
+        return DeviceAttention(problem, sizes, slots_of)
+
+    def finishes_in_one_launch(self, problem: Problem) -> bool:
+        # Never for a file: a job that is saved in the middle of a chunk needs the state of its rows. Each layer of the
+        # mask is a launch, and so is each computed tile.
+        mask = problem.attention.mask
+        return not problem.result.row_scalars and len(mask.layers) == 1 and not is_computed(mask)
+
+    def merge(self, state: State, other: State) -> State:
+        merged = BlockStatistics(**state).merge(BlockStatistics(**other))
+        return {name: getattr(merged, name) for name in state}
+
+    def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
+        statistics = BlockStatistics(**state)
+        return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
+
+
+@dataclass(frozen=True)
+class Statistics(SoftmaxAttention):
+    """The state of attention itself. That of a part of the keys may be empty."""
+
+    kind = "attention.statistics"
+    returns = "acc", "m", "l"
+    returns_state = True
+    keeps_library = needs_pairs = False
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return statistics_fields(inputs.v.shape[3], compute)
+
+    def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
+        if name == "acc":
+            state[name][BlockStatistics(**state).saw_no_key] = 0
+        return state[name]
+
+
+@dataclass(frozen=True)
+class LogSumExp(SoftmaxAttention):
+    """Attention without values."""
+
+    kind = "attention.log_sum_exp"
+    returns = ("lse",)
+    accumulates_in_output = keeps_library = needs_pairs = False
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        return _INPUTS[:2]
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return (Field("lse", None, compute),)

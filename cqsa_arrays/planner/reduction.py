@@ -1,0 +1,259 @@
+"""The interface between the engine and what it computes. docs/design/reductions.md explains how to add one."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+
+import numpy as np
+
+from ..kernels.cuda.variant import Variant
+from ..scoring.attention import Attention
+from ..scoring.ranges import Range
+from ..scoring.state_layout import Field, State
+from ..storage.inputs import PAIRS, Inputs
+from ..system.devices import Gpu
+from ..system.forks import preload
+from .groups import Group
+from .sizes import Buffer, Residency
+
+if TYPE_CHECKING:
+    from .problem import Problem
+
+# Returns the slots of a buffer of ``Reduction.workspace``, by its name.
+Slots = Callable[[str], Sequence[Any]]
+_KINDS: dict[str, type[Reduction]] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """An input of logical shape (batch, heads, tokens, dim), whose tokens lie ``along`` ROWS or COLUMNS, or WHOLE.
+
+    Inputs that are ``promoted`` get one common type. Others are converted to that of the arithmetic. With ``scalars``
+    it has no last axis, like a log-sum-exp. If the caller does not give it, an earlier pass computes it: it is the
+    output of the same name of ``made_by``. An input that is ``carried`` is also copied to the results; if it lies along
+    None, that is its only use.
+    """
+
+    name: str
+    along: str | None
+    promoted: bool = True
+    scalars: bool = False
+    made_by: Reduction | None = None
+    carried: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Some tokens of the inputs along one axis. Arrays are (batch, heads, tokens, dim), with contiguous vectors."""
+
+    tokens: Range
+    arrays: Mapping[str, Any]
+
+    def __getitem__(self, name: str) -> Any:
+        return self.arrays[name]
+
+    @property
+    def masks(self) -> list[Any]:
+        """The boolean arrays of the mask, if the queries lie along this axis."""
+        return [array for name, array in self.arrays.items() if name in PAIRS[1:]]
+
+    def part(self, tokens: Range) -> Block:
+        """Return the block of some of its ``tokens``. An axis of length 1 is broadcast, and stays."""
+        at = tokens.within(self.tokens)
+        return Block(tokens, {name: a[:, :, at] if a.shape[2] > 1 else a for name, a in self.arrays.items()})
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The work of one call of a kernel: some ``rows`` of a group of heads against blocks of ``columns``.
+
+    ``attention`` is that of the group. The kernel calls ``done(rows)``, from any thread, each time one head has
+    finished some rows. On the CPU, floats have the type of the arithmetic; on a GPU they are as stored.
+    """
+
+    group: Group
+    rows: Block
+    columns: Sequence[Block]  # in token order
+    whole: Mapping[str, Any]
+    attention: Attention
+    done: Callable[[Range], None]
+
+
+class HostKernel(Protocol):
+    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.DeviceKernel``."""
+
+    def accumulate(self, part: Part, state: State) -> None:
+        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""
+
+    def close(self) -> None:
+        """Stop the threads."""
+
+
+@dataclass(frozen=True, slots=True)
+class GpuCode:
+    """What plans know of a CUDA kernel that was never timed. It is priced like the ``similar`` one of attention."""
+
+    source: str
+    description: str
+    similar: str
+    block_rows: int
+
+    def __str__(self) -> str:
+        return self.description
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Expected:
+    """The exact ``values`` of the ``rows`` (R,) of an output, (batch, heads, R, width), and what errors they may have.
+
+    ``allowed`` (batch, heads, R) bounds the norm of a row's error by the arithmetic. Rounding to the type of the output
+    is allowed besides.
+    """
+
+    rows: np.ndarray
+    values: np.ndarray
+    allowed: np.ndarray
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Sample:
+    """What a reference needs: the caller's ``inputs``, the ``outputs`` under test, and the ``attention`` of the call.
+
+    ``rows(tokens)`` returns the rows to check of so many. ``arithmetic`` is the narrowest type in which the device has
+    multiplied. ``progress(share)`` reports how much is done, from 0 to 1.
+    """
+
+    inputs: Inputs
+    outputs: Inputs
+    attention: Attention
+    rows: Callable[[int], np.ndarray]
+    arithmetic: str
+    progress: Callable[[float], None]
+
+
+@dataclass(frozen=True)
+class Reduction(ABC):
+    """Reduces the columns that each row sees to a state, and the state to outputs.
+
+    A subclass is a frozen dataclass whose fields, its parameters, are plain JSON values. Its ``kind`` names it in
+    records, and begins with the name of its folder in ``operations``. One with inputs "q" and "k" takes the masks,
+    scores and biases of attention; their arrays lie along the axis of "q".
+    """
+
+    kind: ClassVar[str]
+    # The outputs, computed or carried, that a call returns.
+    returns: ClassVar[tuple[str, ...]] = ("out",)
+    # The first field of the state may be accumulated in the memory of the first output.
+    accumulates_in_output: ClassVar[bool] = False
+    # The outputs are the fields of the state as they are. Such a reduction has no output file.
+    returns_state: ClassVar[bool] = False
+    # New results are arrays of the library of the first input, not always of NumPy or CuPy.
+    keeps_library: ClassVar[bool] = True
+    # A mask that hides all pairs is taken for a mistake.
+    needs_pairs: ClassVar[bool] = True
+
+    def __init_subclass__(cls) -> None:
+        if "kind" in vars(cls):
+            _KINDS[cls.kind] = cls
+
+    @property
+    @abstractmethod
+    def inputs(self) -> tuple[Input, ...]:
+        """The first gives the rows, and the first along COLUMNS the columns. Without one, each row has one column."""
+
+    def checked(self, inputs: Inputs) -> Inputs:
+        """Return the open ``inputs`` as kernels read them. Raises ArgumentError if they do not fit together."""
+        return inputs
+
+    @abstractmethod
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        """Return the outputs, if the caller wants floats of ``dtype`` from arithmetic in ``compute``."""
+
+    def labelled_like(self, output: str) -> tuple[str, str]:
+        """Return the inputs whose names and labels an output has: for its rows, and for its last axis ("": none)."""
+        return self.inputs[0].name, ""
+
+    @abstractmethod
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        """Return the fields of the state."""
+
+    def oriented(self, problem: Problem) -> Attention:
+        """Return the attention of rows over columns, by whose mask the work is divided and counted."""
+        return problem.definition
+
+    @abstractmethod
+    def flops_per_pair(self, problem: Problem) -> int:
+        """Return the floating-point operations of a row and a column."""
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        """Return the buffers of the kernel."""
+        return ()
+
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:  # noqa: B027 - optional
+        """Compile or load the kernel, and test it on the current GPU, before the run takes memory or makes files."""
+
+    @abstractmethod
+    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        """Return the kernel for the CPU."""
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
+        """Describe the kernel for ``gpu``, without importing CuPy."""
+        raise NotImplementedError(self.kind)
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        """Return the ``engine.cuda.kernel.DeviceKernel`` for the current GPU. Without one, the CPU computes."""
+        raise NotImplementedError(self.kind)
+
+    @property
+    def runs_on_gpu(self) -> bool:
+        return type(self).device_kernel is not Reduction.device_kernel
+
+    def finishes_in_one_launch(self, problem: Problem) -> bool:
+        """Whether a GPU launch that has all columns of its rows writes the only output, and needs no state."""
+        return False
+
+    @abstractmethod
+    def merge(self, state: State, other: State) -> State:
+        """Return the state of the same rows over the columns of both, on the host. It may overwrite ``state``."""
+
+    def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
+        """Return the output ``name`` of rows that have seen all columns; ``in_place``: in the first field."""
+        return state[name]
+
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        """Return the exact results of some rows of each output, computed in float64 without the kernels."""
+        raise NotImplementedError(self.kind)
+
+    @property
+    def all_inputs(self) -> tuple[Input, ...]:
+        """Its inputs, and those of the passes before it."""
+        earlier = (other for one in self.inputs if one.made_by for other in one.made_by.all_inputs)
+        return tuple({one.name: one for one in (*earlier, *self.inputs)}.values())
+
+    def axis_of(self, name: str) -> str | None:
+        """Return the axis along which the input ``name`` lies."""
+        return {one.name: one.along for one in self.inputs}["q" if name in PAIRS else name]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the entry of plans, records and outputs that names it. Those of attention have none."""
+        return {} if self.kind == "attention" else {"reduction": {"kind": self.kind, **asdict(self)}}
+
+    @staticmethod
+    def from_dict(stored: Mapping[str, Any]) -> Reduction:
+        """Return the reduction that ``to_dict`` described; ``stored`` may have other entries. Raises ValueError."""
+        match entry := stored.get("reduction", {"kind": "attention"}):
+            case {"kind": str(kind), **parameters} if (folder := kind.partition(".")[0]).isidentifier():
+                if kind not in _KINDS and find_spec(module := f"cqsa_arrays.operations.{folder}"):
+                    preload(module)
+                try:
+                    return _KINDS[kind](**{str(name): value for name, value in parameters.items()})
+                except (KeyError, TypeError):
+                    pass
+        raise ValueError(f"an unknown reduction: {entry!a:.80}")
+
+    def __str__(self) -> str:
+        return ", ".join([self.kind, *(f"{name} {value}" for name, value in asdict(self).items())])

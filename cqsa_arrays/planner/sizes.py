@@ -1,0 +1,76 @@
+"""The sizes of a run: of its resident blocks, and of the arrays that it allocates."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+
+from ..scoring.state_layout import StateLayout
+
+# Arrays on the device begin at multiples of this many bytes.
+DEVICE_ALIGNMENT = 512
+# The place of a buffer, and of partial states between tasks: memory of the computing device, host memory of a run on a
+# GPU, or a file.
+MEMORY, HOST, DISK = "memory", "host", "disk"
+
+
+@dataclass(frozen=True, slots=True)
+class Buffer:
+    """An array that a run allocates; the first axis of ``shape`` is the number of slots, or of token rows.
+
+    ``term`` is the row of the memory table that includes it; ``place`` is "memory", "host" or "disk".
+    """
+
+    name: str
+    term: str
+    place: str
+    shape: tuple[int, ...]
+    dtype: str
+
+    @property
+    def slot_bytes(self) -> int:
+        return math.prod(self.shape[1:]) * np.dtype(self.dtype).itemsize
+
+    @property
+    def size_bytes(self) -> int:
+        return self.shape[0] * self.slot_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Residency:
+    """Sizes of the blocks kept in memory at the same time; each slot holds one chunk.
+
+    Heads are (batch, head) pairs: key chunks have ``key_heads`` of them, query chunks and states ``query_heads``.
+
+    ``state`` is the layout of the state that a row needs between launches; None if each launch finishes its rows.
+    """
+
+    query_heads: int
+    key_heads: int
+    query_chunk: int
+    key_chunk: int
+    key_slots: int
+    state_rows: int
+    state: StateLayout | None
+    cover_bytes: int
+    threads: int
+    query_slots: int = 1
+    state_slots: int = 1
+    lean_scratch: bool = False
+
+    @property
+    def rows_per_key_head(self) -> int:
+        """Query rows that a launch has for each key head."""
+        return self.query_chunk * max(1, self.query_heads // self.key_heads)
+
+    @property
+    def state_row_bytes(self) -> int:
+        """Bytes of the states of one token, for all heads together."""
+        return 0 if self.state is None else self.query_heads * self.state.row_bytes
+
+
+def aligned(size_bytes: int) -> int:
+    """Return ``size_bytes`` rounded up, so that the next array on the device is aligned."""
+    return -(-size_bytes // DEVICE_ALIGNMENT) * DEVICE_ALIGNMENT

@@ -1,0 +1,58 @@
+"""The open inputs of a call, by name."""
+
+from __future__ import annotations
+
+from ..scoring.masking.condition import MAX_ARRAYS
+from .source import TokenSource
+
+MASKS = tuple(f"mask{number + 1}" for number in range(MAX_ARRAYS))
+# Inputs with an element for each pair of a query and a key. Each of their axes may also have length 1.
+PAIRS = ("bias", *MASKS)
+
+
+class Inputs:
+    """The sources of one problem, by the names that its reduction, its plan and its records use."""
+
+    def __init__(self, **sources: TokenSource | None) -> None:
+        self.named = {name: source for name, source in sources.items() if source is not None}
+
+    def __getitem__(self, name: str) -> TokenSource:
+        return self.named[name]
+
+    def updated(self, **sources: TokenSource | None) -> Inputs:
+        """Return the inputs with these sources; None removes one."""
+        return Inputs(**{**self.named, **sources})
+
+    def with_masks(self, masks: tuple[TokenSource, ...]) -> Inputs:
+        """Return the inputs with these arrays of the mask."""
+        return self.updated(**dict.fromkeys(MASKS) | dict(zip(MASKS, masks, strict=False)))
+
+    @property
+    def q(self) -> TokenSource:
+        return self.named["q"]
+
+    @property
+    def k(self) -> TokenSource:
+        return self.named["k"]
+
+    @property
+    def v(self) -> TokenSource:
+        return self.named["v"]
+
+    @property
+    def bias(self) -> TokenSource | None:
+        return self.named.get("bias")
+
+    @property
+    def masks(self) -> tuple[TokenSource, ...]:
+        return tuple(source for name, source in self.named.items() if name in MASKS)
+
+    @property
+    def lengths(self) -> dict[str, int]:
+        """The lengths of the axes of all pairs, by the names of their indices."""
+        return dict(zip(("batch", "head", "query", "key"), (*self.q.shape[:3], self.k.shape[2]), strict=True))
+
+    @property
+    def bytes_read(self) -> int:
+        """Bytes read from all sources so far, by all runs that share them."""
+        return sum(source.bytes_read for source in {id(one): one for one in self.named.values()}.values())
