@@ -13,6 +13,7 @@ from .calls.request import Request
 from .jobs.passes import run_call
 from .jobs.resumable import run_job
 from .operations.attention import LogSumExp, Statistics
+from .operations.entry import operation
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics
 from .scoring.scores.score import Distance
@@ -300,6 +301,7 @@ def statistics(
     return BlockStatistics(**run_call(request))
 
 
+@operation
 def log_sum_exp(
     q: Any,
     k: Any,
@@ -315,7 +317,7 @@ def log_sum_exp(
     device: str | Sequence[str] = "auto",
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Any:
+) -> Request:
     """Compute the logarithm of the sum of ``exp(score)`` over the keys that each query sees.
 
     With ``score=gaussian(h)`` it is a log density: the logarithm of a sum of Gaussians around the keys. No values are
@@ -371,8 +373,7 @@ def log_sum_exp(
     >>> np.exp(sums - np.log(len(samples) * 2 * np.pi * h**2)).round(2)
     array([0.16])
     """
-    request = Request(
+    return Request(
         q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, out=out, options=options, reduction=LogSumExp(),
     )  # fmt: skip
-    return run_call(request)["lse"]

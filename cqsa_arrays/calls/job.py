@@ -64,17 +64,7 @@ def prepared(request: Request) -> Iterator[Job]:
 
     Raises ArgumentError, BudgetError, DeviceError or StorageError if the request cannot be run.
     """
-    began = time.monotonic()
-    arguments.check_options(request.options)
-    arguments.check_durable(request.options, request.out)
-    arguments.check_trace(request.options.trace, request.out)
-    arguments.check_layout(request.layout)
-    if isinstance(request.out, (str, os.PathLike)):
-        arguments.check_out_path(request.out)
-        request = replace(request, out=target_of(os.fspath(request.out)))
-        if not request.options.restart:
-            require_hdf5_name(request.out)
-        check_name(request.out)
+    began, request = time.monotonic(), checked_request(request)
     with ExitStack() as stack:
         request, inputs, attention = open_inputs(request, stack)
         if request.layout is None and "q" in inputs.named:
@@ -98,6 +88,21 @@ def prepared(request: Request) -> Iterator[Job]:
             job = _planned(request, inputs, problem, gpus, began)
         check_library(job)
         yield job
+
+
+def checked_request(request: Request) -> Request:
+    """Check what needs no input, and return the request with the true path of its output. Raises ArgumentError."""
+    arguments.check_options(request.options)
+    arguments.check_durable(request.options, request.out)
+    arguments.check_trace(request.options.trace, request.out)
+    arguments.check_layout(request.layout)
+    if isinstance(request.out, (str, os.PathLike)):
+        arguments.check_out_path(request.out)
+        request = replace(request, out=target_of(os.fspath(request.out)))
+        if not request.options.restart:
+            require_hdf5_name(request.out)
+        check_name(request.out)
+    return request
 
 
 def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
@@ -152,7 +157,7 @@ def compute(job: Job) -> tuple[dict[str, Any], RunReport]:
         ) as file:  # fmt: skip
             report = _run(job, file)
             file.finish()
-        return stored_results(job), report
+        return stored_results(request.out, request.reduction, request.locking), report
     arrays, sink = result_arrays(job)
     report = _run(job, sink, sink.first if result.holds_states else None)
     return {name: handed_back(job, name, array) for name, array in arrays.items()}, report

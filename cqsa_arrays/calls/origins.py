@@ -40,9 +40,10 @@ def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, ob
     """
     locking = {} if job.request.locking is None else {"locking": job.request.locking}
     problem, plan = job.plan.problem, job.plan
+    derived = {one.name for one in problem.reduction.inputs if one.made_by}  # the others determine them
     return {
         "creator": f"cqsa_arrays {__version__}",
-        "inputs": {name: {**one.attributes, **locking} for name, one in known.items()},
+        "inputs": {name: {**one.attributes, **locking} for name, one in known.items() if name not in derived},
         **problem.facts,
         "plan": replace(plan, budget=replace(plan.budget, scratch=None)).to_dict(),
     }

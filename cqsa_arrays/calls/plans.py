@@ -46,7 +46,9 @@ def plan_for(
             raise
         size = format_bytes(problem.output_bytes)
         place = Choice("out", "out.h5")
-        raise BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.") from None
+        advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")
+        advised.needed_bytes = error.needed_bytes
+        raise advised from None
 
 
 def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:

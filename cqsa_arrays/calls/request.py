@@ -31,14 +31,31 @@ from ..storage import (
     Layout,
     Locking,
     MatchedArray,
+    Output,
     TokenSource,
     as_source,
     match_parameters,
 )
+from ..storage.converted import ConvertedSource
 from ..system.devices import Gpu
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
 from .options import Options
+
+
+@dataclass(frozen=True, slots=True)
+class Pending:
+    """The ``output`` of a pass that has not run. Later passes are checked and planned with it."""
+
+    output: Output
+    in_file: bool
+
+    def source(self) -> TokenSource:
+        shape, dtype = self.output.physical_shape, self.output.dtype
+        zeros = np.broadcast_to(np.zeros(self.output.shape[3], dtype), shape)
+        source = ConvertedSource(as_source(zeros, self.output.name, self.output.layout), dtype)
+        source.description, source.in_place = "the result of an earlier pass", not self.in_file
+        return source
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +85,7 @@ class Request:
     options: Options = field(default_factory=Options)
     moves: bool = False  # an unfinished job may continue on another device
     resumes: bool = False  # continue an existing job; never start a new one
+    earlier_bytes: int = 0  # of the budget, which the results of earlier passes take
     dry_run: bool = False  # only the plan is wanted
 
     def __post_init__(self) -> None:
@@ -132,7 +150,10 @@ def _open_sources(request: Request, matched: Mapping[str, Any], stack: ExitStack
     for one in request.reduction.inputs:
         layout = None if one.scalars or one.along == WHOLE else request.layout
         array = arguments.named_array(arrays.get(one.name), one.name, layout, request.options)
-        if one.scalars and 1 <= (rank := len(np.shape(array))) <= 3:
+        if isinstance(array, Pending):
+            sources[one.name] = array.source()
+            continue
+        if one.scalars and not isinstance(array, MatchedArray) and 1 <= (rank := len(np.shape(array))) <= 3:
             array = MatchedArray(array, Layout("bhn"[-rank:]), {})
         sources[one.name] = stack.enter_context(closing(as_source(array, one.name, layout)))
     return Inputs(**sources)

@@ -11,11 +11,14 @@ import numpy as np
 
 from ..engine import Inputs
 from ..planner import Result
+from ..planner.reduction import Reduction
 from ..scoring.state_layout import Field
 from ..storage import (
     ArraySink,
     DiskArray,
     Layout,
+    Locking,
+    MatchedArray,
     Output,
     TokenSource,
     check_like,
@@ -44,7 +47,7 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     """Describe the outputs to the planner: their types, and where they are written. Raises ArgumentError."""
     reduction, given = request.reduction, given_arrays(request.out)
     rows, in_file = inputs[reduction.inputs[0].name], request.out is not None and not given
-    dtype = _dtype_of(given, request.dtype) if given else resolve_dtype(request.dtype, rows.dtype)
+    dtype = dtype_of(given, request.dtype) if given else resolve_dtype(request.dtype, rows.dtype)
     fields = reduction.outputs(inputs, dtype.name, compute := compute_dtype(rows.dtype), in_file=in_file)
     outputs = [_output(field, rows) for field in fields]
     if fields[0].dtype in FLOATS:
@@ -60,11 +63,13 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     holds_states = reduction.accumulates_in_output and dtype.name == compute and (gpu is None or on_device)
     place, description = "new array", "a new array in memory" if len(fields) == 1 else "new arrays in memory"
     if given:
-        _check_arrays(given, outputs, inputs)
+        check_arrays(given, outputs, inputs)
         out, place, description = given[0], "array", "the array given as out="
         together = out.shape[-1] == 1 or out.strides[-1] == out.itemsize  # kernels write whole vectors
         holds_states &= together and (is_cupy(out) or out.flags.aligned)
-    return Result(dtype.name, dtype.itemsize, place, fields, 0, description, holds_states, on_device)
+    return Result(
+        dtype.name, dtype.itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes
+    )
 
 
 def given_arrays(out: Any) -> tuple[Any, ...]:
@@ -118,11 +123,9 @@ def file_outputs(job: Job) -> tuple[Output, ...]:
     return tuple(named)
 
 
-def stored_results(job: Job) -> dict[str, DiskArray]:
-    """Return the arrays of the job's finished file by name."""
-    request = job.request
-    names = [one.name for one in outputs_of(job)] + [one.name for one in request.reduction.inputs if one.carried]
-    return {name: dataset_in(request.out, f"/{name}", locking=request.locking, argument="out") for name in names}
+def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str, DiskArray]:
+    """Return the arrays of the finished file ``out`` that a call returns."""
+    return {name: dataset_in(out, f"/{name}", locking=locking, argument="out") for name in reduction.returns}
 
 
 def result_arrays(job: Job) -> tuple[dict[str, Any], ArraySink]:
@@ -144,7 +147,8 @@ def handed_back(job: Job, name: str, array: Any) -> Any:
     request, (tokens, features) = job.request, job.request.reduction.labelled_like(name)
     if request.out is not None or not request.reduction.keeps_library:
         return array
-    given, sources = request.arrays, (job.inputs[tokens], job.inputs[features or tokens])
+    given = {key: one.array if isinstance(one, MatchedArray) else one for key, one in request.arrays.items()}
+    sources = (job.inputs[tokens], job.inputs[features or tokens])
     return with_dimensions(like(array, given[tokens]), given[tokens], given.get(features), *sources)
 
 
@@ -165,7 +169,7 @@ def _empty(job: Job, shape: tuple[int, ...], dtype: np.dtype) -> Any:
     return np.empty(shape, dtype)
 
 
-def _dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
+def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
     """Return the float type of the caller's arrays, which is that of the first."""
     for out in given:
         if not isinstance(out, np.ndarray) and not is_cupy(out):
@@ -179,17 +183,13 @@ def _dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
     return own
 
 
-def _check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
+def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
+    """Raise ArgumentError unless the arrays of ``out`` can take the ``outputs``."""
     if len(given) != len(outputs):
         expected = f"one for each of {', '.join(output.name for output in outputs)}"
         raise ArgumentError("out", counted(len(given), "array"), expected, "Pass them as a tuple, or pass a path.")
     for out, output in zip(given, outputs, strict=True):
         _check_array(out, output, inputs)
-    check_apart(given)
-
-
-def check_apart(given: tuple[Any, ...]) -> None:
-    """Raise ArgumentError unless the arrays of ``out`` are on one device, and share no memory."""
     if len({out.device.id if is_cupy(out) else None for out in given}) > 1:
         raise ArgumentError("out", "arrays on several devices", "arrays on one", "Allocate them in the same place.")
     if any(share_elements(*pair) for pair in combinations(given, 2)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from typing import Any
 
 from ..scoring.attention import Attention
 from ..storage import describe, target_of
@@ -13,18 +14,23 @@ from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
 from .folder import JobFolder
 from .inputs import KnownInput, differences, read_inputs, upgraded
+from .passes import unfinished_passes
 from .setup import Setup
-from .status import status
+from .status import passes_status, status
 
 
 def require_finished(out: str) -> None:
     """Raise ArgumentError, with the progress, if ``out`` does not exist yet because its job is unfinished."""
-    if os.path.lexists(out) or not JobFolder(out := target_of(out)).exists:
+    if os.path.lexists(out):
         return
-    found = status(out)
+    if (passes := unfinished_passes(out := target_of(out))) is None and not JobFolder(out).exists:
+        return
+    found = passes_status(passes) if passes else status(out)
     share = found.done_pairs / max(1, found.pairs)
     partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
     remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
+    if passes:
+        remedy = Phrase.of("Finish it with ", Call("resume", out), ".")
     raise ArgumentError("path", f"{out}, whose job is unfinished: {share:.2%} done", "a finished output", remedy)
 
 
@@ -42,7 +48,9 @@ def is_result_of(setup: Setup) -> bool:
         mask = upgraded({"mask": json.loads(str(found.attributes.get("mask")))}, inputs)
     except (OSError, ValueError, RecursionError):
         return False
-    now, dtypes = setup.watch.known, {one.name.strip("/"): one.dtype for one in found.datasets}
+    named: Any = setup.output.attributes["inputs"]
+    now = {name: setup.watch.known[name] for name in named}
+    dtypes = {one.name.strip("/"): one.dtype for one in found.datasets}
     return (
         _facts({**found.attributes, **mask}) == _facts(setup.output.attributes)
         and stored.keys() == now.keys()

@@ -34,6 +34,7 @@ from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
 from .migration import VERSION_SUFFIX, locked, migrate, unmigrated
 from .open_job import OpenJob
+from .passes import unfinished_passes
 from .record_file import damaged, exists_now, link_once, sync_directory, write_record, write_record_once
 from .setup import Setup, mark_of, problem_fields
 from .state_files import require_space
@@ -49,6 +50,8 @@ class DirectoryRemoved(Exception):
 
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
     """The stored request and inputs of the unfinished job of ``out``, and whether it may overwrite a file."""
+    if (passes := unfinished_passes(out)) is not None:
+        return passes.request, read_known_inputs(passes.inputs, out), passes.overwrite
     folder = JobFolder(out)
     ledger = unmigrated(folder)
     job = ledger.job if ledger else require_job(folder)
@@ -279,13 +282,7 @@ def _is_same(setup: Setup, job: JobRecord) -> bool:
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
-    asked = problem_fields(setup.plan.problem, setup.output.layout)
-    for name in {**asked, **job.problem}:
-        now, before = asked.get(name), job.problem.get(name)
-        if now != before:
-            argument = name.removeprefix("distance_")
-            expected = f"{_shown(before)}, as in the unfinished job of {setup.out}"
-            raise ArgumentError(argument, _shown(now), expected, START_OVER)
+    check_same_problem(problem_fields(setup.plan.problem, setup.output.layout), job.problem, setup.out)
     setup.watch.require_same(read_known_inputs(job.inputs, setup.out), setup.out)
     if not job.uses_device_of(setup.plan) and not setup.moves:
         here, there = ((one.device, one.arithmetic) for one in (setup.plan, job))
@@ -299,6 +296,16 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
     if not (same_lanes or setup.resumes):
         remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
         raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)
+
+
+def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) -> None:
+    """Raise ArgumentError unless the ``problem_fields`` of a call are those of the unfinished job of ``out``."""
+    for name in {**asked, **stored}:
+        now, before = asked.get(name), stored.get(name)
+        if now != before:
+            argument = name.removeprefix("distance_")
+            expected = f"{_shown(before)}, as in the unfinished job of {out}"
+            raise ArgumentError(argument, _shown(now), expected, START_OVER)
 
 
 def _shown(value: object) -> str:

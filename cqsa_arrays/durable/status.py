@@ -6,7 +6,7 @@ import json
 import os
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from statistics import median
 
 from ..planner import MAX_LANES
@@ -22,6 +22,7 @@ from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
 from .migration import Ledger, unmigrated
 from .opening import require_job
+from .passes import SUFFIX, PassesRecord, pass_path
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
 MOST_LINES = 16
@@ -294,3 +295,19 @@ def _rate(moments: tuple[Moment, ...]) -> float | None:
     first = moments[0] if len(moments) > 1 else Moment(0.0, 0, 0.0)
     seconds = moments[-1].computed_s - first.computed_s
     return (moments[-1].pairs - first.pairs) / seconds if seconds > 0 else None
+
+
+def passes_status(record: PassesRecord) -> JobStatus:
+    """Return the progress of all passes, with the lanes and the rate of the current one."""
+    paths = [pass_path(record.out + SUFFIX, number) for number in range(len(record.work) - 1)]
+    number, path = next(((n, one) for n, one in enumerate(paths) if not os.path.exists(one)), (len(paths), record.out))
+    current = JobStatus(path, "stopped", 0, 0, 0, None, None, 0.0, None, str(record.request.get("device")), ())
+    try:
+        current = status(path)
+    except (ArgumentError, StorageError):  # not begun, or just finished
+        if JobFolder(path).exists:
+            raise
+    pairs, flops = map(sum, zip(*record.work, strict=True))
+    done = sum(one[0] for one in record.work[:number]) + current.done_pairs
+    left_s = (pairs - done) / current.rate if current.rate else None
+    return replace(current, out=record.out, pairs=pairs, done_pairs=done, flops=flops, left_s=left_s)

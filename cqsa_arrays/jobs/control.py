@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import json
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from ..calls.arguments import check_depth
-from ..calls.job import prepared
 from ..calls.options import Options
-from ..durable import JobFolder, JobStatus, finished_status, remove_remains
+from ..calls.results import stored_results
+from ..durable import JobFolder, JobStatus, Stop, finished_status, remove_remains
 from ..durable import status as unfinished_status
-from ..storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, dataset_in, target_of
+from ..durable.passes import read_passes, remove_passes, unfinished_passes
+from ..durable.status import passes_status
+from ..planner.reduction import Reduction
+from ..storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
 from ..system.errors import ArgumentError, StorageError
 from ..system.units import parse_seconds
-from .resumable import resumed, run_job
+from .passes import run_call
+from .resumable import resumed
 
 
 def status(out: str | os.PathLike[str]) -> JobStatus:
@@ -49,6 +55,8 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
     path = output_path(out)
     folder = JobFolder(path)
     while True:  # another process may start or finish the job between these checks
+        if (passes := unfinished_passes(path)) is not None:
+            return passes_status(passes)
         if folder.exists:
             try:
                 return unfinished_status(path)
@@ -73,7 +81,8 @@ def resume(
     v: Any = None,
     bias: Any = None,
     mask: Any = None,
-) -> DiskArray:
+    inputs: Mapping[str, Any] | None = None,
+) -> Any:
     """Continue an unfinished durable job from its last commit, with the settings that it was started with.
 
     Parameters
@@ -98,12 +107,14 @@ def resume(
         its old place relative to ``out``, then at the path that was given, relative to the working directory.
     mask : str, DiskArray or list of them, optional
         Likewise for the arrays of the mask, in the order in which they were combined.
+    inputs : mapping, optional
+        Likewise for the inputs of other operations, by name, such as "grad_output".
 
     Returns
     -------
     DiskArray, shape (batch, heads, Nq, Dv)
-        The data set /out in the layout of the job, as `attention` returns it. Nothing is computed if the job is already
-        finished.
+        The data set /out in the layout of the job, as `attention` returns it; for another operation, what that returns.
+        Nothing is computed if the job is already finished.
 
     Raises
     ------
@@ -130,16 +141,30 @@ def resume(
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
     check_depth(check_inputs)
     options = Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     if finished(path) is None:
         try:
-            with prepared(resumed(path, device=device, memory=memory, options=options, named=named)) as job:
-                output: DiskArray = next(iter(run_job(job)[0].values()))
-                return output
+            return returned(run_call(resumed(path, device=device, memory=memory, options=options, named=named)))
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it
                 raise
-    return dataset_in(path, "/out", locking=False, argument="out")
+    return results_in(path)
+
+
+def returned(results: Mapping[str, Any]) -> Any:
+    """Return the only result, or a tuple of several."""
+    first, *others = results.values()
+    return (first, *others) if others else first
+
+
+def results_in(out: str, locking: Locking = False) -> Any:
+    """Return the arrays of a finished output, as its call does."""
+    stored = describe(out, locking=locking).attributes.get("reduction")
+    try:
+        reduction = Reduction.from_dict({} if stored is None else {"reduction": json.loads(str(stored))})
+    except (ValueError, RecursionError) as error:
+        raise StorageError(f"{out} is finished, but names {error}. Read it with cqsa.open.") from error
+    return returned(stored_results(out, reduction, locking))
 
 
 def finished(out: str | os.PathLike[str]) -> JobStatus | None:
@@ -159,6 +184,8 @@ def finished(out: str | os.PathLike[str]) -> JobStatus | None:
         return None
     with suppress(OSError):  # read-only disk
         remove_remains(folder)
+        if read_passes(path) is not None:
+            remove_passes(path, Stop())
     return found
 
 

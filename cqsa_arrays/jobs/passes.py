@@ -2,16 +2,111 @@
 
 from __future__ import annotations
 
+import os
+import tempfile
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from typing import Any
 
+from ..calls.arguments import resolve_budget
 from ..calls.batches import merged_batches
-from ..calls.job import prepared
+from ..calls.job import checked_request, compute, prepared
+from ..calls.origins import input_paths
+from ..calls.passes import Pass, planned_passes, reductions_of
 from ..calls.request import Request
-from .resumable import run_job
+from ..calls.results import check_arrays, dtype_of, given_arrays, stored_results
+from ..durable import Share
+from ..durable.passes import SUFFIX
+from ..planner import Plan
+from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in
+from ..storage.output import copy_output
+from ..system.errors import BudgetError, StorageError
+from ..system.gpu_scope import is_cupy, scope_of
+from ..system.trace import recorded
+from .durable_passes import work_on
+from .resumable import require_ended, run_job
 
 
 def run_call(request: Request) -> dict[str, Any]:
-    """Check, plan and run ``request``, and return its outputs by name."""
+    """Check, plan and run ``request``, and return by name what its reduction ``returns``."""
     request, restored = merged_batches(request)
-    with prepared(request) as job:
-        return restored(run_job(job)[0])
+    if len(reductions_of(request)) == 1:
+        with prepared(request) as job:
+            results = run_job(job)[0]
+    elif (request := checked_request(request)).options.durable:
+        require_ended(request.out, work_on(request, Share())[0])
+        results = stored_results(request.out, request.reduction, request.locking)
+    else:
+        with recorded(request.options.trace), ExitStack() as stack:
+            results = _run_passes(request, stack)
+    return restored({name: results[name] for name in request.reduction.returns})
+
+
+def plan_call(request: Request) -> tuple[Plan, ...]:
+    """Return the plans of the passes that ``run_call`` would run."""
+    request = checked_request(merged_batches(replace(request, dry_run=True))[0])
+    return tuple(one.plan for one in _passes(request))
+
+
+def _passes(request: Request) -> list[Pass]:
+    """Plan the passes. Their results stay in memory, unless the call writes a file or has no room beside ``out``."""
+    if outs := given_arrays(request.out):
+        carried = {one.name for one in request.reduction.inputs if one.carried}
+        names = request.reduction.returns
+        computed = tuple(out for name, out in zip(names, outs, strict=False) if name not in carried)
+        request = replace(
+            request, out=computed if len(outs) == len(names) else None, dtype=dtype_of(outs, request.dtype)
+        )
+    elif request.out is not None:
+        return planned_passes(request, f"{request.out}{SUFFIX}")
+    try:
+        return planned_passes(request, None)
+    except BudgetError:
+        if not outs or is_cupy(outs[0]):
+            raise
+    return planned_passes(request, "scratch")
+
+
+def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
+    passes, outs, names = _passes(request), given_arrays(request.out), request.reduction.returns
+    outputs = {output.name: output for one in passes for output in one.outputs}
+    for one in passes if request.out is not None else ():
+        with prepared(one.request) as job:
+            if outs:
+                check_arrays(outs, [outputs[name] for name in names], job.inputs)
+            else:
+                check_target(request.out, input_paths(job.inputs), overwrite=request.options.overwrite, of_job=False)
+    folder = passes[0].request.out and stack.enter_context(_temporary_folder(request))
+    results: dict[str, Any] = {}
+    for one in passes:
+        own = one.request.with_arrays({name: MatchedArray(a, outputs[name].layout, {}) for name, a in results.items()})
+        if in_file := bool(folder) and one is not passes[-1]:
+            own = replace(own, out=os.path.join(folder, os.path.basename(own.out)))
+        with prepared(own) as job:
+            results |= compute(job)[0]
+        for output in one.outputs if in_file else ():
+            results[output.name] = dataset_in(own.out, f"/{output.name}", locking=False, argument=output.name)
+    for name, out in zip(names, outs, strict=False):
+        if results[name] is not out:
+            _copy(results[name], outputs[name], out)
+    return results | dict(zip(names, outs, strict=False))
+
+
+def _temporary_folder(request: Request) -> tempfile.TemporaryDirectory[str]:
+    scratch = resolve_budget(request.memory, request.options, request.out, ()).scratch
+    try:
+        return tempfile.TemporaryDirectory(SUFFIX, "cqsa-", scratch)
+    except OSError as error:
+        raise StorageError(f"scratch: {error}. Choose a writable directory for the results of passes.") from error
+
+
+def _copy(result: Any, output: Output, out: Any) -> None:
+    """Copy the ``result`` of an earlier pass to the caller's array."""
+    if is_cupy(out):
+        import cupy
+
+        with scope_of(out):
+            out[...] = cupy.asarray(as_array(result, output.name))
+        return
+    with closing(as_source(result, output.name, output.layout)) as source:
+        copy_output(replace(output, source=source), ArraySink({output.name: output.layout.logical(out)}))

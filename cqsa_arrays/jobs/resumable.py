@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
@@ -21,6 +22,7 @@ from ..calls.plans import adopted_plan, smaller_plan, with_lanes
 from ..calls.request import Request
 from ..calls.results import file_outputs, stored_results
 from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
+from ..durable.passes import SUFFIX, remove_passes, unfinished_passes
 from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
 from ..planner import Plan
 from ..planner.reduction import Reduction
@@ -59,12 +61,15 @@ def run_job(job: Job, stop: Stop | None = None, signals: Mapping[int, str] = NO_
         with recorded(job.request.options.trace):
             return compute(job)
     ended = run_share(job, Share(), stop, signals)
+    require_ended(job.request.out, ended)
+    return stored_results(job.request.out, job.request.reduction, job.request.locking), ended.report
+
+
+def require_ended(out: str, ended: Ended) -> None:
+    """Raise JobBusyError if other processes compute what is left of the job."""
     if ended.others:
-        raise JobBusyError(
-            f"{job.request.out}: this process has finished its share; {processes(ended)}; the last process finishes the"
-            " file"
-        )
-    return stored_results(job), ended.report
+        others = processes(ended)
+        raise JobBusyError(f"{out}: this process has finished its share; {others}; the last process finishes the file")
 
 
 def run_share(job: Job, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> Ended:
@@ -74,20 +79,39 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, signals: Mapping
     when one of ``signals`` arrives; these map signal numbers to reasons. Without ``stop``, the time limit of the
     request stops the job, and so does Ctrl-C, which then raises KeyboardInterrupt.
     """
-    options, out = job.request.options, os.fspath(job.request.out)
-    with recorded(options.trace):
+    if not any(one.made_by for one in job.request.reduction.inputs) and os.path.isdir(job.request.out + SUFFIX):
+        if job.request.options.restart:
+            remove_passes(job.request.out, Stop())
+        elif unfinished_passes(job.request.out):
+            raise ArgumentError(
+                "out", f"{job.request.out}, which another job has not finished", "a new name", START_OVER
+            )
+    with recorded(job.request.options.trace):
         make_ready(job.plan)
-        if stop is not None:
-            return _run_durable(job, share, stop, signals)
-        limit_s = None if options.max_time_s is None else parse_seconds(options.max_time_s, "max_time_s")
-        default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        try:
-            return _run_durable(job, share, Stop(limit_s, job.began), CTRL_C if default else NO_SIGNALS)
-        except JobStopped as error:
-            if str(error) != CTRL_C[signal.SIGINT]:
-                raise
-            text = f"progress is committed; to continue, repeat the call or use cqsa.resume({out!r})"
-            raise KeyboardInterrupt(text) from None
+        with stopping(job.request, job.began, stop, signals) as how:
+            return _run_durable(job, share, *how)
+
+
+@contextmanager
+def stopping(
+    request: Request, began: float, stop: Stop | None, signals: Mapping[int, str]
+) -> Iterator[tuple[Stop, Mapping[int, str]]]:
+    """Yield ``stop`` and ``signals``, or without a ``stop`` those for the request's time limit and Ctrl-C."""
+    if stop is not None:
+        yield stop, signals
+        return
+    limit = request.options.max_time_s
+    default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    try:
+        yield (
+            Stop(None if limit is None else parse_seconds(limit, "max_time_s"), began),
+            CTRL_C if default else NO_SIGNALS,
+        )
+    except JobStopped as error:
+        if str(error) != CTRL_C[signal.SIGINT]:
+            raise
+        text = f"progress is committed; to continue, repeat the call or use cqsa.resume({os.fspath(request.out)!r})"
+        raise KeyboardInterrupt(text) from None
 
 
 def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str]) -> Ended:
@@ -95,7 +119,7 @@ def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str])
         job = _on(job, job.gpus[:1])
     wait_for_inputs(job)
     with stopped_by(signals, stop):
-        setup = replace(_setup(job, stop), share=share)
+        setup = replace(setup_of(job, stop), share=share)
         if len(job.gpus) < 2:
             ended = durable.run_durable(setup, stop)
         else:
@@ -127,7 +151,7 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     return OutputSpec(file_outputs(job), layout, attributes, tuple(input_paths(job.inputs)))
 
 
-def _setup(job: Job, stop: Stop) -> Setup:
+def setup_of(job: Job, stop: Stop) -> Setup:
     """Return the job as the durable engine expects it, with records of its inputs as they are now."""
     request, problem, inputs = job.request, job.plan.problem, job.inputs
     options = request.options

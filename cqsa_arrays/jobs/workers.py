@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..calls.arguments import check_depth
-from ..calls.job import prepared
 from ..calls.options import Options
 from ..calls.request import Request
 from ..durable import Ended, Share, Stop
@@ -15,7 +14,8 @@ from ..engine import RunReport
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.units import parse_seconds
 from .control import finished, output_path
-from .resumable import NO_INPUTS, NO_SIGNALS, processes, resumed, run_share
+from .durable_passes import work_on
+from .resumable import NO_INPUTS, NO_SIGNALS, processes, resumed
 
 # What is left of a job that is finished.
 FINISHED = Ended(RunReport(0.0, 0, 0, 0))
@@ -35,6 +35,7 @@ def run_lane(
     v: Any = None,
     bias: Any = None,
     mask: Any = None,
+    inputs: Mapping[str, Any] | None = None,
 ) -> int | None:
     """Compute one lane of an unfinished durable job to its end. If no lane is left then, finish the output.
 
@@ -50,7 +51,7 @@ def run_lane(
         The number of the lane, from 0. By default the first that nobody computes.
     device : str, optional
         Where to compute: another GPU of the same kind as that of the job. By default the device of the job.
-    memory, max_time, progress, check_inputs, q, k, v, bias, mask
+    memory, max_time, progress, check_inputs, q, k, v, bias, mask, inputs
         As for `resume`.
 
     Returns
@@ -84,7 +85,7 @@ def run_lane(
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
     check_depth(check_inputs)
     options = Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     ended = take_lane(path, Share(1, lane), device=device, memory=memory, options=options, named=named)
     if (done := lane_of(ended, lane)) is None and lane is not None:
         raise JobBusyError(f"{path}: {processes(ended)}")
@@ -107,8 +108,7 @@ def take_lane(
         return FINISHED
     try:
         request: Request = resumed(out, device=device, memory=memory, options=options, named=named, moves=False)
-        with prepared(request) as job:
-            return run_share(job, share, stop, signals)
+        return work_on(request, share, stop, signals)[0]
     except (ArgumentError, StorageError):
         if finished(out) is None:  # otherwise another process has finished it
             raise

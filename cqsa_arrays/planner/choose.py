@@ -238,13 +238,15 @@ def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str
     """Return an error that names the largest term of the smallest plan and the smallest budget that works."""
     smallest = min(_smallest(problem, machine, cover, chunks), key=lambda c: c.memory_bytes)
     largest = max(smallest.terms, key=lambda term: term.size_bytes)
-    return BudgetError(
+    error = BudgetError(
         Choice("memory"), f": this problem does not fit {format_bytes(budget.memory_bytes)} (", budget.origin,
         f"); its smallest plan ({smallest.cover}) needs {smallest.memory_bytes} bytes"
         f" ({format_bytes(smallest.memory_bytes)}), of which"
         f' "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ', Choice("memory", smallest.memory_bytes),
         " or more.",
     )  # fmt: skip
+    error.needed_bytes = smallest.memory_bytes
+    return error
 
 
 def _smallest(problem: Problem, machine: Machine, cover: str, chunks: int | None) -> list[Candidate]:

@@ -95,6 +95,7 @@ def _staging_bytes(problem: Problem, readers: int, writers: int) -> int:
 def _input_terms(problem: Problem) -> tuple[MemoryTerm, ...]:
     """Return the terms for reading inputs. HDF5 serves one thread at a time, for all files, and reuses chunk memory."""
     return (
+        MemoryTerm("earlier passes", problem.result.earlier_bytes),
         MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in problem.operands)),
         MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in problem.operands)),
     )

@@ -64,6 +64,7 @@ class Result:
     description: str
     holds_states: bool = False
     on_device: bool = False
+    earlier_bytes: int = 0  # results of earlier passes in host memory
 
     @property
     def row_scalars(self) -> int:

@@ -24,7 +24,7 @@ from ..system.units import counted
 from ..system.wording import Call, Phrase
 from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
 from .reference import reference_rows
-from .verification import rows_of, tolerance_dtype
+from .verification import require_attention, rows_of, tolerance_dtype
 
 # Largest number of lanes that are checked, and of places in each lane.
 MAX_LANES, PLACES_PER_LANE = 64, 4
@@ -127,6 +127,7 @@ def verify_partial(
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
     depth: Depth = "full" if check_inputs == "full" else "sampled"
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
+    require_attention(request.reduction, path)
     with prepared(request) as job:
         saved = SavedJob.of(path, lambda fact: plan_of(job, fact))
         rng = np.random.default_rng(seed)

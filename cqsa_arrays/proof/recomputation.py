@@ -22,7 +22,7 @@ from ..storage import Locking, TokenSource
 from ..system.tables import html_of_text
 from .comparison import HEADINGS, ErrorReport, Verdict, compare_rows, worst_verdict
 from .reference import reference_rows
-from .verification import opened_inputs, opened_outputs, read_rows, tolerance_dtype
+from .verification import opened_inputs, opened_outputs, read_rows, require_attention, tolerance_dtype
 
 # A stored result may have this many times the error of the recomputed one, plus this share of its tolerance. Two
 # correct kernels differ only in the order of their sums and in what they round.
@@ -94,6 +94,7 @@ def compare_with_device(
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     with ExitStack() as stack:
         found = opened_inputs(os.fspath(path), locking)
+        require_attention(found.reduction, os.fspath(path))
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
         q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
         out, lse = opened_outputs(os.fspath(path), q, v, locking)

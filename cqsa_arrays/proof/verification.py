@@ -17,11 +17,15 @@ from ..durable import Depth, Finder, named_inputs, read_inputs, require_finished
 from ..engine import Inputs
 from ..operations.attention import SoftmaxAttention
 from ..planner import MASKS, Group
+from ..planner.reduction import Reduction, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, TokenSource, dataset_in, describe
+from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError
+from ..system.wording import Call, Phrase
 from .comparison import ErrorReport, compare_rows
+from .outputs_report import OutputsReport, output_errors
 from .reference import TokenBlocks, reference_rows, sample_rows
 
 NOTHING_NAMED: Mapping[str, Any] = MappingProxyType({})
@@ -40,13 +44,14 @@ def verify(
     v: Any = None,
     bias: Any = None,
     mask: Any = None,
-) -> ErrorReport:
+    inputs: Mapping[str, Any] | None = None,
+) -> ErrorReport | Any:
     """Compare sampled rows of an output file with float64 attention of its inputs, computed without the kernels.
 
     Parameters
     ----------
     path : str or path-like
-        A file that ``attention(out=...)`` or ``cqsa attend`` wrote. It names its inputs, mask and scale.
+        A file that ``attention(out=...)`` or another operation wrote. It names its inputs, mask and scale.
     rows : int or None, default 256
         Number of query tokens to check in every batch and head: the first, the last and a random sample. None checks
         all of them.
@@ -65,12 +70,15 @@ def verify(
         searched at its old path relative to the output, then at the path that was given.
     mask : str, DiskArray or list of them, optional
         Likewise for the arrays of the mask, in the order in which they were combined.
+    inputs : mapping, optional
+        Likewise for the inputs of other operations, by name, such as "grad_output".
 
     Returns
     -------
     ErrorReport
         ``report.passed`` says whether every error is within its tolerance. Rows whose scores are so large that rounding
-        them may change the result by over 1 % count as ``report.undetermined`` and never pass.
+        them may change the result by over 1 % count as ``report.undetermined`` and never pass. The report on another
+        operation has ``passed``, ``verdict``, ``to_json()``, and the errors of each array as ``outputs``.
 
     Raises
     ------
@@ -96,10 +104,12 @@ def verify(
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     path = os.fspath(path)
     check_depth(check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     found = opened_inputs(path, locking, named, "full" if check_inputs == "full" else "sampled")
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
+        if found.reduction != SoftmaxAttention():
+            return _verify_outputs(path, found, Inputs(**sources), (rows, seed), tolerance, locking, stack)
         q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
         out, lse = opened_outputs(path, q, v, locking)
         tokens = q.shape[2]
@@ -122,6 +132,42 @@ class NamedInputs:
     arrays: Mapping[str, DiskArray]
     attention: Attention
     device: str
+    reduction: Reduction
+
+
+def _verify_outputs(
+    path: str, named: NamedInputs, inputs: Inputs, sampling: tuple[int | None, int], tolerance: float | None,
+    locking: Locking, stack: ExitStack,
+) -> OutputsReport:  # fmt: skip
+    """Compare every output of the file with the reference of its reduction."""
+    reduction, (rows, seed) = named.reduction, sampling
+    inputs = promoted(inputs, reduction)
+    dtype = inputs[reduction.inputs[0].name].dtype
+    names = [one.name for one in reduction.outputs(inputs, dtype.name, compute_dtype(dtype), in_file=True)]
+    names += [one.name for one in reduction.inputs if one.carried]
+    arrays = {name: dataset_in(path, f"/{name}", locking=locking, argument="path") for name in names}
+    outputs = Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()})
+
+    def sampled(tokens: int) -> np.ndarray:
+        return np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)
+
+    arithmetic, errors = tolerance_dtype(np.dtype(np.float64), dtype, named.device), []
+    sample = Sample(inputs, outputs, named.attention, sampled, arithmetic, lambda share: None)
+    for name, expected in reduction.reference(sample).items():
+        (batch, heads, _, width), shape = expected.values.shape, outputs[name].shape
+        if shape != (batch, heads, expected.rows[-1] + 1, width):
+            remedy = "It has changed: compute it again."
+            raise ArgumentError("path", f"/{name} of logical shape {shape}", "the shape that its inputs give", remedy)
+        got = read_rows(arrays[name], expected.rows, stack)
+        errors.append(output_errors(name, got, arrays[name].dtype, expected, tolerance))
+    return OutputsReport(str(reduction), tuple(errors))
+
+
+def require_attention(reduction: Reduction, path: str) -> None:
+    """Raise ArgumentError for the checks that only attention has."""
+    if reduction != SoftmaxAttention():
+        remedy = Phrase.of("Check it with ", Call("verify", path), " once it is finished.")
+        raise ArgumentError("path", f"{path}, which is of {reduction.kind}", "an output of attention", remedy)
 
 
 def opened_inputs(
@@ -137,8 +183,14 @@ def opened_inputs(
     try:
         stored = json.loads(str(attributes["inputs"]))
         known = read_inputs(stored)
-        facts = {name: json.loads(str(attributes[name])) for name in Attention.facts if name in attributes}
+        facts = {
+            name: json.loads(str(attributes[name])) for name in (*Attention.facts, "reduction") if name in attributes
+        }
         attention = Attention.from_dict(upgraded(facts, stored))
+        reduction = Reduction.from_dict(facts)
+        needed = {one.name for one in reduction.inputs if not one.made_by}
+        if not needed <= known.keys() <= {*needed, *PAIRS}:
+            raise ValueError(f"it does not name {', '.join(sorted(needed))}")
     except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
         expected = "an output of cqsa attend, whose attributes name its inputs"
         raise ArgumentError(
@@ -149,7 +201,7 @@ def opened_inputs(
         name: Finder(path, "verify", _locking(stored[name], locking), depth).find(name, one, named.get(name))
         for name, one in known.items()
     }
-    return NamedInputs(arrays, attention, _device(attributes.get("plan")))
+    return NamedInputs(arrays, attention, _device(attributes.get("plan")), reduction)
 
 
 def opened_outputs(path: str, q: TokenSource, v: TokenSource, locking: Locking = None) -> tuple[DiskArray, DiskArray]:

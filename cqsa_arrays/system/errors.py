@@ -53,6 +53,8 @@ class MissingArrayError(ArgumentError, AttributeError):
 class BudgetError(CqsaError, MemoryError):
     """A memory budget that is too small for the smallest unit of the work."""
 
+    needed_bytes = 0  # the smallest budget, if it is known
+
 
 class DeviceError(CqsaError, RuntimeError):
     """A GPU that is missing, fails or no longer responds."""

@@ -10,13 +10,14 @@ from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import HostKernel, Input, Reduction, Slots
+from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
 from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field, State
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
+from ..exact import exact_lse
 from . import cpu, workspace
 
 _INPUTS = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
@@ -128,3 +129,6 @@ class LogSumExp(SoftmaxAttention):
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return (Field("lse", None, compute),)
+
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        return {"lse": exact_lse(sample)}

@@ -1,0 +1,129 @@
+"""Scores in float64, straight from their definition, for the references of all operations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise, product
+from typing import Any
+
+import numpy as np
+
+from ..kernels.selection import part_of
+from ..planner.reduction import Expected, Sample
+from ..scoring.expressions.integers import values
+from ..scoring.masking.base import joined
+from ..scoring.masking.condition import Condition, intervals_of
+from ..scoring.ranges import Range
+from ..scoring.scores.score import DotProduct
+from ..storage import TokenSource
+
+# Pairs of a tile, and elements of a bias or mask array that are read at once.
+TILE_PAIRS, MAX_READ_ELEMENTS = 1 << 18, 1 << 22
+
+
+def unit_roundoff(dtype: str) -> float:
+    """Return the largest relative error of rounding to ``dtype``."""
+    return 2.0 ** -{"bfloat16": 8, "float16": 11, "float32": 24, "float64": 53}[dtype]
+
+
+def _runs(tokens: np.ndarray) -> list[tuple[slice, Range]]:
+    """Return the runs of consecutive ``tokens``, each with its place among them."""
+    borders = [0, *(np.flatnonzero(np.diff(tokens) != 1) + 1).tolist(), len(tokens)]
+    return [(slice(a, b), Range(int(tokens[a]), int(tokens[a]) + b - a)) for a, b in pairwise(borders)]
+
+
+def read_tokens(source: TokenSource, batch: int, head: int, tokens: np.ndarray) -> np.ndarray:
+    """Return some tokens of one head in float64, (tokens, dim). Axes of length 1 are broadcast."""
+    b, h = (Range(i, i + 1) if n > 1 else Range(0, 1) for i, n in zip((batch, head), source.shape, strict=False))
+    own = tokens if source.shape[2] > 1 else np.zeros(1, np.int64)
+    block = np.empty((1, 1, len(own), source.shape[3]))
+    for place, run in _runs(own):
+        source.read(b, h, run, block[:, :, place])
+    return np.broadcast_to(block[0, 0], (len(tokens), source.shape[3]))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ScoreTile:
+    """The ``scores`` of the tokens ``queries`` and ``keys``, whose vectors are ``q`` and ``k``; -inf where hidden.
+
+    ``base`` is the product or squared distance. A kernel's score may be off by ``errors``.
+    """
+
+    queries: np.ndarray
+    keys: np.ndarray
+    q: np.ndarray
+    k: np.ndarray
+    base: np.ndarray
+    scores: np.ndarray
+    visible: np.ndarray
+    errors: np.ndarray
+
+
+@np.errstate(all="ignore")  # NaN and infinities follow the formula
+def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys: np.ndarray) -> ScoreTile:
+    """Return the tile of one query head."""
+    inputs, attention = sample.inputs, sample.attention.of(batch, Range(head, head + 1))
+    q = read_tokens(inputs.q, batch, head, queries)
+    k = read_tokens(inputs.k, batch, head // (inputs.q.shape[1] // inputs.k.shape[1]), keys)
+
+    def pairs(source: TokenSource) -> np.ndarray:
+        rows = read_tokens(source, batch, head, queries)
+        return rows[:, keys] if rows.shape[1] > 1 else rows
+
+    visible, arrays = np.zeros((len(queries), len(keys)), bool), [pairs(mask) != 0 for mask in inputs.masks]
+    for at, rows in _runs(queries):
+        for low, high in (layer.bounds(rows)[..., None] for layer in intervals_of(attention.mask).layers):
+            visible[at] |= (low <= keys) & (keys < high)
+        if isinstance(attention.mask, Condition) and visible[at].any():
+            for place, run in _runs(keys):
+                visible[at, place] &= (
+                    values(attention.mask.node, rows, run, [part_of(a, at, place) for a in arrays]) != 0
+                )
+    score, unit = attention.score, 4 * unit_roundoff("float64" if sample.arithmetic == "float64" else "float32")
+    base = score.of_vectors(q[None], k)
+    sizes = np.abs(score.of_vectors(np.abs(q)[None], np.abs(k))) if isinstance(score, DotProduct) else 2 * base
+    scores, sizes = attention.of_pairs(base, sizes + np.sqrt(q.shape[1]) / 4 * np.abs(base), queries, keys, unit)
+    if inputs.bias is not None:
+        bias = pairs(inputs.bias)
+        scores, visible = scores + bias, visible & (bias != -np.inf)
+    scores = np.where(visible, scores[0], -np.inf)
+    errors = np.where(np.isfinite(scores), unit * sizes + unit * np.abs(scores), 0.0).reshape(scores.shape)
+    return ScoreTile(queries, keys, q, k, base[0], scores, visible, errors)
+
+
+def max_queries(sample: Sample) -> int:
+    """Return how many queries a tile may have: their rows of bias and mask arrays are read whole."""
+    arrays = filter(None, (sample.inputs.bias, *sample.inputs.masks))
+    return max(1, MAX_READ_ELEMENTS // max(1, sum(one.shape[3] for one in arrays if one.shape[2] > 1)))
+
+
+def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
+    """Yield tiles with all keys that some ``queries`` see, each with the indices of its own among them."""
+    mask, tokens = intervals_of(sample.attention.mask.of(batch, head)), sample.inputs.k.shape[2]
+    for part in Range(0, len(queries)).split(min(256, max_queries(sample))):
+        seen = [mask.keys_of(row, tokens) for row in queries[part.slice].tolist()]
+        runs = np.array([(i, run.start, run.stop) for i, own in enumerate(seen, part.start) for run in own]).reshape(
+            -1, 3
+        )
+        for run in joined(run for own in seen for run in own):
+            for keys in run.split(TILE_PAIRS // max(16, len(part))):
+                at = np.unique(runs[(runs[:, 1] < keys.stop) & (runs[:, 2] > keys.start), 0])
+                yield at, score_tile(sample, batch, head, queries[at], np.arange(keys.start, keys.stop))
+
+
+@np.errstate(all="ignore")
+def exact_lse(sample: Sample) -> Expected:
+    """Return the log-sum-exp of the sampled queries."""
+    batches, heads, tokens, _ = sample.inputs.q.shape
+    rows = sample.rows(tokens)
+    lse, upper = np.full((2, batches, heads, len(rows)), -np.inf)
+    for b, h in product(range(batches), range(heads)):
+        for at, tile in tiles_of_queries(sample, b, h, rows):
+            for total, scores in ((lse, tile.scores), (upper, tile.scores + tile.errors)):
+                top = scores.max(axis=1, keepdims=True)
+                sums = np.exp(scores - np.where(top == -np.inf, 0, top)).sum(axis=1)
+                total[b, h, at] = np.logaddexp(total[b, h, at], top[:, 0] + np.log(sums))
+            sample.progress((b * heads + h + tile.keys[-1] / sample.inputs.k.shape[2]) / (batches * heads))
+    sums_error = 1e-13 if sample.arithmetic == "float64" else 5e-6
+    return Expected(rows, lse[..., None], np.abs(upper - lse) + sums_error * np.maximum(1, np.abs(lse)))

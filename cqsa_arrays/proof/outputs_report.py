@@ -1,0 +1,91 @@
+"""Compare the outputs of any reduction with its reference."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+
+import ml_dtypes
+import numpy as np
+
+from ..planner.reduction import Expected
+from .tolerance import HEADINGS, Verdict, finite, norms, worst_verdict
+
+# Rows are not determined if rounding may change them by this share of their own norm and of the usual one.
+UNDETERMINED_SHARE = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class OutputErrors:
+    """The errors of the checked ``rows`` of one output, of which so many have ``failed`` or are ``undetermined``.
+
+    ``frobenius`` is their relative error. The ``worst`` row, (batch, head, token), has ``worst_share`` of the error
+    that is allowed for it.
+    """
+
+    name: str
+    rows: int
+    failed: int
+    undetermined: int
+    frobenius: float
+    worst: tuple[int, int, int]
+    worst_share: float
+
+    @property
+    def verdict(self) -> Verdict:
+        return "failed" if self.failed else "undetermined" if self.undetermined else "passed"
+
+    def __str__(self) -> str:
+        place = "batch {}, head {}, token {}".format(*self.worst)
+        return (
+            f"  /{self.name:<10} {self.verdict}: {self.failed} of {self.rows} rows wrong, relative error"
+            f" {self.frobenius:.2g}; worst row {self.worst_share:.2g} of the allowed error ({place})"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class OutputsReport:
+    """What ``verify`` finds in the file of an operation other than attention."""
+
+    reduction: str
+    outputs: tuple[OutputErrors, ...]
+
+    @property
+    def verdict(self) -> Verdict:
+        return worst_verdict(one.verdict for one in self.outputs)
+
+    @property
+    def passed(self) -> bool:
+        return self.verdict == "passed"
+
+    def __bool__(self) -> bool:
+        return self.passed
+
+    def to_json(self) -> str:
+        """Return the report as one JSON object."""
+        return json.dumps({"verdict": self.verdict, "passed": self.passed, **asdict(self)})
+
+    def __str__(self) -> str:
+        return "\n".join([f"{HEADINGS[self.verdict]}: {self.reduction}, against float64", *map(str, self.outputs)])
+
+
+@np.errstate(all="ignore")
+def output_errors(
+    name: str, got: np.ndarray, dtype: np.dtype, expected: Expected, tolerance: float | None
+) -> OutputErrors:
+    """Compare the rows ``got`` of an output of ``dtype``. A ``tolerance`` replaces the allowed relative error."""
+    values, sizes, allowed = expected.values, norms(finite(expected.values)), finite(expected.allowed)
+    usual = float(norms(sizes.ravel())) / np.sqrt(sizes.size)
+    undetermined = (allowed > UNDETERMINED_SHARE * np.maximum(sizes, usual)) & (usual > 0) & (tolerance is None)
+    if dtype.kind != "i":
+        info = ml_dtypes.finfo(dtype)
+        allowed = allowed + sizes * float(info.eps) / 2 + np.sqrt(got.shape[3]) * float(info.smallest_subnormal)
+        allowed = allowed if tolerance is None else tolerance * np.maximum(sizes, usual)
+        values = np.where(np.isinf(rounded := values.astype(dtype).astype(np.float64)), rounded, values)
+    differences = np.where((got == values) | (np.isnan(got) & np.isnan(values)), 0.0, got - values)
+    errors = np.nan_to_num(norms(differences), nan=np.finfo(np.float64).max)
+    shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
+    batch, head, row = map(int, np.unravel_index(shares.argmax(), shares.shape))
+    frobenius = float(np.nan_to_num(norms(errors.ravel()) / (norms(sizes.ravel()) or 1.0)))
+    counts = shares.size, int((shares > 1).sum()), int(undetermined.sum())
+    return OutputErrors(name, *counts, frobenius, (batch, head, int(expected.rows[row])), float(shares.max()))
