@@ -1,19 +1,18 @@
 """Vector loops that convert float16 and bfloat16 to and from float32 and float64, with the bits that NumPy gives.
 
 They work on the bits as integers, so they serve every instruction set. LLVM compiles a loop in a hundredth of a
-second, which needs no cache. This module imports Numba, for its choice of the processor.
+second, which needs no cache. This module imports LLVM.
 """
 
 from __future__ import annotations
 
-import ctypes
 import re
 from collections.abc import Callable
 
 import numpy as np
-from llvmlite import binding
 
 from ..system.llvm_target import target
+from ..system.machine_code import compile_function
 
 LANES = 8
 
@@ -200,14 +199,4 @@ def compile_loop(source: np.dtype, out: np.dtype) -> Callable[..., int]:
 
     It releases the GIL, and returns nonzero if a finite number has become infinite, or a signalling NaN quiet.
     """
-    binding.initialize_native_target()
-    binding.initialize_native_asmprinter()
-    triple, processor, features = target()
-    machine = binding.Target.from_triple(triple).create_target_machine(processor, features, opt=1, jit=True)
-    context = binding.create_context()  # Numba may be using the global one
-    engine = binding.create_mcjit_compiler(binding.parse_assembly(loop_text(source, out, features), context), machine)
-    engine.finalize_object()
-    loop = ctypes.CFUNCTYPE(ctypes.c_uint8, *[ctypes.c_int64] * 6)(engine.get_function_address("convert"))
-    for owner in (engine, context):  # never freed: threads may convert while the interpreter shuts down
-        owner.detach()
-    return loop
+    return compile_function(loop_text(source, out, target().features), "convert", 6)

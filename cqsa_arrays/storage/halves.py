@@ -10,7 +10,6 @@ import numpy as np
 
 from ..system.forks import once
 from ..system.limits import has_room_for_compiler
-from ..system.workers import stack_bytes
 
 MIN_ELEMENTS = 1 << 13
 """NumPy converts fewer elements in the time that a loop takes to start."""
@@ -31,7 +30,7 @@ def convert(out: np.ndarray, block: np.ndarray) -> bool:
     """
     global _requested_elements
     _requested_elements += out.size
-    if _requested_elements < (COMPILING_ELEMENTS if "numba" in sys.modules else IMPORTING_ELEMENTS):
+    if _requested_elements < (COMPILING_ELEMENTS if "llvmlite.binding" in sys.modules else IMPORTING_ELEMENTS):
         return False
     if out.shape != block.shape or not out.flags.writeable or np.may_share_memory(out, block):
         return False
@@ -56,7 +55,7 @@ def convert(out: np.ndarray, block: np.ndarray) -> bool:
 @once
 def _loop(source: np.dtype, out: np.dtype) -> Callable[..., int] | None:
     """Compile a loop. Return None if memory or stack may be too small: LLVM would end the process."""
-    if not has_room_for_compiler() or stack_bytes() < 1 << 20:
+    if not has_room_for_compiler():
         return None
     try:
         from .half_loops import compile_loop

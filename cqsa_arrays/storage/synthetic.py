@@ -1,4 +1,4 @@
-"""Write synthetic inputs of any size in bounded memory.
+"""Write synthetic inputs of any size in bounded memory, on all cores.
 
 The elements are normally distributed random numbers, which depend only on the seed and their position.
 """
@@ -7,19 +7,25 @@ from __future__ import annotations
 
 import math
 import os
+import platform
+import zlib
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from itertools import product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import ml_dtypes
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError, StorageError
+from ..system.forks import once
+from ..system.limits import has_room_for_compiler
+from ..system.ordered import in_order, threads_for
 from ..system.units import format_bytes
 from ..system.wording import Choice, Phrase
-from .dtypes import SUPPORTED, block_rows
+from .dtypes import SUPPORTED, block_rows, copy_elements
 from .layout import LAYOUTS, Layout, Shape4
 from .output import write_rows
 from .partfile import PartFile, check_target, flat_extension, target_of
@@ -31,6 +37,9 @@ if TYPE_CHECKING:
 BLOCK_TOKENS = 256
 """Tokens generated from one state of the random generator. Never change this: it would change the numbers of every
 seed."""
+
+COMPILED_ELEMENTS = 1 << 27
+"""From this many elements on, the compiled generator repays its compilation. The first blocks do not wait for it."""
 
 MAX_SEED = (1 << 128) - 1
 # Maximum elements of a vector, because many tokens are generated at once. Attention accepts at most 1024.
@@ -167,20 +176,46 @@ def make_inputs(
 
 def normal_block(spec: InputSpec, name: str, batch: int, heads: Range, tokens: Range) -> np.ndarray:
     """Generate a block of data set ``name``: (1, heads, tokens, dim), float32, or float64 if stored so."""
-    _, all_heads, _, dim = spec.shapes[name]
+    _, all_heads, all_tokens, dim = spec.shapes[name]
     wide = np.dtype("f8") if spec.dtype == "float64" else np.dtype("f4")
-    block = np.empty((1, len(heads), len(tokens), dim), wide)
     first, past = tokens.start // BLOCK_TOKENS, -(-tokens.stop // BLOCK_TOKENS)
-    for h, number in product(range(heads.start, heads.stop), range(first, past)):
-        counter = [0, number, batch * all_heads + h, "qkv".index(name)]
-        whole = np.random.Generator(np.random.Philox(key=spec.seed, counter=counter))
-        normal = whole.standard_normal((BLOCK_TOKENS, dim), wide.type)
-        start = number * BLOCK_TOKENS
-        wanted = tokens & Range(start, start + BLOCK_TOKENS)
-        into = slice(wanted.start - tokens.start, wanted.stop - tokens.start)
-        block[0, h - heads.start, into] = normal[wanted.start - start : wanted.stop - start]
-    block *= spec.scale
-    return block
+    block = np.empty((len(heads), past - first, BLOCK_TOKENS * dim), wide)
+    is_large = spec.size_bytes // SUPPORTED[spec.dtype].itemsize >= COMPILED_ELEMENTS
+    is_early = ((batch * all_heads + heads.start) * all_tokens + tokens.start) * dim < COMPILED_ELEMENTS // 64
+    fill = _compiled_fill() if is_large and not is_early and wide == np.float32 else None
+    for h, of_head in enumerate(block, heads.start):
+        counter = first, batch * all_heads + h, "qkv".index(name)
+        if fill is None or not fill(of_head, int(spec.seed), counter):
+            _fill_by_numpy(of_head, spec.seed, counter)
+    if spec.scale != 1:
+        block *= spec.scale
+    skipped = tokens.start - first * BLOCK_TOKENS
+    return block.reshape(1, len(heads), -1, dim)[:, :, skipped : skipped + len(tokens)]
+
+
+def _fill_by_numpy(out: np.ndarray, seed: int, counter: tuple[int, int, int]) -> None:
+    """Fill row i of ``out`` from the counter ``(0, counter[0] + i, *counter[1:])``. This defines the numbers."""
+    bits = np.random.Philox(key=seed, counter=[0, *counter])
+    generator, state = np.random.Generator(bits), bits.state
+    for number, row in enumerate(out, counter[0]):
+        state["state"]["counter"][1] = number
+        bits.state = state  # ten times as fast as a new generator
+        generator.standard_normal(dtype=out.dtype, out=row)
+
+
+@once
+def _compiled_fill() -> Callable[..., bool] | None:
+    """Return the compiled generator, if it can run and gives the numbers of this NumPy."""
+    # Elsewhere, NumPy's compiler may have fused a product and a sum, which would change a number in millions.
+    if platform.machine() != "x86_64" or not has_room_for_compiler():
+        return None
+    from .normals import fill_normal
+
+    compiled, expected = np.zeros((2, 2, 1 << 15), np.float32)
+    _fill_by_numpy(expected, 1, (2, 3, 4))
+    with suppress(ArgumentError):  # Numba is set to compile nothing
+        fill_normal(compiled, 1, (2, 3, 4))
+    return fill_normal if np.array_equal(compiled, expected) else None
 
 
 class _Report:
@@ -208,12 +243,46 @@ def _blocks(spec: InputSpec, name: str, tokens_at_once: int) -> Iterator[tuple[R
             yield entry, group, Range(start, min(start + tokens_at_once, tokens))
 
 
+def _threads(spec: InputSpec, name: str, tokens_at_once: int) -> int:
+    _, heads, tokens, dim = spec.shapes[name]
+    elements = (heads if _token_major(spec) else 1) * (min(tokens, tokens_at_once) + BLOCK_TOKENS) * dim
+    return threads_for(elements * 3 * max(4, SUPPORTED[spec.dtype].itemsize))
+
+
 def _write_contiguous(part: PartFile, rows: Rows, spec: InputSpec, name: str, report: _Report) -> None:
-    blocks_at_once = max(1, block_rows(rows.row_bytes) // BLOCK_TOKENS)
-    for batch, heads, tokens in _blocks(spec, name, blocks_at_once * BLOCK_TOKENS):
-        block = normal_block(spec, name, batch.start, heads, tokens)
-        write_rows(part.file, rows, (batch, heads, tokens), block)
-        report.add(block.size * rows.dtype.itemsize)
+    def write(where: tuple[Range, Range, Range]) -> int:
+        block = normal_block(spec, name, where[0].start, *where[1:])
+        write_rows(part.file, rows, where, block)
+        return block.size * rows.dtype.itemsize
+
+    at_once = max(1, block_rows(rows.row_bytes) // BLOCK_TOKENS) * BLOCK_TOKENS
+    in_order(_blocks(spec, name, at_once), write, lambda _, size: report.add(size), _threads(spec, name, at_once))
+
+
+def _write_chunks(dataset: Any, spec: InputSpec, name: str, report: _Report) -> None:
+    """Fill an h5py data set. The threads also compress gzip chunks, which HDF5 would do on one core."""
+    layout, dtype, (_, _, tokens, dim) = Layout(spec.layout), SUPPORTED[spec.dtype], spec.shapes[name]
+    chunk_tokens, level = min(spec.chunk_tokens or 1, tokens), dataset.compression_opts
+
+    def encode(where: tuple[Range, Range, Range]) -> tuple[np.ndarray, list[bytes]]:
+        b, h, t = where
+        count = -(-len(t) // chunk_tokens)
+        padded = np.zeros((1, len(h), count * chunk_tokens, dim), dtype)
+        copy_elements(block := padded[:, :, : len(t)], normal_block(spec, name, b.start, h, t))
+        chunks = np.split(padded, count, axis=2) if spec.compression == "gzip" else []
+        return block, [zlib.compress(layout.physical(chunk).tobytes(), level) for chunk in chunks]
+
+    def write(where: tuple[Range, Range, Range], encoded: tuple[np.ndarray, list[bytes]]) -> None:
+        (b, h, t), (block, chunks) = where, encoded
+        for i, chunk in enumerate(chunks):
+            dataset.id.write_direct_chunk(layout.order((b.start, h.start, t.start + i * chunk_tokens, 0)), chunk)
+        if not chunks:
+            dataset[layout.order((b.slice, h.slice, t.slice, slice(None)))] = layout.physical(block).view(dataset.dtype)
+        report.add(block.nbytes)
+
+    # HDF5 allocates kilobytes for each chunk of a write.
+    at_once = chunk_tokens * min(256, block_rows(4 * math.prod(dataset.chunks) * dtype.itemsize))
+    in_order(_blocks(spec, name, at_once), encode, write, _threads(spec, name, at_once))
 
 
 def _write_chunked(
@@ -234,11 +303,7 @@ def _write_chunked(
                 chunk = layout.order((1, heads if _token_major(spec) else 1, min(chunk_tokens, tokens), dim))
                 made = file.create_dataset(name, one.shape, stored, chunks=chunk, compression=spec.compression)
                 write_attributes(made, {**marks, **one.attributes})
-                for b, h, t in _blocks(spec, name, chunk_tokens):
-                    block = normal_block(spec, name, b.start, h, t).astype(one.dtype).view(stored)
-                    where = layout.order((b.slice, h.slice, t.slice, slice(None)))
-                    made[where] = layout.physical(block)
-                    report.add(block.nbytes)
+                _write_chunks(made, spec, name, report)
             for name, target in links.items():
                 file[name] = file[target]
     except (OSError, RuntimeError) as error:

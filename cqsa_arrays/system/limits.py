@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
+from .workers import stack_bytes
+
 PROCESS = Path("/proc/self")
 MOUNTS = Path("/sys/fs/cgroup")
 
@@ -106,9 +108,9 @@ def room_bytes() -> int | None:
 
 
 def has_room_for_compiler() -> bool:
-    """Whether the limits of this process leave ample memory for compiled code that it can also do without."""
+    """Whether the limits of this process leave ample memory and stack for compiled code that it can also do without."""
     room = room_bytes()
-    return machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20)
+    return machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20) and stack_bytes() >= 1 << 20
 
 
 def hierarchies() -> Iterator[Hierarchy]:

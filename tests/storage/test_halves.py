@@ -7,6 +7,7 @@ import pytest
 
 from cqsa_arrays.storage import half_loops, halves
 from cqsa_arrays.storage.dtypes import BFLOAT16, copy_elements
+from cqsa_arrays.system import machine_code
 from cqsa_arrays.system.llvm_target import target
 
 PAIRS = [(half, np.dtype(wide)) for half in (np.dtype("f2"), BFLOAT16) for wide in ("f4", "f8")]
@@ -37,7 +38,8 @@ def hard_numbers(source, out):
 @pytest.mark.parametrize(("source", "out"), PAIRS, ids=str)
 def test_bits_are_those_of_numpy(source, out, generic, monkeypatch):
     if generic:
-        monkeypatch.setattr(half_loops, "target", lambda: (target().triple, "generic", ""))
+        for module in (half_loops, machine_code):
+            monkeypatch.setattr(module, "target", lambda: target()._replace(processor="generic", features=""))
     with np.errstate(all="ignore"):
         numbers = hard_numbers(source, out)
         expected, result = numbers.astype(out), np.zeros(len(numbers), out)

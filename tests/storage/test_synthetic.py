@@ -2,6 +2,7 @@
 
 import json
 import os
+import platform
 import tracemalloc
 
 import h5py
@@ -11,8 +12,9 @@ from support.cases.storage_files import BFLOAT16, DTYPES, normal, peak_bytes, qk
 from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, open_file
+from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, normals, open_file, synthetic
 from cqsa_arrays.storage.synthetic import normal_block
+from cqsa_arrays.system import ordered
 from cqsa_arrays.system.errors import ArgumentError
 
 MIB = 1 << 20
@@ -55,6 +57,46 @@ def test_numbers_depend_on_the_place_only(tmp_path, layout, chunk_tokens):
     make_inputs(tmp_path / "b.h5", _variant(**one, layout=layout, chunk_tokens=chunk_tokens))
     for name in "qkv":
         assert np.array_equal(_logical(tmp_path / "a.h5", name), _logical(tmp_path / "b.h5", name))
+
+
+def released_numbers(spec, name):
+    """The numbers as dc534db and 2f2028e define them: a new generator for every 256 tokens."""
+    batch, heads, tokens, dim = spec.shapes[name]
+    counters = [[0, n, h, "qkv".index(name)] for h in range(batch * heads) for n in range(-(-tokens // 256))]
+    generators = [np.random.Generator(np.random.Philox(key=spec.seed, counter=counter)) for counter in counters]
+    blocks = np.array(
+        [one.standard_normal((256, dim), "f8" if spec.dtype == "float64" else "f4") for one in generators]
+    )
+    return (blocks.reshape(batch, heads, -1, dim)[:, :, :tokens] * spec.scale).astype(spec.dtype)
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"tokens": 20_001, "seed": 2**128 - 3},
+        {"dtype": "float16", "scale": 0.3, "head_dim": 1},
+        {"dtype": "float64", "chunk_tokens": 97, "compression": "lzf"},
+        {"dtype": "bfloat16", "layout": "bnhd", "tokens": 3000, "chunk_tokens": 333, "compression": "gzip"},
+    ],
+    ids=["float32", "float16", "float64", "bfloat16"],
+)
+def test_threads_give_the_numbers_of_the_releases(tmp_path, monkeypatch, changes, compiled):
+    monkeypatch.setattr(ordered, "processors", lambda: 3)
+    if compiled and platform.machine() == "x86_64":
+        monkeypatch.setattr(synthetic, "COMPILED_ELEMENTS", 0)
+        assert synthetic._compiled_fill() is not None
+    make_inputs(tmp_path / "x.h5", spec := _variant(**changes))
+    for name in "qkv":
+        assert _logical(tmp_path / "x.h5", name).tobytes() == released_numbers(spec, name).tobytes()
+
+
+def test_the_layers_of_the_ziggurat_are_numpys():
+    """A threshold that is off by one would change one number in 2^31. Numba has a copy of NumPy's tables."""
+    tables = pytest.importorskip("numba.np.random._constants")
+    assert np.array_equal(normals.INSIDE, tables.ki_float)
+    assert np.array_equal(normals.SIGNED_WIDTHS[:256], tables.wi_float)
+    assert np.array_equal(normals.HEIGHTS, tables.fi_float)
 
 
 def test_blocks_of_any_size_are_parts_of_one_sequence():
@@ -140,6 +182,7 @@ def test_progress_ends_at_all_bytes(tmp_path):
 
 
 def _peak_of_making(tmp_path, layout):
+    ordered.processors = lambda: 2  # each thread has its blocks
     make_inputs(tmp_path / "warm.h5", InputSpec(tokens=1000, heads=8, layout=layout))
     reset_peak()
     before = resident_bytes()
@@ -152,7 +195,9 @@ def test_memory_does_not_grow_with_the_file(tmp_path, layout):
     assert in_fresh_process(_peak_of_making, tmp_path, layout) < 6 * MIB
 
 
-def test_blocks_are_not_listed_before_the_first_is_written(tmp_path):
+def test_blocks_are_not_listed_before_the_first_is_written(tmp_path, monkeypatch):
+    monkeypatch.setattr(ordered, "processors", lambda: 2)
+
     def interrupt(done, total):
         raise KeyboardInterrupt
 

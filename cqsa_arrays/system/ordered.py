@@ -1,0 +1,73 @@
+"""Compute the items of a stream on several threads, and take the results in order."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
+from itertools import count
+from typing import TypeVar
+
+from .limits import machine_bytes, processors, room_bytes
+from .workers import Pool
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+MAX_BYTES = 512 << 20
+"""Memory for the items in flight."""
+
+# Address space that a thread reserves for its stack and its heap.
+_THREAD_BYTES = 160 << 20
+
+
+def threads_for(item_bytes: int) -> int:
+    """Return one thread for each processor, or fewer if their items would take too much memory."""
+    threads = min(processors(), min(MAX_BYTES, machine_bytes() // 8) // (2 * max(1, item_bytes)))
+    if (room := room_bytes()) is not None:
+        threads = min(threads, room // 2 // (_THREAD_BYTES + 2 * item_bytes))
+    return max(1, threads)
+
+
+def _move_to_processor(number: int) -> None:
+    """Move this thread, without binding it. Linux can leave new threads on their parent's processor for seconds."""
+    with suppress(AttributeError, OSError):
+        allowed = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, [allowed[(os.getpid() + number) % len(allowed)]])
+        os.sched_setaffinity(0, allowed)
+
+
+def in_order(
+    items: Iterable[Item], compute: Callable[[Item], Result], take: Callable[[Item, Result], None], threads: int
+) -> None:
+    """Call ``take(item, compute(item))`` for each item. Only ``compute`` runs in other threads.
+
+    At most ``2 * threads`` items are in flight. No thread outlives the call, also after an error.
+    """
+    if threads == 1:
+        for item in items:
+            take(item, compute(item))
+        return
+    numbers, own = count(), threading.local()
+
+    def run(item: Item) -> Result:
+        if not hasattr(own, "number"):
+            own.number = next(numbers)
+            _move_to_processor(own.number)
+        return compute(item)
+
+    pool = Pool(threads, "stream")
+    pending: deque[tuple[Item, Future[Result]]] = deque()
+    try:
+        for item in items:
+            pending.append((item, pool.submit(run, item)))
+            if len(pending) == 2 * threads:
+                oldest, future = pending.popleft()
+                take(oldest, future.result())
+        for item, future in pending:
+            take(item, future.result())
+    finally:
+        pool.close(cancel=True)
