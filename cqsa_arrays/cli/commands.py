@@ -194,7 +194,7 @@ def verify(arguments: Namespace) -> Verdict:
     check = verify_partial if arguments.partial else verify_file
     report = check(
         arguments.path, rows=arguments.rows, seed=arguments.seed, tolerance=arguments.tolerance,
-        locking=arguments.locking, check_inputs=arguments.check_inputs,
+        locking=arguments.locking, check_inputs=arguments.check_inputs, progress=not arguments.quiet,
         **{name: getattr(arguments, name) for name in (*INPUTS, "mask")},
     )  # fmt: skip
     print(report.to_json() if arguments.json else report)

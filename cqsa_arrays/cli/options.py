@@ -92,6 +92,7 @@ def verify(parser: Parser) -> None:
         "--partial", action="store_true",
         help="check an unfinished job: each row against the keys that it has seen so far",
     )  # fmt: skip
+    parser.add_argument("--quiet", action="store_true", help="show no progress")
     _moved_inputs(parser)
     _check_inputs(parser, "how to check that the inputs are unchanged")
     _locking(parser)

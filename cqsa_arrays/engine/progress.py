@@ -69,16 +69,16 @@ class ProgressBar:
     the same text bar: widgets would need another package, and are not made for updates from worker threads.
     """
 
-    def __init__(self, pairs: int, flops: int, done_pairs: int = 0) -> None:
+    def __init__(self, pairs: int, flops: int, done_pairs: int = 0, what: str = "attend") -> None:
         self._lock = threading.Lock()
         self._flops_per_pair = flops / max(1, pairs)
         form = "{l_bar}{bar}| {n_fmt}/{total_fmt}FLOP [{elapsed}<{remaining}, {rate_fmt}]"
         self._bar = _bar_class()(
-            total=flops, initial=int(done_pairs * self._flops_per_pair), desc="attend", unit="FLOP", unit_scale=True,
+            total=flops, initial=int(done_pairs * self._flops_per_pair), desc=what, unit="FLOP", unit_scale=True,
             # With None, tqdm asks standard error whether it is a terminal. Daemons have no standard error to ask.
             disable=True if sys.stderr is None else False if in_notebook() else None, bar_format=form, smoothing=0.1,
         )  # fmt: skip
-        self._lines = ProgressLines("attend", flops, done_pairs * self._flops_per_pair, "FLOP/s")
+        self._lines = ProgressLines(what, flops, done_pairs * self._flops_per_pair, "FLOP/s")
 
     def advance(self, pairs: int) -> None:
         with self._lock:

@@ -23,7 +23,7 @@ from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
 from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
-from .reference import reference_rows
+from .reference import LONG_PAIRS, reference_rows
 from .verification import require_attention, rows_of, tolerance_dtype
 
 # Largest number of lanes that are checked, and of places in each lane.
@@ -110,6 +110,7 @@ def verify_partial(
     v: Any = None,
     bias: Any = None,
     mask: Any = None,
+    progress: bool = False,
 ) -> PartialReport:
     """Compare sampled rows of the unfinished job of ``path`` with float64 attention over the keys that they have seen.
 
@@ -117,7 +118,7 @@ def verify_partial(
     Finished rows are read from the file, others from the saved states. ``tolerance`` replaces the error allowed for the
     output, as in ``verify``, and ``locking`` the setting of the job. Inputs are found, named and compared as in
     ``verify``. Raises ArgumentError if there is no unfinished job or nothing is committed yet, StorageError if its
-    files are damaged, or change while they are read.
+    files are damaged, or change while they are read. ``progress`` shows a bar for each place that takes long.
     """
     check_depth(check_inputs)
     if rows is not None:
@@ -131,7 +132,7 @@ def verify_partial(
     with prepared(request) as job:
         saved = SavedJob.of(path, lambda fact: plan_of(job, fact))
         rng = np.random.default_rng(seed)
-        lanes, places = _Check(job, saved, rows or 256, tolerance).check_lanes(rng)
+        lanes, places = _Check(job, saved, rows or 256, tolerance, progress).check_lanes(rng)
     if not places:
         remedy = Phrase.of("Wait for the first commit, which ", Call("status", path), " shows.")
         raise ArgumentError("path", f"{path}, of which nothing is committed yet", "a job with a commit", remedy)
@@ -146,6 +147,7 @@ class _Check:
     saved: SavedJob
     rows: int
     tolerance: float | None
+    progress: bool
 
     def check_lanes(self, rng: np.random.Generator) -> tuple[int, list[PlaceReport]]:
         """Return the number of lanes with a commit, and reports on places of at most ``MAX_LANES`` of them."""
@@ -225,6 +227,7 @@ class _Check:
         reference = reference_rows(
             inputs.q, inputs.k, inputs.v, rows, attention=problem.attention, bias=inputs.bias, masks=inputs.masks,
             only=(place.group, place.keys), arithmetic=problem.compute_dtype,
+            progress=self.progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS,
         )  # fmt: skip
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)

@@ -3,42 +3,48 @@
 There are two passes over the keys, in blocks: the first finds each row's largest score, the second sums
 ``exp(score - largest)``. No state is re-based or merged, so that nothing is shared with the code under test. On
 request, the second pass also finds how far rounded scores move the result (docs/design/exactness.md). Memory is a few
-blocks of ``block_tokens`` tokens plus the chosen rows, however long the sequence.
+blocks for each thread plus the chosen rows, however long the sequence.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields
+import threading
+from collections.abc import Sequence
+from contextlib import closing, nullcontext
+from dataclasses import fields
+from functools import partial
 from itertools import product
 from typing import Protocol
 
 import numpy as np
 
-from ..kernels.selection import part_of
+from ..engine.progress import ProgressBar, Silent
 from ..planner import Group
 from ..scoring.attention import Attention
-from ..scoring.expressions.integers import values as condition_values
 from ..scoring.masking.base import joined
-from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.ranges import Range
+from ..storage.contiguous import ContiguousSource
 from ..system.errors import ArgumentError
+from ..system.forks import preload
+from ..system.limits import has_room_for_compiler
+from ..system.ordered import threads_for
+from .block_sums import BlockSums
 from .exact_rows import ReferenceRows as ReferenceRows
 from .exact_rows import Rounding
-from .rounding import RepeatedKeys, ScoreRounding, score_sizes
-from .tolerance import SCORE_ERROR
+from .passes import Passes, Vectors
+from .visible_keys import VisibleKeys
 
-# Number of query rows, times query heads of a key head, computed together: 256 x 4096 float64 scores are 8 MiB.
+# Number of query rows, times query heads of a key head, that share the passes over the keys.
 _ROWS_AT_ONCE = 256
 
 # Number of biases that are read at once, unless a single row has more.
 _BIASES_AT_ONCE = 1 << 22
 
-# Number of keys whose scores are held at once, few enough to stay in the processor's cache.
-_PIECE_TOKENS = 2048
+# Keys in a block. Long checks take more, up to this many elements and pairs, so that threads seldom need the GIL.
+_BLOCK_TOKENS, _LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS, _BLOCK_PAIRS = 4096, 1 << 16, 1 << 20, 1 << 22
 
-# Number of keys after which the running sum of values is measured.
-_MEASURE_TOKENS = 1024
+LONG_PAIRS = 1 << 24
+"""From this many pairs on, compiled loops and threads repay their start."""
 
 
 class TokenBlocks(Protocol):
@@ -81,7 +87,8 @@ def reference_rows(
     masks: Sequence[TokenBlocks] = (),
     only: tuple[Group, Sequence[Range]] | None = None,
     arithmetic: str | None = None,
-    block_tokens: int = 4096,
+    block_tokens: int | None = None,
+    progress: bool = False,
 ) -> ReferenceRows:
     """Return the softmax attention of ``rows`` of every batch and head, in float64.
 
@@ -91,11 +98,13 @@ def reference_rows(
     a group of heads, and all rows to some keys.
 
     NaN and infinities follow the formula: a row that sees a NaN or +inf score is NaN, a visible weight 0 times a value
-    inf is NaN, and keys that the mask hides have no effect, whatever they hold. One exception: a row without a visible
-    key, or with only -inf scores, is 0 with log-sum-exp -inf.
+    inf is NaN, and keys that the mask or a ``bias`` of -inf hides have no effect, whatever they hold. One exception: a
+    row without a visible key, or with only -inf scores, is 0 with log-sum-exp -inf.
 
     ``arithmetic``, "float32" or "float64", requests ``rounding`` for that precision: a score may be off by
-    ``SCORE_ERROR`` times the numbers that are rounded on the way to it.
+    ``SCORE_ERROR`` times the numbers that are rounded on the way to it. ``progress`` shows a progress bar.
+
+    Only keys that a row may see are read, ``block_tokens`` at a time.
 
     Raises ArgumentError for invalid shapes or rows.
 
@@ -111,7 +120,7 @@ def reference_rows(
     """
     _check_shapes(q.shape, k.shape, v.shape)
     rows = _checked_rows(rows, q.shape[2])
-    if block_tokens < 1:
+    if block_tokens is not None and block_tokens < 1:
         raise ArgumentError("block_tokens", block_tokens, "at least 1 token", "Leave it out for the default.")
     shared, arrays = q.shape[1] // k.shape[1], [*masks, *([] if bias is None else [bias])]
     whole = Group(Range(0, q.shape[0]), Range(0, q.shape[1]), Range(0, k.shape[1]))
@@ -122,118 +131,50 @@ def reference_rows(
     rounding = None if arithmetic is None else Rounding(*(np.empty(lse.shape) for _ in fields(Rounding)))
     together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
     batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
-    for b, heads, part in product(batches, group.query_heads.split(together), parts):
-        these, own = rows[part.slice], attention.of(b, heads)
-        runs = (intervals_of(own.mask).keys_of(row, k.shape[2]) for row in these.tolist())
-        seen = [joined(run & some for run in of_row for some in keys) for of_row in runs]
-        shown = [_rows_of_pairs(mask, b, heads, these)[0] != 0 for mask in masks]
-        added = None if bias is None else _rows_of_pairs(bias, b, heads, these)
-        visible = _VisibleKeys(k, v, b, heads.start // shared, these, seen, own, shown, added)
-        target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
-        found = visible.results(_read_rows(q, b, heads, these), block_tokens, arithmetic)
-        out[target], lse[target] = found.out, found.lse
-        if rounding is not None and found.rounding is not None:
-            for field in fields(Rounding):
-                getattr(rounding, field.name)[target] = getattr(found.rounding, field.name)
+    tasks = list(product(batches, group.query_heads.split(together), parts))
+
+    def seen_by(b: int, heads: Range, part: Range) -> VisibleKeys:
+        return VisibleKeys(attention.of(b, heads).mask, rows[part.slice], keys, k.shape[2])
+
+    pairs = sum(len(task[1]) * seen_by(*task).pairs for task in tasks) if progress else 0
+    bar = ProgressBar(pairs, 2 * (k.shape[3] + v.shape[3]) * pairs, what="verify") if pairs else Silent()
+    steps = numpy_steps = BlockSums()
+    lock = nullcontext() if all(isinstance(x, ContiguousSource) for x in (k, v)) else threading.Lock()
+    with closing(bar):
+        for b, heads, part in tasks:
+            seen, head = seen_by(b, heads, part), Range(heads.start // shared, heads.start // shared + 1)
+            if steps is numpy_steps and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
+                steps = _compiled_steps() or steps
+            tokens, threads = _BLOCK_TOKENS, 1  # NumPy's products have threads of their own
+            if steps is not numpy_steps:
+                tokens, threads = _long_blocks(seen, len(heads), k.shape[3] + v.shape[3])
+            k_of_head, v_of_head = (Vectors(partial(x.read, Range(b, b + 1), head), x.shape[3], lock) for x in (k, v))
+            target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
+            out[target], lse[target], own_rounding = Passes(
+                queries=_read_rows(q, b, heads, seen.rows), keys=k_of_head, values=v_of_head, seen=seen,
+                masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
+                bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),
+                attention=attention.of(b, heads), arithmetic=arithmetic, steps=steps,
+                block_tokens=block_tokens or tokens, threads=threads, advance=bar.advance,
+            ).results()  # fmt: skip
+            if rounding is not None:
+                for field in fields(Rounding):
+                    getattr(rounding, field.name)[target] = getattr(own_rounding, field.name)
     return ReferenceRows(rows, out, lse, rounding, arithmetic)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Results:
-    """Results of R rows of g query heads: out (g, R, Dv), lse (g, R), and rounding if it was requested."""
-
-    out: np.ndarray
-    lse: np.ndarray
-    rounding: Rounding | None
+def _compiled_steps() -> BlockSums | None:
+    return preload(f"{__package__}.compiled_sums").CompiledSums() if has_room_for_compiler() else None
 
 
-@dataclass(frozen=True, slots=True)
-class _VisibleKeys:
-    """The keys and values of one batch entry and key head, and which of them each row sees."""
-
-    k: TokenBlocks
-    v: TokenBlocks
-    batch: int
-    head: int
-    rows: np.ndarray
-    seen: list[tuple[Range, ...]]
-    attention: Attention
-    masks: list[np.ndarray]  # of these rows
-    bias: np.ndarray | None
-
-    def _scores(self, base: np.ndarray, sizes: np.ndarray, keys: Range, unit: float) -> tuple[np.ndarray, np.ndarray]:
-        """Return ``Attention.of_pairs`` with the bias array added."""
-        scores, sizes = self.attention.of_pairs(base, sizes, self.rows, np.arange(keys.start, keys.stop), unit)
-        if self.bias is None:
-            return scores, sizes
-        added = part_of(self.bias, slice(None), keys.slice)
-        return scores + added, sizes + np.abs(added)
-
-    def results(self, queries: np.ndarray, block_tokens: int, arithmetic: str | None) -> _Results:
-        """Return the results of ``queries`` (g, R, D)."""
-        largest = np.full(queries.shape[:2], -np.inf)
-        repeats = RepeatedKeys()
-        for tokens, visible in self._visible_blocks(block_tokens):
-            keys = self._read(self.k, tokens)
-            found = self.attention.score.of_vectors(queries, keys)
-            scores, _ = self._scores(found, np.zeros(1), tokens, 0.0)
-            largest = np.maximum(largest, np.where(visible, scores, -np.inf).max(axis=2))
-            if arithmetic is not None:
-                repeats.add(keys)
-        nothing = largest == -np.inf
-        weight_sum = np.zeros(queries.shape[:2])
-        value_sum = np.zeros((*queries.shape[:2], self.v.shape[3]))
-        shift, rounding, size_of = np.where(nothing, 0.0, largest), None, score_sizes(self.attention.score, queries)
-        if arithmetic is not None:
-            rounding = ScoreRounding(shift, value_sum.shape[2], arithmetic, repeats=repeats.found)
-        for tokens, visible in self._visible_blocks(block_tokens):
-            keys, values = self._read(self.k, tokens), self._read(self.v, tokens)
-            for piece in Range(0, len(tokens)).split(_PIECE_TOKENS):
-                part = piece.slice
-                found = self.attention.score.of_vectors(queries, keys[part])
-                sizes = np.zeros(1) if rounding is None else size_of(keys[part], found)
-                these = Range(tokens.start + piece.start, tokens.start + piece.stop)
-                scores, sizes = self._scores(found, sizes, these, SCORE_ERROR[arithmetic] if arithmetic else 0.0)
-                scores = np.where(visible[:, part], scores, -np.inf)
-                weights = np.exp(scores - shift[..., None])
-                weight_sum += weights.sum(axis=2)
-                for few in Range(0, len(piece)).split(_MEASURE_TOKENS):
-                    some = Range(piece.start + few.start, piece.start + few.stop).slice
-                    value_sum += _weighted_sum(weights[..., few.slice], values[some], visible[:, some])
-                    if rounding is not None:
-                        rounding.measure(value_sum)
-                if rounding is not None:
-                    rounding.add(scores, sizes, weights, keys[part], values[part])
-        out = np.where(nothing[..., None], 0.0, value_sum / weight_sum[..., None])
-        lse = largest + np.log(weight_sum)
-        return _Results(out, lse, None if rounding is None else rounding.result(out, lse, weight_sum))
-
-    def _visible_blocks(self, block_tokens: int) -> Iterator[tuple[Range, np.ndarray]]:
-        """Yield the key blocks that any row sees, each with a boolean array (R, tokens) of what each row sees."""
-        for part in joined(run for runs in self.seen for run in runs):
-            for tokens in part.split(block_tokens):
-                visible = np.zeros((len(self.seen), len(tokens)), bool)
-                for row, runs in zip(visible, self.seen, strict=True):
-                    for run in runs:
-                        common = run & tokens
-                        row[common.start - tokens.start : common.stop - tokens.start] = True
-                if isinstance(mask := self.attention.mask, Condition):
-                    for i in np.flatnonzero(visible.any(axis=1)).tolist():
-                        token, at = int(self.rows[i]), slice(i, i + 1)
-                        arrays = [part_of(array, at, tokens.slice) for array in self.masks]
-                        visible[at] &= condition_values(mask.node, Range(token, token + 1), tokens, arrays) != 0
-                yield tokens, visible
-
-    def _read(self, source: TokenBlocks, tokens: Range) -> np.ndarray:
-        return _read_block(source, self.batch, Range(self.head, self.head + 1), tokens)[0]
-
-
-def _weighted_sum(weights: np.ndarray, values: np.ndarray, visible: np.ndarray) -> np.ndarray:
-    """Return the sum over visible keys, (g, R, Dv), of weights (g, R, n) times values (n, Dv)."""
-    if np.isfinite(values).all():
-        return weights @ values
-    # The weight 0 of a hidden key times its NaN or inf would be NaN: leave hidden keys out row by row.
-    return np.stack([weights[:, r, keys] @ values[keys] for r, keys in enumerate(visible)], axis=1)
+def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
+    """Return the keys in a block and the number of threads. A key and its value have ``dims`` elements."""
+    tokens = min(_LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS // dims, _BLOCK_PAIRS // (heads * len(seen.rows)))
+    tokens = max(1, tokens // _BLOCK_TOKENS) * _BLOCK_TOKENS
+    if seen.longest_run < _BLOCK_TOKENS // 4:  # such blocks spend their time in Python
+        return tokens, 1
+    # Two blocks in flight share the buffers of a thread.
+    return tokens, threads_for(tokens * (4 * (dims + 2 * max(16, heads)) + len(seen.rows)))
 
 
 def _rows_of_pairs(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray:

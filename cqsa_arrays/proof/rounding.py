@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
+from functools import cache
 
 import numpy as np
 
@@ -16,16 +17,19 @@ from .exact_rows import Rounding
 from .tolerance import SCORE_ERROR, finite, norms
 
 # Number of partial sums at which the size of a sum of products is measured.
-_PARTIAL_SUMS = 4
+PARTIAL_SUMS = 4
 
 # Root mean square error of rounding a number, in unit roundoffs.
-_ROUNDING = 0.41
+ROUNDING = 0.41
 
 # Number of groups of keys; equal keys are in the same group.
-_GROUPS = 16
+GROUPS = 16
 
 # Relative error of a sum of squared distances computed as sum |v|^2 - 2 o . sum v + |o|^2.
 _SQUARES = 1e-14
+
+HASH_MULTIPLIER = 0x9E3779B97F4A7C15
+_ALL = slice(None)
 
 
 # The size of the numbers that are rounded on the way to each score, (g, R, n), from the keys (n, D) and the scores.
@@ -59,10 +63,10 @@ class _ProductSizes:
         unit = np.abs(finite(keys)).max() or 1.0
         products = self._squares @ np.square(keys / unit).T
         dim, partial, squares = keys.shape[1], np.zeros(products.shape), np.square(scores / unit / self._unit)
-        for part in np.array_split(np.arange(dim), _PARTIAL_SUMS)[:-1]:  # the last sum is the score
+        for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
             partial += self._queries[..., part] / self._unit @ (keys[:, part] / unit).T
             squares += np.square(partial)
-        sums = _ROUNDING * math.sqrt(dim / _PARTIAL_SUMS) * np.sqrt(squares)
+        sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
         return unit * self._unit * (np.sqrt(products) + sums)
 
 
@@ -75,19 +79,33 @@ class ScoreRounding:
     """
 
     def __init__(self, largest: np.ndarray, value_dim: int, arithmetic: str, *, repeats: bool) -> None:
-        self._largest, self._error = largest[..., None], SCORE_ERROR[arithmetic]
+        self._largest, self.score_error = largest[..., None], SCORE_ERROR[arithmetic]
         self._value_unit = 0.0  # the first value that is not 0 sets it
-        shape = largest.shape
+        self.repeats, shape = repeats, largest.shape
         self._running, self._lse = np.zeros(shape), np.zeros(shape)
         # For each row, the sums of w^2 v, w^2 and w^2 |v|^2, where w is first the possible change of a weight, then the
         # weight itself.
         self._sums = np.zeros((2, *shape, value_dim + 2))
         # If keys repeat, for each group and row, the sums of w v and w with a random sign, the same for equal keys.
-        self._groups = np.zeros((_GROUPS if repeats else 0, *shape, value_dim + 1))
+        self._groups = np.zeros((GROUPS if repeats else 0, *shape, value_dim + 1))
 
-    def measure(self, value_sum: np.ndarray) -> None:
-        """Take the norm of the running sum of weighted values, (g, R, Dv), into account."""
-        self._running = np.maximum(self._running, norms(value_sum))
+    def merge(self, other: ScoreRounding, rows: np.ndarray, running: np.ndarray) -> None:
+        """Add the keys of ``other``, which has some ``rows``. ``running`` (m, g, rows, Dv) are the sums so far."""
+        self._running[:, rows] = np.maximum(self._running[:, rows], norms(running).max(axis=0))
+        self.add_sums(other._lse, other._sums, other._groups, other._value_unit, rows)
+
+    def add_sums(
+        self, lse: np.ndarray, sums: np.ndarray, groups: np.ndarray, unit: float, rows: np.ndarray | slice = _ALL
+    ) -> None:
+        """Add sums like those of ``add``, of values that were divided by ``unit``. It is 0 if all values are."""
+        self._value_unit = self._value_unit or unit
+        if unit and (ratio := unit / self._value_unit) != 1:
+            factors = np.array([*[ratio] * (sums.shape[-1] - 2), 1.0, ratio * ratio])
+            sums, groups = sums * factors, groups * factors[:-1]
+        self._lse[:, rows] += lse
+        self._sums[:, :, rows] += sums
+        if self.repeats:
+            self._groups[:, :, rows] += groups
 
     def add(
         self, scores: np.ndarray, sizes: np.ndarray, weights: np.ndarray, keys: np.ndarray, values: np.ndarray
@@ -99,7 +117,7 @@ class ScoreRounding:
         seen = scores > -np.inf
         # A bias of finfo(float64).min hides a key: an overflow here would make it count.
         sizes = np.minimum(sizes + np.abs(scores) + np.abs(self._largest), np.finfo(np.float64).max)
-        error = np.where(seen, self._error * sizes, 0.0)
+        error = np.where(seen, self.score_error * sizes, 0.0)
         grown = weights * (1 + error)
         if not error.max() < 0.5:  # also where it is NaN
             grown = np.where(seen, np.exp(np.minimum(scores - self._largest + error, 0.0)), 0.0)
@@ -116,11 +134,11 @@ class ScoreRounding:
 
     def _add_groups(self, changes: np.ndarray, keys: np.ndarray, columns: np.ndarray) -> None:
         """Add to the sums with random signs, whose squares are on average the sum of squares over distinct keys."""
-        hashes = _hashes(keys)
+        hashes = key_hashes(keys)
         group, sign = (hashes >> np.uint64(60)).astype(np.int64), 1.0 - 2.0 * ((hashes >> np.uint64(59)) & np.uint64(1))
         order = np.argsort(group, kind="stable")
         changes, columns = changes[..., order], (sign[:, None] * columns)[order]
-        ends = np.searchsorted(group[order], np.arange(_GROUPS + 1))
+        ends = np.searchsorted(group[order], np.arange(GROUPS + 1))
         for number, (start, stop) in enumerate(itertools.pairwise(ends)):
             self._groups[number] += changes[..., start:stop] @ columns[start:stop]
 
@@ -136,31 +154,18 @@ class ScoreRounding:
         return Rounding(*(np.where(known, one / weight_sum, 0.0) for one in found))
 
 
-class RepeatedKeys:
-    """Finds out whether keys repeat, within a block or between the first block and a later one."""
-
-    def __init__(self) -> None:
-        self.found = False
-        self._first: np.ndarray | None = None
-
-    def add(self, keys: np.ndarray) -> None:
-        """Take the keys of the next block, (n, D), into account."""
-        if self.found:
-            return
-        hashes = np.unique(_hashes(keys))
-        self.found = len(hashes) < len(keys)
-        if self._first is None:
-            self._first = hashes
-        else:
-            self.found |= bool(np.isin(hashes, self._first).any())
+@cache
+def hash_factors(dim: int) -> np.ndarray:
+    """Return an odd random number for each coordinate."""
+    return np.random.default_rng(0).integers(0, 1 << 63, dim, dtype=np.uint64) * np.uint64(2) + np.uint64(1)
 
 
-def _hashes(keys: np.ndarray) -> np.ndarray:
+def key_hashes(keys: np.ndarray) -> np.ndarray:
     """Return a 64-bit hash of each of (n, D) keys, the same for equal keys."""
     bits = np.ascontiguousarray(keys + 0.0).view(np.uint64)  # + 0.0 turns -0 into 0
-    factors = np.random.default_rng(0).integers(0, 1 << 63, (1, keys.shape[1]), dtype=np.uint64) * np.uint64(2)
-    mixed = (bits * (factors + np.uint64(1))).sum(axis=1)
-    return (mixed ^ (mixed >> np.uint64(32))) * np.uint64(0x9E3779B97F4A7C15)
+    bits ^= bits >> np.uint64(32)  # the lower half of a widened float16 is 0
+    mixed = bits @ hash_factors(keys.shape[1])
+    return (mixed ^ (mixed >> np.uint64(32))) * np.uint64(HASH_MULTIPLIER)
 
 
 def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:

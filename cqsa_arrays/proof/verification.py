@@ -45,6 +45,7 @@ def verify(
     bias: Any = None,
     mask: Any = None,
     inputs: Mapping[str, Any] | None = None,
+    progress: bool = False,
 ) -> ErrorReport | Any:
     """Compare sampled rows of an output file with float64 attention of its inputs, computed without the kernels.
 
@@ -72,6 +73,8 @@ def verify(
         Likewise for the arrays of the mask, in the order in which they were combined.
     inputs : mapping, optional
         Likewise for the inputs of other operations, by name, such as "grad_output".
+    progress : bool, default False
+        Whether to show a progress bar on standard error; in a log, a line every minute.
 
     Returns
     -------
@@ -117,7 +120,7 @@ def verify(
         arithmetic = compute_dtype(lse.dtype)  # which a formula may have made float64
         reference = reference_rows(
             q, k, v, sampled, attention=found.attention, bias=sources.get("bias"), arithmetic=arithmetic,
-            masks=[sources[name] for name in MASKS if name in sources],
+            masks=[sources[name] for name in MASKS if name in sources], progress=progress,
         )  # fmt: skip
         got_out, got_lse = (read_rows(array, sampled, stack) for array in (out, lse))
         dtype = tolerance_dtype(out.dtype, q.dtype, found.device)

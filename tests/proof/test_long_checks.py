@@ -1,0 +1,142 @@
+"""Long checks: compiled loops and threads agree with NumPy, little is read, and progress is shown."""
+
+from dataclasses import astuple
+
+import numpy as np
+import pytest
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.cli import main
+from cqsa_arrays.engine import progress
+from cqsa_arrays.proof import reference
+from cqsa_arrays.proof.block_sums import BlockSums, Scores
+from cqsa_arrays.proof.compiled_sums import CompiledSums
+from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.masking.intervals import Causal, Full
+from cqsa_arrays.scoring.scores.score import Distance, DotProduct
+from cqsa_arrays.storage import InputSpec, make_inputs
+from cqsa_arrays.storage.rawfile import RawFile
+from cqsa_arrays.system import ordered
+
+KEYS = 2503
+PRODUCT = DotProduct(0.7)
+
+
+class Blocks:
+    def __init__(self, array):
+        self.array, self.shape = array, array.shape
+
+    def read(self, batch, heads, tokens, out):
+        out[:] = self.array[batch.slice, heads.slice, tokens.slice]
+
+
+def results(dims=(5, 3), score=PRODUCT, mask=None, bias=None, k=None, v=None, arithmetic="float32", block_tokens=1100):
+    """Output, log-sum-exp and rounding of 3 heads of 7 rows. ``k`` and ``v`` change the random arrays."""
+    rng = np.random.default_rng(0)
+    q, keys, values = (rng.normal(size=(1, *s)) for s in ((3, 7, dims[0]), (1, KEYS, dims[0]), (1, KEYS, dims[1])))
+    rows = reference.reference_rows(
+        Blocks(q), Blocks(k(keys) if k else keys), Blocks(v(values) if v else values), np.arange(7),
+        attention=Attention(Full() if mask is None else mask, score), arithmetic=arithmetic, block_tokens=block_tokens,
+        bias=None if bias is None else Blocks(np.where(np.arange(KEYS) % 2, 0.5, bias)[None, None, None]),
+    )  # fmt: skip
+    return rows.out, rows.lse, *(astuple(rows.rounding) if arithmetic else ())
+
+
+def poisoned(number):
+    return lambda array: np.where(np.arange(KEYS)[:, None] == 2202, number, array)
+
+
+CASES = {
+    "plain": {},
+    "no rounding": {"arithmetic": None},
+    "one coordinate": {"dims": (1, 1), "arithmetic": "float64"},
+    "long vectors": {"dims": (43, 41)},
+    "causal": {"mask": Causal(2197)},
+    "rows without keys": {"mask": Causal(-3)},
+    "softcap": {"score": DotProduct(0.7, 2.0)},
+    "distance": {"score": Distance("laplacian")},
+    "low bias": {"bias": np.finfo("f8").min},
+    "high bias": {"bias": 1e9},
+    "equal keys": {"k": np.round},
+    "huge scores": {"score": DotProduct(1e25)},
+    "huge keys": {"k": lambda k: k * 1e200, "score": DotProduct(1e-200)},
+    "tiny values": {"v": lambda v: v * 1e-200},
+    "zeros first": {"v": lambda v: v * (np.arange(KEYS) > 1500)[:, None]},
+    "NaN key": {"k": poisoned(np.nan), "mask": Causal(2199)},
+    "infinite key": {"k": poisoned(np.inf), "mask": Causal(2199)},
+    "infinite value": {"v": poisoned(np.inf), "mask": Causal(2199)},
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_compiled_loops_give_the_results_and_bounds_of_numpy(case, monkeypatch):
+    expected = results(**CASES[case])
+    monkeypatch.setattr(reference, "LONG_PAIRS", 0)
+    for i, (actual, wanted) in enumerate(zip(results(**CASES[case]), expected, strict=True)):
+        scale = np.abs(wanted[np.isfinite(wanted)]).max()
+        np.testing.assert_allclose(actual, wanted, rtol=1e-5 * (i > 1), atol=1e-14 * scale)
+
+
+def test_the_number_of_threads_changes_no_bit(monkeypatch):
+    monkeypatch.setattr(reference, "LONG_PAIRS", 0)
+    monkeypatch.setattr(ordered, "processors", lambda: 1)
+    alone = results(block_tokens=100)
+    monkeypatch.setattr(ordered, "processors", lambda: 3)
+    np.testing.assert_equal(results(block_tokens=100), alone)
+
+
+def test_a_bias_of_minus_infinity_hides_nan():
+    hidden = results(bias=-np.inf, k=poisoned(np.nan), v=poisoned(np.nan))
+    np.testing.assert_allclose(hidden[0], results(bias=-np.inf)[0], rtol=0, atol=1e-14)
+
+
+def test_the_exponential_is_exact_to_the_last_place():
+    x = -np.concatenate([np.linspace(0, 750, 20_001), np.logspace(-20, 300, 999), [np.inf]])
+    one = np.ones((1, 1))
+    weights, _ = CompiledSums().sums(Scores(x[None, :, None], one, None), np.zeros((1, len(x))), one, one, None)
+    exact = np.exp(x.astype(np.longdouble))
+    assert (np.abs(weights[0] - exact) <= np.spacing(exact.astype("f8"))).all()
+
+
+@pytest.mark.parametrize("steps", [BlockSums(), CompiledSums()], ids=["NumPy", "compiled"])
+@pytest.mark.parametrize("pair", [None, (3, 4000), (3, 19_999), (9000, 12_000)])
+def test_only_equal_float16_keys_count_as_repeats(steps, pair):
+    keys = np.random.default_rng(0).normal(size=(20_000, 8)).astype("f2").astype("f8")
+    if pair:
+        keys[pair[1]] = keys[pair[0]]
+        keys[pair, 0] = 0.0, -0.0
+    hashes = steps.hashes(keys)
+    assert steps.has_repeats(hashes[4096:], hashes[:4096]) == bool(pair)
+
+
+@pytest.fixture(scope="module")
+def window_output(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("window")
+    make_inputs(folder / "in.h5", InputSpec(tokens=1 << 16, head_dim=8, dtype="float16"))
+    arrays = cqsa.open(folder / "in.h5")
+    cqsa.attention(arrays.q, arrays.k, arrays.v, mask=cqsa.window(127, 0), out=folder / "out.h5")
+    return str(folder / "out.h5")
+
+
+def test_each_row_of_a_window_reads_only_its_keys(window_output, monkeypatch):
+    sizes, read_into = [], RawFile.read_into
+    monkeypatch.setattr(RawFile, "read_into", lambda *call: (sizes.append(call[1].nbytes), read_into(*call)))
+
+    def bytes_read(rows):
+        sizes.clear()
+        assert cqsa.verify(window_output, rows=rows).passed
+        return sum(sizes)
+
+    # Keys twice, values, the query, the output and its log-sum-exp. The samples that identify the inputs cancel.
+    assert bytes_read(12) - bytes_read(2) == 10 * ((3 * 128 + 2) * 16 + 4)
+
+
+def test_progress_is_shown_by_the_command_and_on_request(window_output, monkeypatch, capsys):
+    monkeypatch.setattr(progress, "LINE_S", 0)
+    assert main(["verify", window_output, "--rows", "4"]) == 0
+    assert capsys.readouterr().err.splitlines()[-1].startswith("verify: 100.0% done")
+    cqsa.verify(window_output, rows=4, progress=True)
+    assert "verify: 100.0% done" in capsys.readouterr().err
+    assert main(["verify", window_output, "--rows", "4", "--quiet"]) == 0
+    cqsa.verify(window_output, rows=4)
+    assert not capsys.readouterr().err
