@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from .jobs.control import resume, status
     from .jobs.workers import run_lane
     from .masks import block_sparse, causal, global_tokens, lengths, segments, window
+    from .operations.top_k import top_k
     from .planner import Plan
     from .proof.comparison import ErrorReport, Tolerance, compare
     from .proof.verification import verify
@@ -62,6 +63,7 @@ _PUBLIC = {
     "jobs.control": ("resume", "status"),
     "jobs.workers": ("run_lane",),
     "calls.options": ("Options",),
+    "operations.top_k": ("top_k",),
     "planner": ("Plan",),
     "scoring.block_statistics": ("BlockStatistics", "merge"),
     "scoring.masking.base": ("Mask",),
@@ -74,7 +76,7 @@ __all__ = [
     "JobStopped", "Mask", "Options", "Plan", "StorageError", "Tolerance", "__version__", "alibi", "attention",
     "block_sparse", "causal", "compare", "gaussian", "global_tokens", "laplacian", "lengths", "log_sum_exp",
     "merge", "open", "plan", "relative_bias", "resume", "run_lane", "segments", "statistics", "status", "table",
-    "verify", "visible", "window",
+    "top_k", "verify", "visible", "window",
 ]  # fmt: skip
 
 _moved.install()

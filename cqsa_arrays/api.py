@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from .calls.batches import merged_batches
 from .calls.job import prepared
-from .calls.options import Options
+from .calls.options import DEFAULTS, Options
 from .calls.repeated import kind_of, known, remember
 from .calls.request import Request
 from .jobs.passes import run_call
@@ -20,8 +20,6 @@ from .scoring.scores.score import Distance
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
-
-DEFAULTS = Options()
 
 
 def attention(

@@ -90,3 +90,6 @@ class Options:
     def __repr__(self) -> str:
         changed = (f for f in fields(self) if getattr(self, f.name) != f.default)
         return f"Options({', '.join(f'{f.name}={getattr(self, f.name)!r}' for f in changed)})"
+
+
+DEFAULTS = Options()

@@ -1,0 +1,99 @@
+"""The public function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from numpy.typing import ArrayLike
+
+from ...calls.arguments import whole_number
+from ...calls.options import DEFAULTS, Options
+from ...calls.request import Request
+from ...scoring.scores.score import Distance
+from ..entry import operation
+from .reduction import MAX_COUNT, TopK
+
+
+@operation
+def top_k(
+    q: Any,
+    k: Any,
+    count: int,
+    *,
+    causal: bool = False,
+    mask: Any = None,
+    scale: ArrayLike | None = None,
+    softcap: float | None = None,
+    score: Distance | Callable[..., Any] | None = None,
+    bias: Any = None,
+    layout: str | None = None,
+    memory: int | str | None = None,
+    device: str | Sequence[str] = "auto",
+    out: Any = None,
+    options: Options = DEFAULTS,
+) -> Request:
+    """Find the keys with the highest scores for each query, exactly and in bounded memory.
+
+    These are the keys that get the most attention. With ``score=laplacian(1)`` they are the nearest neighbours, and the
+    scores are minus their Euclidean distances.
+
+    Parameters
+    ----------
+    q, k : array_like
+        Queries and keys, as for `attention`.
+    count : int
+        Number of keys for each query, at least 1. It may exceed the number of keys.
+    causal : bool, default False
+        Whether query i sees only the keys ``j <= i``.
+    mask : Mask or array of bool, optional
+        The keys that each query sees, as for `attention`. By default it sees all of them.
+    scale : float or (heads,) floats, optional
+        Factor of the scores. The default is ``1 / sqrt(D)``; pass 1 for plain dot products.
+    softcap : float, optional
+        Limit of the scores, as for `attention`.
+    score : Distance or function, optional
+        What replaces the scaled products, as for `attention`.
+    bias : DistanceBias or array_like, optional
+        What is added to the scores, as for `attention`.
+    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
+        Order of the axes, as for `attention`.
+    memory : int or str, optional
+        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
+    device : str, default "auto"
+        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    out : tuple of two arrays, or path, optional
+        Arrays to fill with the scores and the indices, or a new file, which gets them as /scores and /indices.
+    options : Options, optional
+        Less common settings, such as jobs that can be resumed.
+
+    Returns
+    -------
+    scores : array, shape (batch, heads, Nq, count)
+        Best first, in the layout and library of ``q``: float64 for float64 inputs, float32 for the others.
+    indices : array of int64, shape (batch, heads, Nq, count)
+        Positions of these keys in ``k``. JAX makes them int32 unless its 64-bit types are enabled.
+
+    Raises
+    ------
+    ArgumentError, BudgetError, DeviceError, StorageError
+        As for `attention`.
+
+    Notes
+    -----
+    Of keys with equal scores, the lower index comes first. A NaN score ranks above all others, so it is never lost. A
+    score of -inf hides its key. If a query sees fewer than ``count`` keys, the other places hold -inf and -1.
+
+    Examples
+    --------
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> points = np.array([[6.0, 8.0], [0.0, 1.0], [3.0, 4.0]])
+    >>> scores, indices = cqsa.top_k(np.zeros((1, 2)), points, 2, score=cqsa.laplacian(1))
+    >>> -scores, indices
+    (array([[1., 5.]]), array([[1, 2]]))
+    """
+    count = whole_number(count, "count", 1, "It is the number of keys to find for each query.", MAX_COUNT)
+    return Request(
+        q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
+        layout=layout, memory=memory, device=device, out=out, options=options, reduction=TopK(count),
+    )  # fmt: skip

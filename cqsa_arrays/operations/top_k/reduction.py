@@ -1,0 +1,77 @@
+"""The reduction whose state is the best keys so far."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from ...planner import Problem
+from ...planner.groups import COLUMNS, ROWS
+from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.sizes import MEMORY, Buffer, Residency
+from ...scoring.ranges import Range
+from ...scoring.state_layout import Field, State
+from ...storage.inputs import Inputs
+from ...system.forks import preload
+from .ranking import best_of
+from .reference import expected_keys
+from .sizes import scratch_of
+
+MAX_COUNT = 1 << 40
+# Places of a state that are merged at once, which bounds NumPy's temporary arrays.
+MERGED_PLACES = 1 << 11
+
+
+@dataclass(frozen=True)
+class TopK(Reduction):
+    """The ``count`` best keys of each query, in the order of ``ranking``. States are sorted between kernel calls."""
+
+    kind = "top_k"
+    returns = "scores", "indices"
+    needs_pairs = False
+    count: int
+
+    def __post_init__(self) -> None:
+        if type(self.count) is not int or not 1 <= self.count <= MAX_COUNT:  # of a damaged record
+            raise ValueError(f"not a count: {self.count!a:.40}")
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        return Input("q", ROWS), Input("k", COLUMNS)
+
+    def _fields(self, dtype: str) -> tuple[Field, ...]:
+        return Field("scores", self.count, dtype, -np.inf), Field("indices", self.count, "int64", -1)
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return self._fields(compute)
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return self._fields(problem.compute_dtype)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        return 2 * problem.head_dim
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        shape = sizes.threads, scratch_of(problem, sizes, self.count).size_bytes
+        return (Buffer("scratch", "kernel scratch", MEMORY, shape, "uint8"),)
+
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
+        preload(f"{__package__}.cpu").load_kernel(problem, scratch_of(problem, sizes, self.count))
+
+    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        from .cpu import HostTopK
+
+        return HostTopK(problem, sizes, scratch_of(problem, sizes, self.count), slots_of("scratch"))
+
+    def merge(self, state: State, other: State) -> State:
+        *heads, rows, _ = state["scores"].shape
+        for head in np.ndindex(*heads):
+            for some in Range(0, rows).split(max(1, MERGED_PLACES // self.count)):
+                at = *head, some.slice
+                scores, indices = (np.hstack([state[name][at], other[name][at]]) for name in self.returns)
+                state["scores"][at], state["indices"][at] = best_of(scores, indices, self.count)
+        return state
+
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        return expected_keys(sample, self.count)

@@ -1,0 +1,40 @@
+"""The scratch of the CPU kernel. It is the same for all processors, as plans are."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ...kernels.cpu.tiles import ALIGNMENT, BLOCK_KEYS, PART_KEYS
+from ...planner import Problem
+from ...planner.sizes import Residency
+
+# Multiples of the rows of a panel and of a vector on every processor.
+PANEL_ROWS, VECTOR_ROWS = 48, 16
+# Limits of a work item: its queries stay in the second-level cache, and its candidates in the third.
+MAX_ITEM_ROWS, MAX_QUERY_BYTES, MAX_CANDIDATE_BYTES = 8 * PANEL_ROWS, 256 << 10, 2 << 20
+# What a row has in its panel besides the query: three floats and two integers; see ``search.Limits``.
+LIMIT_BYTES = 5 * 8
+
+
+@dataclass(frozen=True, slots=True)
+class Scratch:
+    """One thread's memory: a block of scores, panels for ``rows`` rows, and ``capacity`` candidates for each."""
+
+    rows: int
+    capacity: int
+    entry_bits: int
+    size_bytes: int
+
+
+def scratch_of(problem: Problem, sizes: Residency, count: int) -> Scratch:
+    """Return the scratch for the ``count`` best keys."""
+    itemsize, query_bytes = problem.compute_itemsize, problem.head_dim * problem.compute_itemsize
+    entry_bits = 64 if itemsize == 4 and problem.key_tokens < 1 << 31 else 128
+    capacity = min(2 * count, problem.key_tokens) + PART_KEYS + 1
+    row_bytes = (capacity + 1) * entry_bits // 8
+    rows = min(MAX_ITEM_ROWS, MAX_QUERY_BYTES // query_bytes, MAX_CANDIDATE_BYTES // row_bytes)
+    rows = min(rows, PANEL_ROWS) if sizes.lean_scratch else rows
+    rows = min(sizes.query_chunk, max(VECTOR_ROWS, rows - rows % (PANEL_ROWS if rows > PANEL_ROWS else VECTOR_ROWS)))
+    size = PANEL_ROWS * BLOCK_KEYS * itemsize + (rows + -rows % PANEL_ROWS) * (query_bytes + LIMIT_BYTES)
+    size += rows * row_bytes + query_bytes
+    return Scratch(rows, capacity, entry_bits, size + -size % ALIGNMENT)

@@ -1,0 +1,191 @@
+"""top_k against sorted dense scores. Small integers make scores exact, and full of ties."""
+
+import os
+from contextlib import suppress
+
+import h5py
+import ml_dtypes
+import numpy as np
+import pytest
+import xarray as xr
+
+import cqsa_arrays as cqsa
+
+RNG = np.random.default_rng(0)
+Q, K = RNG.integers(-3, 4, (2, 4, 150, 19)).astype("f4"), RNG.integers(-3, 4, (2, 2, 610, 19)).astype("f4")
+PRODUCTS = Q @ K.repeat(2, 1).swapaxes(2, 3)
+SQUARES = (Q**2).sum(3)[..., None] + (K.repeat(2, 1) ** 2).sum(3)[:, :, None] - 2 * PRODUCTS
+ROW, KEY = np.ogrid[:150, :610]
+SHOWN, BIAS = RNG.random((4, 150, 610)) < 0.3, RNG.integers(-9, 9, (150, 610)).astype("f4")
+NEAR = cqsa.laplacian(1)
+FILES = "q.npy", "k.npy"
+
+
+def check(results, dense, count):
+    dense = np.pad(dense.astype("f8"), [(0, 0)] * (dense.ndim - 1) + [(0, count)], constant_values=-np.inf)
+    order = np.argsort(-np.nan_to_num(dense, nan=np.inf, posinf=1e308, neginf=-np.inf), kind="stable")[..., :count]
+    scores = np.take_along_axis(dense, order, -1)
+    np.testing.assert_array_equal(results[1][...], np.where(scores == -np.inf, -1, order), strict=True)
+    np.testing.assert_allclose(results[0][...], scores, rtol=1e-6)
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    np.save("q.npy", Q[0, :2])
+    np.save("k.npy", K[0, :1])
+
+
+@pytest.mark.parametrize("count", [1, 10, 200, 610, 700])
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_any_count(count, dtype):
+    q, k = Q[0, :2].astype(dtype), K[0, :1].astype(dtype)
+    check(cqsa.top_k(q, k, count, scale=1), PRODUCTS[0, :2], count)
+    check(cqsa.top_k(q, k, count, score=NEAR), -np.sqrt(SQUARES[0, :2]), count)
+
+
+MASKS = {
+    "causal": (cqsa.causal(offset=-5), KEY <= ROW - 5),
+    "layers": (~cqsa.window(40, 40), abs(KEY - ROW) > 40),
+    "array": (SHOWN, SHOWN),
+    "computed": (cqsa.visible(lambda query, key: (query * key) % 7 == 1) | SHOWN, (ROW * KEY % 7 == 1) | SHOWN),
+    "nothing": (cqsa.causal(offset=-500), False),
+}
+
+
+@pytest.mark.parametrize("name", MASKS)
+def test_masks_hide_even_nan(name):
+    (mask, seen), k, poison = MASKS[name], K.copy(), np.where(KEY == 100, np.nan, 0)
+    k[:, :, 100, 3] = np.nan
+    check(cqsa.top_k(Q, k, 9, mask=mask, scale=1), np.where(seen, PRODUCTS + poison, -np.inf), 9)
+    check(cqsa.top_k(Q, k, 9, mask=mask, score=NEAR), np.where(seen, poison - np.sqrt(SQUARES), -np.inf), 9)
+
+
+SCORES = {
+    "negative scale": ({"scale": -2}, -2 * PRODUCTS),
+    "softcap": ({"scale": 1, "softcap": 50}, 50 * np.tanh(PRODUCTS / 50)),
+    "formula": ({"score": lambda squared_distance, key: squared_distance - key}, SQUARES - KEY),
+    "alibi": ({"scale": 1, "bias": cqsa.alibi([1.0] * 4)}, PRODUCTS - abs(KEY - ROW)),
+    "bias": ({"scale": 1, "bias": np.where(SHOWN, BIAS, -np.inf)}, np.where(SHOWN, PRODUCTS + BIAS, -np.inf)),
+    "gaussian": ({"score": cqsa.gaussian(0.5**0.5)}, -SQUARES),
+    "weighted": ({"score": cqsa.gaussian(0.5**0.5), "bias": BIAS[0]}, BIAS[0] - SQUARES),
+}
+
+
+@pytest.mark.parametrize("name", SCORES)
+def test_scores_and_biases(name):
+    check(cqsa.top_k(Q, K, 9, **SCORES[name][0]), SCORES[name][1], 9)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("count", [3, 150, 1500])
+def test_sorted_tied_and_special_scores(count, dtype):
+    info, rng = np.finfo(dtype), np.random.default_rng(1)
+    special = [-np.inf, info.min, -1, -info.smallest_subnormal, -0.0, 0.0, info.tiny, info.max, np.inf, np.nan, -np.nan]
+    keys = [np.arange(2000), -np.arange(2000), *(rng.choice(special[:n], 2000) for n in range(1, 12))]
+    keys = np.array(keys, dtype)[:, None]
+    ranks = np.where(np.isfinite(keys), np.unique(keys, return_inverse=True)[1].reshape(keys.shape), keys)
+    scores, indices = cqsa.top_k(np.ones((13, 1, 1), dtype), keys.swapaxes(1, 2), count)
+    check((np.where(indices < 0, -np.inf, np.take_along_axis(ranks, indices, 2)), indices), ranks, count)
+    np.testing.assert_array_equal(scores, np.where(indices < 0, -np.inf, np.take_along_axis(keys, indices, 2)))
+
+
+@pytest.mark.parametrize(
+    "options", [{"chunks": 7, "lanes": 3}, {"cover": "rectangular", "lanes": 3}, {"threads": 5}], ids=str
+)
+@pytest.mark.parametrize("score", [None, NEAR])
+def test_every_plan_gives_the_same_bits(options, score):
+    x = np.tile(np.random.default_rng(2).standard_normal((2, 200, 20), "f4"), (3, 1))
+    results = cqsa.top_k(x, x, 20, score=score, options=cqsa.Options(**options))
+    np.testing.assert_equal(results, cqsa.top_k(x, x, 20, score=score))
+
+
+@pytest.mark.parametrize("out", [None, "arrays", "out.h5", "out.npy", "out.safetensors", "out.zarr"])
+def test_the_smallest_budget_works_for_every_output(folder, out):
+    if out == "arrays":
+        out = np.empty((2, 150, 9), "f4", order="F"), np.empty((2, 150, 9), "i8")
+    with pytest.raises(cqsa.BudgetError) as refused:
+        cqsa.top_k(*FILES, 9, out=out, memory=1)
+    results = cqsa.top_k(*FILES, 9, scale=1, out=out, memory=refused.value.needed_bytes)
+    check(out if isinstance(out, tuple) else results, PRODUCTS[0, :2], 9)
+    assert not isinstance(out, str) or cqsa.verify(out).passed
+
+
+def test_a_job_resumes_after_each_part(folder):
+    options, shares = cqsa.Options(durable=True, chunks=3, lanes=2, max_time_s=1e-9), []
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.top_k(*FILES, 9, scale=1, out="out.h5", options=options)
+    with pytest.raises(cqsa.ArgumentError, match="count 9"):
+        cqsa.top_k(*FILES, 8, scale=1, out="out.h5", options=options)
+    while not (status := cqsa.status("out.h5")).finished:
+        shares.append(status.share)
+        with suppress(cqsa.JobStopped):
+            cqsa.resume("out.h5", max_time=1e-9)
+    assert len(set(shares)) > 1
+    check(cqsa.resume("out.h5"), PRODUCTS[0, :2], 9)
+
+
+@pytest.mark.parametrize("dtype", ["f2", ml_dtypes.bfloat16, "i2"])
+def test_types_layouts_and_batch_axes(dtype):
+    q, k = Q.astype(dtype), K.astype(dtype)
+    results = cqsa.top_k(q.swapaxes(1, 2), k.swapaxes(1, 2), 3, scale=1, layout="bnhd")
+    check([one.swapaxes(1, 2) for one in results], PRODUCTS, 3)
+    assert results[0].dtype == ("f8" if dtype == "i2" else "f4")
+    check(cqsa.top_k(q[:, None], k[:, None], 3, scale=1), PRODUCTS[:, None], 3)
+
+
+def test_labels():
+    q = xr.DataArray(Q[0, 0], {"time": np.arange(150) / 2, "x": np.arange(19)})
+    k = xr.DataArray(K[0, 0], {"time": -np.arange(610), "x": np.arange(19)})
+    scores, indices = cqsa.top_k(q, k[:, ::-1], 19, scale=1)
+    check((scores.values, indices.values), PRODUCTS[0, 0], 19)
+    assert scores.dims == indices.dims == ("time", "rank")
+    assert indices.time.equals(q.time)
+
+
+@pytest.mark.parametrize("count", [0, -1, 2.0, True, None, "3", [3], 2**70])
+def test_a_bad_count_is_refused(folder, count):
+    with pytest.raises(cqsa.ArgumentError, match=r"count.*whole number"):
+        cqsa.top_k(*FILES, count, out="out.h5")
+    assert set(os.listdir()) == set(FILES)
+
+
+def test_a_count_beyond_the_budget_and_wrong_arrays_are_refused():
+    with pytest.raises(cqsa.BudgetError):
+        cqsa.top_k(Q, K, 2**40)
+    scores = np.zeros((2, 4, 150, 3), "f4")
+    for out, words in ((scores, "scores, indices"), ((scores, scores.astype("i4")), "int64")):
+        with pytest.raises(cqsa.ArgumentError, match=words):
+            cqsa.top_k(Q, K, 3, out=out)
+    assert not scores.any()
+
+
+NEXT = np.nextafter(np.float32(5), np.float32(6))
+
+
+@pytest.mark.parametrize(
+    ("keys", "indices", "scores", "passes"),
+    [
+        ([5, NEXT, 1], [0, 1], [5, 5], True),
+        ([5, NEXT, 9], [2, 0], [9, 5], True),
+        ([5, np.nan, np.inf, -np.inf], [1, 2, 0, -1], [np.nan, np.inf, 5, -np.inf], True),
+        ([5, 5, 1], [0, 0], [5, 5], False),
+        ([5, 5, 1], [1, 0], [5, 5], False),
+        ([5, 5.001, 9], [2, 0], [9, 5], False),
+        ([5, 4, 1], [1, 0], [5, 4], False),
+        ([5, 4, 1], [0, 2], [5, 4], False),
+        ([5, 4, 1], [0, 1], [5, 4.001], False),
+        ([5, 4, 1], [0, -1], [5, -np.inf], False),
+        ([5, 4, np.nan], [0, 1], [5, 4], False),
+        ([5, -np.inf], [0, 1], [5, -np.inf], False),
+        ([5], [0, 7], [5, -np.inf], False),
+    ],
+)
+def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, indices, scores, passes):
+    np.save("q.npy", np.ones((1, 1), "f4"))
+    np.save("k.npy", np.array(keys, "f4")[:, None])
+    cqsa.top_k(*FILES, len(indices), out="out.h5")
+    assert cqsa.verify("out.h5").passed
+    with h5py.File("out.h5", "r+") as file:
+        file["indices"][0], file["scores"][0] = indices, scores
+    assert cqsa.verify("out.h5").verdict == ("passed" if passes else "failed")
