@@ -69,16 +69,16 @@ class ProgressBar:
     the same text bar: widgets would need another package, and are not made for updates from worker threads.
     """
 
-    def __init__(self, pairs: int, flops: int, done_pairs: int = 0, what: str = "attend") -> None:
+    def __init__(self, pairs: int, flops: int, done_pairs: int = 0) -> None:
         self._lock = threading.Lock()
         self._flops_per_pair = flops / max(1, pairs)
         form = "{l_bar}{bar}| {n_fmt}/{total_fmt}FLOP [{elapsed}<{remaining}, {rate_fmt}]"
         self._bar = _bar_class()(
-            total=flops, initial=int(done_pairs * self._flops_per_pair), desc=what, unit="FLOP", unit_scale=True,
+            total=flops, initial=int(done_pairs * self._flops_per_pair), desc="attend", unit="FLOP", unit_scale=True,
             # With None, tqdm asks standard error whether it is a terminal. Daemons have no standard error to ask.
             disable=True if sys.stderr is None else False if in_notebook() else None, bar_format=form, smoothing=0.1,
         )  # fmt: skip
-        self._lines = ProgressLines(what, flops, done_pairs * self._flops_per_pair, "FLOP/s")
+        self._lines = ProgressLines("attend", flops, done_pairs * self._flops_per_pair, "FLOP/s")
 
     def advance(self, pairs: int) -> None:
         with self._lock:
@@ -88,6 +88,32 @@ class ProgressBar:
 
     def close(self) -> None:
         self._bar.close()
+
+
+class ShareBar:
+    """Like ``ProgressBar``, for work without a unit and for one thread. It is silent unless ``shown``."""
+
+    def __init__(self, what: str, shown: bool) -> None:
+        self._share, self._lines, self._bar = 0.0, ProgressLines(what, 1, 0, ""), None
+        if shown and sys.stderr is not None:
+            form = "{l_bar}{bar}| [{elapsed}<{remaining}]"
+            self._bar = _bar_class()(total=10_000, desc=what, disable=False if in_notebook() else None, bar_format=form)
+
+    def reach(self, share: float) -> None:
+        """Report that ``share`` of the work, from 0 to 1, is done."""
+        self.advance(share - self._share)
+
+    def advance(self, share: float) -> None:
+        """Add ``share`` to what is done."""
+        if self._bar is not None and share > 0:
+            self._share += share
+            self._bar.update(round(min(1, self._share) * self._bar.total) - self._bar.n)
+            if self._bar.disable:
+                self._lines.advance(share)
+
+    def close(self) -> None:
+        if self._bar is not None:
+            self._bar.close()
 
 
 class ProgressLines:
@@ -115,4 +141,5 @@ class ProgressLines:
     def _line(self, elapsed_s: float) -> str:
         rate = (self._done - self._before) / elapsed_s
         left = f", {format_seconds(max(0.0, self._total - self._done) / rate)} left" if rate > 0 else ""
-        return f"{self._what}: {self._done / self._total:.1%} done, {rate / 1e9:.3g} G{self._rate_unit}{left}"
+        speed = f", {rate / 1e9:.3g} G{self._rate_unit}" if self._rate_unit else ""
+        return f"{self._what}: {self._done / self._total:.1%} done{speed}{left}"

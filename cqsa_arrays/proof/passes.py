@@ -36,7 +36,7 @@ class Vectors(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Passes:
-    """The attention of ``queries`` (g, R, D). ``masks`` and ``bias`` hold these rows; ``advance`` is told of pairs."""
+    """The attention of ``queries`` (g, R, D). ``masks`` and ``bias`` hold these rows; ``advance`` gets shares of 1."""
 
     queries: np.ndarray
     keys: Vectors
@@ -49,7 +49,7 @@ class Passes:
     steps: BlockSums
     block_tokens: int
     threads: int
-    advance: Callable[[int], None]
+    advance: Callable[[float], None]
 
     def results(self) -> tuple[np.ndarray, np.ndarray, Rounding | None]:
         """Return the output (g, R, Dv), the log-sum-exp (g, R), and the rounding in ``arithmetic``."""
@@ -111,8 +111,7 @@ class Passes:
         for block in self.seen.blocks(self.block_tokens, self.masks):
             if len(block.rows):
                 yield block
-            pairs = len(self.queries) * block.pairs
-            self.advance(pairs // 4 if first_pass else pairs - pairs // 4)
+            self.advance((0.25 if first_pass else 0.75) * block.pairs / self.seen.pairs)
 
     def _read(self, source: Vectors, name: str, block: KeyBlock) -> np.ndarray:
         out = self.steps.buffer(name, len(block.tokens), source.dim)

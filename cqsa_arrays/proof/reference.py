@@ -18,7 +18,7 @@ from typing import Protocol
 
 import numpy as np
 
-from ..engine.progress import ProgressBar, Silent
+from ..engine.progress import ShareBar
 from ..planner import Group
 from ..scoring.attention import Attention
 from ..scoring.masking.base import joined
@@ -132,17 +132,12 @@ def reference_rows(
     together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
     batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
     tasks = list(product(batches, group.query_heads.split(together), parts))
-
-    def seen_by(b: int, heads: Range, part: Range) -> VisibleKeys:
-        return VisibleKeys(attention.of(b, heads).mask, rows[part.slice], keys, k.shape[2])
-
-    pairs = sum(len(task[1]) * seen_by(*task).pairs for task in tasks) if progress else 0
-    bar = ProgressBar(pairs, 2 * (k.shape[3] + v.shape[3]) * pairs, what="verify") if pairs else Silent()
     steps = numpy_steps = BlockSums()
     lock = nullcontext() if all(isinstance(x, ContiguousSource) for x in (k, v)) else threading.Lock()
-    with closing(bar):
-        for b, heads, part in tasks:
-            seen, head = seen_by(b, heads, part), Range(heads.start // shared, heads.start // shared + 1)
+    with closing(ShareBar("verify", progress)) as bar:
+        for done, (b, heads, part) in enumerate(tasks, 1):
+            seen = VisibleKeys(attention.of(b, heads).mask, rows[part.slice], keys, k.shape[2])
+            head = Range(heads.start // shared, heads.start // shared + 1)
             if steps is numpy_steps and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
                 steps = _compiled_steps() or steps
             tokens, threads = _BLOCK_TOKENS, 1  # NumPy's products have threads of their own
@@ -155,8 +150,10 @@ def reference_rows(
                 masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
                 bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),
                 attention=attention.of(b, heads), arithmetic=arithmetic, steps=steps,
-                block_tokens=block_tokens or tokens, threads=threads, advance=bar.advance,
+                block_tokens=block_tokens or tokens, threads=threads,
+                advance=lambda share: bar.advance(share / len(tasks)),
             ).results()  # fmt: skip
+            bar.reach(done / len(tasks))
             if rounding is not None:
                 for field in fields(Rounding):
                     getattr(rounding, field.name)[target] = getattr(own_rounding, field.name)

@@ -15,6 +15,7 @@ import numpy as np
 from ..calls.arguments import check_depth, compute_dtype, promoted, whole_number
 from ..durable import Depth, Finder, named_inputs, read_inputs, require_finished, upgraded
 from ..engine import Inputs
+from ..engine.progress import ShareBar
 from ..operations.attention import SoftmaxAttention
 from ..planner import MASKS, Group
 from ..planner.reduction import Reduction, Sample
@@ -112,7 +113,7 @@ def verify(
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
         if found.reduction != SoftmaxAttention():
-            return _verify_outputs(path, found, Inputs(**sources), (rows, seed), tolerance, locking, stack)
+            return _verify_outputs(path, found, Inputs(**sources), (rows, seed), tolerance, locking, stack, progress)
         q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
         out, lse = opened_outputs(path, q, v, locking)
         tokens = q.shape[2]
@@ -140,7 +141,7 @@ class NamedInputs:
 
 def _verify_outputs(
     path: str, named: NamedInputs, inputs: Inputs, sampling: tuple[int | None, int], tolerance: float | None,
-    locking: Locking, stack: ExitStack,
+    locking: Locking, stack: ExitStack, progress: bool,
 ) -> OutputsReport:  # fmt: skip
     """Compare every output of the file with the reference of its reduction."""
     reduction, (rows, seed) = named.reduction, sampling
@@ -155,7 +156,8 @@ def _verify_outputs(
         return np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)
 
     arithmetic, errors = tolerance_dtype(np.dtype(np.float64), dtype, named.device), []
-    sample = Sample(inputs, outputs, named.attention, sampled, arithmetic, lambda share: None)
+    bar = stack.enter_context(closing(ShareBar("verify", progress)))
+    sample = Sample(inputs, outputs, named.attention, sampled, arithmetic, bar.reach)
     for name, expected in reduction.reference(sample).items():
         (batch, heads, _, width), shape = expected.values.shape, outputs[name].shape
         if shape != (batch, heads, expected.rows[-1] + 1, width):
@@ -163,6 +165,7 @@ def _verify_outputs(
             raise ArgumentError("path", f"/{name} of logical shape {shape}", "the shape that its inputs give", remedy)
         got = read_rows(arrays[name], expected.rows, stack)
         errors.append(output_errors(name, got, arrays[name].dtype, expected, tolerance))
+    bar.reach(1)
     return OutputsReport(str(reduction), tuple(errors))
 
 

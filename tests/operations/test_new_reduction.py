@@ -208,6 +208,15 @@ def test_verify_finds_a_wrong_row(name, change):
     ]
 
 
+def test_verify_shows_the_progress_of_a_reference(monkeypatch, capsys):
+    monkeypatch.setattr("cqsa_arrays.engine.progress.LINE_S", 0)
+    cqsa.log_sum_exp(*FILES, out="out.h5")
+    cqsa.verify("out.h5", rows=2, progress=True)
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) > 1
+    assert lines[-1].startswith("verify: 100.0% done")
+
+
 def test_log_sum_exp_has_files_resume_and_verify():
     call = {"mask": cqsa.window(200, 0, offset=-5), "score": cqsa.gaussian(0.3)}
     with pytest.raises(cqsa.JobStopped):
