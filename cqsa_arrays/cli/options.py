@@ -194,8 +194,9 @@ def demo(parser: Parser) -> None:
         help="directory for the plot and the HDF5 files (default: the current one)",
     )  # fmt: skip
     parser.add_argument(
-        "--samples", type=values.whole, metavar="N", help="use only the first N samples (default: all 108,000)"
-    )
+        "--samples", type=values.rows, default=43_200, metavar="N",
+        help='use the first N samples, or "all" 108,000 (default: 43,200, which are two minutes)',
+    )  # fmt: skip
     parser.add_argument("--memory", default="64MiB", metavar="SIZE", help="memory budget (default: 64MiB)")
     parser.add_argument("--keep", action="store_true", help="keep the HDF5 files")
     _json(parser)

@@ -175,10 +175,11 @@ cqsa convert model.safetensors:layers.0.q -o q.npy""",
         "[options]",
         "denoise a real electrocardiogram by all-pairs attention",
         """\
-Remove noise from five minutes of an electrocardiogram by comparing every short window with every other, in a few MiB
+Remove noise from two minutes of an electrocardiogram by comparing every short window with every other, in a few MiB
 of memory. Check the result against float64, and draw cqsa_demo.png if Matplotlib is installed.""",
         """\
 cqsa demo
+cqsa demo --samples all
 cqsa demo --samples 20k --memory 16MiB --directory /tmp""",
     ),
     "plot": CommandText(

@@ -14,6 +14,7 @@ from support.command_line import environment
 from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.demo import recording, run_demo
 from cqsa_arrays.demo.nonlocal_means import (
     PILOT_WIDTH,
@@ -98,6 +99,13 @@ def test_signal_improves_more_than_by_smoothing(demo):
     assert signal.noisy_db == pytest.approx(10, abs=0.5)
     assert signal.denoised_db > signal.noisy_db + 6
     assert signal.denoised_db > signal.smoothed_db > signal.noisy_db
+
+
+@pytest.mark.parametrize(
+    ("words", "samples"), [([], 43_200), (["--samples", "all"], None), (["--samples", "2k"], 2000)]
+)
+def test_the_command_takes_two_minutes_of_the_recording_or_all(words, samples):
+    assert build_parser().parse_args(["demo", *words]).samples == samples
 
 
 def test_attention_is_exact(demo):
