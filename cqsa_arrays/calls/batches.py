@@ -28,7 +28,7 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     if len(axes) < 2 or request.layout is not None:
         return request, lambda results: results
     given, outs, merged = request.arrays, given_arrays(request.out), {}
-    for one in request.reduction.all_inputs:
+    for one in sorted(request.reduction.all_inputs, key=lambda one: one.name):
         if one.along != WHOLE and (one.made_by is None or hasattr(given.get(one.name), "reshape")):
             merged[one.name] = _merged(given.get(one.name), one.name, axes, 2 if one.scalars else 3)
     mask = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))

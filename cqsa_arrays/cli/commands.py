@@ -17,6 +17,7 @@ from ..calls.arguments import resolve_dtype
 from ..calls.job import prepared
 from ..calls.options import Options
 from ..calls.request import Request
+from ..calls.results import stored_results
 from ..diagnostics.doctor import examine
 from ..diagnostics.reading import reading_cost
 from ..diagnostics.tuning import try_plans
@@ -27,7 +28,9 @@ from ..durable.conversion import convert as copy_arrays
 from ..engine import RunReport
 from ..jobs.control import finished
 from ..jobs.control import status as job_status
-from ..jobs.resumable import processes, resumed, run_job, run_share
+from ..jobs.durable_passes import work_on
+from ..jobs.passes import plan_call
+from ..jobs.resumable import processes, require_ended, resumed
 from ..jobs.workers import lane_of, take_lane
 from ..planner import INPUTS, Plan
 from ..proof.comparison import Verdict
@@ -55,6 +58,18 @@ def attend(arguments: Namespace) -> bool:
     return True
 
 
+def operation(arguments: Namespace) -> bool:
+    """Run the job of another operation as ``attend`` does, or print its plans."""
+    if not arguments.dry_run:
+        return attend(arguments)
+    plans = plan_call(request_of(arguments, progress=False))
+    if arguments.json:
+        print(json.dumps({"passes": [json.loads(one.to_json()) for one in plans]}, indent=1))
+    else:
+        print(*plans, sep="\n\n")
+    return True
+
+
 def resume(arguments: Namespace) -> bool:
     """Continue an unfinished job. If it is finished, print its status."""
     if (found := finished(arguments.out)) is None:
@@ -71,15 +86,14 @@ def resume(arguments: Namespace) -> bool:
 
 def _prepare(arguments: Namespace) -> bool:
     """Begin the job, and compute nothing."""
-    with prepared(request_of(arguments, progress=False)) as job:
-        left = run_share(job, Share(most_lanes=0), _stop(arguments), REASONS).left
-        if arguments.json:
-            print(json.dumps({"out": arguments.out, "left": left, "plan": job.plan.to_dict()}))
-        elif not arguments.quiet:
-            out = one_line(arguments.out)
-            to_do = f"{counted(left, 'lane')} to compute" if left else "all lanes are done"
-            hint = "" if finished(arguments.out) else f"; each worker runs: cqsa resume {out}"
-            print(f"{out}: {to_do}{hint}")
+    ended, first = work_on(request_of(arguments, progress=False), Share(most_lanes=0), _stop(arguments), REASONS)
+    if arguments.json:
+        print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first.to_dict()}))
+    elif not arguments.quiet:
+        out = one_line(arguments.out)
+        to_do = f"{counted(ended.left, 'lane')} to compute" if ended.left else "all lanes are done"
+        hint = "" if finished(arguments.out) else f"; each worker runs: cqsa resume {out}"
+        print(f"{out}: {to_do}{hint}")
     return True
 
 
@@ -116,7 +130,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
         progress=not arguments.quiet, locking=arguments.locking, check_inputs=arguments.check_inputs,
         trace=arguments.trace,
     )  # fmt: skip
-    named = {name: getattr(arguments, name) for name in (*INPUTS, "mask")}
+    named = {name: getattr(arguments, name) for name in (*INPUTS, "mask")} | dict(arguments.inputs or ())
     return {"device": arguments.device, "memory": arguments.memory, "options": options, "named": named}
 
 
@@ -130,16 +144,17 @@ def _stop(arguments: Namespace) -> Stop:
 
 def _run(request: Request, arguments: Namespace) -> None:
     """Run a durable job and print a summary. A signal or the time limit makes it commit its progress and stop."""
-    with prepared(request) as job:
-        outputs, report = run_job(job, _stop(arguments), REASONS)
-        output = outputs["out"]
-        if arguments.json:
-            print(json.dumps({"out": arguments.out, **asdict(report), "plan": job.plan.to_dict()}))
-        elif not arguments.quiet:
-            out = one_line(arguments.out)
-            print(f"{out}: /out {output.layout}{output.shape} {output.dtype.name}, and /lse")
-            print(_summary(report, job.plan))
-            print(f"check it: cqsa verify {out}")
+    ended, last = work_on(request, Share(), _stop(arguments), REASONS)
+    require_ended(arguments.out, ended)
+    if arguments.json:
+        print(json.dumps({"out": arguments.out, **asdict(ended.report), "plan": last.to_dict()}))
+    elif not arguments.quiet:
+        out, arrays = one_line(arguments.out), stored_results(arguments.out, request.reduction, request.locking)
+        shown = [f"/{name} {one.layout}{one.shape} {one.dtype.name}" for name, one in arrays.items()]
+        shown += [f"and /{one.name}" for one in last.problem.result.outputs if one.name not in arrays]
+        print(f"{out}: {', '.join(shown)}")
+        print(_summary(ended.report, last))
+        print(f"check it: cqsa verify {out}")
 
 
 def _summary(report: RunReport, plan: Plan) -> str:
@@ -196,6 +211,7 @@ def verify(arguments: Namespace) -> Verdict:
         arguments.path, rows=arguments.rows, seed=arguments.seed, tolerance=arguments.tolerance,
         locking=arguments.locking, check_inputs=arguments.check_inputs, progress=not arguments.quiet,
         **{name: getattr(arguments, name) for name in (*INPUTS, "mask")},
+        **({"inputs": dict(arguments.inputs)} if arguments.inputs and not arguments.partial else {}),
     )  # fmt: skip
     print(report.to_json() if arguments.json else report)
     return report.verdict

@@ -10,13 +10,46 @@ LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
 LAYOUT_DEFAULT = "the data sets' attribute, or by number of dimensions"
 
 
-def add_inputs(parser: Parser) -> None:
-    """Options for arrays, masks and scores."""
-    add = parser.add_argument
-    add("input", nargs="?", metavar="QKV.h5", help="file with /q, /k and /v (not needed with --q, --k and --v)")
-    for name in "qkv":
-        add(f"--{name}", metavar="FILE.h5:/PATH", help=f"data set for {name} (default: /{name} of QKV.h5)")
+def flag_of(name: str) -> str:
+    """Return the option for the argument ``name``."""
+    return f"--{name.replace('_', '-')}"
+
+
+def add_inputs(parser: Parser, arrays: tuple[str, ...], *, has_scores: bool = True, has_dtype: bool = True) -> None:
+    """Options for the data sets ``arrays``, masks and scores."""
+    add, names = parser.add_argument, ", ".join(f"/{name}" for name in arrays)
+    parser.set_defaults(arrays=arrays)
+    add("input", nargs="?", metavar="QKV.h5", help=f"file with {names} (not needed if options name them all)")
+    for name in arrays:
+        add(flag_of(name), metavar="FILE.h5:/PATH", help=f"data set for {name} (default: /{name} of QKV.h5)")
     add("--causal", action="store_true", help="query i sees only the keys j <= i")
+    add(
+        "--segments", dest="query_ids", metavar="FILE.h5:/PATH",
+        help="segment ids of the tokens: a query sees only the keys of its segment (default: all keys)",
+    )  # fmt: skip
+    add(
+        "--key-segments", dest="key_ids", metavar="FILE.h5:/PATH",
+        help="segment ids of the keys (default: those of the queries)",
+    )  # fmt: skip
+    if has_scores:
+        _add_scores(parser)
+    else:
+        _add_scores(absent := Parser())
+        parser.set_defaults(**vars(absent.parse_args([])))
+    add(
+        "--layout", words=LAYOUTS, metavar="LAYOUT",
+        help=f"order of the axes: {listed(LAYOUTS)} (default: {LAYOUT_DEFAULT})",
+    )  # fmt: skip
+    if has_dtype:
+        add(
+            "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
+            help=f"element type of the output: {listed(FLOATS)} (default: that of the inputs)",
+        )  # fmt: skip
+
+
+def _add_scores(parser: Parser) -> None:
+    """Options for the other masks, for scores and for biases."""
+    add = parser.add_argument
     add(
         "--offset", type=values.whole, metavar="N",
         help="shift the queries by N tokens, for --causal, --window, --alibi and --relative-bias; without these, "
@@ -29,14 +62,6 @@ def add_inputs(parser: Parser) -> None:
     add(
         "--lengths", dest="keys", type=values.numbers, metavar="N,...",
         help="number of keys before the padding, one or one per batch entry, or FILE.h5:/PATH (default: all keys)",
-    )  # fmt: skip
-    add(
-        "--segments", dest="query_ids", metavar="FILE.h5:/PATH",
-        help="segment ids of the tokens: a query sees only the keys of its segment (default: all keys)",
-    )  # fmt: skip
-    add(
-        "--key-segments", dest="key_ids", metavar="FILE.h5:/PATH",
-        help="segment ids of the keys (default: those of the queries)",
     )  # fmt: skip
     add(
         "--mask", metavar="FILE.h5:/PATH",
@@ -67,14 +92,6 @@ def add_inputs(parser: Parser) -> None:
         "--bias", metavar="FILE.h5:/PATH",
         help="add an array (batch, heads, queries, keys) to the scores, in which axes of length 1 count for all "
         "(default: none)",
-    )  # fmt: skip
-    add(
-        "--layout", words=LAYOUTS, metavar="LAYOUT",
-        help=f"order of the axes: {listed(LAYOUTS)} (default: {LAYOUT_DEFAULT})",
-    )  # fmt: skip
-    add(
-        "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
-        help=f"element type of the output: {listed(FLOATS)} (default: that of the inputs)",
     )  # fmt: skip
 
 

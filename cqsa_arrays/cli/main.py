@@ -18,6 +18,7 @@ from collections.abc import Sequence
 
 from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, one_line
 from ..system.limits import own_limits
+from .operations import OPERATIONS
 from .parser import build_parser, check_not_empty, parsed
 from .process import limit_reservations, memory_was_refused, refusal_message
 from .reasons import INTERRUPTED_BY, TERMINATED_BY
@@ -25,7 +26,7 @@ from .signals import Termination
 from .spelling import message_for
 from .standard_streams import flush_streams, print_error, replace_closed_streams
 
-RUNS_JOBS = ("attend", "resume", "lane")
+RUNS_JOBS = ("attend", "resume", "lane", *OPERATIONS)
 DONE, FAILED, ERROR, UNFINISHED, UNDETERMINED, NO_LANE, INTERRUPTED, OUTPUT_CLOSED, TERMINATED = (
     0, 1, 2, 3, 4, 5, 130, 141, 143
 )  # fmt: skip
@@ -60,7 +61,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         from .trial import try_inputs
 
         try_inputs(arguments)
-        outcome = getattr(commands, arguments.command)(arguments)
+        outcome = getattr(commands, "operation" if arguments.command in OPERATIONS else arguments.command)(arguments)
         sys.stdout.flush()
         return EXIT_CODES[outcome]
     except JobBusyError as error:  # this process has finished its share
@@ -103,9 +104,9 @@ def _resume_hint(arguments: argparse.Namespace) -> str:
     if arguments.command not in RUNS_JOBS or out is None:
         return ""
     try:
-        from ..durable import JobFolder  # slow to import, as the commands are
+        from ..durable.passes import is_unfinished  # slow to import, as the commands are
 
-        unfinished = JobFolder(os.path.realpath(out)).exists
+        unfinished = is_unfinished(os.path.realpath(out))
     except MemoryError:  # possibly the error that is being reported
         return ""
     if not unfinished:

@@ -6,10 +6,12 @@ The ``dest`` of each option is the name of the Python argument that it sets. Err
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from ..system.gpu_models import MODELS
 from . import values
 from .input_options import FLOATS, LAYOUT_DEFAULT, LAYOUTS, add_inputs, listed
+from .operations import OPERATIONS, OperationCommand
 from .suggesting import Parser
 
 COVERS = ("auto", "cqs", "rectangular")
@@ -21,9 +23,24 @@ SHELLS = ("bash", "zsh", "fish")
 def attend(parser: Parser) -> None:
     """Options of ``cqsa attend``."""
     _problem(parser)
+    _job(parser, "/out, and the log-sum-exp as /lse")
+
+
+def operation(parser: Parser, command: OperationCommand) -> None:
+    """Options of the command of another operation."""
+    command.add_options(parser)
+    add_inputs(parser, command.arrays, has_scores=command.has_scores, has_dtype=command.has_dtype)
+    _resources(parser, models=False)
+    _division(parser)
+    _follow_links(parser)
+    parser.add_argument("--plan", dest="dry_run", action="store_true", help="only show the plan of each pass")
+    _job(parser, command.outputs)
+
+
+def _job(parser: Parser, outputs: str) -> None:
     parser.add_argument(
         "-o", "--out", required=True, metavar="OUT.h5",
-        help="HDF5, .npy, .safetensors or .zarr output: /out, and the log-sum-exp as /lse (required)",
+        help=f"HDF5, .npy, .safetensors or .zarr output: {outputs} (required)",
     )  # fmt: skip
     parser.add_argument("--overwrite", action="store_true", help="replace an existing output file")
     parser.add_argument(
@@ -83,7 +100,7 @@ def plan(parser: Parser) -> None:
 
 def verify(parser: Parser) -> None:
     """Options of ``cqsa verify``."""
-    parser.add_argument("path", metavar="OUT.h5", help="output file of cqsa attend")
+    parser.add_argument("path", metavar="OUT.h5", help="output file of cqsa attend or another operation")
     text = 'tokens to check in each head, or "all" (default: 256)'
     parser.add_argument("--rows", type=values.rows, default=256, metavar="N", help=text)
     _seed(parser, "seed for the choice of rows (default: 0)")
@@ -224,7 +241,7 @@ def doctor(parser: Parser) -> None:
 
 def tune(parser: Parser) -> None:
     """Options of ``cqsa tune``."""
-    add_inputs(parser)
+    add_inputs(parser, ("q", "k", "v"))
     _resources(parser, models=False)
     parser.set_defaults(cover="auto", chunks=None, lanes=None, cpu_lanes=0, workers=None, checkpoint_s=None)
     _planned_out(parser)
@@ -237,12 +254,13 @@ COMMANDS: dict[str, Callable[[Parser], None]] = {
     "attend": attend, "resume": resume, "lane": lane, "submit": submit, "status": status, "plan": plan,
     "verify": verify, "compare": compare, "make": make, "info": info, "convert": convert, "demo": demo, "plot": plot,
     "doctor": doctor, "tune": tune, "completion": completion,
+    **{name: partial(operation, command=command) for name, command in OPERATIONS.items()},
 }  # fmt: skip
 
 
 def _problem(parser: Parser, *, models: bool = False) -> None:
     """Options shared by ``attend`` and ``plan``; ``models`` allows GPU models that this machine lacks."""
-    add_inputs(parser)
+    add_inputs(parser, ("q", "k", "v"))
     _resources(parser, models)
     _division(parser)
     _follow_links(parser)
@@ -328,6 +346,8 @@ def _moved_inputs(parser: Parser) -> None:
         parser.add_argument(f"--{name}", metavar="FILE.h5:/PATH", help=text)
     text = "where an array of the mask is now; repeat it for several, in their order (default: as for --q)"
     parser.add_argument("--mask", action="append", metavar="FILE.h5:/PATH", help=text)
+    text = "where another input is now, such as grad_output=g.h5:/g; may be repeated (default: as for --q)"
+    parser.add_argument("--input", dest="inputs", action="append", type=values.named, metavar="NAME=PLACE", help=text)
 
 
 def _check_inputs(parser: Parser, text: str) -> None:

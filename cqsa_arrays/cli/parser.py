@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from ..system.errors import ArgumentError
 from ..version import __version__
 from . import options, texts
+from .input_options import flag_of
 from .suggesting import Parser
 
 
@@ -29,7 +30,7 @@ def build_parser() -> Parser:
 def parsed(parser: Parser, argv: Sequence[str] | None) -> Namespace:
     """Return the parsed arguments. Exits with the usage if they are invalid, or if an input is missing."""
     arguments = parser.parse_args(argv)
-    missing = [f"--{name}" for name in "qkv" if getattr(arguments, name, None) is None]
+    missing = [flag_of(name) for name in getattr(arguments, "arrays", ()) if getattr(arguments, name, None) is None]
     if getattr(arguments, "input", "") is None and missing:
         message = f"the following arguments are required: QKV.h5, or {' and '.join(missing)}"
         parser.commands[arguments.command].error(message)
@@ -45,5 +46,5 @@ def check_not_empty(parser: Parser, arguments: Namespace) -> None:
 
 
 def input_references(arguments: Namespace) -> dict[str, str]:
-    """Return the data sets for q, k and v by argument name, each as "file.h5:/q"."""
-    return {name: getattr(arguments, name) or f"{arguments.input}:/{name}" for name in "qkv"}
+    """Return the data sets of the inputs by argument name, each as "file.h5:/q"."""
+    return {name: getattr(arguments, name) or f"{arguments.input}:/{name}" for name in arguments.arrays}

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from functools import reduce
+from inspect import signature
 from operator import add, and_
 
 from .. import biases, distances, masks
@@ -15,11 +17,12 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import as_mask
 from ..scoring.scores.score import Distance
 from ..system.errors import ArgumentError
+from .operations import OPERATIONS, OperationCommand
 from .parser import input_references
 
 
 def request_of(arguments: Namespace, *, progress: bool) -> Request:
-    """Return the request of ``attend`` or ``plan``."""
+    """Return the request of ``attend``, ``plan`` or the command of another operation."""
     options = Options(
         host_memory=arguments.host_memory, scratch=arguments.scratch, cover=arguments.cover, chunks=arguments.chunks,
         threads=arguments.threads, overwrite=getattr(arguments, "overwrite", True), progress=progress, durable=True,
@@ -27,13 +30,23 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
         restart=getattr(arguments, "restart", False), follow_links=arguments.follow_links, locking=arguments.locking,
         check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
     )  # fmt: skip
+    if arguments.command in OPERATIONS:
+        return _operation_request(OPERATIONS[arguments.command], arguments, options)
     q, k, v = input_references(arguments).values()
     return Request(
-        q=q, k=k, v=v, mask=_mask(arguments),
+        q=q, k=k, v=v, mask=_mask(arguments, arguments.causal),
         scale=arguments.scale, softcap=arguments.softcap, score=_score(arguments), bias=_bias(arguments),
         layout=arguments.layout, memory=arguments.memory, device=arguments.device, dtype=arguments.dtype,
         out=arguments.out, options=options, dry_run=arguments.command == "plan",
     )  # fmt: skip
+
+
+def _operation_request(command: OperationCommand, arguments: Namespace, options: Options) -> Request:
+    build = getattr(sys.modules["cqsa_arrays"], command.function).request
+    in_mask = arguments.causal and command.has_scores  # where it may have an offset
+    given = vars(arguments) | input_references(arguments) | {"options": options, "causal": arguments.causal != in_mask}
+    given |= {"mask": _mask(arguments, in_mask), "score": _score(arguments), "bias": _bias(arguments)}
+    return build(**{name: given[name] for name in signature(build).parameters if name in given})
 
 
 def _lanes(arguments: Namespace) -> int:
@@ -45,13 +58,13 @@ def _lanes(arguments: Namespace) -> int:
     return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, remedy, most)
 
 
-def _mask(arguments: Namespace) -> Mask | None:
+def _mask(arguments: Namespace, causal: bool) -> Mask | None:
     """Return the mask that shows what all options show; None without any."""
     found = []
     if arguments.window is not None:
         found.append(masks.window(*arguments.window, offset=arguments.offset or 0))
     shifts_nothing = arguments.window is None and arguments.slopes is None and arguments.table is None
-    if arguments.causal or (arguments.offset is not None and shifts_nothing):
+    if causal or (arguments.offset is not None and shifts_nothing):
         found.append(masks.causal(arguments.offset or 0))
     if arguments.keys is not None:
         found.append(masks.lengths(arguments.keys))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from .operations import OPERATIONS
+
 DESCRIPTION = "Exact attention over HDF5 arrays larger than memory, within the memory budget you set."
 
 EXIT_CODES = """\
@@ -224,4 +226,18 @@ eval "$(cqsa completion zsh)"                               in ~/.zshrc, after c
 cqsa completion fish > ~/.config/fish/completions/cqsa.fish""",
         has_json=False,
     ),
+}
+
+
+COMMANDS |= {
+    name: CommandText(
+        "[QKV.h5] -o OUT.h5 [options]",
+        command.summary,
+        f"""\
+{command.summary.capitalize()}. Write {command.outputs}.
+
+It is a job like those of "cqsa attend": status, resume, lane and verify work on its output.""",
+        f"{command.example}\n{command.example} --plan",
+    )
+    for name, command in OPERATIONS.items()
 }

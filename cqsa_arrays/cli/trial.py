@@ -34,7 +34,7 @@ def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], objec
     from ..proof.verification import opened_inputs
     from ..storage import dataset, describe
 
-    named = {name: getattr(arguments, name, None) for name in INPUTS}
+    named = {name: getattr(arguments, name, None) for name in INPUTS} | dict(getattr(arguments, "inputs", None) or ())
 
     def first_read(reference: str) -> tuple[str, Callable[[], object]]:
         follow_links = getattr(arguments, "follow_links", False)
@@ -53,7 +53,7 @@ def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], objec
         yield from (first_read(one) for one in (arguments.result, arguments.reference) if one is not None)
     elif arguments.command == "convert":
         yield from (first_read(one) for one in (arguments.source, *named.values()) if one is not None)
-    elif arguments.command in ("attend", "plan", "tune"):
+    elif hasattr(arguments, "arrays"):
         yield from map(first_read, input_references(arguments).values())
         yield from (first_read(one) for one in (arguments.mask, arguments.bias) if one is not None)
 

@@ -107,3 +107,11 @@ def locking(text: str) -> bool | str:
     if text not in LOCKING:
         raise argparse.ArgumentTypeError(f"{text!r}: expected {', '.join(LOCKING)}")
     return LOCKING[text]
+
+
+def named(text: str) -> tuple[str, str]:
+    """Parse a name with its value: "x=file.h5:/x"."""
+    name, _, value = text.partition("=")
+    if not (name and value):
+        raise argparse.ArgumentTypeError(f"found {text!r}; expected a name and a place, such as x=file.h5:/x")
+    return name, value

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..calls.options import Options
 from ..calls.request import Request
+from ..jobs.control import returned
 from ..system.errors import ArgumentError
 from .cluster import attend_on, default_lanes
 from .forecast import Forecast, forecast
@@ -18,7 +19,7 @@ from .forecast import Forecast, forecast
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
-__all__ = ["Forecast", "attend", "forecast"]
+__all__ = ["Forecast", "attend", "forecast", "run"]
 
 DEFAULTS = Options()
 
@@ -104,19 +105,74 @@ def attend(
     ...         client, "qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v", out="out.h5", causal=True, memory="16GiB"
     ...     )
     """
-    lanes = default_lanes(out, options) if lanes is None else lanes
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias, layout=layout,
-        memory=memory, device=device, dtype=dtype, out=out, options=replace(options, durable=True, lanes=lanes),
+        memory=memory, device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
+    return _run(client, request, lanes, retries, resources)
+
+
+def run(
+    client: Any,
+    operation: Any,
+    *arguments: Any,
+    out: Any,
+    memory: int | str,
+    lanes: int | None = None,
+    retries: int = 3,
+    resources: Mapping[str, float] | None = None,
+    **keywords: Any,
+) -> Any:
+    """Compute another operation on a cluster, as `attend` computes attention.
+
+    Parameters
+    ----------
+    client : distributed.Client or module
+        As for `attend`.
+    operation : function
+        A function of this package that writes a file, such as `cqsa_arrays.top_k` or `cqsa_arrays.attention_backward`.
+    *arguments
+        Its arguments. Arrays must be in files that all workers see, or lazy Dask arrays.
+    out, memory, lanes, retries, resources
+        As for `attend`. Each pass has ``lanes`` lanes.
+    **keywords
+        Its keyword arguments.
+
+    Returns
+    -------
+    DiskArray, dask.array.Array or tuple of them
+        What the operation returns for a file; lazy Dask arrays if its first argument is one.
+
+    Raises
+    ------
+    ArgumentError, BudgetError, DeviceError, StorageError
+        As for `attend` and for the operation.
+
+    Examples
+    --------
+    >>> import cqsa_arrays as cqsa, cqsa_arrays.distributed
+    >>> scores, indices = cqsa.distributed.run(  # doctest: +SKIP
+    ...     client, cqsa.top_k, "qk.h5:/q", "qk.h5:/k", 10, out="best.h5", memory="16GiB"
+    ... )
+    """
+    if not hasattr(operation, "request"):
+        name, remedy = getattr(operation, "__name__", type(operation).__name__), "For attention, call attend."
+        raise ArgumentError("operation", name, "a function such as cqsa.top_k", remedy)
+    return _run(client, operation.request(*arguments, out=out, memory=memory, **keywords), lanes, retries, resources)
+
+
+def _run(client: Any, request: Request, lanes: int | None, retries: int, resources: Mapping[str, float] | None) -> Any:
+    lanes = default_lanes(request.out, request.options) if lanes is None else lanes
+    request = replace(request, options=replace(request.options, durable=True, lanes=lanes))
     if getattr(client, "__name__", "") == "ray":
         from .ray import run_on_ray
 
-        return attend_on(run_on_ray(client, retries, resources or {}), request)
+        return returned(attend_on(run_on_ray(client, retries, resources or {}), request))
     if not hasattr(client, "submit") or not hasattr(client, "ncores"):
         expected, remedy = "a distributed.Client, or the module ray", "Connect to a cluster first."
         raise ArgumentError("client", f"type {type(client).__name__}", expected, remedy)
     from .dask import LazyInputs, is_lazy, lazy_result, run_on_dask
 
-    found = attend_on(run_on_dask(client, retries, resources or {}), request, LazyInputs(client).write)
-    return lazy_result(found, q) if is_lazy(q) else found
+    results = attend_on(run_on_dask(client, retries, resources or {}), request, LazyInputs(client).write)
+    first = next(iter(request.arrays.values()))
+    return returned({name: lazy_result(one, first) if is_lazy(first) else one for name, one in results.items()})

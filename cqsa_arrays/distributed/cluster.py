@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
+from string import digits
 from typing import Any
 
 from ..calls.arguments import named_array
@@ -15,12 +16,18 @@ from ..calls.job import Job, prepared
 from ..calls.masks import with_arrays
 from ..calls.options import Options
 from ..calls.request import Request
-from ..durable import JobFolder, SavedJob, Share, Stop
+from ..calls.results import stored_results
+from ..durable import SavedJob, Share, Stop
+from ..durable.passes import is_unfinished
 from ..engine import ProgressBar
 from ..jobs.control import finished, output_path, status
-from ..jobs.resumable import plan_of, run_share
+from ..jobs.durable_passes import work_on
+from ..jobs.passes import plan_call
+from ..jobs.resumable import plan_of
 from ..jobs.workers import take_lane
-from ..storage import DiskArray, check_target, dataset_in
+from ..planner.groups import WHOLE
+from ..storage import DiskArray, check_target
+from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 
 # Runs a function with these arguments so many times at once, on other machines, and returns the results. Calls the last
@@ -39,8 +46,8 @@ LOOK_S = 3.0
 _ONE_LANE = threading.Lock()
 
 
-def attend_on(run: Run, request: Request, write: Write = lambda array, request: array) -> DiskArray:
-    """Run the job of ``request`` on the workers to which ``run`` sends functions, and return its output.
+def attend_on(run: Run, request: Request, write: Write = lambda array, request: array) -> dict[str, DiskArray]:
+    """Run the job of ``request`` on the workers to which ``run`` sends functions, and return its outputs.
 
     It begins on a worker, because the plan is for the devices of workers. There are as many tasks as lanes; if some are
     left because workers have died, they are followed by others. Then as many tasks as are useful finish the output.
@@ -57,12 +64,12 @@ def attend_on(run: Run, request: Request, write: Write = lambda array, request: 
             run(_take_lane, (path, share, request.memory, options.check_inputs), left or parts, progress.look)
             if finished(path) is None:  # else workers have finished it
                 left = sum(not lane.done for lane in status(path).lanes)
-    return dataset_in(path, "/out", locking=request.locking, argument="out")
+    return stored_results(path, request.reduction, request.locking)
 
 
 def default_lanes(out: str | os.PathLike[str], options: Options) -> int:
     """Return the lanes of a call that names none: those of ``options``, or enough for a cluster if the job is new."""
-    is_new = options.restart or not JobFolder(output_path(out)).exists
+    is_new = options.restart or not is_unfinished(output_path(out))
     return LANES if is_new and options.lanes == 1 else options.lanes
 
 
@@ -76,13 +83,19 @@ def _for_workers(request: Request, write: Write) -> Request:
     check_target(out, (), overwrite=True, of_job=True)
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     request = replace(request, out=out, options=replace(options, scratch=scratch))
-    arrays = {name: write(getattr(request, name), request) for name in "qkv"}
-    inputs = {name: named_array(arrays[name], name, request.layout, options) for name in "qkv"}
-    for name, array in inputs.items():
-        if not isinstance(array, DiskArray):
-            raise _not_in_a_file(name, type(array).__name__)
+    inputs = {}
+    for one in request.reduction.all_inputs:
+        if one.made_by is None or one.name in request.arrays:
+            layout = None if one.scalars or one.along == WHOLE else request.layout
+            array = inputs[one.name] = named_array(
+                write(request.arrays.get(one.name), request), one.name, layout, options
+            )
+            if not isinstance(array, DiskArray):
+                raise _not_in_a_file(one.name, type(array).__name__)
     mask = with_arrays(request.mask, lambda array: named_array(write(array, request), "mask", None, options))
-    return replace(request, **inputs, mask=mask, bias=named_array(write(request.bias, request), "bias", None, options))
+    return replace(
+        request.with_arrays(inputs), mask=mask, bias=named_array(write(request.bias, request), "bias", None, options)
+    )
 
 
 def _not_in_a_file(argument: str, found: str) -> ArgumentError:
@@ -95,12 +108,14 @@ def _begin(request: Request) -> tuple[int, int] | CqsaError:
     Return an error of the caller instead of raising it: the cluster would only try again.
     """
     try:
+        plans = plan_call(request)
+        for name, operand in plans[0].problem.named.items():
+            if name in PAIRS and not operand.on_disk:  # other workers could not read it
+                raise _not_in_a_file(name.rstrip(digits), "an array in memory")
+        left = work_on(request, Share(most_lanes=0), Stop(None, time.monotonic()))[0].left
+        if len(plans) > 1:
+            return left, max(1, *(plan.merge_parts for plan in plans))
         with prepared(request) as job:
-            for name, operand in job.plan.problem.named.items():
-                if not operand.on_disk:  # other workers could not read it
-                    argument = "mask" if name.startswith("mask") else name
-                    raise _not_in_a_file(argument, "an array in memory")
-            left = run_share(job, Share(most_lanes=0), Stop(None, time.monotonic())).left
             return left, _merge_parts(request.out, job)
     except (ArgumentError, BudgetError) as error:
         return error

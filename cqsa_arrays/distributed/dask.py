@@ -15,7 +15,7 @@ import numpy as np
 from distributed import Client, Future
 
 from ..calls.request import Request
-from ..durable import JobFolder
+from ..durable.passes import is_unfinished
 from ..storage import DiskArray, check_target, read_whole
 from .cluster import LOOK_S, Look, Run
 
@@ -83,7 +83,7 @@ class LazyInputs:
             return array
         if array.name not in self._written:
             path = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', array.name)}.zarr"
-            goes_on = JobFolder(request.out).exists and not request.options.restart
+            goes_on = is_unfinished(request.out) and not request.options.restart
             if not (goes_on and os.path.exists(path)):
                 self._write(array, path, request)
             self._written[array.name] = path
@@ -123,4 +123,7 @@ def lazy_result(found: DiskArray, query: Any) -> Any:
     """Return the output as a Dask array with the blocks of ``query``, read when they are needed."""
     from dask import array
 
-    return array.from_array(found, chunks=(*query.chunks[: found.ndim - 1], found.shape[-1]))
+    has_its_rows = found.shape[:-1] == query.shape[: found.ndim - 1] and "d" in found.layout.name
+    return array.from_array(
+        found, chunks=(*query.chunks[: found.ndim - 1], found.shape[-1]) if has_its_rows else "auto"
+    )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from string import digits
 from typing import Literal
 
+from ..planner import INPUTS, MASKS
 from ..storage import DiskArray, Layout, Locking, dataset_in, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Choice
@@ -102,7 +103,8 @@ class Finder:
         return self.command == "resume"
 
     def _naming(self, name: str) -> Call:
-        return Call(self.command, self.out, (Choice(name.rstrip(digits), ...),))
+        argument = name.rstrip(digits) if name in (*INPUTS, *MASKS) else "inputs"
+        return Call(self.command, self.out, (Choice(argument, ...),))
 
     def _missing(self, name: str, stored: KnownInput) -> StorageError:
         places = " or ".join(self._candidates(stored))

@@ -86,6 +86,11 @@ def unfinished_passes(out: str) -> PassesRecord | None:
     return None if record is None or record.is_finished else record
 
 
+def is_unfinished(out: str) -> bool:
+    """Whether a durable call of one or several passes has begun ``out``, and has not cleaned up."""
+    return JobFolder(out).exists or os.path.exists(os.path.join(out + SUFFIX, "call"))
+
+
 def remove_passes(out: str, stop: Stop) -> None:
     """Remove the earlier passes, and then the record: no later call may take them for its own. Other files stay.
 

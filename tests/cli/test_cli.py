@@ -178,7 +178,7 @@ def test_plan_json_is_the_plan(command):
         "identity", "device", "kernel", "problem", "budget", "memory_bytes", "flops", "reason", "chosen", "alternative",
         "durability", "lanes", "arithmetic", "expected_s", "rate_is_estimate", "rate_source",
     }  # fmt: skip
-    assert set(found) == keys
+    assert set(found) == {*keys, "pairs"}
     assert 0 < found["expected_s"] < 60
     assert found["budget"]["memory_bytes"] == 4 << 20
     assert found["memory_bytes"] == sum(term["size_bytes"] for term in found["chosen"]["terms"])

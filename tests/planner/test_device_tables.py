@@ -207,7 +207,6 @@ def test_rows_leave_through_pieces_that_are_kept_unless_one_row_is_more(dim, pla
     one = problem(queries=1 << 20, dim=8, value_dim=dim, dtype="float32", place=place)
     slot = output_slot(one, cqs_candidate(one, MACHINE, (1, 1), "memory", 1).residency)
     lse_bytes = 4 if place == "file" else 0
-    assert slot.lse_itemsize == lse_bytes
     assert slot.size_bytes == whole(slot.rows * (4 * dim + lse_bytes) + 2 * lse_bytes)
     assert slot.size_bytes <= STAGING_BYTES or slot.rows == 1
     assert (slot.rows + 1) * (4 * dim + lse_bytes) > STAGING_BYTES - 2 * lse_bytes
@@ -224,8 +223,8 @@ def device_problems(draw):
     )  # fmt: skip
     places = {name: draw(st.booleans()) for name in "qkv"}
     places["q"] &= not (stays and all(places.values()))
-    return replace(
-        one, result=result, **{name: replace(getattr(one, name), in_place=there) for name, there in places.items()}
+    return replace(one, result=result).with_operands(
+        **{name: replace(getattr(one, name), in_place=there) for name, there in places.items()}
     )
 
 

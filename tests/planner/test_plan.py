@@ -144,6 +144,7 @@ def test_json_keeps_every_number(one, cover) -> None:
         assert found[name]["residency"] == asdict(candidate.residency) | {
             "heads": candidate.residency.query_heads,
             "state_row_bytes": candidate.residency.state_row_bytes,
+            "state": {"value_dim": one.value_dim, "dtype": one.compute_dtype},
         }
 
 
@@ -201,11 +202,12 @@ PLAIN = plan_of(SQUARE, cqs_candidate(SQUARE, MACHINE, (1, 4), "memory", 7))
 
 
 def with_problem(**changes) -> Plan:
-    return replace(PLAIN, problem=replace(SQUARE, **changes))
+    operands = {name: changes.pop(name) for name in "qkv" if name in changes}
+    return replace(PLAIN, problem=replace(SQUARE.with_operands(**operands), **changes))
 
 
 def with_attention(**changes) -> Plan:
-    return with_problem(attention=replace(SQUARE.attention, **changes))
+    return with_problem(definition=replace(SQUARE.attention, **changes))
 
 
 def with_chosen(**changes) -> Plan:
