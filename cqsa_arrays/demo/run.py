@@ -14,7 +14,7 @@ import numpy as np
 
 from .. import api
 from ..calls.options import Options
-from ..operations.attention.cpu import load_kernel
+from ..engine import make_ready
 from ..planner import Plan
 from ..plotting.figures import PlotError
 from ..proof.verification import verify
@@ -128,11 +128,7 @@ def _attend(inputs: Path, output: Path, h: float, memory: int | str, progress: b
     qkv = [f"{inputs}:/{name}" for name in "qkv"]
     scale, options = 1 / h**2, Options(overwrite=True, progress=progress)
     plan = api.plan(*qkv, scale=scale, memory=memory, out=output, options=options)
-    # Compile the kernel before the measurement. On a CPU, a small call would compile other kernels as well.
-    if plan.device == "cpu":
-        load_kernel(plan.problem)
-    else:
-        api.attention(*np.zeros((3, 1, 1), np.float32), layout="nd", memory=memory)
+    make_ready(plan)  # compiles before the measurement
     start, peak = time.perf_counter(), PeakMemory()
     averaged = api.attention(*qkv, scale=scale, memory=memory, out=output, options=options)
     return averaged, Measured(plan, time.perf_counter() - start, peak.increase_bytes())
