@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from .jobs.control import resume, status
     from .jobs.workers import run_lane
     from .masks import block_sparse, causal, global_tokens, lengths, segments, window
+    from .operations.backward.api import attention_backward
+    from .operations.column_sums.api import column_sums
     from .operations.top_k import top_k
     from .planner import Plan
     from .proof.comparison import ErrorReport, Tolerance, compare
@@ -45,6 +47,8 @@ if TYPE_CHECKING:
 # would replace the function.
 _PUBLIC = {
     "api": ("attention", "log_sum_exp", "plan", "statistics"),
+    "operations.backward.api": ("attention_backward",),
+    "operations.column_sums.api": ("column_sums",),
     "biases": ("alibi", "relative_bias"),
     "distances": ("gaussian", "laplacian"),
     "files": ("open",),
@@ -74,7 +78,8 @@ _MODULE_OF = {name: module for module, names in _PUBLIC.items() for name in name
 __all__ = [
     "ArgumentError", "BlockStatistics", "BudgetError", "CqsaError", "DeviceError", "ErrorReport", "JobBusyError",
     "JobStopped", "Mask", "Options", "Plan", "StorageError", "Tolerance", "__version__", "alibi", "attention",
-    "block_sparse", "causal", "compare", "gaussian", "global_tokens", "laplacian", "lengths", "log_sum_exp",
+    "attention_backward", "block_sparse", "causal", "column_sums",
+    "compare", "gaussian", "global_tokens", "laplacian", "lengths", "log_sum_exp",
     "merge", "open", "plan", "relative_bias", "resume", "run_lane", "segments", "statistics", "status", "table",
     "top_k", "verify", "visible", "window",
 ]  # fmt: skip

@@ -62,7 +62,7 @@ def named_array(array: Any, argument: str, layout: str | None, options: Options)
 
 def matched_arguments(given: Mapping[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
-    layouts = dict.fromkeys("qkv", layout)
+    layouts = dict.fromkeys((*"qkv", "grad_output"), layout)
     arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
     return match_arrays(arrays, layout)
 
@@ -102,7 +102,11 @@ def check_shapes(inputs: Inputs) -> None:
 
 def promoted(inputs: Inputs, reduction: Reduction, *least: np.dtype) -> Inputs:
     """Return ``inputs`` with the types that kernels read; see ``Input``."""
-    read = [one for one in reduction.inputs if one.along is not None and one.name in inputs.named]
+    read = [
+        one
+        for one in reduction.inputs
+        if (one.along or (one.promoted and not one.carried)) and one.name in inputs.named
+    ]
     dtype = common_dtype({*(inputs[one.name].dtype for one in read if one.promoted), *least})
     dtypes = {one.name: dtype if one.promoted else np.dtype(compute_dtype(dtype)) for one in read}
     return inputs.updated(**{name: converted(inputs[name], wanted, name) for name, wanted in dtypes.items()})

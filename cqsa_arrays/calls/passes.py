@@ -10,7 +10,9 @@ from ..durable.passes import pass_path
 from ..planner import Plan
 from ..planner.reduction import Reduction
 from ..storage import Output
+from ..system.devices import resolve_devices
 from ..system.errors import BudgetError
+from .arguments import check_options
 from .job import prepared
 from .request import Pending, Request
 from .results import outputs_of
@@ -25,6 +27,16 @@ class Pass:
     request: Request
     plan: Plan
     outputs: tuple[Output, ...]
+
+
+def fused(request: Request) -> Request:
+    """Return the request with its fused reduction, if it has one and can use it; see ``Reduction.column_outputs``."""
+    if (reduction := request.reduction.fused) is None:
+        return request
+    check_options(options := request.options)
+    if options.durable or options.lanes > 1 or resolve_devices(request.device, None, planned=request.dry_run):
+        return request
+    return replace(request, reduction=reduction)
 
 
 def reductions_of(request: Request) -> list[Reduction]:

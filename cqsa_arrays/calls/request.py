@@ -38,6 +38,7 @@ from ..storage import (
 )
 from ..storage.converted import ConvertedSource
 from ..system.devices import Gpu
+from ..system.errors import ArgumentError
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
 from .options import Options
@@ -166,7 +167,9 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
         remade = {name: match_parameters(getattr(request, name), q, k, request.layout) for name in ("mask", "score")}
         request = replace(request, **remade)
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
+    given["grad_output"] = request.others.get("grad_output")
     arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
+    _check_order(request.reduction, arrays)
     inputs = _open_sources(request, arrays, stack)
     arguments.check_shapes(inputs)
     unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
@@ -197,6 +200,15 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
     attention = Attention(resolved, score, scores.checked_bias(request.distance_bias, inputs.q.shape[1]))
     return replace(request, mask_arrays=tuple(one.array for one in mask_arrays)), inputs, attention
+
+
+def _check_order(reduction: Reduction, matched: Mapping[str, Any]) -> None:
+    """Raise ArgumentError if a result would have the labels of an input, but not their order."""
+    for output in reduction.returns:
+        for name, axes in zip(reduction.labelled_like(output), ("bhn", "d"), strict=True):
+            if isinstance(array := matched.get(name), MatchedArray) and array.positions.keys() & set(axes):
+                found, remedy = "labels in another order than the other inputs", "Reorder it first, with reindex."
+                raise ArgumentError(name, found, f"the same order, which {output} will have", remedy)
 
 
 def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[Request, Inputs]:

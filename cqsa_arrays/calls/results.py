@@ -49,27 +49,31 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     rows, in_file = inputs[reduction.inputs[0].name], request.out is not None and not given
     dtype = dtype_of(given, request.dtype) if given else resolve_dtype(request.dtype, rows.dtype)
     fields = reduction.outputs(inputs, dtype.name, compute := compute_dtype(rows.dtype), in_file=in_file)
-    outputs = [_output(field, rows) for field in fields]
+    columns = reduction.column_outputs(inputs, dtype.name)
+    outputs = [*(_output(field, rows) for field in fields), *_column_outputs(reduction, columns, inputs)]
     if fields[0].dtype in FLOATS:
         dtype = outputs[0].dtype
     if in_file:
         check_out_path(request.out)
         zarr_output.check_writable(os.fspath(request.out), dtype)
-        names = " and ".join(f"/{field.name}" for field in fields)
+        names = " and ".join(f"/{output.name}" for output in outputs)
         # Scalars are written as they are computed.
         staging = max((one.staging_bytes for one in outputs if "d" in one.layout.name), default=0)
-        return Result(dtype.name, dtype.itemsize, "file", fields, staging, f"{os.path.basename(request.out)}:{names}")
+        description = f"{os.path.basename(request.out)}:{names}"
+        return Result(dtype.name, dtype.itemsize, "file", fields, staging, description, column_outputs=columns)
     on_device = gpu is not None and is_on_gpu(given[0] if given else request.row_array)
     holds_states = reduction.accumulates_in_output and dtype.name == compute and (gpu is None or on_device)
-    place, description = "new array", "a new array in memory" if len(fields) == 1 else "new arrays in memory"
+    place, description = "new array", "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
     if given:
         check_arrays(given, outputs, inputs)
-        out, place, description = given[0], "array", "the array given as out="
+        place, description = "array", "the array given as out="
+    for out in (*given[:1], *given[len(fields) :]):
         together = out.shape[-1] == 1 or out.strides[-1] == out.itemsize  # kernels write whole vectors
         holds_states &= together and (is_cupy(out) or out.flags.aligned)
     return Result(
-        dtype.name, dtype.itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes
-    )
+        dtype.name, dtype.itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes,
+        columns,
+    )  # fmt: skip
 
 
 def given_arrays(out: Any) -> tuple[Any, ...]:
@@ -83,8 +87,17 @@ def _output(field: Field, rows: TokenSource) -> Output:
     return Output(field.name, (*rows.shape[:3], field.shape[0] if field.shape else 1), np.dtype(field.dtype), layout)
 
 
+def _column_outputs(reduction: Reduction, fields: tuple[Field, ...], inputs: Inputs) -> tuple[Output, ...]:
+    return tuple(_output(field, inputs[reduction.labelled_like(field.name)[0]]) for field in fields)
+
+
 def outputs_of(job: Job) -> tuple[Output, ...]:
     """Return the outputs that the job computes."""
+    columns = _column_outputs(job.request.reduction, job.plan.problem.result.column_outputs, job.inputs)
+    return *_row_outputs(job), *columns
+
+
+def _row_outputs(job: Job) -> tuple[Output, ...]:
     rows = job.inputs[job.request.reduction.inputs[0].name]
     if job.plan.problem.result.place == "file":  # scalars have the axes of the vectors beside them
         scalars = Layout(rows.layout.of_result.lse_name)

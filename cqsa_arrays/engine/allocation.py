@@ -13,9 +13,10 @@ from ..system import maps
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import span
 from ..system.workers import stack_bytes
+from .column_states import ColumnStates
 from .pages import Pages
 from .resident import HostResident, Inputs, Operands, Resident
-from .results import Results
+from .results import OutputResults, Results
 from .schedule import Work
 from .statefile import StateFile
 from .states import open_states, scratch_file
@@ -75,4 +76,8 @@ def allocate(
         saved = stack.enter_context(closing(scratch_file(plan.budget.scratch, plan.chosen.buffer("state file"))))
     states = stack.enter_context(closing(open_states(plan, accumulator, saved)))
     pages = {name: Pages(inputs[name], plan.chosen.buffer(name), axis) for name, axis in problem.axes.items()}
-    return HostResident(kernel, Operands(pages, problem), states, results)
+    columns = None
+    if problem.result.column_outputs:
+        assert isinstance(results, OutputResults)
+        columns = ColumnStates(plan, results.sink, stack)
+    return HostResident(kernel, Operands(pages, problem), states, results, columns=columns)

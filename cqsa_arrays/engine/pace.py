@@ -36,6 +36,7 @@ class Pace:
             first = 1.0
         row_s = plan.chosen.part_s / plan.chosen.part_rows
         self._first_rows = int(first * self._part_s / row_s) if row_s else self._max_rows
+        self._keeps_steps = bool(plan.problem.result.column_outputs)  # a cut would change the order of their sums
         self._clock, self._lock = clock, threading.Lock()
         self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
         self._busy_s = self._last = 0.0
@@ -75,6 +76,8 @@ class Pace:
 
     def rows(self, work: Work) -> int:
         """Number of rows in the next part, which is the start of ``work``."""
+        if self._keeps_steps:
+            return len(work.rows)
         with self._lock:
             if self._done_pairs and self._busy_s > 0:
                 self._before = self._before[0] + self._done_pairs, self._before[1] + self._busy_s

@@ -14,6 +14,7 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import rows_of_state
 from ..storage.inputs import Inputs as Inputs
 from . import ahead
+from .column_states import ColumnStates
 from .pages import Pages
 from .results import Results
 from .schedule import Work
@@ -124,15 +125,19 @@ class HostResident:
     states: StateStore
     results: Results
     read_ahead_bytes: int = 0
+    columns: ColumnStates | None = None
 
     def begin(self, group: Group) -> None:
         self.operands.begin(group)
         self.states.begin(group)
+        if self.columns is not None:
+            self.columns.begin(group)
 
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         step = work.step
         assert step is not None
         state = self.states.load(step.queries)
+        part = part if self.columns is None else self.columns.added_to(part)
         self.kernel.accumulate(part, rows_of_state(state, work.rows.within(step.queries)))
         if work.ends_step:
             self.states.store(step.queries, state)
@@ -151,4 +156,5 @@ class HostResident:
         self.states.save()
 
     def finish(self) -> None:
-        """Nothing to do."""
+        if self.columns is not None:
+            self.columns.finish()

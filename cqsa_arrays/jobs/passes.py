@@ -12,7 +12,7 @@ from ..calls.arguments import resolve_budget
 from ..calls.batches import merged_batches
 from ..calls.job import checked_request, compute, prepared
 from ..calls.origins import input_paths
-from ..calls.passes import Pass, planned_passes, reductions_of
+from ..calls.passes import Pass, fused, planned_passes, reductions_of
 from ..calls.request import Request
 from ..calls.results import check_arrays, dtype_of, given_arrays, stored_results
 from ..durable import Share
@@ -29,7 +29,7 @@ from .resumable import require_ended, run_job
 
 def run_call(request: Request) -> dict[str, Any]:
     """Check, plan and run ``request``, and return by name what its reduction ``returns``."""
-    request, restored = merged_batches(request)
+    request, restored = merged_batches(fused(request))
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:
             results = run_job(job)[0]
@@ -44,7 +44,7 @@ def run_call(request: Request) -> dict[str, Any]:
 
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
-    request = checked_request(merged_batches(replace(request, dry_run=True))[0])
+    request = checked_request(merged_batches(fused(replace(request, dry_run=True)))[0])
     return tuple(one.plan for one in _passes(request))
 
 

@@ -34,7 +34,18 @@ def cpu_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
         *_chunks(problem, r, _HOST_TERMS, dtype),
         *_state_rows("states", "states", MEMORY, r, r.state_rows),
         *problem.reduction.workspace(problem, r, gpu=False),
+        *_column_states(problem, r),
     )
+
+
+def _column_states(problem: Problem, r: Residency) -> Iterator[Buffer]:
+    """Yield the slots for the sums of columns, and the file for those that have no slot."""
+    if problem.result.column_outputs:
+        slots, layout = 0 if problem.columns_in_result else r.key_slots, problem.column_state
+        elements, names = r.key_heads * layout.row_elements, " and ".join(field.name for field in layout.fields)
+        yield Buffer("column states", f"chunks of {names}", MEMORY, (slots, r.key_chunk, elements), layout.dtype)
+        tokens = problem.key_tokens if slots and r.key_chunk < problem.key_tokens else 0
+        yield Buffer("column file", "disk space", DISK, (2 * tokens, elements), layout.dtype)
 
 
 def device_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:

@@ -52,11 +52,14 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
         own, groups = math.prod(shared.shape[:2]), problem.batch * problem.query_heads / query_heads
         query_bytes += int(shared.file_bytes * (max(1.0, groups * min(query_heads, own) / own) - 1))
     state_bytes = problem.batch * problem.query_heads * problem.query_tokens * problem.state.row_bytes
-    moves = max(0.0, access.state_moves)
+    moved_bytes = max(0.0, access.state_moves) * state_bytes
+    if not problem.columns_in_result and access.first_keys < problem.key_tokens:
+        columns = problem.batch * problem.key_heads * problem.key_tokens
+        moved_bytes += access.key_loads * columns * problem.column_state.row_bytes
     return Traffic(
         input_read_bytes=int(access.query_loads * query_bytes + access.key_loads * key_bytes),
-        state_read_bytes=int(moves * state_bytes),
-        state_written_bytes=int(moves * state_bytes),
+        state_read_bytes=int(moved_bytes),
+        state_written_bytes=int(moved_bytes),
         output_written_bytes=problem.output_bytes if problem.result.place == "file" else 0,
     )
 

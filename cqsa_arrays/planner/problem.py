@@ -65,6 +65,7 @@ class Result:
     holds_states: bool = False
     on_device: bool = False
     earlier_bytes: int = 0  # results of earlier passes in host memory
+    column_outputs: tuple[Field, ...] = ()
 
     @property
     def row_scalars(self) -> int:
@@ -155,7 +156,19 @@ class Problem:
     @property
     def keys_in_place(self) -> bool:
         """Whether keys and values are used in place, so that key blocks of any length take no memory."""
-        return all(operand.in_place for operand in self.along(COLUMNS).values())
+        return self.columns_in_result and all(operand.in_place for operand in self.along(COLUMNS).values())
+
+    @lazy_attribute
+    def column_state(self) -> StateLayout:
+        """Layout of the running sums of the column outputs."""
+        dtype = self.reduction.column_dtype(self)
+        return StateLayout(tuple(replace(field, dtype=dtype) for field in self.result.column_outputs), dtype)
+
+    @lazy_attribute
+    def columns_in_result(self) -> bool:
+        """Whether these sums take no memory: there are none, or the result holds them."""
+        result = self.result
+        return not result.column_outputs or (result.holds_states and self.column_state.dtype == result.dtype)
 
     @property
     def batch(self) -> int:
@@ -266,7 +279,8 @@ class Problem:
     def output_bytes(self) -> int:
         """Size of the result."""
         rows = self.batch * self.query_heads * self.query_tokens
-        return rows * self.result.row_bytes
+        column_bytes = sum(output.row_bytes for output in self.result.column_outputs)
+        return rows * self.result.row_bytes + self.batch * self.key_heads * self.key_tokens * column_bytes
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -276,10 +290,11 @@ class Problem:
     def to_dict(self) -> dict[str, object]:
         """Return the problem as JSON-compatible values."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
-        names = [output.name for output in self.result.outputs]
+        names = [output.name for output in (*self.result.outputs, *self.result.column_outputs)]
+        result = {name: value for name, value in asdict(self.result).items() if name != "column_outputs"}
         return {
             **operands,
-            "result": asdict(self.result) | {"outputs": names, "row_scalars": self.result.row_scalars},
+            "result": result | {"outputs": names, "row_scalars": self.result.row_scalars},
             "compute_dtype": self.compute_dtype,
             **self.facts,
         }

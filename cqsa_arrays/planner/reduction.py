@@ -35,7 +35,7 @@ class Input:
     Inputs that are ``promoted`` get one common type. Others are converted to that of the arithmetic. With ``scalars``
     it has no last axis, like a log-sum-exp. If the caller does not give it, an earlier pass computes it: it is the
     output of the same name of ``made_by``. An input that is ``carried`` is also copied to the results; if it lies along
-    None, that is its only use.
+    None, kernels do not get it.
     """
 
     name: str
@@ -172,6 +172,22 @@ class Reduction(ABC):
     @abstractmethod
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         """Return the outputs, if the caller wants floats of ``dtype`` from arithmetic in ``compute``."""
+
+    @property
+    def fused(self) -> Reduction | None:
+        """A reduction that gives the same results in fewer passes, by ``column_outputs``."""
+        return None
+
+    def column_outputs(self, inputs: Inputs, dtype: str) -> tuple[Field, ...]:
+        """Return the outputs that are sums for each column. The kernel adds to them in the blocks of the columns.
+
+        They belong to no range of rows, so the run must be on the CPU, in one lane and not durable. Steps are not cut.
+        """
+        return ()
+
+    def column_dtype(self, problem: Problem) -> str:
+        """Return the type in which these sums are accumulated."""
+        return problem.compute_dtype
 
     def labelled_like(self, output: str) -> tuple[str, str]:
         """Return the inputs whose names and labels an output has: for its rows, and for its last axis ("": none)."""

@@ -148,6 +148,7 @@ def _verify_outputs(
     inputs = promoted(inputs, reduction)
     dtype = inputs[reduction.inputs[0].name].dtype
     names = [one.name for one in reduction.outputs(inputs, dtype.name, compute_dtype(dtype), in_file=True)]
+    names += [one.name for one in reduction.column_outputs(inputs, dtype.name)]
     names += [one.name for one in reduction.inputs if one.carried]
     arrays = {name: dataset_in(path, f"/{name}", locking=locking, argument="path") for name in names}
     outputs = Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()})

@@ -12,6 +12,7 @@ from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
 from .dtypes import copy_elements
+from .layout import Layout
 from .libraries.device import DeviceSource
 from .source import TokenSource, no_view
 
@@ -63,6 +64,29 @@ class ConvertedSource:
 
     def close(self) -> None:
         self.original.close()
+
+
+class RepeatedHeads(ConvertedSource):
+    """A TokenSource with each head of ``original`` several ``times``."""
+
+    def __init__(self, original: TokenSource, times: int) -> None:
+        super().__init__(original, original.dtype)
+        batch, heads, tokens, dim = original.shape
+        self.shape, self.token_major, self._times = (batch, heads * times, tokens, dim), False, times
+        self.layout = original.layout if "h" in original.layout.name else Layout("hnd" if batch == 1 else "bhnd")
+        self.description = f"{self.description.rpartition(',')[0]}, each head {times} times"
+        if isinstance(original, DeviceSource):
+            original.synchronize()
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        for at, head in enumerate(heads.split(1)):
+            self.original.read(batch, self._stored(head), tokens, out[:, at : at + 1])
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        return self.original.prefetch(batch, self._stored(heads), tokens)
+
+    def _stored(self, heads: Range) -> Range:
+        return Range(heads.start // self._times, -(-heads.stop // self._times))
 
 
 def _narrowed(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:

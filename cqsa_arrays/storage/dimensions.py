@@ -72,6 +72,8 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
         by_axis = dict(zip(q_source.layout.of_result.name, names, strict=True))
         rows = tuple(by_axis[axis] for axis in q_source.layout.lse_name)
         coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(rows)}
+        if "h" in by_axis and q.sizes.get(by_axis["h"]) != q_source.shape[1]:  # the heads were repeated
+            coords = {key: one for key, one in coords.items() if by_axis["h"] not in one.dims}
         return xarray.DataArray(array, coords=coords, dims=rows if array.ndim == len(rows) else (*names[:-1], "rank"))
     coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(names[:-1])}
     last = v if _name_by_axis(v, v_source).get("d") == names[-1] else q

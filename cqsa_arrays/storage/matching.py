@@ -34,6 +34,7 @@ _TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
 _PARTNERS = {
     "k": {"b": "qb", "h": "qh", "d": "qd"},
     "v": {"b": "kb", "h": "kh", "n": "kn"},
+    "grad_output": {"b": "qb", "h": "qh", "n": "qn", "d": "vd"},
     **{name: {"b": "qb", "h": "qh", "n": "qn", "d": "kn"} for name in PAIR_INPUTS},
 }
 
@@ -69,7 +70,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
 
     Raises ArgumentError if names leave the token axis open, or if labels contradict each other.
     """
-    layouts = dict.fromkeys("qkv", layout)
+    layouts = dict.fromkeys((*"qkv", "grad_output"), layout)
     with ExitStack() as stack:
         axes = {name: _axes_of(array, name, layouts.get(name), stack) for name, array in arrays.items()}
         return _matched(arrays, axes, layout)
@@ -77,7 +78,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
 
 def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str | None) -> dict[str, Any]:
     matched = dict(arrays)
-    if named := [name for name in ("q", *_PARTNERS) if axes[name].letters]:
+    if named := [name for name in ("q", *_PARTNERS) if name in axes and axes[name].letters]:
         if layout is None:
             _choose_query_axes(axes["q"], axes["k"])
         _match_names(axes)
@@ -176,6 +177,8 @@ def _match_names(axes: Mapping[str, _Axes]) -> None:
     q, k, v = (axes[name] for name in "qkv")
     k.letters = k.letters_for(q.letter_by_name)
     v.letters = v.letters_for(k.letter_by_name or q.letter_by_name)
+    if (gradient := axes.get("grad_output")) is not None:
+        gradient.letters = gradient.letters_for(q.letter_by_name)
     of_pairs = {q.name_of(letter): letter for letter in "bh"}
     queries, keys = q.name_of("n"), k.name_of("n") or v.name_of("n")
     if queries != keys and None not in (queries, keys):  # else the name may stand for either

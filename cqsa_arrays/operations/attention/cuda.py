@@ -40,6 +40,13 @@ class DeviceAttention:
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
         assert state.fields is not None
+        if "m" in outputs:  # the state itself
+            for name, array in outputs.items():
+                if state.fresh:
+                    array[...] = -float("inf") if name == "m" else 0
+                elif array.data.ptr != state.fields[name].data.ptr:
+                    array[...] = state.fields[name]
+            return
         out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]  # gets no element
         self._kernel.finish(BlockStatistics(**state.fields), Finish(out, outputs.get("lse")), fresh=state.fresh)
 

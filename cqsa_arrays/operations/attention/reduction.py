@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from ...kernels.cpu.tiles import largest_scratch_bytes
 from ...kernels.cuda.variant import Variant
@@ -102,7 +102,7 @@ class Statistics(SoftmaxAttention):
     """The state of attention itself. That of a part of the keys may be empty."""
 
     kind = "attention.statistics"
-    returns = "acc", "m", "l"
+    returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
     returns_state = True
     keeps_library = needs_pairs = False
 

@@ -1,0 +1,91 @@
+"""The argument ``forward``: statistics or an output file become inputs of the backward pass."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from ...calls.arguments import compute_dtype, shown
+from ...calls.batches import merged_batches
+from ...calls.job import checked_request
+from ...calls.request import Request, open_inputs
+from ...durable import describe_inputs, read_inputs, require_finished, upgraded
+from ...durable.inputs import differences
+from ...scoring.attention import Attention
+from ...scoring.block_statistics import BlockStatistics
+from ...scoring.ranges import Range
+from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference
+from ...storage.inputs import Inputs
+from ...system.errors import ArgumentError
+from .reduction import KeyGradients, SavedStatistics
+
+logger = logging.getLogger("cqsa_arrays")
+# The rounding of a larger log-sum-exp shows in all weights of its row.
+MAX_LSE = 1024
+LEAVE_OUT = "Leave it out to compute the forward pass again."
+
+
+def with_forward(request: Request, forward: Any) -> Request:
+    """Return ``request`` with the results of its forward pass, unless they lack digits. Raises ArgumentError."""
+    if not isinstance(forward, (BlockStatistics, DiskArray, str, os.PathLike)):
+        raise ArgumentError("forward", shown(forward), "the result of statistics, or a file of attention", LEAVE_OUT)
+    with ExitStack() as stack:
+        first = replace(checked_request(merged_batches(request)[0]), reduction=SavedStatistics())
+        _, inputs, attention = open_inputs(first, stack)
+        if isinstance(forward, BlockStatistics):
+            arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
+        else:
+            path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
+            arrays = _file_arrays(path, request, inputs.updated(grad_output=None), attention)
+    dtype, acc = compute_dtype(inputs.q.dtype), arrays["acc"]
+    if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:
+        logger.warning("forward has %s, but the arithmetic is %s: the forward pass runs again", acc.dtype, dtype)
+        return request
+    if "l" not in arrays and _has_large_numbers(arrays["m"]):
+        logger.warning("forward has a log-sum-exp beyond %d, which has lost digits: its pass runs again", MAX_LSE)
+        return request
+    if "l" in arrays and acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
+        arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
+    return replace(request, reduction=KeyGradients(normalized="l" not in arrays)).with_arrays(arrays)
+
+
+def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attention) -> dict[str, DiskArray]:
+    """Return /out and /lse of a file as acc and m. Raises ArgumentError unless it is this attention of these inputs."""
+    require_finished(path)
+    attributes = describe(path, locking=request.locking).attributes
+    try:
+        records = read_inputs(stored := json.loads(str(attributes["inputs"])))
+        facts = {name: json.loads(str(attributes[name])) for name in Attention.facts if name in attributes}
+        facts = Attention.from_dict(upgraded(facts, stored)).to_dict()
+    except (KeyError, ValueError, RecursionError):
+        records = {}
+    if not records or "reduction" in attributes:
+        raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
+    own, full = attention.to_dict(), request.options.check_inputs == "full"
+    current = describe_inputs(inputs, path, given={}, full=full)
+    changed = [name for name in Attention.facts if facts.get(name) != own.get(name)]
+    changed += sorted(records.keys() ^ current.keys())
+    changed += [name for name, one in current.items() if set(differences(records.get(name, one), one)) - {"size"}]
+    if changed:
+        found = f"{path}, which was computed with another {' and '.join(changed)}"
+        raise ArgumentError("forward", found, "the inputs and keywords of this call", LEAVE_OUT)
+    acc, m = (dataset_in(path, name, locking=request.locking, argument="forward") for name in ("/out", "/lse"))
+    if m.stored.logical_shape != (*inputs.q.shape[:3], 1):
+        raise ArgumentError("forward", f"/lse of shape {m.shape}", "one number for each query", LEAVE_OUT)
+    return {"acc": acc, "m": m}
+
+
+def _has_large_numbers(lse: DiskArray) -> bool:
+    with closing(lse.source()) as source:
+        for box in product(*(Range(0, n).split(step) for n, step in zip(source.shape, (1, 8, 8192), strict=False))):
+            source.read(box[0], box[1], box[2], block := np.empty((*map(len, box), 1), source.dtype))
+            if (np.isfinite(block) & (np.abs(block) > MAX_LSE)).any():
+                return True
+    return False

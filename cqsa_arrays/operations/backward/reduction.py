@@ -1,0 +1,187 @@
+"""The passes of the backward computation.
+
+With the statistics (acc, m, l) of the forward pass, a pair has the weight ``P = exp(score - m) / l``, and its score the
+gradient ``P * (grad_output . v - delta)``, where ``delta = grad_output . acc / l``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import lru_cache, reduce
+from typing import ClassVar
+
+import numpy as np
+
+from ...planner import Problem
+from ...planner.groups import COLUMNS, ROWS
+from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.sizes import Buffer, Residency
+from ...scoring.attention import Attention
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import intervals_of
+from ...scoring.masking.head_masks import HeadMasks, head_masks
+from ...scoring.state_layout import Field, State
+from ...storage.inputs import Inputs
+from ...system.errors import ArgumentError
+from ...system.forks import preload
+from ..attention import Statistics
+from .reference import exact_sums
+from .workspace import host_workspace
+
+# With more queries for each key, its running sums are kept in float64.
+MAX_NARROW_TERMS = 1 << 16
+
+
+@dataclass(frozen=True)
+class SavedStatistics(Statistics):
+    """The forward pass. A rounded log-sum-exp would not do: beside a huge score it loses the number of keys."""
+
+    kind = "backward.forward"
+    returns_state = False
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        return *super().inputs, Input("grad_output", None)
+
+
+@dataclass(frozen=True)
+class WeightedSums(Reduction):
+    """Sums over pairs whose weights are known, of which queries or keys own the rows."""
+
+    needs_pairs = False
+
+    def oriented(self, problem: Problem) -> Attention:
+        if problem.axes["q"] == ROWS:
+            return problem.definition
+        mask = _queries_of_keys(intervals_of(problem.definition.mask), problem.heads_per_row)
+        return Attention(mask, problem.definition.score)
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        return host_workspace(problem, sizes)
+
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
+        preload("cqsa_arrays.operations.backward.cpu").load_kernel(problem)
+
+    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        return preload("cqsa_arrays.operations.backward.cpu").HostSums(problem, sizes, slots_of)
+
+    @np.errstate(all="ignore")
+    def merge(self, state: State, other: State) -> State:
+        for name, array in state.items():  # each lane that has met a row has its whole delta
+            np.add(array, other[name], out=array, where=name != "delta" or array == 0)
+        return state
+
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        return exact_sums(sample)
+
+
+@lru_cache(maxsize=4)  # a call plans each pass more than once
+def _queries_of_keys(mask: Mask, group: int) -> Mask:
+    """Return intervals with all queries that see a key, in any of the ``group`` heads that use it."""
+    if isinstance(mask := intervals_of(mask.transposed()), HeadMasks) and mask.by_head:
+        groups = [[dict.fromkeys(row[h : h + group]) for h in range(0, len(row), group)] for row in mask.masks]
+        return head_masks([[reduce(lambda a, b: intervals_of(a | b), own) for own in row] for row in groups])
+    return mask
+
+
+@dataclass(frozen=True)
+class Gradients(WeightedSums):
+    """A pass of the backward computation. ``normalized`` statistics, those of an output file, have no l: it is 1."""
+
+    returns: ClassVar[tuple[str, ...]] = "dq", "dk", "dv"
+    normalized: bool = False
+
+    def statistics(self, along: str, *, carried: bool) -> tuple[Input, ...]:
+        """Return the inputs m and l."""
+        m = Input("m", along, promoted=False, scalars=True, made_by=SavedStatistics(), carried=carried)
+        return (m,) if self.normalized else (m, replace(m, name="l"))
+
+    def checked(self, inputs: Inputs) -> Inputs:
+        expected, layout = (*inputs.q.shape[:3], inputs.v.shape[3]), inputs.q.layout.of_result
+        for name, argument in (("grad_output", "grad_output"), ("acc", "forward")):
+            if (source := inputs.named.get(name)) is not None and source.shape != expected:
+                raise ArgumentError(
+                    argument,
+                    f"shape {source.layout.physical_shape(source.shape)}, layout {source.layout}",
+                    f"{layout.physical_shape(expected)}, layout {layout}, as the result of attention has",
+                    "Pass the one that belongs to these q, k and v.",
+                )
+        return inputs
+
+    def labelled_like(self, output: str) -> tuple[str, str]:
+        return (output[1], output[1]) if output in Gradients.returns else ("q", "")
+
+
+@dataclass(frozen=True)
+class QueryGradients(Gradients):
+    """Queries own dq. Each part also sets the delta of its rows."""
+
+    kind = "backward.queries"
+    returns: ClassVar[tuple[str, ...]] = "dq", "delta"
+    accumulates_in_output = True
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        given = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS), Input("grad_output", ROWS)
+        acc = Input("acc", ROWS, promoted=False, made_by=SavedStatistics())
+        return *given, acc, *self.statistics(ROWS, carried="dk" in self.returns)
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return Field("dq", inputs.q.shape[3], dtype), Field("delta", None, compute)
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return Field("dq", problem.head_dim, problem.compute_dtype), Field("delta", None, problem.compute_dtype)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        return 4 * problem.head_dim + 2 * problem.value_dim
+
+
+@dataclass(frozen=True)
+class KeyGradients(Gradients):
+    """Keys own dk and dv. A file also gets dq, and the numbers of each query with which ``verify`` checks a key."""
+
+    kind = "backward.keys"
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        given = Input("k", ROWS), Input("v", ROWS), Input("q", COLUMNS), Input("grad_output", COLUMNS)
+        dq = Input("dq", None, promoted=False, made_by=QueryGradients(self.normalized), carried=True)
+        delta = replace(dq, name="delta", along=COLUMNS, scalars=True)
+        return *given, dq, delta, *self.statistics(COLUMNS, carried=True)
+
+    @property
+    def fused(self) -> Reduction:
+        return FusedGradients(self.normalized)
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return _key_fields(inputs, dtype)
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return _key_fields(problem, problem.compute_dtype)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        return 4 * (problem.head_dim + problem.value_dim) * problem.heads_per_row
+
+
+@dataclass(frozen=True)
+class FusedGradients(QueryGradients):
+    """Both passes in one, with five products instead of seven: queries own dq, and also add to dk and dv."""
+
+    kind = "backward.fused"
+    returns = Gradients.returns
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return super().outputs(inputs, dtype, compute, in_file=in_file)[: 2 if in_file else 1]
+
+    def column_outputs(self, inputs: Inputs, dtype: str) -> tuple[Field, ...]:
+        return _key_fields(inputs, dtype)
+
+    def column_dtype(self, problem: Problem) -> str:
+        return "float64" if problem.query_tokens * problem.heads_per_key > MAX_NARROW_TERMS else problem.compute_dtype
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        return 6 * problem.head_dim + 4 * problem.value_dim
+
+
+def _key_fields(inputs: Inputs | Problem, dtype: str) -> tuple[Field, ...]:
+    return Field("dk", inputs.k.shape[3], dtype), Field("dv", inputs.v.shape[3], dtype)

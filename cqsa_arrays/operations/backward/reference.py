@@ -1,0 +1,148 @@
+"""Gradients and column sums of sampled queries and keys in float64, with the errors that rounding may cause.
+
+A key needs m, l and delta of all its queries. They are taken from the file, and checked for the sampled queries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from ...planner.reduction import Expected, Sample
+from ...scoring.expressions.derivative import derivative
+from ...scoring.expressions.formula import evaluate
+from ...scoring.masking.condition import intervals_of
+from ...scoring.ranges import Range
+from ...scoring.scores.score import Distance, DotProduct
+from ..exact import ScoreTile, max_queries, read_tokens, score_tile, tiles_of_queries, unit_roundoff
+
+# The error of a weight and of the sums that it enters, in roundings.
+SUM_ROUNDINGS = 64
+# Kernels take smaller weights for 0.
+MIN_WEIGHT = {"float32": 2.0**-99, "float64": 2.0**-959}
+
+
+class _Sums:
+    """Sums of terms for some ``rows`` of an output, a bound on their error, and the sum of the squared terms."""
+
+    def __init__(self, rows: np.ndarray, shape: tuple[int, ...], width: int) -> None:
+        self.rows, self.values = rows, np.zeros((*shape[:2], len(rows), width))
+        self.errors, self.squares = np.zeros((2, *shape[:2], len(rows)))
+
+    def add(self, at: Any, values: np.ndarray, errors: np.ndarray, terms: np.ndarray) -> None:
+        self.values[at] += values.reshape(len(values), -1)
+        self.errors[at] += errors.sum(axis=1)
+        self.squares[at] += np.square(terms).sum(axis=1)
+
+    def expected(self, arithmetic: str) -> Expected:
+        allowed = self.errors
+        if arithmetic in ("float16", "bfloat16"):  # tensor cores round each weight, mostly independently
+            spread = 6 * np.sqrt(self.squares) + 2 * np.linalg.norm(self.values, axis=-1)
+            allowed = allowed + unit_roundoff(arithmetic) * spread
+        return Expected(self.rows, self.values, allowed)
+
+
+@np.errstate(all="ignore")  # NaN and infinities follow the formula
+def exact_sums(sample: Sample) -> dict[str, Expected]:
+    """Return the sampled rows of all outputs: of the gradients if there are values, otherwise of column sums."""
+    q, k, v = sample.inputs.q, sample.inputs.k, sample.inputs.named.get("v")
+    (batches, heads, _, dim), queries, keys = q.shape, sample.rows(q.shape[2]), sample.rows(k.shape[2])
+    if v is None:
+        sums = {"sums": _Sums(keys, q.shape, 1)}
+    else:
+        sums = {"dq": _Sums(queries, q.shape, dim), "dk": _Sums(keys, k.shape, dim)}
+        sums |= {"dv": _Sums(keys, k.shape, v.shape[3]), "delta": _Sums(queries, q.shape, 1)}
+    sums["total"], name = _Sums(queries, q.shape, 1), "l" if "l" in sample.outputs.named else "m"
+    stored = np.empty_like(sums["total"].values)
+    for b, h in product(range(batches), range(heads)):
+        stored[b, h] = read_tokens(sample.outputs[name], b, h, queries)
+        for of_keys, tiles in enumerate((tiles_of_queries(sample, b, h, queries), _tiles_of_keys(sample, b, h, keys))):
+            for at, tile in tiles:
+                for output, *terms in _terms(sample, b, h, tile, of_keys=bool(of_keys)):
+                    sums[output].add((b, h * sums[output].values.shape[1] // heads, at), *terms)
+                share = tile.queries[-1] / q.shape[2] if of_keys else tile.keys[-1] / k.shape[2]
+                sample.progress((b * heads + h + (of_keys + share) / 2) / (batches * heads))
+    expected = {output: one.expected(sample.arithmetic) for output, one in sums.items()}
+    total = expected.pop("total")  # of the weights of a query: 1 if its statistics are right
+    if name == "m":
+        return expected | {"m": Expected(queries, stored + np.log(total.values), total.allowed)}
+    return expected | {"l": Expected(queries, stored * total.values, stored[..., 0] * total.allowed)}
+
+
+def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
+    """Yield tiles with all queries that see some ``keys``, each with the indices of its own among them."""
+    mask = intervals_of(sample.attention.mask.of(batch, head))
+    for rows in Range(0, sample.inputs.q.shape[2]).split(min(1024, max_queries(sample))):
+        seen = [i for run in mask.runs(rows) for i in range(*np.searchsorted(keys, (run.start, run.stop)))]
+        for part in Range(0, len(seen)).split(256):
+            at = seen[part.slice]
+            yield at, score_tile(sample, batch, head, np.arange(rows.start, rows.stop), keys[at])
+
+
+def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: bool) -> Iterator[tuple[Any, ...]]:
+    """Yield the name of each output of the tile's queries or keys, with the arguments of ``_Sums.add``."""
+    arrays, dtype = (
+        sample.inputs.named | sample.outputs.named,
+        "float64" if sample.arithmetic == "float64" else "float32",
+    )
+    unit = unit_roundoff(dtype)
+
+    def of_queries(name: str) -> Any:
+        return read_tokens(arrays[name], batch, head, tile.queries) if name in arrays else 1.0
+
+    def visible(pairs: np.ndarray) -> np.ndarray:
+        """Return ``pairs`` with 0 where they are hidden, and a row for each owner."""
+        pairs = np.where(tile.scores == -np.inf, 0.0, pairs)
+        return pairs.T if of_keys else pairs
+
+    m = of_queries("m")
+    weights = np.exp(tile.scores - m) / of_queries("l")
+    errors = weights * np.expm1(np.minimum(tile.errors + unit * (SUM_ROUNDINGS + np.abs(m)), 80)) + MIN_WEIGHT[dtype]
+    if not of_keys or "v" not in arrays:
+        yield "sums" if of_keys else "total", visible(weights).sum(axis=1), visible(errors), visible(weights)
+    if "v" not in arrays:
+        return
+    grad, delta = of_queries("grad_output"), of_queries("delta")
+    v = read_tokens(arrays["v"], batch, head * arrays["v"].shape[1] // arrays["q"].shape[1], tile.keys)
+    spoiled = (grad * 0).sum(axis=1, keepdims=True)
+    products, sizes = grad @ v.T, np.abs(grad) @ np.abs(v).T
+    if of_keys:
+        norms = np.linalg.norm(grad, axis=1, keepdims=True)
+        yield "dv", visible(weights + spoiled) @ _finite(grad), visible(errors * norms), visible(weights * norms)
+    else:
+        terms = visible(weights * products + spoiled)
+        yield "delta", terms.sum(axis=1), visible(errors * sizes), terms
+    slopes, slope_errors = _slopes(sample, head, tile, 4 * unit)
+    differences, noise = products - delta, unit * (4 * sizes + np.sqrt(v.shape[1]) * np.abs(products))
+    errors = np.abs(differences) * (errors * np.abs(slopes) + weights * slope_errors) + weights * noise * np.abs(slopes)
+    terms, score = visible(weights * differences * slopes), sample.attention.score
+    own, others = map(_finite, (tile.k, tile.q) if of_keys else (tile.q, tile.k))
+    if isinstance(score, DotProduct):
+        values, norms = score.scale * terms @ others, abs(score.scale) * np.linalg.norm(others, axis=1)
+    else:
+        assert isinstance(score, Distance)
+        values, squares = np.empty_like(own), np.zeros_like(terms)
+        for d, factor in enumerate(score.factors(own.shape[1])):
+            steps = 2 * factor**2 * (own[:, d, None] - others[:, d])
+            values[:, d], squares = (terms * steps).sum(axis=1), squares + steps**2
+        norms = np.sqrt(squares)
+    yield "dk" if of_keys else "dq", values, visible(errors) * norms, terms * norms
+
+
+def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[Any, Any]:
+    """Return the derivatives of the scores by their products or squared distances, and bounds on their errors."""
+    score, sizes = sample.attention.score, (2 + np.sqrt(tile.q.shape[1]) / 4) * np.abs(tile.base)
+    if isinstance(slope := derivative(score.node, score.variable), float):
+        return slope, 0.0
+    if isinstance(score, DotProduct):
+        sizes += np.abs(score.of_vectors(np.abs(tile.q), np.abs(tile.k)))
+    variables = {score.variable: tile.base, "query": tile.queries[:, None], "key": tile.keys, "head": head}
+    slopes, sizes = evaluate(slope, variables, {score.variable: sizes}, unit)
+    return slopes, unit * sizes
+
+
+def _finite(vectors: np.ndarray) -> np.ndarray:
+    return np.where(np.isfinite(vectors), vectors, 0.0)

@@ -1,0 +1,59 @@
+"""Column sums take two passes: queries own the normalizers of the softmax, then keys own the sums."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from ...planner import Problem
+from ...planner.groups import COLUMNS, ROWS
+from ...planner.reduction import Input
+from ...scoring.state_layout import Field
+from ...storage.converted import RepeatedHeads
+from ...storage.inputs import Inputs
+from ..attention.reduction import statistics_fields
+from ..backward.reduction import SavedStatistics, WeightedSums
+
+
+@dataclass(frozen=True)
+class Normalizers(SavedStatistics):
+    """The statistics m and l, without values."""
+
+    kind = "column_sums.forward"
+    returns = "m", "l"
+    accumulates_in_output = False
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        return super().inputs[:2]
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return statistics_fields(0, compute)[1:]
+
+
+@dataclass(frozen=True)
+class ColumnSums(WeightedSums):
+    """The sum of ``exp(score - m) / l`` over the queries that see a key. Kernels get k once for each query head."""
+
+    kind = "column_sums"
+    returns = ("sums",)
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        m = Input("m", COLUMNS, promoted=False, scalars=True, made_by=Normalizers(), carried=True)
+        return Input("k", ROWS), Input("q", COLUMNS), m, replace(m, name="l")
+
+    def checked(self, inputs: Inputs) -> Inputs:
+        times = inputs.q.shape[1] // inputs.k.shape[1]
+        return inputs if times == 1 else inputs.updated(k=RepeatedHeads(inputs.k, times))
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return (Field("sums", None, compute),)
+
+    def labelled_like(self, output: str) -> tuple[str, str]:
+        return "k" if output == "sums" else "q", ""
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return (Field("sums", None, problem.compute_dtype),)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        return 2 * problem.head_dim

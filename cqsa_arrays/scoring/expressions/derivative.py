@@ -1,0 +1,72 @@
+"""Derivatives of the trees of scores."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from .tree import PREDICATES, Node
+
+
+@lru_cache(maxsize=256)
+def derivative(node: Node, variable: str) -> Node:
+    """Return the derivative of a tree by ``variable``; a float if it is constant.
+
+    Steps have slope 0. So have ``abs`` and ``sqrt`` at 0. A tie of a minimum or maximum has the mean of both slopes.
+
+    >>> derivative(("add", ("multiply", 3.0, "product"), "key"), "product")
+    3.0
+    >>> derivative(("log", "product"), "product")
+    ('divide', 1.0, 'product')
+    """
+    if not isinstance(node, tuple) or node[0] in ("table", "floor", *PREDICATES):
+        return float(node == variable)
+    slopes = [derivative(argument, variable) for argument in node[1:]]
+    if all(slope == 0 for slope in slopes):
+        return 0.0
+    a, b, da, db = node[1], node[-1], slopes[0], slopes[-1]
+    match node[0]:
+        case "add":
+            return _sum(da, db)
+        case "subtract":
+            return _sum(da, _product(-1.0, db))
+        case "negative":
+            return _product(-1.0, da)
+        case "multiply":
+            return _sum(_product(da, b), _product(a, db))
+        case "divide":  # a divisor that overflows, as in a sigmoid, must not give 0 * inf
+            by_divisor = _where(("equal", node, 0.0), 0.0, _product(("negative", node), db))
+            return _product(1 / b, da) if isinstance(b, float) and b else ("divide", _sum(da, by_divisor), b)
+        case "minimum" | "maximum":
+            below, above = (da, db) if node[0] == "minimum" else (db, da)
+            return _where(("less", a, b), below, _where(("less", b, a), above, _product(0.5, _sum(da, db))))
+        case "where":
+            return _where(a, *slopes[1:])
+        case "absolute":
+            return _product(("subtract", ("less", 0.0, a), ("less", a, 0.0)), da)
+        case "exp":
+            return _product(node, da)
+        case "log":
+            return "divide", da, a
+        case "sqrt":
+            return _where(("equal", a, 0.0), 0.0, ("divide", _product(0.5, da), node))
+        case "tanh":
+            return _product(("subtract", 1.0, ("multiply", node, node)), da)
+    raise ValueError(f"{node[0]} has no derivative")
+
+
+def _sum(a: Node, b: Node) -> Node:
+    if isinstance(a, float) and isinstance(b, float):
+        return a + b
+    return b if a == 0 else a if b == 0 else ("add", a, b)
+
+
+def _product(a: Node, b: Node) -> Node:
+    if a == 0 or b == 0:
+        return 0.0
+    if isinstance(a, float) and isinstance(b, float):
+        return a * b
+    return b if a == 1 else a if b == 1 else ("multiply", a, b)
+
+
+def _where(condition: Node, a: Node, b: Node) -> Node:
+    return a if a == b else ("where", condition, a, b)
