@@ -15,8 +15,8 @@ import numpy as np
 
 from ..kernels.cpu.segments import LEAST_KEYS
 from ..scoring.masking.intervals import BandMask, Pieces
-from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
+from ..system.forks import preload
 from .job import Job
 
 # Calls of more operations, which take about 0.1 s, are jobs of their own: those can be interrupted and show progress.
@@ -123,7 +123,7 @@ def _prepared_on_device(job: Job, found: Any) -> Kept | None:
 def _prepared(job: Job) -> Kept | None:
     """Return the function for calls like ``job``; None if they are too large, or need more than one pass."""
     plan, problem = job.plan, job.plan.problem
-    (layer, *more), score, size = problem.attention.mask.layers, problem.attention.score, plan.chosen.residency
+    (_, *more), score, size = problem.attention.mask.layers, problem.attention.score, plan.chosen.residency
     whole = size.query_chunk >= problem.query_tokens and size.key_chunk >= problem.key_tokens
     own = problem.attention.mask.by_batch or problem.attention.mask.by_head
     flops = problem.pairs * max(problem.flops_per_pair, LEAST_FLOPS_PER_PAIR)
@@ -134,24 +134,14 @@ def _prepared(job: Job) -> Kept | None:
         return None
     if problem.result.dtype != problem.compute_dtype:
         return None
-    from ..kernels.cpu.small import SmallKernel
-
-    heads = problem.batch * problem.key_heads * problem.heads_per_key
-    bounds = layer.bounds(Range(0, problem.query_tokens))
-    try:
-        kernel = SmallKernel(
-            problem.compute_dtype, (problem.head_dim, problem.value_dim), problem.key_tokens, bounds, score,
-            heads=heads, shared=problem.heads_per_key, threads=size.threads,
-        )  # fmt: skip
-    except NotImplementedError:
-        return None
-    new_bytes = problem.output_bytes if problem.result.place == "new array" else 0
-    if kernel.memory_bytes + new_bytes > plan.budget.memory_bytes:
+    attend = preload("cqsa_arrays.kernels.cpu.in_memory").attend
+    if size.lean_scratch:
         return None
 
     def compute(q: np.ndarray, k: np.ndarray, v: np.ndarray, out: np.ndarray | None) -> np.ndarray:
         found = np.empty((*q.shape[:-1], problem.value_dim), q.dtype) if out is None else out
-        kernel.attend(q.reshape(-1), k.reshape(-1), v.reshape(-1), found.reshape(-1))
+        axes = (None,) * (4 - q.ndim)
+        attend(q[axes], k[axes], v[axes], problem.attention, found[axes], threads=size.threads)
         return found
 
-    return Kept(compute, kernel.kept_bytes)
+    return Kept(compute, 0)

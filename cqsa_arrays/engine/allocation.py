@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
 from contextlib import ExitStack, closing
 
 import numpy as np
@@ -23,8 +21,6 @@ from .states import open_states, scratch_file
 
 # Growth of the C heap during a run that the plan does not count: objects of Python and HDF5.
 HEAP_BYTES = 8 << 20
-# Numba imports SciPy where it is installed. Its OpenBLAS never returns, or ends the process, if it is refused memory.
-SCIPY_BYTES = 100 << 20
 
 
 @span("load the kernel")
@@ -38,8 +34,6 @@ def make_ready(plan: Plan) -> None:
     """
     problem, size = plan.problem, plan.chosen.residency
     if plan.device == "cpu":
-        if "numba" not in sys.modules and importlib.util.find_spec("scipy") is not None:
-            maps.allocate(SCIPY_BYTES, np.uint8)
         problem.reduction.load(problem, size, gpu=False)
         threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)

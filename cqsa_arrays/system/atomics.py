@@ -6,8 +6,6 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
-from .llvm_target import target
-
 _I64, _I32 = ir.IntType(64), ir.IntType(32)
 
 
@@ -51,26 +49,3 @@ def call_c(typing_context, function, arguments):
         return builder.sext(builder.call(builder.inttoptr(values[0], kind.as_pointer()), given), _I64)
 
     return types.int64(types.int64, arguments), codegen
-
-
-@intrinsic
-def pause(typing_context):
-    """Tell the processor that this thread waits for another one."""
-
-    def codegen(context, builder, signature, values):
-        arm = target().triple.startswith(("aarch64", "arm64"))
-        name, given = ("llvm.aarch64.hint", [_I32(1)]) if arm else ("llvm.x86.sse2.pause", [])
-        kind = ir.FunctionType(ir.VoidType(), [_I32] * len(given))
-        builder.call(builder.module.globals.get(name) or ir.Function(builder.module, kind, name), given)
-
-    return types.void(), codegen
-
-
-@intrinsic
-def pointer(typing_context, address):
-    """The ``address`` as a pointer, for ``numba.carray``."""
-
-    def codegen(context, builder, signature, values):
-        return builder.inttoptr(values[0], ir.IntType(8).as_pointer())
-
-    return types.voidptr(types.int64), codegen

@@ -1,14 +1,12 @@
-"""The processor that Numba compiles for, from its documented settings."""
+"""The processor that code is compiled for, from Numba's environment variables."""
 
 from __future__ import annotations
 
+import os
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import numba
 from llvmlite import binding
-
-settings: Any = numba.config  # from the environment; Numba reads it when it is imported
 
 
 class Target(NamedTuple):
@@ -22,8 +20,8 @@ class Target(NamedTuple):
 @lru_cache(maxsize=1)
 def target() -> Target:
     """Return this machine, or what ``NUMBA_CPU_NAME``, ``NUMBA_CPU_FEATURES`` and ``NUMBA_ENABLE_AVX`` make of it."""
-    processor = binding.get_host_cpu_name() if settings.CPU_NAME is None else settings.CPU_NAME
-    features = _host_features() if settings.CPU_FEATURES is None else settings.CPU_FEATURES
+    processor = os.environ.get("NUMBA_CPU_NAME", binding.get_host_cpu_name())
+    features = os.environ.get("NUMBA_CPU_FEATURES", "" if processor.lower() == "generic" else _host_features())
     return Target(binding.get_process_triple(), processor, features)
 
 
@@ -32,4 +30,4 @@ def _host_features() -> str:
         features: str = binding.get_host_cpu_features().flatten()
     except RuntimeError:  # LLVM cannot tell on some systems
         return ""
-    return features if settings.ENABLE_AVX else features.replace("+avx", "-avx")
+    return features if os.environ.get("NUMBA_ENABLE_AVX") != "0" else features.replace("+avx", "-avx")

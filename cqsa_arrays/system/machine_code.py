@@ -1,24 +1,136 @@
-"""Compile a short function from LLVM IR. Without optimisation passes this takes hundredths of a second."""
+"""Compiles modules of LLVM IR for this processor, caches their machine code on disk, and loads it."""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
+import hashlib
+import logging
+import os
+import threading
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, TypeVar
 
-from llvmlite import binding
+import llvmlite
+import numpy as np
+from llvmlite import binding, ir
 
-from .llvm_target import target
+from .codefiles import CodeFile, home_folder
+from .llvm_target import Target, target
+from .maps import allocate, check_address_space
+from .workers import Pool
+
+T = TypeVar("T")
+logger = logging.getLogger("cqsa_arrays")
+# Memory that LLVM needs to load and to compile a function. If the system refuses it memory, LLVM ends the process, so
+# this much is checked first.
+LOADING_BYTES, COMPILING_BYTES = 36 << 20, 128 << 20
+# Address space needed besides: for libraries, stacks, and what malloc reserves for new threads.
+LOADING_ADDRESSES = 256 << 20
+# Stack size that a compiler needs.
+COMPILER_STACK_BYTES = 8 << 20
+# Modules of this folder that compiled code depends on.
+_SHARED_SOURCES = ("atomics.py", "compiled.py", "exponentials.py", "machine_code.py")
+
+
+def load_function(build: Callable[[], ir.Module], name: str, file: CodeFile) -> int:
+    """Return the address of the function ``name``. The module is built only if ``file`` does not have its code.
+
+    Call this under ``forks.once``: the code is never freed, because threads may run it while the interpreter ends.
+    """
+
+    def load() -> int:
+        machine = target_machine(target())
+        if (code := file.load()) is None:
+            allocate(COMPILING_BYTES, np.uint8)
+            _announce()
+            file.save(code := machine.emit_object(optimized(build(), machine)))
+        engine = binding.create_mcjit_compiler(binding.parse_assembly(""), machine)
+        engine.add_object_file(binding.ObjectFileRef.from_data(code))
+        engine.finalize_object()
+        address = engine.get_function_address(name)
+        engine.detach()
+        return address
+
+    return in_compiler_thread(load)
+
+
+@lru_cache(maxsize=1)  # once per process
+def _announce() -> None:
+    logger.info("compiling the kernel for this processor (once; later runs load it from disk)")
+
+
+def target_machine(processor: Target) -> Any:
+    """Return LLVM's code generator for ``processor``."""
+    binding.initialize_native_target()
+    binding.initialize_native_asmprinter()
+    return binding.Target.from_triple(processor.triple).create_target_machine(
+        cpu=processor.processor, features=processor.features, opt=2, jit=True
+    )
+
+
+def optimized(module: ir.Module, machine: Any) -> Any:
+    """Return ``module`` parsed, with its variables in registers.
+
+    Its loops are vectorised and unrolled as they are written, so LLVM's usual pipeline would only take time.
+    """
+    module.triple, module.data_layout = machine.triple, str(machine.target_data)
+    parsed = binding.parse_assembly(str(module))
+    parsed.verify()
+    passes = binding.create_new_module_pass_manager()
+    passes.add_sroa_pass()
+    passes.add_simplify_cfg_pass()
+    passes.run(parsed, binding.create_pass_builder(machine, binding.create_pipeline_tuning_options()))
+    return parsed
+
+
+def in_compiler_thread(load: Callable[[], T]) -> T:
+    """Return ``load()``, run in a thread with a large stack. Raises MemoryError if LLVM would run out of memory.
+
+    In the main thread, a callback or finalizer of llvmlite would discard the exception that a signal raises.
+    """
+    allocate(LOADING_BYTES, np.uint8)
+    check_address_space(LOADING_ADDRESSES)
+    pool, stack_bytes = Pool(1, "load"), threading.stack_size()  # 0: the default
+    threading.stack_size(stack_bytes and max(stack_bytes, COMPILER_STACK_BYTES))
+    try:
+        return pool.submit(load).result()
+    finally:
+        threading.stack_size(stack_bytes)
+        pool.close()
+
+
+def code_file(function: Any, variant: object, versions: object = (), folders: Sequence[Path] = ()) -> CodeFile:
+    """Return the cache file for one ``variant`` of the code of ``function``.
+
+    The code is out of date if ``versions`` differ, or any source beside ``function`` or in ``folders``.
+    """
+    source = Path(function.__code__.co_filename)
+    digest = hashlib.sha256(repr((str(source), variant, tuple(target()))).encode()).hexdigest()
+    sources = sorted(file for folder in {source.parent, *folders} for file in folder.glob("*.py"))
+    sources += map(Path(__file__).with_name, _SHARED_SOURCES)
+    texts = [file.read_bytes() for file in sources if os.access(file, os.R_OK)]
+    made_from = b"\0".join([repr((versions, llvmlite.__version__, np.__version__)).encode(), *texts])
+    name = f"{source.stem}.{function.__name__}-{digest[:24]}.nbc"
+    return CodeFile(_cache_folders(source.parent), name, made_from, "NUMBA_CACHE_DIR")
+
+
+def _cache_folders(package: Path) -> list[Path]:
+    """The cache folders for functions in the folder ``package``: the places that Numba uses on Linux."""
+    if named := os.environ.get("NUMBA_CACHE_DIR"):
+        return [Path(named, "cqsa_arrays")]
+    users = home_folder(os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "numba", "cqsa_arrays"))
+    return [package / "__pycache__", *users]
 
 
 def compile_function(text: str, name: str, arguments: int) -> Callable[..., int]:
     """Return the function ``name`` of the IR ``text``. It takes 64-bit integers, returns a byte and releases the GIL.
 
+    It is not cached: without optimisation passes, a short function takes hundredths of a second.
     Call this under ``forks.once``: the code is never freed, because threads may run it until the process ends.
     """
-    binding.initialize_native_target()
-    binding.initialize_native_asmprinter()
-    triple, processor, features = target()
-    machine = binding.Target.from_triple(triple).create_target_machine(processor, features, opt=2, jit=True)
+    machine = target_machine(target())
     context = binding.create_context()  # Numba may be using the global one
     engine = binding.create_mcjit_compiler(binding.parse_assembly(text, context), machine)
     engine.finalize_object()

@@ -72,10 +72,15 @@ def span(name: str) -> Iterator[None]:
             recorder.add(name, start, now(), None)
 
 
-def add_span(name: str, start: int, track: str) -> None:
-    """Record what ``track``, such as a GPU, has done since ``start``, from ``now``."""
+def add_span(name: str, start: int, track: str, end: int | None = None) -> None:
+    """Record what ``track``, such as a GPU, has done from ``start`` until ``end`` or now. Times are from ``now``."""
     for recorder in _Active.recorders:
-        recorder.add(name, start, now(), track)
+        recorder.add(name, start, end or now(), track)
+
+
+def is_recording() -> bool:
+    """Whether spans are recorded."""
+    return bool(_Active.recorders)
 
 
 @contextmanager

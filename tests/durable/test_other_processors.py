@@ -12,7 +12,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.kernels.cpu.intrinsics import host_tile
+from cqsa_arrays.kernels.cpu.code import host_tile
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.storage import InputSpec, make_inputs
 
@@ -27,7 +27,7 @@ import json, sys
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 found = this_instruction_set()
 assert not {"numba", "llvmlite"} & set(sys.modules)
-from cqsa_arrays.kernels.cpu.intrinsics import host_tile
+from cqsa_arrays.kernels.cpu.code import host_tile
 print(json.dumps([found, host_tile("float32").name]))
 """
     unpinned = {name: value for name, value in os.environ.items() if not name.startswith("NUMBA_CPU_")}

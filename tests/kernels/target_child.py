@@ -8,10 +8,13 @@ import sys
 from pathlib import Path
 
 import numpy as np
-from support.cases.kernel_cases import FULL, blocks_of, check_exact, exact, normal, run_fast
+from support.cases.kernel_cases import FULL, PLAIN_SCORES, blocks_of, check_exact, exact, normal, run_fast
 
-from cqsa_arrays.kernels.cpu.attend import attend_group, signature
-from cqsa_arrays.kernels.cpu.intrinsics import host_tile
+from cqsa_arrays.kernels.cpu.attend import attend_panels
+from cqsa_arrays.kernels.cpu.code import host_tile, module_of
+from cqsa_arrays.kernels.cpu.scores import score_block
+from cqsa_arrays.system.llvm_target import target
+from cqsa_arrays.system.machine_code import optimized, target_machine
 
 
 def main(folder: Path, dtypes: list[str]) -> None:
@@ -29,9 +32,10 @@ def main(folder: Path, dtypes: list[str]) -> None:
                 state = run_fast(queries, 40, blocks, **arguments)
                 check_exact(state, *exact(queries, 40, blocks, **arguments), tolerance)
         tiles[dtype] = host_tile(dtype).name
-        compiled = attend_group.overloads[tuple(signature(dtype).args)]
-        (folder / f"{dtype}.s").write_text(compiled.library.get_asm_str())
-    print(json.dumps({"tiles": tiles, "hits": sum(attend_group.stats.cache_hits.values())}))
+        machine, tile = target_machine(target()), host_tile(dtype)
+        modules = module_of(attend_panels, tile), module_of(score_block, tile, PLAIN_SCORES)
+        (folder / f"{dtype}.s").write_text("".join(machine.emit_assembly(optimized(m, machine)) for m in modules))
+    print(json.dumps(tiles))
 
 
 if __name__ == "__main__":

@@ -1,17 +1,25 @@
 """Compiling once: the first process says so, the next one loads from disk and says nothing."""
 
+import ctypes
 import json
 import os
 import subprocess
 import sys
 import threading
 from pathlib import Path
-from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 import cqsa_arrays
-from cqsa_arrays.kernels.cpu import kernel
+from cqsa_arrays.kernels.cpu import code
+from cqsa_arrays.kernels.cpu.builder import Value
+from cqsa_arrays.kernels.cpu.emitter import Emitter
+from cqsa_arrays.kernels.cpu.in_memory import attend
+from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.expressions.tree import Table
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 CHILD = """
 import json, logging, sys
@@ -24,14 +32,13 @@ messages = []
 logging.getLogger("cqsa_arrays").addHandler(Keep())
 logging.getLogger("cqsa_arrays").setLevel(logging.INFO)
 
-from cqsa_arrays.kernels.cpu.attend import attend_group
-from cqsa_arrays.kernels.cpu.kernel import load
+import numpy as np, cqsa_arrays, cqsa_arrays.kernels.cpu.kernel
 
-before = dict(attend_group.overloads)
 for dtype in sys.argv[1:]:
-    load(dtype)
-hits, misses = (sum(counter.values()) for counter in (attend_group.stats.cache_hits, attend_group.stats.cache_misses))
-print(json.dumps({"imported": len(before), "hits": hits, "misses": misses, "messages": messages}))
+    x = np.ones((100, 8), dtype)
+    cqsa_arrays.attention(x, x, x, device="cpu")
+assert "numba" not in sys.modules
+print(json.dumps([message for message in messages if "compil" in message[1]]))
 """
 
 
@@ -53,72 +60,61 @@ def run_child(cache, *dtypes):
 
 @pytest.mark.slow
 def test_the_first_process_compiles_and_says_so_the_second_loads(tmp_path):
-    first = run_child(tmp_path, "float32")
-    assert (first["imported"], first["hits"], first["misses"]) == (0, 0, 1)
-    assert [level for level, _ in first["messages"]] == ["INFO"]
-    assert "compiling the float32 kernel" in first["messages"][0][1]
-    second = run_child(tmp_path, "float32", "float32")
-    assert second == {"imported": 0, "hits": 1, "misses": 0, "messages": []}
+    [(level, message)] = run_child(tmp_path, "float32")
+    assert level == "INFO"
+    assert "compiling the kernel" in message
+    assert sorted(path.name.split(".")[0] for path in tmp_path.rglob("*.nbc")) == [
+        "attend",
+        "board",
+        "finalize",
+        "scores",
+    ]
+    assert run_child(tmp_path, "float32", "float32") == []
 
 
 def test_import_compiles_nothing(tmp_path):
-    assert run_child(tmp_path) == {"imported": 0, "hits": 0, "misses": 0, "messages": []}
+    assert run_child(tmp_path) == []
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
-CALLS_WHILE_LOADING = """
-import threading
-import numpy as np
-from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.scores.score import DotProduct
-from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masking.intervals import Causal
-from cqsa_arrays.kernels.base import KeyBlock
-from cqsa_arrays.kernels.cpu.attend import attend_group
-from cqsa_arrays.kernels.cpu.kernel import CpuKernel, load
-from cqsa_arrays.system.maps import allocate
+def test_a_kernel_runs_while_another_is_compiled_and_not_by_the_main_thread(tmp_path, monkeypatch):
+    """In the main thread, a signal that comes while llvmlite calls back is lost, and the job goes on."""
+    x, compiled_by = np.ones((500, 8), "float32"), []
+    cqsa_arrays.statistics(x, x, x, device="cpu")
 
-x, attention = np.ones((1, 2, 500, 8), "float32"), Attention(Causal(), DotProduct(1.0))
-kernel = CpuKernel("float32", rows=500, head_dim=8, value_dim=8, scratch=[allocate(1 << 20, "float32")])
-loading, computed, load_overload = threading.Event(), threading.Event(), attend_group._cache.load_overload
+    def answer(e: Emitter) -> Value:
+        compiled_by.append(threading.current_thread())
+        np.testing.assert_allclose(cqsa_arrays.statistics(x, x, x, device="cpu").output(), 1, rtol=1e-6)
+        return e.value(42)
 
-def held(*arguments):  # Numba calls this with the compiler's lock
-    loading.set()
-    assert computed.wait(60), "the call waits for the other kernel"
-    return load_overload(*arguments)
-
-attend_group._cache.load_overload = held
-other = threading.Thread(target=load, args=("float64",))
-other.start()
-assert loading.wait(60)
-state = BlockStatistics.empty((1, 2, 500), 8, "float32")
-kernel.accumulate(x, 0, [KeyBlock(0, x, x)], state, attention=attention, done=lambda part: None)
-computed.set()
-other.join()
-kernel.close()
-assert len(attend_group.signatures) == 2, attend_group.signatures
-"""
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path))
+    assert [ctypes.CFUNCTYPE(ctypes.c_int64)(code.address_of(answer, "float32"))() for _ in range(2)] == [42, 42]
+    assert len(compiled_by) == 1
+    assert threading.main_thread() not in compiled_by
 
 
-@pytest.mark.slow
-def test_a_kernel_runs_while_another_is_loaded():
-    start_child(None, CALLS_WHILE_LOADING)
+def test_code_of_another_folder_depends_on_the_sources_of_the_kernel(tmp_path, monkeypatch):
+    builds = []
+
+    def empty(e: Emitter) -> None:
+        builds.append(text)
+
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setattr(code, "__file__", str(tmp_path / "code.py"))
+    for text in ("old", "old", "new"):
+        (tmp_path / "tiles.py").write_text(text)
+        code.address_of.__wrapped__(empty, "float32")
+    assert builds == ["old", "new"]
 
 
-def test_code_is_never_loaded_by_the_main_thread(monkeypatch) -> None:
-    """Else a signal that comes while llvmlite calls back through ctypes is lost, and the job goes on."""
-    loaded_by = []
-
-    class Dispatcher:
-        def __init__(self) -> None:
-            self.overloads = {}
-
-        def compile(self, wanted) -> None:
-            loaded_by.append(threading.current_thread())
-            self.overloads[wanted.args] = SimpleNamespace(entry_point="loaded")
-
-    monkeypatch.setattr("cqsa_arrays.system.compiled.is_jitted", lambda function: True)
-    monkeypatch.setattr(kernel, "attend_group", Dispatcher())
-    assert [kernel.load("float32"), kernel.load("float32"), kernel.load("float64")] == ["loaded"] * 3
-    assert len(loaded_by) == 2
-    assert threading.main_thread() not in loaded_by
+def test_new_numbers_and_tables_of_a_formula_need_no_new_code(monkeypatch):
+    rng = np.random.default_rng(0)
+    q, k = rng.standard_normal((2, 40, 4))
+    for factor, slope, shift, length in ((0.5, 0.5, 3, 50), (2.0, 0.25, 7, 60)):
+        table, (query, key) = Table(rng.standard_normal(length)), np.ogrid[:40, :40]
+        entry = "multiply", ("table", ("add", "query", float(shift)), table), ("multiply", "key", slope)
+        score, lse = DotProduct(1.0, formula=("add", ("multiply", "product", factor), entry)), np.empty((1, 1, 40))
+        attend(q[None, None], k[None, None], None, Attention(Full(), score), None, lse, threads=1)
+        scores = factor * q @ k.T + table[query + shift] * key * slope
+        np.testing.assert_allclose(lse[0, 0], np.logaddexp.reduce(scores, axis=1), atol=1e-12)
+        monkeypatch.setattr(code, "load_function", lambda *_: pytest.fail("further code"))

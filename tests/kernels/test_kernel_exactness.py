@@ -20,8 +20,6 @@ from support.cases.kernel_cases import (
 )
 
 from cqsa_arrays.kernels.base import KeyBlock
-from cqsa_arrays.kernels.cpu.attend import attend_group
-from cqsa_arrays.kernels.cpu.kernel import load
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 
 DTYPES = ("float32", "float64")
@@ -325,17 +323,18 @@ def test_nothing_to_do(rng, dtype):
     kernel.close()
 
 
-def test_no_call_compiles_a_further_variant(rng):
-    """Contiguous, strided, read-only and one-row arguments all run what ``load`` compiled."""
+def test_no_call_compiles_a_further_variant(rng, monkeypatch):
+    """Contiguous, strided, read-only and one-row arguments all run the same code."""
     for dtype in DTYPES:
-        load(dtype)
         one = normal(rng, 1, 1, 1, 1, dtype=dtype)
+        run_fast(one, 0, [KeyBlock(0, one, one)], diagonal=0, scale=1.0)
+        monkeypatch.setattr("cqsa_arrays.kernels.cpu.code.load_function", lambda *_: pytest.fail("further code"))
         for scale in (1, 1.0, np.float32(1), np.float64(1)):
             run_fast(one, 0, [KeyBlock(0, one, one)], diagonal=0, scale=scale)
         for maker in (normal_contiguous, padded, token_major, read_only):
             x = maker(rng, 1, 2, 50, 4, dtype)
             run_fast(x, np.int64(0), blocks_of(x, x), diagonal=np.int64(0), scale=1.0)
-    assert len(attend_group.signatures) == len(DTYPES)
+        monkeypatch.undo()
 
 
 def normal_contiguous(rng, *shape_and_dtype):

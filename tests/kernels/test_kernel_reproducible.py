@@ -47,14 +47,26 @@ def test_same_bits_for_any_number_of_threads_and_on_every_run(dtype, diagonal):
     assert all(same_bits(state, states[0]) for state in states[1:])
 
 
+@pytest.fixture
+def report_each_item(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.kernels.cpu.team.SLICE_NS", 0)
+
+
+@pytest.mark.parametrize("threads", THREADS)
 @pytest.mark.parametrize("rows", [1, 47, 130, 900])
-def test_the_parts_that_are_told_do_not_depend_on_threads(dtype, rows):
-    queries, blocks = problem(dtype, rows=rows)
-    told = {}
-    for threads in THREADS:
-        parts = told[threads] = []
-        run_fast(queries, 1000, blocks, threads=threads, done=parts.append, **ARGUMENTS)
-    assert all(sorted(parts) == sorted(told[1]) for parts in told.values())
+def test_each_row_is_told_once_and_only_when_it_is_finished(rows, threads, report_each_item):
+    queries, blocks = problem("float32", rows=rows)
+    state, told, finished = BlockStatistics.empty(queries.shape[:3], 24, "float32"), np.zeros(rows, int), []
+
+    def done(part):
+        told[part.start - 1000 : part.stop - 1000] += 1
+        assert (told <= (state.l > 0).sum((0, 1))).all()
+        finished.append((state.l > 0).all())
+
+    kernel = PoisonedKernel("float32", rows=rows, head_dim=24, value_dim=24, threads=threads)
+    kernel.accumulate(queries, 1000, blocks, state, attention=attention_of(**ARGUMENTS), done=done)
+    assert (told == 4).all()
+    assert threads > 1 or not finished[0]
 
 
 def test_rows_have_the_same_bits_alone_and_among_others(dtype):
@@ -115,18 +127,18 @@ class DoneError(Exception):
     pass
 
 
-# The first, the sixth or every (None) item fails, alone and while other threads compute.
+# The first, a later or every (None) report fails, alone and while other threads compute.
 @pytest.mark.parametrize(
     ("dtype", "threads", "failing"),
-    [("float32", 1, 0), ("float64", 1, 5), ("float32", 2, 0), ("float32", 3, 5), ("float64", 5, None)],
+    [("float32", 1, 0), ("float64", 1, 5), ("float32", 2, 0), ("float32", 3, 3), ("float64", 5, None)],
 )
-def test_an_error_in_a_worker_reaches_the_caller_and_the_kernel_works_on(dtype, threads, failing):
+def test_an_error_in_a_report_reaches_the_caller_and_the_kernel_works_on(dtype, threads, failing, report_each_item):
     queries, blocks = problem(dtype)
     wanted = run_fast(queries, 0, blocks, **ARGUMENTS)
     kernel = PoisonedKernel(dtype, rows=900, head_dim=24, value_dim=24, threads=threads)
 
     def done(part):
-        if failing is None or next(calls) == failing:  # atomic: several threads count
+        if failing is None or next(calls) == failing:
             raise DoneError(part)
 
     for _ in range(3):
@@ -141,14 +153,12 @@ def test_an_error_in_a_worker_reaches_the_caller_and_the_kernel_works_on(dtype, 
     kernel.close()
 
 
-def test_no_thread_is_left_after_close(dtype):
+def test_later_kernels_start_no_thread(dtype):
+    queries, blocks = problem(dtype)
+    run_fast(queries, 0, blocks, threads=5, **ARGUMENTS)
     before = set(threading.enumerate())
-    kernel = PoisonedKernel(dtype, rows=900, head_dim=24, value_dim=24, threads=5)
-    repeatedly(kernel, *problem(dtype), times=1)
-    own = [thread for thread in set(threading.enumerate()) - before if thread.name.startswith("cqsa-")]
-    assert own
-    kernel.close()
-    assert not any(thread.is_alive() for thread in own)
+    run_fast(queries, 0, blocks, threads=5, **ARGUMENTS)
+    assert set(threading.enumerate()) <= before
 
 
 def test_inputs_are_not_changed(dtype):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.kernels.cpu import segments
+from cqsa_arrays.kernels.cpu import driver, segments
 
 KEYS = 5 * segments.LEAST_KEYS + 77
 
@@ -43,13 +43,16 @@ def test_it_is_right_and_the_same_with_any_number_of_threads(rows, dtype, error,
     assert np.array_equal(found[0], found[2])
 
 
-def test_all_threads_have_work(monkeypatch) -> None:
-    """One row has as many work items as there are segments."""
-    given = []
-    usual = segments.divided
-    monkeypatch.setattr("cqsa_arrays.kernels.cpu.kernel.divided", lambda *a: given.append(usual(*a)) or given[-1])
-    cqsa.attention(*inputs(1, "f4", heads=1))
-    assert len(given[0]) == 5
+@pytest.mark.parametrize(("dtype", "memory"), [("f4", None), ("f2", "6MiB")], ids=["one step", "several steps"])
+def test_all_threads_have_work(monkeypatch, dtype, memory) -> None:
+    """One row has as many work items as there are segments, also if a step has only some of the keys."""
+    items, run_items = [], driver.run_items
+    monkeypatch.setattr(driver, "run_items", lambda *arguments: items.append(arguments[2]) or run_items(*arguments))
+    cqsa.attention(*inputs(1, dtype, heads=1), memory=memory, options=cqsa.Options(threads=2))
+    if memory is None:
+        assert items == [5]
+    else:
+        assert len(items) > 1 < min(items[:-1]), items
 
 
 @by_dims

@@ -8,34 +8,28 @@ import sys
 import threading
 import time
 
-import numba as nb
 import numpy as np
 import pytest
 
-from cqsa_arrays.kernels.cpu import board, small, team
-from cqsa_arrays.kernels.cpu.small import SmallKernel
+from cqsa_arrays.kernels.cpu import board, team
+from cqsa_arrays.kernels.cpu.in_memory import attend
+from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal
-from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import DotProduct
 
 ROWS, KEYS, DIM = 150, 170, 16
 HANG_S = 120
-
-
-def kernel_of(heads: int, shared: int, threads: int, dtype: str = "float64") -> SmallKernel:
-    bounds = Causal(3).bounds(Range(0, ROWS))
-    shape = {"heads": heads, "shared": shared, "threads": threads}
-    return SmallKernel(dtype, (DIM, DIM), KEYS, bounds, DotProduct(0.3), **shape)
+ATTENTION = Attention(Causal(3), DotProduct(0.3))
 
 
 def inputs_of(heads: int, shared: int, dtype: str = "float64") -> list[np.ndarray]:
-    rng, sizes = np.random.default_rng(heads), (heads * ROWS, heads // shared * KEYS, heads // shared * KEYS)
-    return [rng.standard_normal(size * DIM).astype(dtype) for size in sizes]
+    rng, shapes = np.random.default_rng(heads), ((heads, ROWS), (heads // shared, KEYS), (heads // shared, KEYS))
+    return [rng.standard_normal((1, *shape, DIM)).astype(dtype) for shape in shapes]
 
 
-def result(kernel: SmallKernel, inputs: list[np.ndarray]) -> np.ndarray:
+def result(threads: int, inputs: list[np.ndarray]) -> np.ndarray:
     out = np.full_like(inputs[0], np.nan)
-    kernel.attend(*inputs, out)
+    attend(*inputs, ATTENTION, out, threads=threads)
     return out
 
 
@@ -47,42 +41,37 @@ def result(kernel: SmallKernel, inputs: list[np.ndarray]) -> np.ndarray:
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_any_number_of_threads(heads, shared, threads, dtype) -> None:
     inputs = inputs_of(heads, shared, dtype)
-    alone = result(kernel_of(heads, shared, 1, dtype), inputs)
+    alone = result(1, inputs)
     assert np.isfinite(alone).all()
-    kernel = kernel_of(heads, shared, threads, dtype)
     for _ in range(50):
-        assert np.array_equal(result(kernel, inputs), alone)
+        assert np.array_equal(result(threads, inputs), alone)
 
 
 @pytest.fixture
-def desk(monkeypatch):
-    """The only desk, which no earlier call has used."""
-    desk = team.Desk(helped=True)
-    monkeypatch.setattr(team, "_FREE", team.deque([desk]))
-    yield desk
-    desk.end()
-    assert not any(thread.is_alive() for thread in desk._threads)
+def own_team(monkeypatch):
+    """The only team, which no earlier call has used."""
+    own_team = team.Team()
+    monkeypatch.setattr(team, "_IDLE", team.deque([own_team]))
+    yield own_team
+    own_team.end()
+    assert not any(thread.is_alive() for thread in own_team.helpers)
 
 
-def test_helpers_take_a_part(desk) -> None:
+def test_helpers_take_a_part(own_team) -> None:
     """Each of them writes its own working memory. No call waits for a helper, so calls go on until one is scheduled."""
-    kernel, inputs = kernel_of(8, 1, 2), inputs_of(8, 1)
-    desk.rooms(2 * kernel._room_bytes)
-    desk._rooms[:] = 0
-    deadline = time.monotonic() + HANG_S
-    while not desk._rooms[kernel._room_bytes + small.ALIGNMENT :].any():  # it writes the header even without an item
+    threads, inputs, deadline = 2, inputs_of(8, 1), time.monotonic() + HANG_S
+    while not own_team.memory[len(own_team.memory) // 2 :].any():
         assert time.monotonic() < deadline, "no other thread has computed anything"
-        result(kernel, inputs)
+        result(threads, inputs)
 
 
-def test_calls_at_the_same_time(desk) -> None:
-    kernels = [kernel_of(heads, 1, 2) for heads in (1, 4, 7)]
+def test_calls_at_the_same_time(own_team) -> None:
     inputs = [inputs_of(heads, 1) for heads in (1, 4, 7)]
-    expected, wrong = [result(*each) for each in zip(kernels, inputs, strict=True)], []
+    expected, wrong = [result(2, each) for each in inputs], []
 
     def call(number: int) -> None:
         for i in range(number, number + 200):
-            if not np.array_equal(result(kernels[i % 3], inputs[i % 3]), expected[i % 3]):
+            if not np.array_equal(result(2, inputs[i % 3]), expected[i % 3]):
                 wrong.append(i)
 
     callers = [threading.Thread(target=call, args=(number,)) for number in range(6)]
@@ -91,8 +80,8 @@ def test_calls_at_the_same_time(desk) -> None:
     for caller in callers:
         caller.join()
     assert not wrong
-    assert len(team._FREE) <= team.MOST_DESKS
-    assert [free for free in team._FREE if free.helped] == [desk]
+    assert len(team._IDLE) <= team.MAX_TEAMS
+    assert [free for free in team._IDLE if free.helpers] == [own_team]
 
 
 def test_without_new_threads_the_caller_computes_alone(monkeypatch) -> None:
@@ -101,30 +90,28 @@ def test_without_new_threads_the_caller_computes_alone(monkeypatch) -> None:
     def refuse(thread) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    kernel, inputs = kernel_of(8, 1, 4), inputs_of(8, 1)
-    expected = result(kernel, inputs)
-    monkeypatch.setattr(team, "_FREE", team.deque([team.Desk(helped=True)]))
+    threads, inputs = 4, inputs_of(8, 1)
+    expected = result(threads, inputs)
+    monkeypatch.setattr(team, "_IDLE", team.deque([team.Team()]))
     monkeypatch.setattr(threading.Thread, "start", refuse)
     for _ in range(3):
-        assert np.array_equal(result(kernel, inputs), expected)
+        assert np.array_equal(result(threads, inputs), expected)
 
 
-@nb.njit
-def _refuse(board, calls, worker):
-    raise MemoryError
+@pytest.mark.parametrize("threads", [1, 3])
+def test_after_an_interrupt_nothing_is_written(own_team, threads, monkeypatch) -> None:
+    def interrupt(rows) -> None:
+        raise KeyboardInterrupt
 
-
-def test_an_error_in_any_thread_reaches_the_caller() -> None:
-    kernel, inputs = kernel_of(8, 1, 2), inputs_of(8, 1)
-    expected, address = result(kernel, inputs), int(kernel._call["work_at"][0])
-    signature = nb.void(nb.int64[::1], nb.types.Array(nb.from_dtype(board.CALL), 1, "C"), nb.int64)
-    _refuse.compile(signature)
-    for _ in range(20):
-        kernel._call["work_at"] = small.address_of(_refuse, signature)
-        with pytest.raises(MemoryError, match="small call"):
-            result(kernel, inputs)
-        kernel._call["work_at"] = address
-        assert np.array_equal(result(kernel, inputs), expected)
+    monkeypatch.setattr(team, "SLICE_NS", 0)
+    inputs = inputs_of(24, 1)
+    expected, out = result(threads, inputs), np.full_like(inputs[0], np.nan)
+    with pytest.raises(KeyboardInterrupt):
+        attend(*inputs, ATTENTION, out, threads=threads, done=interrupt)
+    assert threads > 1 or np.isnan(out).any()
+    out[:] = 0
+    assert np.array_equal(result(threads, inputs), expected)
+    assert not out.any()
 
 
 PROGRAM = """
@@ -169,11 +156,11 @@ def test_a_process_ends_and_forks(last, said) -> None:
     assert not done.stderr
 
 
-def test_threads_sleep_when_no_call_comes(desk) -> None:
-    result(kernel_of(8, 1, 2), inputs_of(8, 1))
-    (helper,) = desk._threads
+def test_threads_sleep_when_no_call_comes(own_team) -> None:
+    result(2, inputs_of(8, 1))
+    (helper,) = own_team.helpers
     deadline = time.monotonic() + HANG_S
-    while not desk.board[board.SLEEPERS + 2]:
+    while not own_team.seats[1, board.Seat.is_asleep.offset // 8]:
         assert helper.is_alive()
         assert time.monotonic() < deadline, "the thread still looks for calls"
         time.sleep(0.001)

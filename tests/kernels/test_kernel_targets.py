@@ -1,6 +1,5 @@
 """Other processors: the right tile, right results, fused multiply-adds, and inner loops that stay in registers."""
 
-import functools
 import json
 import os
 import platform
@@ -12,12 +11,21 @@ from pathlib import Path
 
 import pytest
 from llvmlite import binding as llvm
-from llvmlite import ir
-from support.assembly import calls, functions, hot_loops, innermost_loops
+from support.assembly import functions, hot_loops, innermost_loops, library_functions
 
 import cqsa_arrays
-from cqsa_arrays.kernels.cpu.tiles import tile_for
-from cqsa_arrays.kernels.cpu.vector_ir import FUNCTIONS, vector_function
+from cqsa_arrays.kernels.cpu import vector_ir
+from cqsa_arrays.kernels.cpu.attend import attend_panels
+from cqsa_arrays.kernels.cpu.builder import I64, POINTER
+from cqsa_arrays.kernels.cpu.code import module_of
+from cqsa_arrays.kernels.cpu.emitter import Emitter
+from cqsa_arrays.kernels.cpu.finalize import finalize_rows
+from cqsa_arrays.kernels.cpu.records import Block
+from cqsa_arrays.kernels.cpu.rows import attend_rows
+from cqsa_arrays.kernels.cpu.scores import Variant, score_block
+from cqsa_arrays.kernels.cpu.tiles import CAPPED, tile_for
+from cqsa_arrays.system.llvm_target import Target
+from cqsa_arrays.system.machine_code import optimized, target_machine
 
 HERE = Path(__file__).parent
 DTYPES = ("float32", "float64")
@@ -47,7 +55,7 @@ FOREIGN = {
     ),
     "generic": ("generic", "", set(), "sse2"),
 }
-# A kernel takes ten seconds to compile. Only this file runs AVX-512; tests/bits runs both types with SSE2, and all
+# Only this file runs AVX-512; tests/bits runs both types with SSE2, and all
 # other tests with AVX2. All share float32, so that a cache that mixed up processors would be hit.
 FOREIGN_DTYPES = {"haswell": ("float32",), "skylake-avx512": DTYPES, "generic": ("float32",)}
 
@@ -58,32 +66,40 @@ def targets():
     llvm.initialize_all_asmprinters()
 
 
-@functools.cache
+def assembly_of(module, triple, processor):
+    machine = target_machine(Target(triple, processor, ""))
+    return machine.emit_assembly(optimized(module, machine))
+
+
 def compile_function(kind, tile, triple, processor):
-    """Assembly of one vector function, alone in its module."""
-    module = ir.Module()
-    module.triple = triple
-    vector_function(module, tile, kind).linkage = "external"
-    parsed = llvm.parse_assembly(str(module))
-    parsed.verify()
-    machine = llvm.Target.from_triple(triple).create_target_machine(cpu=processor, opt=3)
-    parsed.data_layout = str(machine.target_data)
-    options = llvm.create_pipeline_tuning_options(speed_level=3)
-    options.loop_vectorization = True
-    builder = llvm.create_pass_builder(machine, options)
-    builder.getModulePassManager().run(parsed, builder)
-    return machine.emit_assembly(parsed)
+    """Assembly of one product, alone in its module."""
+
+    def body(e, block, a, b, count):
+        if kind == "scores":
+            vector_ir.products(e, block, a, b, count, b, width=tile.vectors, squares=False, add=False)
+        else:
+            masked = kind == "masked_values"
+            vector_ir.values(e, block, count, a, b, count, width=1 if masked else tile.vectors, masked=masked)
+
+    (e := Emitter(tile)).define(kind, body, [Block, POINTER, POINTER, I64])
+    return assembly_of(e.module, triple, processor)
 
 
 @pytest.mark.slow
 # Calls depend on the instruction set, not on the tuning for a model: the oldest processor of each family.
 @pytest.mark.parametrize("processor", ["skylake-avx512", "haswell", "generic"])
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_function_compiles_to_code_without_calls(dtype, processor):
+def test_every_function_compiles_to_code_without_library_calls(dtype, processor):
     """A fused multiply-add that the processor lacked would become a call."""
     family, triple = PROCESSORS[processor]
-    for kind in FUNCTIONS:
-        assert not calls(compile_function(kind, tile_for(family, dtype), triple, processor)), kind
+    everything = Variant(CAPPED, (), False, True, True, True)
+    for body, *constants in ([attend_panels], [attend_rows], [finalize_rows], [score_block, everything]):
+        assembly = assembly_of(module_of(body, tile_for(family, dtype), *constants), triple, processor)
+        assert not library_functions(assembly), body
+
+
+def test_the_search_for_library_calls_finds_them():
+    assert library_functions(compile_function("scores", tile_for("sse2", "float32"), X86, "generic")) == {"fmaf"}
 
 
 @pytest.mark.parametrize("kind", ["scores", "values"])
@@ -102,16 +118,13 @@ def test_products_stay_in_registers(kind, dtype, processor):
 @pytest.mark.parametrize("processor", ["skylake-avx512", "sapphirerapids", "haswell", "generic"])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_masked_products_stay_in_registers_too(dtype, processor):
-    """Their tile has half the keys, which leaves registers for the masks and the masked scalars.
-
-    Only limits may lie in memory, where the comparison itself reads them: AVX2 has no registers for both of all rows.
-    """
+    """Their tile has one vector, which leaves registers for the masks and the masked scalars."""
     family, triple = PROCESSORS[processor]
     tile = tile_for(family, dtype)
     assembly = compile_function("masked_values", tile, triple, processor)
-    loops = hot_loops(assembly, family, tile.vectors * tile.keys // 2)
+    loops = hot_loops(assembly, family, tile.keys)
     assert loops
-    assert all(loop.compares and all("cmp" in line for line in loop.spills) for loop in loops)
+    assert not any(loop.spills for loop in loops)
 
 
 @pytest.mark.parametrize(
@@ -196,7 +209,7 @@ def test_other_processors_compute_right(processor, children):
     folder, child = children[processor]
     assert child.returncode == 0, child.stderr
     report = json.loads(child.stdout)
-    assert report == {"tiles": dict.fromkeys(FOREIGN_DTYPES[processor], family), "hits": 0}
+    assert report == dict.fromkeys(FOREIGN_DTYPES[processor], family)
     for dtype in FOREIGN_DTYPES[processor]:
         assembly = (folder / f"{dtype}.s").read_text()
         width = {"avx512": "zmm", "avx2": "ymm", "sse2": "xmm"}[family]
@@ -213,4 +226,4 @@ def test_other_processors_compute_right(processor, children):
 
 @pytest.mark.slow
 def test_each_processor_has_code_of_its_own(children, cache):
-    assert len(list(cache.rglob("*.nbc"))) == sum(len(FOREIGN_DTYPES[processor]) for processor in children)
+    assert len(list(cache.rglob("attend.*.nbc"))) == sum(len(FOREIGN_DTYPES[processor]) for processor in children)

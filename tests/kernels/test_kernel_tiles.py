@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from support.cases.kernel_cases import GuardedState, attention_of, blocks_of, normal, nothing
 
-from cqsa_arrays.kernels.cpu.attend import _split_scratch
-from cqsa_arrays.kernels.cpu.intrinsics import host_tile
+from cqsa_arrays.kernels.cpu.attend import Layout
+from cqsa_arrays.kernels.cpu.code import host_tile
 from cqsa_arrays.kernels.cpu.kernel import CpuKernel
 from cqsa_arrays.kernels.cpu.tiles import (
     ALIGNMENT,
@@ -66,8 +66,9 @@ def test_a_run_stays_within_its_scratch(dtype, shape, threads):
     )
     count = host_tile(dtype).scratch_bytes(rows, head_dim, value_dim) // np.dtype(dtype).itemsize
     scratch = [guarded(count) for _ in range(threads)]
-    kernel = CpuKernel(dtype, rows=rows, head_dim=head_dim, value_dim=value_dim, scratch=scratch, enough_items=1)
+    kernel = CpuKernel(dtype, rows=rows, head_dim=head_dim, value_dim=value_dim, scratch=scratch)
     for diagonal in (1 << 40, 250 - rows, 0):
+        shown = np.arange(250).reshape(1, 1, 1, -1) != 7  # the values of masked blocks are copied
         state = GuardedState((1, 2, rows), value_dim, dtype)
         kernel.accumulate(
             queries,
@@ -76,6 +77,7 @@ def test_a_run_stays_within_its_scratch(dtype, shape, threads):
             state.state,
             attention=attention_of(diagonal, 0.1),
             done=nothing,
+            masks=[shown],
         )
         state.check()
     kernel.close()
@@ -96,26 +98,13 @@ def test_the_parts_of_the_scratch_fit_and_are_aligned(dtype, family, shape):
     _, head_dim, value_dim = shape
     tile = tile_for(family, dtype)
     panels, columns = room_panels(tile, *shape), tile.columns(value_dim)
-    space = np.empty(tile.scratch_bytes(*shape) // tile.itemsize + ALIGNMENT, dtype)
-    first = -space.ctypes.data % ALIGNMENT // tile.itemsize
-    scratch = space[first : first + tile.scratch_bytes(*shape) // tile.itemsize]
-    packed, span, total, *others = _split_scratch.py_func(scratch, panels, head_dim, columns, tile.rows)
-    parts = [*total, packed, *span, *others]
-    state = [(panels, columns, tile.rows), (panels, tile.rows), (panels, tile.rows)]
-    low = columns + 1 if dtype == "float64" else 0
-    totals = [(panels, columns + 1, tile.rows), (panels, low, tile.rows), state[1], state[2], (2, tile.rows)]
-    wanted = [
-        *totals, (panels, head_dim, tile.rows), *state, state[1], (tile.rows,), (tile.rows,), (2 * tile.rows,),
-        (BLOCK_KEYS * tile.rows,),
-    ]  # fmt: skip
-    assert all(part.dtype == np.float64 for part in total)
-    assert [part.shape for part in parts[:-1]] == wanted
-    ends = [part.ctypes.data + part.nbytes for part in parts]
-    assert all(end == part.ctypes.data for end, part in zip(ends[:-1], parts[1:], strict=True))
-    vector_bytes = tile.lanes * tile.itemsize
-    assert all(part.ctypes.data % vector_bytes == 0 for part in parts)
-    values_stride = columns * tile.itemsize + ALIGNMENT
-    assert (BLOCK_KEYS - 1) * values_stride + value_dim * tile.itemsize <= parts[-1].nbytes
+    layout, row = Layout(tile, head_dim, value_dim), tile.rows * tile.itemsize
+    offsets = [0, layout.margins, layout.m, layout.sums, layout.top, layout.unit, layout.high, layout.low, layout.size]
+    narrow, wide = [head_dim, 1, 1, columns + 1], [1, 1, columns + 1, columns + 1 if dtype == "float64" else 0]
+    assert np.diff(offsets).tolist() == [n * row for n in narrow] + [n * tile.rows * 8 for n in wide]
+    assert all(offset % (tile.lanes * tile.itemsize) == 0 for offset in offsets)
+    values = panels * layout.size + (4 + BLOCK_KEYS) * row + 2 * 8 * tile.rows
+    assert values + BLOCK_KEYS * (columns * tile.itemsize + ALIGNMENT) <= tile.scratch_bytes(*shape)
 
 
 @pytest.mark.parametrize("family", SETS)

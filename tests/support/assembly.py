@@ -14,7 +14,8 @@ MULTIPLY_ADD = {
 }
 COMPARISON = re.compile(r"^\s+(?:vcmp|fcm)")
 EXPONENTIAL = re.compile(r"^\s+(?:vpsll|shl\s+v)")
-CALL = re.compile(r"^\s+(?:(?:callq?|blr?)\s|(?:jmp|b)\s+(?!\.?L))")
+# The address of a function is loaded before a call, or named in it.
+SYMBOL = re.compile(r"(?:movabsq\s+\$|:got:|:abs_g3:|\b(?:callq|bl)\s+)([A-Za-z_]\w*)")
 
 
 @dataclass(frozen=True)
@@ -84,6 +85,6 @@ def hot_loops(assembly, family, multiply_adds):
     return [loop for loop in innermost_loops(assembly, family) if loop.multiply_adds >= multiply_adds]
 
 
-def calls(assembly):
-    """The lines that call a function, by name or by address."""
-    return [line for line in assembly.splitlines() if CALL.match(line)]
+def library_functions(assembly):
+    """The functions that are used but not defined."""
+    return {name for name in SYMBOL.findall(assembly) if f"\n{name}:" not in assembly}

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 from cqsa_arrays.system import workers
 
-KEPT = ("cqsa-reader", "cqsa-copy", "cqsa-output", "cqsa-small")
-"""Those that wait for the next run on a GPU, or for the next small call."""
+KEPT = ("cqsa-reader", "cqsa-copy", "cqsa-output", "cqsa-kernel")
+"""Those that wait for the next run on a GPU, or for the next call of the CPU kernel."""
 _IGNORED: set[threading.Thread] = set()
 
 

@@ -10,16 +10,12 @@ import time
 from pathlib import Path
 
 import numba
-import numpy as np
 import pytest
 from numba.core.compiler import CompileResult
 from numba.core.registry import CPUDispatcher, cpu_target
 
 import cqsa_arrays
-from cqsa_arrays.calls import repeated
 from cqsa_arrays.engine.cuda import native
-from cqsa_arrays.kernels.cpu import small
-from cqsa_arrays.kernels.cpu.attend import attend_group
 from cqsa_arrays.system import codefiles, compiled, llvm_target
 from cqsa_arrays.system.compiled import entry_point
 from cqsa_arrays.system.errors import ArgumentError
@@ -59,7 +55,7 @@ class Process:
 @pytest.fixture
 def process(tmp_path, monkeypatch, caplog) -> Process:
     caplog.set_level(logging.INFO, "cqsa_arrays")
-    monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(compiled, "_warned", set())
     codefiles._warn.cache_clear()
@@ -129,7 +125,7 @@ def test_a_source_that_cannot_be_read_hinders_nothing(process) -> None:
 def test_where_nothing_can_be_written_it_is_compiled_in_memory(named, process, monkeypatch, caplog) -> None:
     """NUMBA_CACHE_DIR is a file, or a package is read-only and there is no home."""
     if not named:
-        monkeypatch.setattr(numba.config, "CACHE_DIR", "")
+        monkeypatch.setenv("NUMBA_CACHE_DIR", "")
     for folder in (process.folder / "cache", process.module.parent / "__pycache__", process.folder / "home"):
         folder.touch()
     assert process.call() == (42, False)
@@ -141,7 +137,7 @@ def test_where_nothing_can_be_written_it_is_compiled_in_memory(named, process, m
 
 
 def test_without_a_named_place_it_is_kept_in_the_package_or_the_home(process, monkeypatch) -> None:
-    monkeypatch.setattr(numba.config, "CACHE_DIR", "")
+    monkeypatch.setenv("NUMBA_CACHE_DIR", "")
     process.call()
     (kept,) = (process.module.parent / "__pycache__").glob("tiny.twice*")
     kept.unlink()
@@ -154,7 +150,7 @@ def test_without_a_named_place_it_is_kept_in_the_package_or_the_home(process, mo
 
 def test_no_function_is_left_to_the_cache_of_numba() -> None:
     """Which raises where it cannot be written, when the module is imported."""
-    for function in (attend_group, native.send, native.serve, native.post, native.receive):
+    for function in (native.send, native.serve, native.post, native.receive):
         assert isinstance(function._cache, compiled._DiskCache)
 
 
@@ -171,14 +167,16 @@ def test_one_module_has_the_private_interfaces_of_numba() -> None:
     assert [path for path in sources if private.search(path.read_text())] == [Path(compiled.__file__)]
 
 
-def test_the_installed_numba_needs_no_fallback() -> None:
-    assert small.load_small("float32", False) is not None
+def test_the_installed_numba_needs_no_fallback(process) -> None:
+    assert [process.call(), process.call()] == [(42, False), (42, True)]
     assert not compiled._warned
     assert llvm_target.target() == cpu_target.target_context.codegen().magic_tuple()
 
 
 @pytest.mark.parametrize("avx", [False, True])
 def test_features_are_those_that_numba_finds(avx, monkeypatch) -> None:
+    monkeypatch.delenv("NUMBA_CPU_FEATURES", raising=False)
+    monkeypatch.setenv("NUMBA_ENABLE_AVX", str(int(avx)))
     monkeypatch.setattr(numba.config, "CPU_FEATURES", None)
     monkeypatch.setattr(numba.config, "ENABLE_AVX", avx)
     assert llvm_target.target.__wrapped__().features == numba.core.codegen.get_host_cpu_features()
@@ -214,28 +212,6 @@ def test_a_dispatcher_without_a_private_attribute(name, process, monkeypatch, ca
     assert process.call() == (42, False)
     (warning,) = warnings_of(caplog)
     assert name in warning
-
-
-def test_options_that_numba_does_not_know_are_left_out(process, monkeypatch, caplog) -> None:
-    assert len(compiled._without_wrappers()) == 2
-    monkeypatch.setattr(type(cpu_target), "options", object)
-    assert compiled._without_wrappers() == {}
-    assert len(warnings_of(caplog)) == 1
-
-
-def test_with_another_calling_convention_small_calls_take_the_general_path(monkeypatch, caplog) -> None:
-    x = np.random.default_rng(0).random((2, 70, 8), "f4")
-    expected = cqsa_arrays.attention(x, x, x, device="cpu")
-    monkeypatch.setattr(compiled, "_warned", set())
-    monkeypatch.setattr(compiled, "_call_address", lambda given, context, *rest: context.call_conv.renamed)
-    monkeypatch.setattr(small, "_attend_float32", numba.njit(lambda board, calls, at: small.call_compiled(at, (at,))))
-    monkeypatch.setattr(small, "load_small", once(small.load_small.__wrapped__))
-    monkeypatch.setattr(repeated, "_KEPT", {})
-    for _ in range(3):
-        assert np.array_equal(cqsa_arrays.attention(x, x, x, device="cpu"), expected)
-    assert [kept.compute for kept in repeated._KEPT.values()] == [None]
-    (warning,) = warnings_of(caplog)
-    assert "small calls take longer" in warning
 
 
 COLD = """
@@ -294,32 +270,7 @@ def test_an_answer_is_asked_for_once_and_an_error_again() -> None:
     assert asked == ["1KiB", "2KiB", "nothing", "nothing"]
 
 
-UNCOMPILED = """
-import os, sys
-import numpy as np
-import cqsa_arrays as cqsa
-from cqsa_arrays.cli import main
-
-x = np.ones((1, 40, 8), "f4")
-try:
-    cqsa.attention(x, x, x)
-except cqsa.ArgumentError as error:
-    print(error)
-main(["make", "in.h5", "--tokens", "64", "--head-dim", "8"])
-code = main(["attend", "in.h5", "-o", "out.h5"])
-print(os.listdir())
-sys.exit(code)
-"""
-
-
-@pytest.mark.slow
-def test_numba_that_is_told_to_compile_nothing_is_named(tmp_path) -> None:
-    found = run_child(UNCOMPILED, tmp_path, NUMBA_DISABLE_JIT="1")
-    message = (
-        "NUMBA_DISABLE_JIT: found 1; expected 0 or unset."
-        " The float32 kernel runs only as compiled code: unset the variable.\n"
-    )
-    assert found.stdout.startswith(message)
-    assert found.stdout.endswith("['in.h5']\n")
-    assert found.stderr == f"cqsa attend: {message}"
-    assert found.returncode == 2
+def test_numba_that_is_told_to_compile_nothing_is_named(process, monkeypatch) -> None:
+    monkeypatch.setattr(numba.config, "DISABLE_JIT", True)
+    with pytest.raises(ArgumentError, match=r"NUMBA_DISABLE_JIT: found 1.* tiny kernel runs only as compiled code"):
+        process.call()

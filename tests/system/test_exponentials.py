@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import ctypes
+
 import numpy as np
 import pytest
 
-from cqsa_arrays.kernels.cpu import scalars
+from cqsa_arrays.kernels.cpu import wide
+from cqsa_arrays.kernels.cpu.builder import Value
+from cqsa_arrays.kernels.cpu.code import address_of, host_tile
+from cqsa_arrays.kernels.cpu.emitter import Emitter
 from cqsa_arrays.system import exponentials
 
 RNG = np.random.default_rng(0)
@@ -35,8 +40,17 @@ def test_they_are_close_to_the_true_ones(name: str, x: np.ndarray, most: int) ->
 
 @pytest.mark.parametrize(("name", "x"), [("exp", np.append(EXPONENTS, np.nan)), ("log", POSITIVE)])
 def test_compiled_ones_have_the_same_bits(name: str, x: np.ndarray) -> None:
-    compiled = np.array([getattr(scalars, name)(each) for each in x.tolist()])
-    assert compiled.tobytes() == getattr(exponentials, name)(x).tobytes()
+    def apply(e: Emitter, vector: Value, name: str) -> None:
+        vector.store(getattr(wide, name)(e, vector.load(e.wide)))
+
+    function, lanes = (
+        ctypes.CFUNCTYPE(None, ctypes.c_void_p)(address_of(apply, "float32", name)),
+        host_tile("float32").lanes,
+    )
+    compiled = np.pad(x, (0, lanes))
+    for start in range(0, len(x), lanes):
+        function(compiled[start:].ctypes.data)
+    assert compiled[: len(x)].tobytes() == getattr(exponentials, name)(x).tobytes()
 
 
 def test_special_values() -> None:

@@ -257,7 +257,7 @@ def test_a_process_may_fork_while_another_thread_makes_the_first_call(tmp_path) 
 
 
 IN_THE_LOADER = """
-paused(work, "entry_point", until_a_fork())
+paused(work, "load_function", until_a_fork())
 print(in_child(work))
 """
 

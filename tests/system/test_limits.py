@@ -118,12 +118,12 @@ def test_a_job_that_compiles_its_kernel_lives_too_and_is_refused_before_it_begin
     folder.mkdir()
     check_refused(folder, attend(folder, one, data_limit(168 * MIB), **empty), "128 MiB")
     done = attend(folder, one, data_limit(one.limit_bytes), **empty)
-    assert "compiling the float32 kernel" in done.stderr
+    assert "compiling the kernel" in done.stderr
     check_done(folder, done)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("share", [0.3, 0.4, 0.5])
+@pytest.mark.parametrize("share", [0.3, 0.35, 0.4])
 def test_a_limit_that_is_far_too_small_is_said_in_one_line(share, tmp_path):
     """Without room for the libraries, and for the kernel of one job with many threads."""
     check_refused(tmp_path, attend(tmp_path, JOBS[1], data_limit(int(share * BASELINE_BYTES))), "--memory")

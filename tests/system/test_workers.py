@@ -381,7 +381,8 @@ try:
 except KeyboardInterrupt:
     print("interrupted")
 until = time.monotonic() + 60  # a thread that was being begun ends on its own
-while (left := [t.name for t in threading.enumerate() if t.name.startswith("cqsa")]) and time.monotonic() < until:
+is_of_call = lambda name: name.startswith("cqsa") and not name.startswith("cqsa-kernel")  # that pool is persistent
+while (left := [t.name for t in threading.enumerate() if is_of_call(t.name)]) and time.monotonic() < until:
     time.sleep(0.01)
 print(left, os.listdir(folder))
 """

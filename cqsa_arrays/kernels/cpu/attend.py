@@ -1,286 +1,202 @@
-"""The compiled loop of the CPU kernel: merges a group of query rows against some key blocks into their state.
+"""The softmax reduction of a work item, in panels.
 
-Key blocks come from the engine and may be long. They are processed in cache blocks of ``BLOCK_KEYS`` keys, and query
-rows in panels, whose size is that of a register tile.
+Spans of ``SPAN_KEYS`` keys are accumulated from zero and merged into float64 totals (in two parts if the arithmetic is
+float64), whose precision keeps the error from growing with the number of spans. The totals are merged into the state
+once.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
+from itertools import accumulate
 from typing import Any
 
-import numba as nb
 import numpy as np
 
-from ...system.compiled import cached_on_disk, inlined, inner
-from .biases import add_biases, new_biases
-from .intrinsics import (
-    block_capped,
-    block_checks,
-    block_copy,
-    block_formula,
-    block_mask,
-    block_masked_values,
-    block_more_scores,
-    block_more_squares,
-    block_roots,
-    block_scores,
-    block_squares,
-    block_values,
-    block_weights,
-    panel_queries,
-    panel_rows,
-    tile_columns,
-)
-from .tiles import ALIGNMENT, BLOCK_KEYS, CAPPED, DISTANCES, MARGIN, PART_KEYS, PRODUCTS, SEGMENT_DIM, SPAN_KEYS
-from .totals import clear_totals, merge_span, merge_state, new_totals
-from .visible import EMPTY, FULL, PARTIAL, classify, hide, is_seen, row_sees, set_limits, visible_ranges
+from . import wide
+from .board import Work
+from .builder import F64, I64, Value, Variable, subroutine
+from .emitter import Emitter
+from .panels import groups, scored_blocks
+from .records import AttentionCall, Block, Item, Panel, item_of
+from .tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Tile
+from .totals import merge_weights, merged_acc
+from .transpose_ir import to_lanes, to_rows
+from .vector_ir import copy_values, values, weights
+
+# Values whose rows are farther apart are copied to rows with a cache line of padding: at a stride that is a multiple
+# of 512 bytes, a column maps to only a few cache sets.
+MAX_VALUE_STRIDE = 128
 
 
-@lru_cache(maxsize=2)
-def signature(dtype: str) -> Any:
-    """The compiled signature of ``attend_group`` for "float32" or "float64"."""
-    real = nb.from_dtype(np.dtype(dtype))
-    queries = nb.types.Array(real, 2, "A", readonly=True)
-    bounds, key_blocks = nb.types.Array(nb.int64, 3, "C", readonly=True), nb.int64[:, ::1]
-    distances = nb.types.Array(nb.float64, 1, "C", readonly=True)
-    factors = nb.types.Array(real, 1, "C", readonly=True)
-    formula = nb.types.Array(nb.int64, 1, "C", readonly=True)
-    score, state = (nb.float64, nb.int64, factors, formula), (real[:, :], real[:], real[:])
-    shown = nb.types.UniTuple(nb.int64, 4)
-    return nb.void(queries, bounds, shown, key_blocks, *score, distances, nb.int64, queries, *state, real[::1])
+class Layout:
+    """The offsets of the panel arrays within the scratch of one panel, for integers or for values of compiled code.
 
-
-@inlined
-def _split_scratch(scratch, panels, head_dim, columns, rows):
-    """Split the scratch into its arrays, in the order of ``Tile.scratch_bytes``. Each is aligned to whole vectors.
-
-    The float64 totals come first, then the arrays in the kernel's arithmetic.
+    The queries come first. ``sums`` are l and then acc of the current span. ``high`` and ``low`` are their totals,
+    which are relative to ``top`` and multiplied by ``unit``, a power of 2.
     """
-    exact = scratch.itemsize == 8
-    total_rows = panels * (2 * columns + 4 if exact else columns + 3) + 2
-    total = scratch[: total_rows * rows * 8 // scratch.itemsize].view(np.float64)
-    rest = scratch[total.size * 8 // scratch.itemsize :]
-    sizes = np.array([panels * head_dim, panels * columns, panels, panels, panels, 1, 1, 2, BLOCK_KEYS])
-    ends = np.cumsum(sizes) * rows
-    packed = rest[: ends[0]].reshape((panels, head_dim, rows))
-    span, totals = (
-        _state(rest[ends[0] : ends[3]], panels, columns, rows),
-        new_totals(total, panels, columns, rows, exact),
-    )
-    margins = rest[ends[3] : ends[4]].reshape((panels, rows))
-    margins[:] = 0
-    maxima, alpha, limits = rest[ends[4] : ends[5]], rest[ends[5] : ends[6]], rest[ends[6] : ends[7]]
-    return packed, span, totals, margins, maxima, alpha, limits, rest[ends[7] : ends[8]], rest[ends[8] :]
+
+    def __init__(self, tile: Tile, head_dim: Any, value_dim: Any) -> None:
+        self.columns = (value_dim + (tile.keys - 1)) & -tile.keys
+        row, wide_row, sums = tile.rows * tile.itemsize, tile.rows * 8, self.columns + 1
+        low_bytes = sums * wide_row if tile.itemsize == 8 else 0
+        sizes: Any = head_dim * row, row, row, sums * row, wide_row, wide_row, sums * wide_row, low_bytes
+        self.margins, self.m, self.sums, self.top, self.unit, self.high, self.low, self.size = accumulate(sizes)
 
 
-@inlined
-def _state(memory, panels, columns, rows):
-    """An empty state in ``memory``: acc (panels, columns, rows), m and l (panels, rows)."""
-    end = panels * columns * rows
-    acc = memory[:end].reshape((panels, columns, rows))
-    m = memory[end : end + panels * rows].reshape((panels, rows))
-    normalizer = memory[end + panels * rows : end + 2 * panels * rows].reshape((panels, rows))
-    acc[:], m[:], normalizer[:] = 0, -np.inf, 0
-    return acc, m, normalizer
+def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
+    """Compute one work item. The scratch has its panels, 4 + 2 spare rows, a block of scores and one of values.
 
-
-@inlined
-def _set_margins(scratch, sums, margins, count, margin):
-    """Set ``margins`` to ``margin`` for those of the first ``count`` rows that have a sum which is not finite.
-
-    Return whether there are any. ``sums`` is (panels, columns, rows).
+    Rows with a sum that is not finite are computed again with a margin, because the sum may have overflowed. If that
+    does not help, their inputs are not finite, and they are computed a third time without it.
     """
-    panels, rows = margins.shape
-    for panel in range(panels):
-        block_checks(scratch, sums[panel].ctypes.data, sums.shape[1], margins[panel].ctypes.data)
-    found = False
-    for row in range(panels * rows):
-        panel, lane = row // rows, row % rows
-        if np.isnan(margins[panel, lane]):
-            margins[panel, lane] = margin if row < count else 0.0
-            found |= row < count
-    return found
+    item, layout = item_of(e, call, work.item), Layout(e.tile, call.head_dim, call.value_dim)
+    alpha = work.scratch + call.max_panels * layout.size
+    scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)
+    with groups(e, call, item, work.workspace, work.scratch, layout.size) as group:
+        attempt, pending, is_finite = e.variable(0), e.variable(1), e.variable(1)
+        with e.repeat(lambda: pending.value != 0):
+            with scored_blocks(e, call, item, group, scores) as (panel, block):
+                with e.when(attempt.value > 0), e.loop(panel.vectors) as v:
+                    margins = e.load(panel.queries + layout.margins, 0, v)
+                    e.store(e.load(block.maxima, 0, v) + margins, block.maxima, 0, v)
+                is_finite.value = _add_block(e, call, panel, block, alpha, is_finite.value)
+            pending.value = 0
+            with e.loop(group.size) as index, e.when(group.panels[index].is_pending != 0):
+                _finish(e, call, item, group.panels[index], work.scratch, attempt.value)
+                pending.value |= group.panels[index].is_pending
+            attempt.value += 1
 
 
-@inlined
-def _pack(scratch, queries, scale, parts):
-    """Fill the panels with scaled queries, transposed."""
-    packed, alpha = parts[0], parts[2][4][0]
-    panels, head_dim, rows = packed.shape
-    alpha[0] = scale
-    for panel in range(panels):
-        first = queries.ctypes.data + panel * rows * queries.strides[0]
-        count = min(rows, queries.shape[0] - panel * rows)
-        panel_queries(scratch, first, queries.strides[0], count, head_dim, alpha.ctypes.data, packed[panel].ctypes.data)
+@subroutine
+def _add_block(e: Emitter, call: AttentionCall, panel: Panel, block: Block, alpha: Value, was_finite: Value) -> Value:
+    """Add a block to the sums of a panel. Return whether the values that were copied last are finite."""
+    layout, value_dim, is_new = Layout(e.tile, call.head_dim, call.value_dim), call.value_dim, panel.span != block.span
+    with e.when(is_new):
+        with e.when(panel.span >= 0):
+            _merge_span(e, call, panel, panel.queries, alpha)
+        _begin_span(e, call, panel, block.span)
+    acc, copied = e.at(panel.queries + layout.sums, 1), e.at(block.scores, BLOCK_KEYS)
+    weights(e, block, panel.vectors, panel.queries + layout.m, panel.queries + layout.sums, alpha)
+    with e.when(value_dim == 0):
+        e.leave(was_finite)
+    is_masked, is_finite = block.is_masked != 0, Variable(was_finite)
+    with e.when(
+        (block.values.astype(I64) != copied.astype(I64)) & (is_masked | (block.value_stride > MAX_VALUE_STRIDE))
+    ):
+        is_finite.value = copy_values(e, block, copied, layout.columns * e.itemsize + ALIGNMENT, value_dim)
+    with e.when((block.offset >= PART_KEYS) & ~is_new), e.loop(panel.vectors) as v:
+        with e.loop(value_dim) as column:  # rounded as by the part that was left out
+            e.store(e.fma(e.load(acc, column, v), e.load(alpha, 0, v), 0), acc, column, v)
+        e.store(e.splat(1), alpha, 0, v)
+    with e.either(is_masked & (is_finite.value == 0)) as (masked, plain):
+        with masked, e.loop(panel.vectors) as v:
+            values(e, block, value_dim, alpha, acc, v, width=1, masked=True)
+        with plain:
+            for width in e.widths(panel.vectors):
+                values(e, block, value_dim, alpha, acc, 0, width=width, masked=False)
+    return is_finite.value
 
 
-@inner
-def _rescale(acc, alpha):
-    """Multiply each row of the transposed ``acc`` by its ``alpha``, which is 1 then."""
-    for column in range(acc.shape[0]):
-        for lane in range(alpha.size):
-            acc[column, lane] *= alpha[lane]
-    alpha[:] = 1
+@subroutine
+def _begin_span(e: Emitter, call: AttentionCall, panel: Panel, span: Value) -> None:
+    layout, memory, panel.span = Layout(e.tile, call.head_dim, call.value_dim), panel.queries, span
+    for v in range(e.tile.vectors):
+        e.store(e.splat(-np.inf), memory + layout.m, 0, v)
+    with e.loop(layout.columns + 1) as column:
+        for v in range(e.tile.vectors):
+            e.store(e.splat(0), memory + layout.sums, column, v)
 
 
-@inlined
-def _set_scores(scores, packed, keys, key_stride, count, score, first_row, first_key, maxima_at):
-    """Set ``scores`` and their maxima for the packed queries of a panel and ``count`` keys."""
-    form, factors, formula = score
-    scores_at, factors_at = scores.ctypes.data, factors.ctypes.data
-    for at in range(0, packed.shape[0], SEGMENT_DIM):
-        part, key, step = min(packed.shape[0] - at, SEGMENT_DIM), keys + at * scores.itemsize, at * scores.itemsize
-        queries = packed[at:].ctypes.data
-        if form in (PRODUCTS, CAPPED):
-            if at == 0:
-                block_scores(scores, queries, key, key_stride, count, part, scores_at, maxima_at)
-            else:
-                block_more_scores(scores, queries, key, key_stride, count, part, scores_at)
-        elif at == 0:
-            block_squares(scores, queries, key, key_stride, count, part, scores_at, maxima_at, factors_at)
-        else:
-            block_more_squares(scores, queries, key, key_stride, count, part, scores_at, factors_at + step)
-    if form == DISTANCES:
-        block_roots(scores, scores_at, count, maxima_at)
-    elif form == CAPPED:
-        block_capped(scores, scores_at, count, factors_at, maxima_at)
-    if formula.size:
-        query, tables_at = formula[2] + first_row, formula.ctypes.data + 3 * formula.itemsize
-        block_formula(scores, formula[0], scores_at, count, formula[1], query, first_key, tables_at, maxima_at)
+@subroutine
+def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, checks: Value) -> None:
+    """Merge the span of a panel into the totals of the panel scratch at ``totals``.
 
-
-@inlined
-def _attend_cache_block(parts, bounds, visible, start, block, value_dim, with_margins):
-    """Process one cache block of keys, which starts at token ``start``, for all panels and one layer of the mask.
-
-    Weights are relative to the largest score of a row, plus its margin if ``with_margins``. Invisible keys have weight
-    0. If a value of the block is not ``finite``, values are masked too, because 0 times infinity or NaN is NaN.
+    The sum of the weights stays at most 1: if it would be larger, all sums and the unit are multiplied by a power of 2,
+    which is exact. ``checks`` become NaN for rows with a total that is not finite, and 0 for others.
     """
-    packed, (span_acc, span_m, span_l), _, margins, maxima, alpha, limits, scores, _, biases, score, shown = parts
-    keys_at, key_stride, values_at, value_stride, block_keys, finite = block
-    panels, head_dim, rows = packed.shape
-    maxima_at, alpha_at, limits_at = maxima.ctypes.data, alpha.ctypes.data, limits.ctypes.data
-    scores_at = scores.ctypes.data
-    for panel in range(panels):
-        first, last, from_all, to_all = visible[panel, 0], visible[panel, 1], visible[panel, 2], visible[panel, 3]
-        if last <= start or first >= start + block_keys:
-            continue
-        # Keys that no row of the panel sees are left out: in whole parts, so that sums have the same terms.
-        skipped = max(first - start, 0) // PART_KEYS * PART_KEYS
-        begin, count = start + skipped, min(block_keys, last - start) - skipped
-        masked = from_all > begin or to_all < begin + count
-        if masked and not row_sees(bounds, panel * rows, rows, begin, begin + count):
-            continue  # it lies between the keys of two rows
-        kind = classify(shown, panel * rows, rows, begin, count) if shown[3] else FULL
-        if kind == EMPTY:
-            continue
-        keys, values = keys_at + skipped * key_stride, values_at + skipped * value_stride
-        acc_at, m_at, l_at = span_acc[panel].ctypes.data, span_m[panel].ctypes.data, span_l[panel].ctypes.data
-        _set_scores(scores, packed[panel], keys, key_stride, count, score, panel * rows, begin, maxima_at)
-        add_biases(biases, scores, panel * rows, begin, count, scores_at, maxima_at)
-        if kind == PARTIAL:
-            hide(scores, biases[3], shown, panel * rows, rows, begin, count, -np.inf)
-            masked = True
-        if masked or head_dim > SEGMENT_DIM:
-            set_limits(limits, bounds, panel * rows, begin, count)
-            block_mask(scores, scores_at, count, limits_at, maxima_at)
-        if with_margins:
-            maxima += margins[panel]
-        block_weights(scores, scores_at, count, maxima_at, m_at, l_at, alpha_at)
-        if skipped:  # the sums so far are rounded once for the parts that were left out
-            _rescale(span_acc[panel], alpha)
-        if value_dim == 0:
-            continue
-        if masked and not finite:
-            if kind == PARTIAL:
-                hide(scores, biases[3], shown, panel * rows, rows, begin, count, -0.0)
-            block_masked_values(scores, scores_at, values, value_stride, count, value_dim, alpha_at, limits_at, acc_at)
-        else:
-            block_values(scores, scores_at, values, value_stride, count, value_dim, alpha_at, limits_at, acc_at)
+    layout, columns = Layout(e.tile, call.head_dim, call.value_dim), call.value_dim + 1
+    with e.loop(panel.vectors) as v:
+        top, unit, high, low = (
+            e.at(totals + x, 0, v, e.wide) for x in (layout.top, layout.unit, layout.high, layout.low)
+        )
+        sums, m = e.at(panel.queries + layout.sums, 0, v), e.load(panel.queries + layout.m, 0, v).astype(F64)
+        weight = sums.load(e.vector).astype(F64)
+        with e.either(panel.has_totals == 0) as (first, later):
+            with first:
+                top.store(m)
+                unit.store(less := e.where(weight > 1, wide.inverse_power(weight), 1))
+                check = e.variable(e.splat(0).view(e.integer))
+                with e.loop(columns) as column:
+                    term = e.load(sums, column, 0)
+                    e.store(term.astype(F64) * less + 0, high, column, 0)  # adding to 0 drops the sign of -0
+                    if e.itemsize == 8:
+                        e.store(e.splat(0), low, column, 0)
+                    check.value |= (term - term).view(e.integer)
+                e.store(check.value.view(e.scalar), checks, 0, v)
+            with later:
+                best = top.load(e.wide)
+                top.store(joint := e.maximum(m, best))
+                smaller = e.where(m == best, 1, wide.exp(e, e.minimum(m, best) - joint))
+                kept, added = e.where(m > best, smaller, 1), e.where(m > best, 1, smaller) * unit.load(e.wide)
+                total = high.load(e.wide) * kept + weight * added
+                less = e.where(total > 1, wide.inverse_power(total), 1)
+                unit.store(unit.load(e.wide) * less)
+                kept, added, check = kept * less, added * less, e.variable(e.splat(e.value(0)))
+                with e.loop(columns) as column:
+                    term = e.load(sums, column, 0).astype(F64) * added
+                    total = wide.add_to_sum(e, e.at(high, column, 0, e.wide), e.at(low, column, 0, e.wide), kept, term)
+                    check.value |= (total - total).view(I64)
+                e.store(check.value.view(F64).astype(e.scalar), checks, 0, v)
+    panel.has_totals = 1
 
 
-@inlined
-def _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_stride, with_margins):
-    """Process all key blocks, and merge each span of them into the totals.
+@subroutine
+def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Value, attempt: Value) -> None:
+    """Write the results of a panel, or leave it pending with margins for the next attempt.
 
-    Keys that no row sees count towards a span, but are not read. The spans of a row therefore do not depend on the rows
-    computed with it.
+    A panel of one span uses the totals of the ``spare`` panel scratch, which are still in the cache.
     """
-    span, total, check, scores, copied = parts[1], parts[2], parts[4], parts[7], parts[8].ctypes.data
-    span_keys, last = 0, visible[0, 0, 1]
-    for layer in range(visible.shape[0]):
-        for panel in range(visible.shape[1]):
-            last = max(last, visible[layer, panel, 1])
-    for index in range(key_blocks.shape[0]):
-        key_at, key_stride, value_at, value_stride, tokens, key_start = key_blocks[index]
-        tokens = min(tokens, last - key_start)
-        for start in range(0, tokens, BLOCK_KEYS):
-            count = min(BLOCK_KEYS, tokens - start)
-            if span_keys + count > SPAN_KEYS:
-                merge_span(scores, total, span)
-                span_keys = 0
-            span_keys += count
-            if not is_seen(visible, key_start + start, key_start + start + count):
-                continue
-            values_at = value_at + start * value_stride
-            block_copy(scores, values_at, value_stride, count, value_dim, copied, copied_stride, check.ctypes.data)
-            keys_at, finite = key_at + start * key_stride, not np.isnan(check.sum())
-            block = keys_at, key_stride, copied, copied_stride, count, finite
-            for layer in range(bounds.shape[0]):
-                _attend_cache_block(
-                    parts, bounds[layer], visible[layer], key_start + start, block, value_dim, with_margins
-                )
-    merge_span(scores, total, span)
+    layout, panel.is_pending = Layout(e.tile, call.head_dim, call.value_dim), e.value(0)
+    with e.when(panel.span < 0):
+        with e.when(call.normalizer.data.is_set):
+            e.leave()
+        _begin_span(e, call, panel, 0)
+    totals, checks = e.where(panel.has_totals != 0, panel.queries, spare), e.stack(e.vector, e.tile.vectors)
+    _merge_span(e, call, panel, totals, checks)
+    panel.span, panel.has_totals = -1, 0
+    with e.when(attempt < 2), e.loop(panel.vectors) as v:
+        failed = (e.load(checks, 0, v) != 0) & e.below(panel.rows - v * e.lanes)
+        margins = e.at(panel.queries + layout.margins, 0, v)
+        first, second = e.where(failed, e.splat(MARGIN), 0), e.where(failed, 0, margins.load(e.vector))
+        margins.store(e.where(attempt == 0, first, second))
+        panel.is_pending |= e.reduce("or", failed).astype(I64)
+    with e.when(panel.is_pending == 0), e.loop(panel.vectors) as v:
+        _write_vector(e, call, item, panel, layout, totals, v)
 
 
-@cached_on_disk
-@nb.njit(nogil=True)
-def attend_group(
-    queries, bounds, shown, key_blocks, scale, form, factors, formula, distances, nearest, pairs, acc, m, normalizer,
-    scratch,
-):  # fmt: skip
-    """Merge the statistics of ``queries`` against ``key_blocks`` into the state (acc, m, normalizer), in place.
+def _write_vector(
+    e: Emitter, call: AttentionCall, item: Item, panel: Panel, layout: Layout, totals: Value, v: Value
+) -> None:
+    top, unit, high, low = (e.at(totals + x, 0, v, e.wide) for x in (layout.top, layout.unit, layout.high, layout.low))
+    row, count, value_dim = panel.first_row + v * e.lanes, panel.rows - v * e.lanes, call.value_dim
+    factors = merge_weights(e, call, item, row, count, top.load(e.wide), high.load(e.wide), unit.load(e.wide))
+    out, acc = call.acc.row(item.state_batch, item.head, row), e.at(panel.queries + layout.sums, 1, v)
+    has_state, saw_no_key = call.normalizer.data.is_set, factors.new < 0
 
-    queries             (rows, D)
-    bounds              (layers, 2, rows) int64: each row sees the keys ``bounds[i, 0] <= j < bounds[i, 1]`` of every i;
-                        these intervals have no key in common
-    shown               zeros, or booleans that select pairs within the bounds: the address of row 0 and key 0, the
-                        stride of rows, that of keys (0 or 1), and the number of rows
-    key_blocks          (count, 6) int64: key address, key token stride, value address, value token stride, tokens,
-                        first token; strides in bytes
-    scale               factor of the queries
-    form                the scores are ``PRODUCTS``, or what follows them in ``tiles``
-    factors             for ``CAPPED`` 1 / cap and cap, for squares and distances a factor for each coordinate
-    formula             empty, or what changes these scores: see ``formula.Compiled.arguments``
-    distances           empty, or a bias by distance: what each token adds before a table and after it, and the table
-    nearest             the key with the first entry of its table, for the first row
-    pairs               empty, or a bias for each pair of a row and any key, (rows, keys) or (1, keys)
-    acc, m, normalizer  (rows, Dv), (rows,), (rows,); Dv is 0 if only the log-sum-exp is wanted
-    scratch             ``Tile.scratch_bytes`` long, 64-byte aligned
+    def total(column: Value) -> Value:
+        return wide.whole_sum(e, e.at(high, column + 1, 0, e.wide), e.at(low, column + 1, 0, e.wide))
 
-    Cache blocks are the outer loop and query panels the inner one, so that the keys and values of a block stay in the
-    first-level cache while all panels of the group use them. Values are copied to rows with one cache line of padding:
-    at head dimension 128 their native stride, a multiple of 512 bytes, maps a column to only a few cache sets.
-
-    Spans of ``SPAN_KEYS`` keys are accumulated from zero and merged into float64 totals (in two parts if the arithmetic
-    is float64). The totals are merged into the state once. Rows with a sum that is not finite are computed again with
-    smaller weights, because the sum may have overflowed.
-    """
-    rows, value_dim = panel_rows(scratch), acc.shape[1]
-    columns = (value_dim + tile_columns(scratch) - 1) // tile_columns(scratch) * tile_columns(scratch)
-    panels = (queries.shape[0] + rows - 1) // rows
-    biases = new_biases(scratch, distances, nearest, pairs)
-    parts = (*_split_scratch(scratch, panels, queries.shape[1], columns, rows), biases, (form, factors, formula), shown)
-    copied_stride = columns * scratch.itemsize + ALIGNMENT
-    _pack(scratch, queries, scale, parts)
-    visible = visible_ranges(bounds, panels, rows)
-    # Rows with a sum that is not finite are computed again with a margin. If that does not help, their inputs are not
-    # finite, and they are computed without a margin, so that their bits do not depend on the rows computed with them.
-    for attempt in range(3):
-        if attempt:
-            if not _set_margins(scratch, parts[2][0], parts[3], queries.shape[0], MARGIN if attempt == 1 else 0.0):
-                break
-            clear_totals(parts[2])
-        _attend_key_blocks(parts, bounds, visible, key_blocks, value_dim, copied_stride, attempt > 0)
-    merge_state(scratch, acc, m, normalizer, parts[2])
+    needs_acc = e.reduce("or", (saw_no_key | ~(factors.old < 0)) & e.below(count))
+    with e.when(value_dim != 0):
+        with e.either(has_state & needs_acc) as (merged, fresh):
+            with merged:
+                to_lanes(e, acc, out, call.acc.row_stride, count, e.itemsize, value_dim)
+                with e.loop(value_dim) as column:
+                    e.store(merged_acc(e, e.load(acc, column, 0), total(column), factors), acc, column, 0)
+            with fresh:
+                divisor = e.where(has_state, 1, factors.normalizer)
+                kept = e.where(saw_no_key, 0, e.splat(e.value(-1, e.integer)))
+                with e.loop(value_dim) as column:
+                    result = (total(column) * factors.new).astype(e.scalar) / divisor
+                    e.store((result.view(e.integer) & kept).view(e.scalar), acc, column, 0)
+        to_rows(e, acc, out, call.acc.row_stride, count, value_dim)

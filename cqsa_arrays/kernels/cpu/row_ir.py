@@ -6,13 +6,11 @@ take no longer than their arithmetic, and few rows against many keys no longer t
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
-from typing import Any
-
 import numpy as np
-from llvmlite import ir
 
-from .emitter import I64, Emitter
+from . import wide
+from .builder import F64, POINTER, Field, Record, Value, subroutine
+from .emitter import Emitter
 
 # What is read at once from memory.
 LINE_BYTES = 64
@@ -22,162 +20,112 @@ STEP_KEYS = 32
 SUMS = 8
 
 
-def row_scores(
-    e: Emitter,
-    queries: ir.Value,
-    keys: ir.Value,
-    stride: ir.Value,
-    count: ir.Value,
-    head_dim: ir.Value,
-    scores: ir.Value,
-    tops: ir.Value,
-    ahead: ir.Value,
-    *,
-    rows: int,
-) -> None:
-    """row_scores(queries, keys, key_stride_bytes, key_count, head_dim, out scores, in/out tops, ahead).
+class Step(Record):
+    """At most ``STEP_KEYS`` keys. Those ``ahead`` keys later are prefetched, unless it is 0.
 
-    ``head_dim`` is a multiple of the lanes. ``scores`` has ``STEP_KEYS`` for each row, of which those after the last
-    key become -inf up to a whole vector. ``tops`` are the largest scores of the rows. Keys ``ahead`` bytes later are
-    asked for, unless it is 0.
+    Both dimensions are multiples of the lanes. ``unit`` is the factor of all weights.
     """
-    lanes, together = e.tile.lanes, max(e.tile.lanes, SUMS) // rows
-    best = [e.variables(1, e.splat(e.load_scalar(e.address(tops, I64(row)))))[0] for row in range(rows)]
-    with e.loop(count, max(lanes, together)) as first:
-        found = []
-        for start in range(0, max(lanes, together), together):
-            pointers = e.following(keys, e.build.add(first, I64(start)), count, stride, together)
-            totals = _products(e, queries, pointers, head_dim, ahead, rows)
-            found += [e.sums(totals[i : i + lanes]) for i in range(0, len(totals), lanes)]
-        if together < lanes:  # half of each vector belongs to another row
-            found = [e.interleaved(found[0], found[1], lanes // 2, half) for half in range(2)]
-        for i, vector in enumerate(found):
-            row, at = divmod(i, len(found) // rows)
-            at = e.build.add(first, I64(at * lanes))
-            vector = e.build.select(e.below(count, at), vector, e.constant(-np.inf))
-            e.store(vector, e.address(scores, e.build.add(at, I64(row * STEP_KEYS))), 0, 0)
-            e.build.store(e.maximum(vector, e.build.load(best[row])), best[row])
-    for row, largest in enumerate(best):
-        e.store_scalar(e.largest_lane(e.build.load(largest)), e.address(tops, I64(row)))
+
+    keys, key_stride, values, value_stride = Field(POINTER), Field(), Field(POINTER), Field()
+    count, ahead, head_dim, value_dim, unit = Field(), Field(), Field(), Field(), Field(F64)
 
 
-def _products(
-    e: Emitter, queries: ir.Value, pointers: list[ir.Value], head_dim: ir.Value, ahead: ir.Value, rows: int
-) -> list[ir.Value]:
-    """For each row and then each key, a vector whose lanes add up to the dot product.
+def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
+    """The offset of the low-order parts within the sums of a row, and the size of both.
 
-    Keys in a cache are multiplied at the same time. Others are read one after the other: so is memory, at its rate.
+    The sums are of float64: a vector for the weights, then ``value_dim`` weighted values.
     """
-    totals = [e.variables(len(pointers), e.constant(0.0)) for _ in range(rows)]
-
-    def add(some: list[int], d: ir.Value) -> None:
-        keys = [e.load(e.address(pointers[i], d), 0, 0, aligned=False) for i in some]
-        for row, slots in enumerate(totals):
-            query = e.address(queries, e.build.add(d, e.build.mul(head_dim, I64(row))))
-            own = e.load(query, 0, 0, aligned=False)
-            for i, key in zip(some, keys, strict=True):
-                e.build.store(e.fma(own, key, e.build.load(slots[i])), slots[i])
-
-    with e.build.if_else(e.build.icmp_signed("!=", ahead, I64(0))) as (far, near):
-        with far:
-            for i, pointer in enumerate(pointers):
-                with e.loop(head_dim, e.tile.lanes) as d:
-                    e.prefetch(e.build.gep(e.address(pointer, d), [ahead]))
-                    add([i], d)
-        with near, e.loop(head_dim, e.tile.lanes) as d:
-            add(list(range(len(pointers))), d)
-    return [e.build.load(total) for some in totals for total in some]
+    size = (value_dim + e.lanes) * 8
+    return size, size * (e.itemsize // 4)
 
 
-def row_sums(
-    e: Emitter,
-    scores: ir.Value,
-    count: ir.Value,
-    tops: ir.Value,
-    values: ir.Value,
-    stride: ir.Value,
-    value_dim: ir.Value,
-    factors: ir.Value,
-    sums: ir.Value,
-    ahead: ir.Value,
-    *,
-    rows: int,
-) -> None:
-    """row_sums(in/out scores, key_count, tops, values, value_stride_bytes, value_dim, factors, in/out sums, ahead).
-
-    ``factors`` are those of the sums so far, for two rows, and that of all weights; like ``sums``, they are of float64.
-    For each row there are one vector of sums for the weights, and ``value_dim`` sums of weighted values, a multiple of
-    the lanes; in float64 arithmetic the same again, for what rounding takes from them.
-    """
-    lanes, width = e.tile.lanes, e.build.add(value_dim, I64(e.tile.lanes))
-    parts = 1 if e.tile.itemsize < 8 else 2
-    own = [e.address(scores, I64(row * STEP_KEYS)) for row in range(rows)]
-    high = [e.build.gep(sums, [e.build.mul(width, I64(8 * row * parts))]) for row in range(rows)]
-    low = [e.build.gep(each, [e.build.mul(width, I64(8))]) for each in high]
-    kept = [e.load_wide_scalar(e.build.gep(factors, [I64(8 * row)])) for row in range(rows)]
-    unit = e.narrowed(e.load_wide_scalar(e.build.gep(factors, [I64(16)])))
-    for row in range(rows):
-        total = _weigh(e, own[row], count, e.address(tops, I64(row)), unit)
-        e.add_wide(total, kept[row], high[row], low[row], I64(0))
-    vectors = SUMS // rows
-    whole = e.build.and_(value_dim, I64(-vectors * lanes))
-    for first, end, many in ((I64(0), whole, vectors), (whole, value_dim, 1)):  # many at once read memory in order
-        with e.build.if_then(e.build.icmp_signed("<", first, end)), e.loop(end, many * lanes, first) as d:
-            places = [e.build.add(d, I64(v * lanes)) for v in range(many)]
-            totals = [e.variables(many, e.constant(0.0)) for _ in range(rows)]
+@subroutine
+def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *, rows: int) -> None:
+    """Add the keys of a step to the ``sums`` of one or two rows, and update their largest scores, ``tops``."""
+    scores, (low, row_bytes) = (
+        [e.stack(e.vector, STEP_KEYS // e.lanes) for _ in range(rows)],
+        sum_bytes(e, step.value_dim),
+    )
+    kept, count, stride, value_dim = [], step.count, step.value_stride, step.value_dim
+    for row, best in enumerate(_scores(e, step, queries, scores)):
+        before, factor = (tops + row * e.itemsize).load(e.scalar), e.variable(1, F64)
+        top = e.variable(before)
+        with e.when(e.reduce("or", best > before)):
+            top.value = e.largest_lane(best)
+            (tops + row * e.itemsize).store(top.value)
+            with e.when(before > -np.inf):
+                factor.value = _scalar_exp(e, before.astype(F64) - top.value.astype(F64))
+        kept.append(e.splat(factor.value))
+        total, high = _weigh(e, scores[row], count, top.value, step.unit), sums + row_bytes * row
+        wide.add_to_sum(e, high, high + low, kept[row], total.astype(F64))
+    whole, values, ahead = value_dim & -(SUMS // rows * e.lanes), step.values, step.ahead * stride
+    for start, stop, vectors in ((e.value(0), whole, SUMS // rows), (whole, value_dim, 1)):
+        with e.range(start, stop, vectors * e.lanes) as d:  # many at once read memory in order
+            totals = [[e.variable(0, e.vector) for _ in range(vectors)] for _ in range(rows)]
             with e.loop(count) as i:
-                key = e.build.gep(values, [e.build.mul(i, stride)])
-                with _if_any(e, ahead):
-                    for at in places[:: max(1, LINE_BYTES // (lanes * e.tile.itemsize))]:
-                        e.prefetch(e.build.gep(e.address(key, at), [ahead]))
-                found = [e.load(e.address(key, at), 0, 0, aligned=False) for at in places]
-                for weights, some in zip(own, totals, strict=True):
-                    weight = e.splat(e.load_scalar(e.address(weights, i)))
-                    for value, total in zip(found, some, strict=True):
-                        e.build.store(e.fma(weight, value, e.build.load(total)), total)
+                first = values + d * e.itemsize + i * stride
+                with e.when(ahead != 0):
+                    for line in range(0, vectors * e.lanes * e.itemsize, LINE_BYTES):
+                        e.prefetch(first + ahead + line)
+                loaded = [e.load(first, 0, v) for v in range(vectors)]
+                for row in range(rows):
+                    weight = e.splat((scores[row] + i * e.itemsize).load(e.scalar))
+                    for value, part in zip(loaded, totals[row], strict=True):
+                        part.value = e.fma(weight, value, part.value)
             for row in range(rows):
-                for at, total in zip(places, totals[row], strict=True):
-                    e.add_wide(e.build.load(total), kept[row], high[row], low[row], e.build.add(at, I64(lanes)))
+                first = sums + row_bytes * row + d * 8
+                for v, part in enumerate(totals[row], 1):
+                    high = e.at(first, 0, v, e.wide)
+                    wide.add_to_sum(e, high, high + low, kept[row], part.value.astype(F64))
 
 
-def _weigh(e: Emitter, scores: ir.Value, count: ir.Value, top: ir.Value, unit: ir.Value) -> ir.Value:
+@subroutine
+def _scalar_exp(e: Emitter, x: Value) -> Value:
+    return wide.inlined_exp(e, x)
+
+
+def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value]) -> list[Value]:
+    """Set the ``scores`` of each row, with -inf up to a whole vector. Return a vector with the largest for each row."""
+    lanes, rows, count = e.lanes, len(scores), step.count
+    together, maxima = max(lanes, SUMS) // rows, [e.variable(-np.inf, e.vector) for _ in scores]
+    with e.loop(count, max(lanes, together)) as first:
+        vectors = []
+        for start in range(0, max(lanes, together), together):
+            pointers = e.following(step.keys, first + start, count, step.key_stride, together)
+            totals = _products(e, step, queries, pointers, rows)
+            vectors += [e.sums(totals[i : i + lanes]) for i in range(0, len(totals), lanes)]
+        if together < lanes:  # half of each vector belongs to another row
+            vectors = [e.interleaved(vectors[0], vectors[1], lanes // 2, half) for half in range(2)]
+        for i, vector in enumerate(vectors):
+            row, v = divmod(i, len(vectors) // rows)
+            vector = e.where(e.below(count - first - v * lanes), vector, -np.inf)
+            e.store(vector, scores[row] + first * e.itemsize, 0, v)
+            maxima[row].value = e.maximum(vector, maxima[row].value)
+    return [best.value for best in maxima]
+
+
+def _products(e: Emitter, step: Step, queries: Value, pointers: list[Value], rows: int) -> list[Value]:
+    """For each row and then each key, a vector whose lanes add up to the dot product."""
+    totals, row_bytes = [[e.variable(0, e.vector) for _ in pointers] for _ in range(rows)], step.head_dim * e.itemsize
+    ahead, vector_bytes = step.ahead * step.key_stride, e.lanes * e.itemsize
+    with e.loop(row_bytes, vector_bytes) as at:
+        with e.when(ahead != 0):  # in the order of memory, if keys are contiguous
+            for line in range(0, len(pointers) * vector_bytes, LINE_BYTES):
+                e.prefetch(pointers[0] + ahead + at * len(pointers) + line)
+        keys = [(pointer + at).load(e.vector) for pointer in pointers]
+        for row in range(rows):
+            query = (queries + row_bytes * row + at).load(e.vector)
+            for key, total in zip(keys, totals[row], strict=True):
+                total.value = e.fma(query, key, total.value)
+    return [total.value for some in totals for total in some]
+
+
+def _weigh(e: Emitter, scores: Value, count: Value, top: Value, unit: Value) -> Value:
     """Turn the scores of a row into weights, and return a vector whose lanes add up to their sum."""
-    found, lanes = e.splat(e.load_scalar(top)), e.tile.lanes
-    base = e.build.select(e.build.fcmp_ordered("==", found, e.constant(-np.inf)), e.constant(0.0), found)
-    [total] = e.variables(1, e.constant(0.0))
-    with e.loop(count, lanes) as i:
-        weight = e.build.fmul(e.exp(e.build.fsub(e.load(e.address(scores, i), 0, 0), base)), unit)
-        e.store(weight, e.address(scores, i), 0, 0)
-        e.build.store(e.build.fadd(weight, e.build.load(total)), total)
-    return e.build.load(total)
-
-
-def row_scaled(e: Emitter, row: ir.Value, count: ir.Value, scale: ir.Value, out: ir.Value) -> None:
-    """row_scaled(row, count, scale, out): multiply a row by a factor, in float64."""
-    factor = e.load_wide_scalar(scale)
-    with e.loop(count, e.tile.lanes) as d:
-        found = e.build.fmul(e.widened(e.load(e.address(row, d), 0, 0, aligned=False)), factor)
-        e.store(e.narrowed(found), e.address(out, d), 0, 0, aligned=False)
-
-
-def row_output(
-    e: Emitter, sums: ir.Value, low: ir.Value, value_dim: ir.Value, factors: ir.Value, before: ir.Value, out: ir.Value
-) -> None:
-    """row_output(sums, low-order parts, value_dim, factors, before, in/out acc): merge the sums of a row into its acc.
-
-    ``factors`` are those of the sums and of acc, which is not read unless there was something ``before``.
-    """
-    new, old = (e.load_wide_scalar(e.build.gep(factors, [I64(8 * i)])) for i in range(2))
-    with e.build.if_then(e.build.icmp_signed("<", I64(0), value_dim)), e.loop(value_dim, e.tile.lanes) as d:
-        parts, at = [e.build.gep(part, [e.build.mul(d, I64(8))]) for part in (sums, low)], e.address(out, d)
-        found = e.whole_sum(parts[0], parts[1], 0, 0)
-        [total] = e.variables(1, e.narrowed(e.build.fmul(found, new)))
-        with e.build.if_then(e.build.icmp_signed("!=", before, I64(0))):
-            kept = e.build.fmul(e.widened(e.load(at, 0, 0, aligned=False)), old)
-            e.build.store(e.narrowed(e.build.fadd(e.build.fmul(found, new), kept)), total)
-        e.store(e.build.load(total), at, 0, 0, aligned=False)
-
-
-def _if_any(e: Emitter, ahead: ir.Value) -> AbstractContextManager[Any]:
-    """Whether to ask for later rows: processors do not read ahead across pages."""
-    return e.build.if_then(e.build.icmp_signed("!=", ahead, I64(0)))
+    base, unit = e.splat(e.where(top == -np.inf, 0, top)), e.splat(unit.astype(e.scalar))
+    total = e.variable(0, e.vector)
+    with e.loop(count, e.lanes) as i:
+        place = scores + i * e.itemsize
+        place.store(weight := e.exp(place.load(e.vector) - base) * unit)
+        total.value += weight
+    return total.value

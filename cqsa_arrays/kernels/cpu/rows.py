@@ -6,28 +6,18 @@ would leave lanes empty. Here lanes are coordinates. Two rows that see the same 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
-
-import numba as nb
 import numpy as np
 
-from ...system.compiled import cached_on_disk, entry_point, inner
-from .attend import signature
-from .intrinsics import (
-    host_tile,
-    pair_scores,
-    pair_sums,
-    panel_rows,
-    row_output,
-    row_scaled,
-    row_scores,
-    row_sums,
-    vector_lanes,
-)
-from .row_ir import STEP_KEYS
-from .scalars import exp, inverse_power
-from .totals import merge_weights
+from ...scoring.masking.base import FAR
+from . import wide
+from .board import Work
+from .builder import F64, Field, Record, Value, subroutine
+from .code import host_tile
+from .emitter import Emitter
+from .records import AttentionCall, Block, Item, Layer, item_of, key_blocks
+from .row_ir import STEP_KEYS, Step, add_step, sum_bytes
+from .totals import Factors, merge_weights, merged_acc
+from .visible import bounds, piece_of
 
 # With more of both, panels are faster.
 MOST_ROWS, MOST_KEYS = 8, 32
@@ -35,135 +25,108 @@ MOST_ROWS, MOST_KEYS = 8, 32
 MEMORY_KEYS, KEYS_AHEAD = 4096, 16
 
 
-@cached_on_disk
-@nb.njit(nogil=True)
-def attend_rows(
-    queries, bounds, shown, key_blocks, scale, form, factors, formula, distances, nearest, pairs, acc, m, normalizer,
-    scratch,
-):  # fmt: skip
-    """What ``attend_group`` does for dot products without biases or ``shown``, in dimensions of whole vectors.
+class Interval(Record):
+    """The keys that a row sees in a layer."""
+
+    low, high = Field(), Field()
+
+
+def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int) -> bool:
+    """Whether ``attend_rows`` computes the dot products of a problem: few rows or few keys."""
+    few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
+    return few and (head_dim | value_dim) % host_tile(dtype).lanes == 0
+
+
+def attend_rows(e: Emitter, call: AttentionCall, work: Work) -> None:
+    """What ``attend_panels`` does, for dot products without biases or booleans, in dimensions of whole vectors.
 
     The sums of ``STEP_KEYS`` keys are added up in float64, with what rounding leaves of them. Keys that a row does not
     see are not touched.
     """
-    rows, value_dim, head_dim, size = acc.shape[0], acc.shape[1], queries.shape[1], scratch.itemsize
-    together = panel_rows(scratch)  # their sums stay in the first-level cache beside the keys and values of a step
-    width = (2 if size == 8 else 1) * (vector_lanes(scratch) + value_dim)  # of the sums of a row; see ``row_sums``
-    wide = scratch[: (width + 6) * together * 8 // size].view(np.float64)
-    totals, sums = wide[: 6 * together].reshape((6, together)), wide[6 * together :]
-    totals = totals[0], totals[1], totals[2], totals[3], totals[4], totals[5]
-    rest = scratch[wide.size * 8 // size :]
-    packed, weights, tops = rest, rest[together * head_dim :], rest[together * head_dim + 2 * STEP_KEYS :]
-    # Factor of all weights, with which no sum of weighted values overflows; in float32 arithmetic those of a step.
-    unit = inverse_power(float(max(1, key_blocks[:, 4].sum()) if size == 8 else STEP_KEYS))
-    for first in range(0, rows, together):
-        count, factors = min(together, rows - first), totals[5]
-        sums[: count * width] = 0
-        factors[0], factors[2] = scale, unit
-        for row in range(count):
-            tops[row] = -np.inf
-            query, own = queries.ctypes.data + (first + row) * queries.strides[0], row * head_dim * size
-            row_scaled(scratch, query, head_dim, factors.ctypes.data, packed.ctypes.data + own)
-        shape = first, count, head_dim, value_dim, width
-        places = packed.ctypes.data, weights.ctypes.data, tops.ctypes.data, factors.ctypes.data, sums.ctypes.data
-        _attend_keys(scratch, bounds, key_blocks, shape, tops, factors, places)
-        _merge_rows(scratch, (acc, m, normalizer), shape, tops, sums, totals)
+    item, step, tops = item_of(e, call, work.item), Step.on_stack(e), e.stack(e.vector, e.tile.vectors)
+    step.head_dim, step.value_dim = call.head_dim, call.value_dim
+    # With this factor no sum of weighted values overflows; in float32 arithmetic those of a step.
+    step.unit = wide.inverse_power((call.segment_keys if e.itemsize == 8 else e.value(STEP_KEYS)).astype(F64))
+    query_bytes, row_bytes = call.head_dim * e.itemsize, sum_bytes(e, call.value_dim)[1]
+    queries, sums, scale = work.scratch, work.scratch + query_bytes * e.tile.rows, e.splat(call.scale)
+    with e.loop(item.stop_row, e.tile.rows, item.first_row) as first:  # their sums stay in the first-level cache
+        count = e.minimum(item.stop_row - first, e.tile.rows)
+        for v in range(e.tile.vectors):
+            e.store(e.splat(-np.inf), tops, 0, v)
+        with e.loop(count * row_bytes, e.lanes * 8) as at:
+            (sums + at).store(e.value(0, e.wide))
+        with e.loop(count) as row:
+            query, packed = call.queries.row(item.batch, item.head, first + row), queries + row * query_bytes
+            with e.loop(query_bytes, e.lanes * e.itemsize) as at:
+                (packed + at).store(((query + at).load(e.vector).astype(F64) * scale).astype(e.scalar))
+        _add_keys(e, call, item, step, Interval(work.workspace), first, count, queries, tops, sums)
+        with e.loop(count, e.lanes) as row:
+            rows = e.minimum(count - row, e.lanes)
+            _write_rows(e, call, item, first + row, rows, tops + row * e.itemsize, sums + row * row_bytes, step.unit)
 
 
-@inner
-def _attend_keys(scratch, bounds, key_blocks, shape, tops, factors, places):
-    """Add what some rows see to their sums. ``places`` are addresses of the arrays for that."""
-    first_row, rows, head_dim, value_dim, width = shape
-    packed_at, weights_at, tops_at, factors_at, sums_at = places
-    for index in range(key_blocks.shape[0]):
-        key_at, key_stride, value_at, value_stride, tokens, key_start = key_blocks[index]
-        ahead = KEYS_AHEAD if tokens > MEMORY_KEYS else 0
-        for start in range(0, tokens, STEP_KEYS):
-            stop = min(start + STEP_KEYS, tokens)
-            for layer in range(bounds.shape[0]):
-                row = 0
-                while row < rows:
-                    seen = _seen(bounds, layer, first_row + row, key_start, start, stop)
-                    pair = row + 1 < rows and seen == _seen(bounds, layer, first_row + row + 1, key_start, start, stop)
-                    if seen[0] < seen[1]:
-                        block = key_at, key_stride, value_at, value_stride, ahead
-                        query, top = packed_at + row * head_dim * scratch.itemsize, tops_at + row * scratch.itemsize
-                        own = query, top, sums_at + row * width * 8, weights_at, factors_at
-                        before, next_before = tops[row], tops[row + 1]
-                        _score(scratch, block, seen, head_dim, own, pair)
-                        factors[0], factors[1] = _factor(before, tops[row]), 1.0
-                        if pair:
-                            factors[1] = _factor(next_before, tops[row + 1])
-                        _add(scratch, block, seen, value_dim, own, pair)
-                    row += 2 if pair else 1
+@subroutine
+def _add_keys(
+    e: Emitter, call: AttentionCall, item: Item, step: Step, intervals: Interval,
+    first_row: Value, rows: Value, queries: Value, tops: Value, sums: Value,
+) -> None:  # fmt: skip
+    """Add what some rows see to their sums."""
+    lowest, highest, block = e.variable(FAR), e.variable(0), Block.on_stack(e)
+    with e.loop(call.layer_count) as index, e.loop(rows) as i:
+        layer, token, interval = (
+            Layer(call.layers)[index],
+            call.query_start + first_row + i,
+            intervals[index * rows + i],
+        )
+        interval.low, interval.high = bounds(layer, piece_of(e, layer, token), token)
+        lowest.value, highest.value = e.minimum(lowest.value, interval.low), e.maximum(highest.value, interval.high)
+    with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):
+        step.key_stride, step.value_stride = block.key_stride, block.value_stride
+        step.ahead = e.where(tokens > MEMORY_KEYS, KEYS_AHEAD, 0)
+        first, stop = (e.clip(key.value - first_key, 0, tokens) for key in (lowest, highest))
+        with e.range(first & -STEP_KEYS, stop, STEP_KEYS) as start, e.loop(call.layer_count) as index:
+            row, end = e.variable(0), e.minimum(start + STEP_KEYS, tokens)
+
+            def seen(row: Value) -> tuple[Value, Value]:
+                interval = intervals[index * rows + row]
+                return e.maximum(interval.low - first_key, start), e.minimum(interval.high - first_key, end)
+
+            with e.repeat(lambda: row.value < rows):
+                i = row.value
+                (low, high), (next_low, next_high) = seen(i), seen(e.minimum(i + 1, rows - 1))
+                together = e.where((i + 1 < rows) & (low == next_low) & (high == next_high), 2, 1)
+                step.keys, step.values = keys + low * step.key_stride, values + low * step.value_stride
+                step.count, query = high - low, queries + i * call.head_dim * e.itemsize
+                own = query, tops + i * e.itemsize, sums + i * sum_bytes(e, call.value_dim)[1]
+                for number in (1, 2):
+                    with e.when((low < high) & (together == number)):
+                        add_step(e, step, *own, rows=number)
+                row.value += together
 
 
-@inner
-def _score(scratch, block, seen, head_dim, own, pair):
-    """Compute the scores of one row, or a ``pair`` of rows, and the keys ``seen`` by them."""
-    (keys, stride, _, _, ahead), (query, top, _, weights, _), (first, last) = block, own, seen
-    count, keys, later = last - first, keys + first * stride, ahead * stride
-    if pair:
-        pair_scores(scratch, query, keys, stride, count, head_dim, weights, top, later)
-    else:
-        row_scores(scratch, query, keys, stride, count, head_dim, weights, top, later)
-
-
-@inner
-def _add(scratch, block, seen, value_dim, own, pair):
-    """Add the weights of these keys, and their weighted values, to the sums."""
-    (_, _, values, stride, ahead), (_, top, sums, weights, factors), (first, last) = block, own, seen
-    count, values, later = last - first, values + first * stride, ahead * stride
-    if pair:
-        pair_sums(scratch, weights, count, top, values, stride, value_dim, factors, sums, later)
-    else:
-        row_sums(scratch, weights, count, top, values, stride, value_dim, factors, sums, later)
-
-
-@inner
-def _seen(bounds, layer, row, key_start, start, stop):
-    """The keys of a step that a row sees."""
-    return max(bounds[layer, 0, row] - key_start, start), min(bounds[layer, 1, row] - key_start, stop)
-
-
-@inner
-def _factor(before, top):
-    """What makes sums relative to the largest score so far."""
-    return exp(np.float64(before) - np.float64(top)) if top > before > -np.inf else 1.0
-
-
-@inner
-def _merge_rows(scratch, state, shape, tops, sums, totals):
-    """Merge the sums of some rows into their state."""
-    (acc, m, normalizer), (first_row, rows, _, value_dim, width) = state, shape
-    size, lanes = scratch.itemsize, vector_lanes(scratch)
-    total_m, total_l, units, old, new, factors = totals
-    for row in range(rows):
-        total, at = 0.0, row * width
-        for lane in range(lanes):
-            total += sums[at + lane]
-        if size == 8 and abs(total) < np.inf:  # what rounding has left of an infinite sum is not a number
-            for lane in range(lanes):
-                total += sums[at + width // 2 + lane]
-        total_m[row], total_l[row], units[row] = tops[row], total, factors[2]
-    own = slice(first_row, first_row + rows)
-    merge_weights(m[own], normalizer[own], total_m, total_l, units, old, new)
-    for row in range(rows):
-        if new[row] < 0:  # it saw no key
-            continue
-        factors[0], factors[1], before = new[row], old[row], 0 if old[row] < 0 else 1
-        high, found = sums.ctypes.data + (row * width + lanes) * 8, acc.ctypes.data + (first_row + row) * acc.strides[0]
-        row_output(scratch, high, high + width * 4, value_dim, factors.ctypes.data, before, found)
-
-
-def load_rows(dtype: str) -> Callable[..., None]:
-    """``attend_rows`` for "float32" or "float64", compiled or loaded from disk."""
-    return entry_point(attend_rows, signature(dtype), f"{dtype} kernel for single rows")
-
-
-@lru_cache(maxsize=64)
-def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int) -> bool:
-    """Whether ``attend_rows`` computes the dot products of a problem: few rows or few keys."""
-    lanes = host_tile(dtype).lanes
-    few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
-    return few and head_dim % lanes == value_dim % lanes == 0
+@subroutine
+def _write_rows(
+    e: Emitter, call: AttentionCall, item: Item, first_row: Value, rows: Value, tops: Value, sums: Value, unit: Value
+) -> None:
+    """Merge the sums of at most a vector of rows into their state, or write their output."""
+    (low, row_bytes), weights = sum_bytes(e, call.value_dim), e.stack(e.wide)
+    weights.store(e.value(0, e.wide))
+    with e.loop(rows) as row:
+        high = sums + row * row_bytes
+        total = sum(((high + 8 * lane).load(F64) for lane in range(1, e.lanes)), high.load(F64))
+        if e.itemsize == 8:  # the rounding error of an infinite sum is NaN
+            exact = sum(((high + low + 8 * lane).load(F64) for lane in range(e.lanes)), total)
+            total = e.where(total < np.inf, exact, total)
+        (weights + row * 8).store(total)
+    factors = merge_weights(e, call, item, first_row, rows, tops.load(e.vector).astype(F64), weights.load(e.wide), unit)
+    with e.loop(rows) as row:
+        own = Factors(*(Value(e, e.build.extract_element(vector, row)) for vector in factors))
+        out, has_state = call.acc.row(item.state_batch, item.head, first_row + row), call.normalizer.data.is_set
+        with e.range(0, call.value_dim, e.lanes) as d:
+            high, place = sums + row * row_bytes + (d + e.lanes) * 8, out + d * e.itemsize
+            total = wide.whole_sum(e, high, high + low)
+            with e.either(has_state) as (state, output):
+                with state:
+                    place.store(merged_acc(e, place.load(e.vector), total, own))
+                with output:
+                    place.store(e.where(own.new < 0, 0, (total * own.new).astype(e.scalar) / own.normalizer))

@@ -13,45 +13,62 @@ from ...scoring.block_statistics import BlockStatistics, merge
 from ...scoring.ranges import Range
 from ...system import exponentials
 from ..base import KeyBlock
+from .tiles import Tile
 
-# A segment has at least so many keys, which take a thread about a millisecond. With more work items than that, there is
-# no need to divide the keys. The statistics of all segments take at most so many bytes, merging them a few times that.
+# A problem has at most one segment for every ``LEAST_KEYS`` keys. With ``MOST_ITEMS`` work items, there is no need to
+# divide the keys. The statistics of all segments take at most ``MOST_BYTES``, merging them a few times that.
 LEAST_KEYS, MOST_ITEMS, MOST_BYTES = 1 << 15, 64, 1 << 20
+# Segments are shorter if a step has only some of the keys.
+MIN_SEGMENT_KEYS = 1 << 12
 
 
-def segment_keys(key_tokens: int, items: int, state_bytes: int) -> int:
-    """Return the number of keys of a segment, or 0 if keys are not divided.
+def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: int, step_keys: int) -> int:
+    """Return the number of keys of a segment, for a step with ``step_keys`` of the problem's ``key_tokens`` keys.
 
-    There are ``items`` work items without that, whose rows have statistics of ``state_bytes``.
-
-    >>> segment_keys(10_000_000, 1, 264), segment_keys(10_000, 1, 264), segment_keys(10_000_000, 64, 264)
-    (156672, 0, 0)
+    >>> tile = Tile("avx2", "float32", lanes=8, vectors=3, keys=4)
+    >>> [segment_keys(tile, heads, 1, 64, 10**7, keys) for heads, keys in ((1, 10**7), (1, 10**5), (64, 10**5))]
+    [156672, 4608, 100000]
     """
-    segments = min(key_tokens // LEAST_KEYS, MOST_ITEMS // items, MOST_BYTES // state_bytes)
-    return -(-key_tokens // segments // 512) * 512 if segments > 1 else 0
+    items, state_bytes = heads * -(-rows // tile.rows), heads * rows * (value_dim + 2) * tile.itemsize
+    segments = min(key_tokens // LEAST_KEYS, step_keys // MIN_SEGMENT_KEYS)
+    segments = min(segments, MOST_ITEMS // items, MOST_BYTES // state_bytes)
+    return -(-step_keys // segments // 512) * 512 if segments > 1 else max(step_keys, 1)
 
 
 def divided(blocks: Sequence[KeyBlock], keys: int) -> list[list[KeyBlock]]:
-    """Return the blocks of each segment of ``keys`` keys that has any. ``blocks`` are in the order of their tokens."""
-    found: dict[int, list[KeyBlock]] = {}
+    """Return the blocks of each segment of ``keys`` keys, as ``records.key_blocks`` finds them in compiled code."""
+    segments: dict[int, list[KeyBlock]] = {}
+    before = 0
     for block in blocks:
-        tokens = block.tokens
-        for number in range(tokens.start // keys, -(-tokens.stop // keys)):
-            found.setdefault(number, []).append(block.part(tokens & Range(number * keys, (number + 1) * keys)))
-    return list(found.values())
+        for number in range(before // keys, -(-(before + len(block.tokens)) // keys)):
+            start = block.start + number * keys - before
+            segments.setdefault(number, []).append(block.part(block.tokens & Range(start, start + keys)))
+        before += len(block.tokens)
+    return list(segments.values())
 
 
-def join(state: BlockStatistics, parts: Sequence[BlockStatistics]) -> None:
-    """Merge the statistics of segments, and then ``state``, in place. Sums are of float64, and rounded once."""
-    total = _with_type(parts[0], np.dtype("f8"))
-    for part in parts[1:]:
-        total = merge(total, _with_type(part, np.dtype("f8")))
-    found = merge(state, _rounded(total, state.acc.dtype))
-    state.acc[...], state.m[...], state.l[...] = found.acc, found.m, found.l
+def join(parts: BlockStatistics, acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None) -> None:
+    """Merge the statistics of segments into a state. Without a ``normalizer``, write the output and any lse."""
+    total = _total(parts)
+    if m is None or normalizer is None:
+        total.output(out=acc)
+        if m is not None:
+            total.lse(out=m)
+    else:
+        total = merge(BlockStatistics(acc, m, normalizer), total)
+        acc[...], m[...], normalizer[...] = total.acc, total.m, total.l
 
 
-def _with_type(part: BlockStatistics, dtype: np.dtype) -> BlockStatistics:
-    return BlockStatistics(*(array.astype(dtype) for array in (part.acc, part.m, part.l)))
+def _total(parts: BlockStatistics) -> BlockStatistics:
+    """Merge the statistics of segments, which are the first axis. Sums are of float64, and rounded once."""
+    with np.errstate(all="ignore"):  # rows that saw no key, and NaN rows
+        top = parts.m.max(axis=0).astype("f8")
+        weights = exponentials.exp(parts.m - np.where(top == -np.inf, 0, top))
+        total = np.cumsum(parts.l * weights, axis=0)[-1]  # the order of ``sum`` would depend on the number of rows
+        m = np.where(total > 0, top + exponentials.log(total), top)
+        moved = np.where(total > 0, exponentials.exp(top - m), 1)
+        terms = parts.acc * (weights * moved)[..., None]
+        return _rounded(BlockStatistics(np.cumsum(terms, axis=0, out=terms)[-1], m, total * moved), parts.acc.dtype)
 
 
 def _rounded(total: BlockStatistics, dtype: np.dtype) -> BlockStatistics:

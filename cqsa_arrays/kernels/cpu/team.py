@@ -1,4 +1,4 @@
-"""Threads that wait for small calls, and take over a part of each within a microsecond.
+"""The persistent threads of the CPU kernels, which take over a part of a call within a microsecond.
 
 Between calls they look for the next one for a while, as those of OpenMP do, and then sleep. A thread that is asked by
 Python starts 50 to 100 microseconds later, in which others have finished a call for a hundred tokens.
@@ -9,51 +9,61 @@ from __future__ import annotations
 import atexit
 import ctypes
 import os
-import sys
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
-import numba as nb
 import numpy as np
 
-from ...system.compiled import entry_point
+from ...system import trace
 from ...system.forks import once
 from ...system.maps import allocate
-from . import board
+from .addresses import bytes_address
+from .board import (
+    CLOSED,
+    HELP,
+    LINE_BYTES,
+    MAX_PARTS,
+    MAX_THREADS,
+    RUN,
+    SEATS_OFFSET,
+    STOP,
+    Board,
+    Launch,
+    Seat,
+    use_board,
+)
+from .code import address_of
 
-# Calls that are computed at the same time and keep their memory for later ones.
-MOST_DESKS = 8
+# Calls that are computed at the same time and keep their threads and memory for later ones.
+MAX_TEAMS = 8
 # How long after the system has refused a thread another one is asked for.
 RETRY_S = 1.0
+# The caller returns to Python this often, for signals and progress.
+SLICE_NS = 50_000_000
+# A sleeping thread is woken for this many operations, which take it 5 microseconds. Short calls at the same time keep
+# the processors busy by themselves, so all teams but the first need more.
+WAKING_FLOPS, CONCURRENT_WAKING_FLOPS = 250_000, 50_000_000
 
 
 @once
-def load_help() -> Any:
-    """The function in which helpers wait for calls."""
-    call = nb.types.Array(nb.from_dtype(board.CALL), 1, "C")
-    return entry_point(board.help_with_calls, nb.void(nb.int64[::1], call, nb.int64), "kernel for shared calls")
+def load_board() -> Any:
+    """``board.use_board`` as a function that releases the GIL."""
+    return ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p, ctypes.c_char_p)(address_of(use_board, "float32"))
 
 
-@once
-def _functions() -> dict[int, int]:
-    """Where the C functions are that a board names. Python's locks need no interpreter."""
-    found: dict[int, Any] = {
-        board.ACQUIRE: ctypes.pythonapi.PyThread_acquire_lock, board.RELEASE: ctypes.pythonapi.PyThread_release_lock
-    }  # fmt: skip
-    if sys.platform == "win32":
-        found[board.YIELD] = ctypes.WinDLL("kernel32").SwitchToThread
-    else:
-        system = ctypes.CDLL(None)
-        found[board.YIELD] = system.sched_yield
-        if sys.platform == "linux" and not _filtered():
-            found[board.PROCESSOR] = system.sched_getcpu
-            found[board.GET_ALLOWED], found[board.SET_ALLOWED] = system.sched_getaffinity, system.sched_setaffinity
-    return {place: ctypes.cast(function, ctypes.c_void_p).value or 0 for place, function in found.items()}
+def _command(command: int, thread: int = 0) -> bytes:
+    return Launch.layout.pack(command, 0, 0, 0, thread, *[0] * 8)
 
 
+_STOP, _LIBC = _command(STOP), ctypes.CDLL(None)
+
+
+@cache
 def _filtered() -> bool:
     """Whether system calls are filtered: one that is not allowed may end the process."""
     try:
@@ -62,93 +72,126 @@ def _filtered() -> bool:
         return True
 
 
-def _new_lock() -> int:
-    """A lock of Python that is held. It is never freed: a thread may still wait for it when the interpreter ends."""
-    new, acquire = ctypes.pythonapi.PyThread_allocate_lock, ctypes.pythonapi.PyThread_acquire_lock
-    new.restype = ctypes.c_void_p
-    lock = new()
-    acquire(ctypes.c_void_p(lock), 1)
-    return int(lock)
+class Team:
+    """Computes one call at a time: a board, working memory, and the threads that help the caller."""
 
-
-class Desk:
-    """Where one call at a time is computed: its description, working memory, and perhaps threads that help."""
-
-    def __init__(self, *, helped: bool = False) -> None:
-        self.board, self.calls = np.zeros(board.BOARD_SIZE, np.int64), np.zeros(1, board.CALL)
-        self.board[board.WORKING] = board.CLOSED
-        for place, address in _functions().items():
-            self.board[place] = address
-        self.helped, self._rooms, self._rooms_at = helped, np.empty(0, np.uint8), 0
-        self._threads: list[threading.Thread] = []
+    def __init__(self, waking_flops: int = WAKING_FLOPS) -> None:
+        self.waking_flops, self.board = waking_flops, allocate((SEATS_OFFSET + MAX_THREADS * LINE_BYTES) // 8, np.int64)
+        Board.layout.pack_into(self.board.data, 0, CLOSED, 0, 0, -1, False, not _filtered())
+        self.seats = self.board[SEATS_OFFSET // 8 :].reshape(MAX_THREADS, -1)
+        self.board_address, self.memory, self.memory_address = self.board.ctypes.data, np.empty(0, np.uint8), 0
+        self.helpers: list[threading.Thread] = []
         self._refused_at = -RETRY_S
 
-    def rooms(self, size_bytes: int) -> int:
-        """The address of at least so much working memory."""
-        if self._rooms.size < size_bytes:
-            self._rooms = allocate((size_bytes,), np.uint8)
-            self._rooms_at = self._rooms.ctypes.data
-        return self._rooms_at
+    def reserve(self, size_bytes: int) -> None:
+        """Replace the working memory."""
+        self.memory = np.empty(0, np.uint8)
+        memory = allocate(size_bytes, np.uint8)
+        self.memory, self.memory_address = memory, memory.ctypes.data
 
     def start_helpers(self, count: int) -> None:
-        """Have at least ``count`` threads, if there may be any and the system grants them."""
-        while self.helped and len(self._threads) < count and time.monotonic() - self._refused_at >= RETRY_S:
-            number = len(self._threads) + 1
-            lock = board.SLEEPERS + 2 * number + 1
-            self.board[lock] = self.board[lock] or _new_lock()
-            arguments = self.board, self.calls, number
-            thread = threading.Thread(target=load_help(), args=arguments, name="cqsa-small", daemon=True)
-            self._threads.append(thread)  # first: an interrupt may arrive when it has started
+        """Have at least ``count`` helpers, if the system grants them."""
+        while len(self.helpers) < count and time.monotonic() - self._refused_at >= RETRY_S:
+            number = len(self.helpers) + 1
+            _LIBC.sem_init(self._semaphore(number), 0, 0)
+            arguments = self.board.ctypes, _command(HELP, number)  # the thread keeps the board alive
+            thread = threading.Thread(target=load_board(), args=arguments, name=f"cqsa-kernel_{number}", daemon=True)
+            self.helpers.append(thread)  # first: an interrupt may arrive when it has started
             try:
                 thread.start()
             except RuntimeError:  # too many threads, or the interpreter is about to end
-                self._threads.pop()
+                self.helpers.pop()
                 self._refused_at = time.monotonic()
 
+    def _semaphore(self, thread: int) -> ctypes.c_void_p:
+        return ctypes.c_void_p(self.seats[thread].ctypes.data + Seat.semaphore.offset)
+
     def end(self) -> None:
-        """Stop the threads."""
-        self.board[board.ENDING] = 1
-        for number, thread in enumerate(self._threads, 1):
-            if thread.ident is not None:
-                lock = int(self.board[board.SLEEPERS + 2 * number + 1])
-                ctypes.pythonapi.PyThread_release_lock(ctypes.c_void_p(lock))
+        """Stop the helpers. Callers then compute alone."""
+        self.board[Board.is_ending.offset // 8], self._refused_at = True, np.inf
+        for number, thread in enumerate(self.helpers, 1):
+            _LIBC.sem_post(self._semaphore(number))
+            if thread.is_alive():
                 thread.join()
 
 
-# Those that no call uses. Only one has threads: calls at the same time keep all processors busy without more of them.
-_FREE: deque[Desk] = deque()
+# The teams that no call uses.
+_IDLE: deque[Team] = deque()
 
 
 def _start_again() -> None:
     """A child process has none of the threads."""
-    _FREE.clear()
-    _FREE.append(Desk(helped=True))
+    _IDLE.clear()
+    _IDLE.append(Team())
 
 
 def _end() -> None:
     """Threads must not go on when the interpreter has ended."""
-    for desk in list(_FREE):
-        desk.end()
-        desk.helped = False
+    for team in list(_IDLE):
+        team.end()
 
 
 _start_again()
 atexit.register(_end)
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_start_again)
+os.register_at_fork(after_in_child=_start_again)
 
 
-def take_desk() -> Desk:
-    """A desk that no other call uses, until ``give_back``."""
+def run_items(
+    function: int,
+    call: bytes,
+    items: int,
+    threads: int,
+    flops: int,
+    workspace_bytes: int = 0,
+    scratch: int | np.ndarray = 0,
+    in_parts: bool = True,
+    report: Callable[[np.ndarray], None] | None = None,
+) -> None:
+    """Call the machine code ``function(call, Work)`` for each item, in at most ``threads`` threads with this one.
+
+    ``flops`` estimates the whole work. ``scratch`` is the bytes that each thread needs, or an array with the address of
+    each thread's. Items are taken from the last to the first; if ``in_parts``, each thread begins with a range of its
+    own. During a long call, ``report`` gets a boolean for each item: whether it is finished. After an exception or an
+    interrupt, this returns once the items that were begun have ended.
+    """
+    use, threads = load_board(), min(threads, items, MAX_THREADS) or 1
+    scratch_bytes, scratches = (scratch, 0) if isinstance(scratch, int) else (0, scratch.ctypes.data)
+    workspace_bytes += -workspace_bytes % LINE_BYTES
+    thread_bytes = workspace_bytes + scratch_bytes + -scratch_bytes % LINE_BYTES
+    finished = None if report is None else np.zeros(items, bool)
     try:
-        return _FREE.popleft()
+        team = _IDLE.popleft()
     except IndexError:
-        return Desk()
+        team = Team(CONCURRENT_WAKING_FLOPS)
+    try:
+        if len(team.memory) < threads * thread_bytes:
+            team.reserve(threads * thread_bytes)
+        if (woken := min(threads, flops // team.waking_flops)) > len(team.helpers) + 1:
+            team.start_helpers(woken - 1)
+        launch = Launch.layout.pack(
+            RUN, function, bytes_address(call), items, threads, woken, min(threads, MAX_PARTS) if in_parts else 1,
+            team.memory_address, thread_bytes, workspace_bytes, scratches,
+            0 if finished is None else finished.ctypes.data, SLICE_NS,
+        )  # fmt: skip
+        began = trace.now()
+        while use(team.board_address, launch):
+            if report is not None and finished is not None:
+                report(finished.copy())
+        if trace.is_recording():
+            for thread, ended in enumerate(team.seats[:threads, Seat.ended_ns.offset // 8].tolist()):
+                trace.add_span("kernel", began, f"cqsa-kernel_{thread}", max(began, ended))
+    except BaseException:
+        use(team.board_address, _STOP)  # first: Python handles no second signal before this call
+        raise
+    finally:
+        give_back(team)
 
 
-def give_back(desk: Desk) -> None:
-    """Keep the ``desk`` for later calls."""
-    if desk.helped:
-        _FREE.appendleft(desk)
-    elif len(_FREE) < MOST_DESKS:
-        _FREE.append(desk)
+def give_back(team: Team) -> None:
+    """Keep the ``team`` for later calls."""
+    if team.waking_flops == WAKING_FLOPS:
+        _IDLE.appendleft(team)
+    elif len(_IDLE) < MAX_TEAMS - 1:
+        _IDLE.append(team)
+    else:
+        team.end()

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-import numpy as np
-
 # Keys in a cache block, a multiple of every ``keys`` below. With head dimension 64, 96 keys or values stay in a 48 KiB
 # first-level cache beside one panel of queries.
 BLOCK_KEYS = 96
@@ -26,8 +24,6 @@ GROUP_PANELS = 32
 # Panels that share a pass over the keys if there are few rows. Panels take 20 % longer if each has a pass of its own,
 # 8 % longer in pairs and 2 % longer in fours.
 SHARING_PANELS = 4
-# Calls of at most so many operations also load what computes repeated ones.
-SMALL_FLOPS = 10**8
 ALIGNMENT = 64
 # What scores are: products, products with a softcap, minus squared distances, or minus distances.
 PRODUCTS, CAPPED, SQUARES, DISTANCES = range(4)
@@ -50,7 +46,7 @@ class Tile:
 
     @property
     def itemsize(self) -> int:
-        return np.dtype(self.dtype).itemsize
+        return 4 if self.dtype == "float32" else 8
 
     def columns(self, value_dim: int) -> int:
         """Value columns of the transposed accumulator, padded to whole register tiles."""

@@ -1,58 +1,73 @@
-"""Rows of queries to the lanes of a panel, and results back to rows, as LLVM vector code like ``vector_ir``."""
+"""Copies between rows in memory and the lanes of one vector of a panel array."""
 
 from __future__ import annotations
 
-from llvmlite import ir
-
-from .emitter import I64, Emitter
-
-
-def queries(
-    e: Emitter, rows: ir.Value, stride: ir.Value, count: ir.Value, head_dim: ir.Value, scale: ir.Value, out: ir.Value
-) -> None:
-    """queries(rows, row_stride_bytes, row_count, head_dim, scale, out panel): scaled in float64, then transposed.
-
-    Rows of the panel past the end are copies of the last one.
-    """
-    lanes, factor = e.tile.lanes, e.load_wide_scalar(scale)
-    whole = e.build.and_(head_dim, I64(-lanes))
-    for v in range(e.tile.vectors):
-        pointers = e.following(rows, I64(v * lanes), count, stride, lanes)
-        with e.build.if_then(e.build.icmp_signed(">", whole, I64(0))), e.loop(whole, lanes) as d:
-            vectors = [e.load(e.address(pointer, d), 0, 0, aligned=False) for pointer in pointers]
-            for i, vector in enumerate(e.transposed(vectors)):
-                e.store(e.narrowed(e.build.fmul(e.widened(vector), factor)), out, e.build.add(d, I64(i)), v)
-        with e.build.if_then(e.build.icmp_signed("<", whole, head_dim)), e.loop(head_dim, start=whole) as d:
-            vector = ir.Constant(e.vector, ir.Undefined)
-            for i, pointer in enumerate(pointers):
-                vector = e.build.insert_element(vector, e.load_scalar(e.address(pointer, d)), I64(i))
-            e.store(e.narrowed(e.build.fmul(e.widened(vector), factor)), out, d, v)
+from .builder import I32, Value, subroutine
+from .emitter import Emitter
 
 
-def results(
+@subroutine
+def to_lanes(
     e: Emitter,
-    sums: ir.Value,
-    low: ir.Value,
-    factors: ir.Value,
-    count: ir.Value,
-    value_dim: ir.Value,
-    out: ir.Value,
-    stride: ir.Value,
+    panel: Value,
+    rows: Value,
+    stride: Value,
+    count: Value,
+    step: Value,
+    columns: Value,
+    *,
+    add: bool = False,
 ) -> None:
-    """results(sums, low-order parts, factors, row_count, value_dim, out, row_stride_bytes): multiplied and transposed.
+    """Copy or ``add`` ``count`` rows, whose columns are ``step`` bytes apart. Further lanes repeat the last row."""
+    pointers = e.following(rows, e.value(0), count, stride, e.lanes)
+    whole = e.where(step == e.itemsize, columns & -e.lanes, 0)
 
-    ``value_dim`` is a multiple of the lanes. The first three are of float64; there are low-order parts only in float64
-    arithmetic.
-    """
-    lanes = e.tile.lanes
-    with e.loop(value_dim, lanes) as d:
-        for v in range(e.tile.vectors):
-            factor, columns = e.load_wide(factors, 0, v), []
-            for i in range(lanes):
-                column = e.build.add(d, I64(i))
-                found = e.whole_sum(sums, low, column, v)
-                columns.append(e.narrowed(e.build.fmul(found, factor)))
-            for i, row in enumerate(e.transposed(columns), v * lanes):
-                with e.build.if_then(e.build.icmp_signed("<", I64(i), count)):
-                    place = e.build.gep(out, [e.build.mul(stride, I64(i))])
-                    e.store(row, e.address(place, d), 0, 0, aligned=False)
+    def put(vector: Value, place: Value) -> None:
+        place.store(place.load(e.vector) + vector if add else vector)
+
+    with e.range(0, whole, e.lanes) as column:
+        offset, first = column * e.itemsize, e.at(panel, column)
+        for i, vector in enumerate(e.transposed([(pointer + offset).load(e.vector) for pointer in pointers])):
+            put(vector, e.at(first, i))
+    with e.range(whole, columns) as column:
+        vector, offset = e.splat(0), column * step
+        for i, pointer in enumerate(pointers):
+            vector = Value(e, e.build.insert_element(vector, (pointer + offset).load(e.scalar), I32(i)))
+        put(vector, e.at(panel, column))
+
+
+@subroutine
+def to_rows(e: Emitter, panel: Value, rows: Value, stride: Value, count: Value, columns: Value) -> None:
+    """Copy at most ``count`` lanes to contiguous rows."""
+    pointers, whole = e.following(rows, e.value(0), count, stride, e.lanes), columns & -e.lanes
+    with e.range(0, whole, e.lanes) as column:
+        offset, first = column * e.itemsize, e.at(panel, column)
+        vectors = e.transposed([e.load(first, i, 0) for i in range(e.lanes)])
+        for i in reversed(range(e.lanes)):  # the last row overwrites what further lanes have put in its place
+            (pointers[i] + offset).store(vectors[i])
+    with e.range(whole, columns) as column, e.loop(e.minimum(count, e.lanes)) as lane:
+        (rows + lane * stride + column * e.itemsize).store((e.at(panel, column) + lane * e.itemsize).load(e.scalar))
+
+
+def gather(e: Emitter, first: Value, stride: Value, count: Value) -> Value:
+    """Return at most ``count`` scalars, ``stride`` bytes apart, as a vector. Further lanes repeat the last one."""
+    vector = e.stack(e.vector)
+    _copy_scalars(e, vector, e.itemsize, first, stride, e.lanes, count)
+    return vector.load(e.vector)
+
+
+def scatter(e: Emitter, values: Value, first: Value, stride: Value, count: Value) -> None:
+    """Write at most ``count`` lanes of ``values``, ``stride`` bytes apart."""
+    (vector := e.stack(e.vector)).store(values)
+    _copy_scalars(e, first, stride, vector, e.itemsize, e.minimum(count, e.lanes), count)
+
+
+@subroutine
+def _copy_scalars(
+    e: Emitter, out: Value, step: Value, source: Value, stride: Value, count: Value, valid: Value
+) -> None:
+    with e.when((step == stride) & (valid >= e.lanes)):
+        out.store(source.load(e.vector))
+        e.leave()
+    with e.loop(count) as i:
+        (out + i * step).store((source + e.minimum(i, valid - 1) * stride).load(e.scalar))

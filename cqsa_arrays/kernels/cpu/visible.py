@@ -1,103 +1,183 @@
-"""Which keys of a cache block the rows of a panel see, from the bounds of each row and a boolean for each pair."""
+"""Which keys the rows of a panel see, from the tables of the mask, its booleans, and biases of -inf."""
 
 from __future__ import annotations
 
-import numba as nb
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import numpy as np
+from llvmlite import ir
 
-from ...system.atomics import pointer
-from ...system.compiled import inner
-from .tiles import BLOCK_KEYS
-
-EMPTY, PARTIAL, FULL = range(3)
-
-
-@inner
-def visible_ranges(bounds, panels, rows):
-    """Two key ranges for each layer and panel, (layers, panels, 4): what any row sees, and what all rows see."""
-    visible = np.empty((bounds.shape[0], panels, 4), np.int64)
-    for layer in range(bounds.shape[0]):
-        for row in range(bounds.shape[2]):
-            ranges, low, high = visible[layer, row // rows], bounds[layer, 0, row], bounds[layer, 1, row]
-            first = row % rows == 0
-            ranges[0] = low if first else min(ranges[0], low)
-            ranges[1] = high if first else max(ranges[1], high)
-            ranges[2] = low if first else max(ranges[2], low)
-            ranges[3] = high if first else min(ranges[3], high)
-    return visible
+from ...scoring.masking.base import FAR
+from ...scoring.masking.tables import HIGH, LOW, START
+from .builder import I1, I8, I32, I64, Value, subroutine
+from .emitter import Emitter
+from .records import Block, Call, Item, Layer, Panel, Reach, Strided
+from .tiles import BLOCK_KEYS, PART_KEYS
 
 
-@inner
-def is_seen(visible, start, end):
-    """Whether any row may see a key from ``start`` to ``end``."""
-    for layer in range(visible.shape[0]):
-        for panel in range(visible.shape[1]):
-            if visible[layer, panel, 0] < end and visible[layer, panel, 1] > start:
-                return True
-    return False
+@subroutine
+def piece_of(e: Emitter, layer: Layer, token: Value) -> Value:
+    """The piece that has the query ``token``."""
+    low, high = e.variable(0), e.variable(layer.pieces)
+    with e.repeat(lambda: high.value - low.value > 1):
+        middle = (low.value + high.value) >> 1
+        is_after = layer.entry(START, middle) > token
+        low.value, high.value = e.where(is_after, low.value, middle), e.where(is_after, middle, high.value)
+    return low.value
 
 
-@inner
-def row_sees(bounds, first_row, rows, start, end):
-    """Whether one of ``rows`` rows of a panel sees a key from ``start`` to ``end``."""
-    for row in range(first_row, min(first_row + rows, bounds.shape[1])):
-        if bounds[0, row] < end and bounds[1, row] > start:
-            return True
-    return False
+def bounds(layer: Layer, piece: Value, token: Value) -> list[Value]:
+    """The first key that the query ``token`` sees, and the one after its last."""
+    return [layer.entry(at, piece) + layer.entry(slope, piece) * token for at, slope in (LOW, HIGH)]
 
 
-@inner
-def set_limits(limits, bounds, first_row, start, count):
-    """Set ``limits`` to the interval that each row of a panel sees among ``count`` keys from token ``start`` on.
+@contextmanager
+def pieces(e: Emitter, layer: Layer, first: Value, start: Value, stop: Value) -> Iterator[tuple[Value, Value, Value]]:
+    """Loop over the pieces of the queries from ``start`` to ``stop``: yield each, its first such query, and its end."""
+    piece, token = e.variable(first), e.variable(start)
+    with e.repeat(lambda: token.value < stop):
+        following = e.minimum(piece.value + 1, layer.pieces - 1)
+        end = e.where(following > piece.value, layer.entry(START, following), FAR)
+        yield piece.value, token.value, end
+        piece.value, token.value = following, end
 
-    An interval is stored as the square of half its length, then its middle. Both are exact in floating point: they are
-    multiples of 1/4, below ``BLOCK_KEYS`` squared.
+
+@subroutine
+def cut_panel(e: Emitter, call: Call, reaches: Reach, first_row: Value, max_rows: Value) -> Value:
+    """Return the number of rows of the panel that begins at ``first_row``, and set its reach in each layer.
+
+    A panel computes every key that any of its rows sees, so it ends where a vector of rows or more see other keys.
     """
-    rows = limits.size // 2
-    for lane in range(rows):
-        low, high, row = 0, count, first_row + lane
-        if row < bounds.shape[1]:  # padding rows see everything
-            low = min(max(bounds[0, row] - start, 0), count)
-            high = min(max(bounds[1, row] - start, 0), count)
-        limits[lane], limits[rows + lane] = 0.25 * max(high - low, 0) ** 2, 0.5 * (low + high - 1)
+    start = call.query_start + first_row
+    stop = e.variable(start + max_rows)
+    with e.loop(call.layer_count) as index:
+        layer, reach = Layer(call.layers)[index], reaches[index]
+        reach.piece = piece_of(e, layer, start)
+        with (
+            pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end),
+            e.when((token > start) & (end - token >= e.lanes)),
+        ):
+            (low, high), (last_low, last_high) = bounds(layer, piece, token), bounds(layer, piece - 1, token - 1)
+            with e.when(e.maximum(low, last_low) >= e.minimum(high, last_high)):
+                stop.value = e.minimum(stop.value, token)
+    with e.loop(call.layer_count) as index:
+        layer, reach = Layer(call.layers)[index], reaches[index]
+        reach.any_low, reach.any_high, reach.all_low, reach.all_high = FAR, 0, 0, FAR
+        with pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end):
+            low, high = bounds(layer, piece, token)
+            reach.any_low, reach.all_high = e.minimum(reach.any_low, low), e.minimum(reach.all_high, high)
+            low, high = bounds(layer, piece, e.minimum(end, stop.value) - 1)
+            reach.all_low, reach.any_high = e.maximum(reach.all_low, low), e.maximum(reach.any_high, high)
+    return stop.value - start
 
 
-@inner
-def classify(shown, first_row, rows, start, count):
-    """Whether the booleans of a panel and ``count`` keys from ``start`` on are EMPTY, PARTIAL or FULL."""
-    address, row_stride, key_stride, all_rows = shown
-    some, every = False, True
-    for row in range(first_row, min(first_row + (rows if row_stride else 1), all_rows)):
-        flags = nb.carray(pointer(address + row * row_stride + start * key_stride), (count,), np.uint8)
-        if key_stride and count == BLOCK_KEYS:
-            least, most = _extremes(flags, BLOCK_KEYS)  # a known length becomes a few vector operations
-        else:
-            least, most = _extremes(flags, count if key_stride else 1)
-        some, every = some or most != 0, every and least != 0
-        if some and not every:
-            return PARTIAL
-    return FULL if some else EMPTY
+@subroutine
+def find_visible(
+    e: Emitter, call: Call, item: Item, panel: Panel, layer: Layer, reach: Reach, block: Block,
+    *, has_booleans: bool, has_bias: bool,
+) -> None:  # fmt: skip
+    """Set ``offset``, ``count``, ``is_masked`` and ``bits`` of a block. ``count`` is not positive if none is seen."""
+    start, tokens, rows = block.start, block.tokens, panel.rows
+    if not (has_booleans or has_bias):
+        limits = reach.any_low, reach.any_high, reach.all_low, reach.all_high
+        low, high, all_low, all_high = (e.clip(key - start, 0, tokens) for key in limits)
+        with e.when((low == all_low) & (high == all_high)):
+            block.offset, block.count, block.is_masked = low, high - low, 0
+            e.leave()
+    selections = [_read_flags(e, call.booleans, I8, 0, item, panel, block)] if has_booleans else []
+    selections += [_read_flags(e, call.bias, e.scalar, -np.inf, item, panel, block)] if has_bias else []
+    row_bounds = _row_bounds(e, call, panel, layer, reach, block)
+    first, stop, common, is_poison = e.variable(BLOCK_KEYS), e.variable(0), e.variable(0), e.value(0, I1)
+    with e.loop(tokens, PART_KEYS) as key:
+        some, every = e.variable(0, e.words), e.variable(-1, e.words)
+        with e.loop(panel.vectors) as v:
+            low, high = (e.maximum(e.load(array, 0, v, e.words) - key.astype(I32), 0) for array in row_bounds)
+            word = e.where(low < 32, -1 << low, 0) & ~e.where(high < 32, -1 << high, 0)
+            for bits in selections:
+                word &= e.load(bits, key // PART_KEYS, v, e.words)
+            is_row = e.below(rows - v * e.lanes)
+            e.store(word := e.where(is_row, word, 0), block.bits, key // PART_KEYS, v)
+            some.value |= word
+            every.value &= e.where(is_row, word, -1)
+        common.value += e.intrinsic("ctpop", e.reduce("and", every.value)).astype(I64)
+        with e.when((seen := e.reduce("or", some.value)) != 0):
+            first.value = e.minimum(first.value, key + e.intrinsic("cttz", seen, is_poison).astype(I64))
+            stop.value = key + PART_KEYS - e.intrinsic("ctlz", seen, is_poison).astype(I64)
+    block.offset, block.count = first.value, stop.value - first.value
+    block.is_masked = (common.value != block.count).astype(I64)
 
 
-@inner
-def _extremes(flags, count):
-    least = most = flags[0]
-    for key in range(count):
-        least, most = min(least, flags[key]), max(most, flags[key])
-    return least, most
+def _row_bounds(e: Emitter, call: Call, panel: Panel, layer: Layer, reach: Reach, block: Block) -> list[Value]:
+    """Return two arrays of 32-bit integers: the bounds of each row, counted from the start of the block."""
+    arrays, start = [e.stack(e.words, e.tile.vectors + 1) for _ in range(2)], call.query_start + panel.first_row
+    stop = start + panel.rows
+    with (
+        pieces(e, layer, reach.piece, start, stop) as (piece, first, end),
+        e.loop(e.minimum(end, stop), e.lanes, first) as token,  # the next piece overwrites lanes past the end
+    ):
+        for array, bound, (_, slope) in zip(arrays, bounds(layer, piece, token), (LOW, HIGH), strict=True):
+            rise = e.where(layer.entry(slope, piece) != 0, e.lane_numbers(), 0)
+            keys = rise + e.clip(bound - block.start, -e.lanes, BLOCK_KEYS).astype(I32)
+            (array + (token - start) * 4).store(e.minimum(keys, block.tokens.astype(I32)))
+    return arrays
 
 
-@inner
-def hide(scores, room, shown, first_row, rows, start, count, value):
-    """Set the ``scores`` (keys, rows) of the hidden pairs of a panel to ``value``. ``room`` is overwritten."""
-    address, row_stride, key_stride, all_rows = shown
-    flags = nb.carray(pointer(room.ctypes.data), (count, rows), np.uint8)
-    for lane in range(rows):
-        first = address + min(first_row + lane, all_rows - 1) * row_stride + start * key_stride
-        row = nb.carray(pointer(first), (count,), np.uint8)
-        for key in range(count):
-            flags[key, lane] = row[np.uint64(key * key_stride)]
-    flat, hidden = nb.carray(pointer(room.ctypes.data), (count * rows,), np.uint8), scores.dtype.type(value)
-    for pair in range(count * rows):
-        score = scores[pair]
-        scores[pair] = score if flat[pair] else hidden
+def _read_flags(
+    e: Emitter, array: Strided, kind: ir.Type, hidden: float, item: Item, panel: Panel, block: Block
+) -> Value:
+    """Return words like ``block.bits`` for the pairs whose entry in ``array``, of type ``kind``, is not ``hidden``."""
+    row_stride, key_stride, tokens = array.row_stride, array.column_stride, block.tokens
+    bits, itemsize = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS), 1 if kind == I8 else e.itemsize
+    first = array.row(item.batch, item.head, panel.first_row) + block.start * key_stride
+    with e.loop(e.where(row_stride == 0, 1, panel.rows)) as row, e.loop(tokens, PART_KEYS) as key:
+        flags, word = first + row * row_stride, e.variable(0, I32)
+        with e.either((key_stride == itemsize) & (tokens >= PART_KEYS)) as (at_once, one_by_one):
+            with at_once:
+                at = e.minimum(key, tokens - PART_KEYS)  # never past the end
+                shown = (flags + at * itemsize).load(ir.VectorType(kind, PART_KEYS)) != hidden
+                word.value = Value(e, e.build.bitcast(shown, I32)) >> (key - at).astype(I32)
+            with one_by_one:
+                with e.loop(e.where(key_stride == 0, 1, e.minimum(tokens - key, PART_KEYS))) as i:
+                    shown = (flags + (key + i) * key_stride).load(kind) != hidden
+                    word.value |= shown.astype(I32) << i.astype(I32)
+                word.value = e.where(key_stride == 0, -word.value, word.value)
+        (e.at(bits, key // PART_KEYS, 0, e.words) + row * 4).store(word.value)
+        with e.when(row_stride == 0):
+            for v in range(e.tile.vectors):
+                e.store(e.splat(word.value), bits, key // PART_KEYS, v)
+    return bits
+
+
+@contextmanager
+def parts(e: Emitter, offset: Value, count: Value) -> Iterator[tuple[Value, Value]]:
+    """Loop over the scored keys of a block in parts: yield the first key of each, from ``offset``, and their number.
+
+    Parts end at multiples of ``PART_KEYS`` in the block, so that their sums do not depend on the keys left out.
+    """
+    with e.loop(count, PART_KEYS, -(offset % PART_KEYS)) as start:
+        first = e.maximum(start, 0)
+        yield first, e.minimum(start + PART_KEYS, count) - first
+
+
+def sees(e: Emitter, bits: Value, key: Value, v: Value) -> Value:
+    """Which rows of the vector ``v`` see this ``key`` of a masked block."""
+    return e.load(bits, key // PART_KEYS, v, e.words) & (1 << (key % PART_KEYS).astype(I32)) != 0
+
+
+@subroutine
+def hide(e: Emitter, block: Block) -> None:
+    """Set the scores of hidden pairs to -inf, and compute the maxima again."""
+    offset, scores, vectors = block.offset, block.scores, range(e.tile.vectors)
+    maxima = [e.variable(-np.inf, e.vector) for _ in vectors]
+    with parts(e, offset, block.count) as (first, count):
+        words = [e.load(block.bits, (offset + first) // PART_KEYS, v, e.words) for v in vectors]
+        bit = e.variable(1 << ((offset + first) % PART_KEYS).astype(I32), e.words)
+        with e.loop(first + count, start=first) as key:
+            row = e.at(scores, key)
+            for v in vectors:
+                e.store(score := e.where(words[v] & bit.value == 0, -np.inf, e.load(row, 0, v)), row, 0, v)
+                maxima[v].value = e.maximum(score, maxima[v].value)
+            bit.value += bit.value
+    for v in vectors:
+        e.store(maxima[v].value, block.maxima, 0, v)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import numpy as np
+
 from ...kernels.base import KeyBlock
-from ...kernels.cpu.tiles import SMALL_FLOPS
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
 from ...planner.sizes import Residency
@@ -20,15 +21,24 @@ def key_blocks(part: Part) -> list[KeyBlock]:
 
 def load_kernel(problem: Problem) -> None:
     """Compile or load the code that ``problem`` needs."""
-    preload("cqsa_arrays.kernels.cpu.small")  # which imports the others
-    from ...kernels.cpu.kernel import load
-    from ...kernels.cpu.rows import load_rows
-    from ...kernels.cpu.small import load_small
+    preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, _by_rows(problem))
+    if not _by_rows(problem):
+        load_scores(problem)
 
-    by_rows = _by_rows(problem)
-    (load_rows if by_rows else load)(problem.compute_dtype)
-    if problem.flops <= SMALL_FLOPS:  # repeated calls then take no lock of LLVM
-        load_small(problem.compute_dtype, by_rows)
+
+def load_scores(problem: Problem) -> None:
+    """Compile or load the code that computes the scores of ``problem`` in panels."""
+    arrays = problem.bias is not None, isinstance(problem.attention.mask, Condition)
+    descriptor = preload("cqsa_arrays.kernels.cpu.descriptor")
+    descriptor.load_scores(problem.compute_dtype, problem.attention, problem.head_dim, *arrays)
+
+
+def finalized(state: BlockStatistics, name: str, in_place: bool) -> np.ndarray:
+    """Return the output "out" or "lse" of a state. NumPy would be slow for short rows."""
+    like = state.m if name == "lse" else state.acc
+    result = like if in_place else np.empty(like.shape, like.dtype)
+    preload("cqsa_arrays.kernels.cpu.finalize").finalize(state, **{name: result})
+    return result
 
 
 def _by_rows(problem: Problem) -> bool:
@@ -49,8 +59,7 @@ class HostAttention:
 
         self._kernel = CpuKernel(
             problem.compute_dtype, rows=sizes.query_chunk, head_dim=problem.head_dim, value_dim=problem.value_dim,
-            scratch=slots_of("scratch"), enough_items=-(-2 * sizes.threads // sizes.query_heads),
-            key_tokens=problem.key_tokens, by_rows=_by_rows(problem),
+            scratch=slots_of("scratch"), key_tokens=problem.key_tokens, by_rows=_by_rows(problem),
         )  # fmt: skip
 
     def accumulate(self, part: Part, state: State) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import numpy as np
+
 from ...kernels.cpu.tiles import largest_scratch_bytes
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
@@ -94,6 +96,8 @@ class SoftmaxAttention(Reduction):
 
     def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
         statistics = BlockStatistics(**state)
+        if isinstance(statistics.m, np.ndarray):
+            return cpu.finalized(statistics, name, in_place)
         return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
 
 

@@ -10,9 +10,11 @@ from itertools import pairwise
 import numpy as np
 
 from cqsa_arrays.kernels.base import KeyBlock
-from cqsa_arrays.kernels.cpu.intrinsics import host_tile
+from cqsa_arrays.kernels.cpu.code import host_tile
 from cqsa_arrays.kernels.cpu.kernel import CpuKernel
+from cqsa_arrays.kernels.cpu.scores import Variant
 from cqsa_arrays.kernels.cpu.simple import accumulate_simply
+from cqsa_arrays.kernels.cpu.tiles import PRODUCTS
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Causal
@@ -20,6 +22,7 @@ from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system.maps import allocate
 
 FULL = 1 << 62
+PLAIN_SCORES = Variant(PRODUCTS, (), is_long=False, has_distance_bias=False, has_bias=False, has_booleans=False)
 
 
 def attention_of(diagonal, scale):

@@ -1,0 +1,28 @@
+"""The addresses and strides of Python's objects, for descriptors. ``array.ctypes.data`` alone takes a microsecond."""
+
+from __future__ import annotations
+
+import ctypes
+
+import numpy as np
+
+# In the C interfaces of NumPy and CPython, an array's first field points to its data, and bytes end with theirs.
+_ARRAY_DATA, _BYTES_DATA = object.__basicsize__, bytes.__basicsize__ - 1
+_integer_at = ctypes.c_int64.from_address
+NO_ARRAY = (0, 0, 0, 0, 0)
+
+
+def bytes_address(data: bytes) -> int:
+    """The address of the first byte."""
+    return id(data) + _BYTES_DATA
+
+
+def strided(array: np.ndarray) -> tuple[int, ...]:
+    """The fields of ``records.Strided`` for an array of at most four axes. Missing leading axes are broadcast."""
+    if not isinstance(array, np.ndarray):
+        raise TypeError(f"the CPU kernel takes NumPy arrays, not {type(array).__name__}")
+    if array.ndim < 4:
+        array = array[(None,) * (4 - array.ndim)]
+    (batches, heads, rows, columns), (a, b, c, d) = array.shape, array.strides
+    address = _integer_at(id(array) + _ARRAY_DATA).value
+    return address, a if batches > 1 else 0, b if heads > 1 else 0, c if rows > 1 else 0, d if columns > 1 else 0

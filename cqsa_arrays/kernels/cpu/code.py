@@ -1,0 +1,44 @@
+"""Turns the Python functions that write kernels into machine code for this processor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from inspect import get_annotations
+from pathlib import Path
+from typing import Any
+
+from llvmlite import ir
+
+from ...system.forks import once
+from ...system.llvm_target import target
+from ...system.machine_code import code_file, load_function
+from .builder import I64, POINTER, VOID, Value
+from .emitter import Emitter
+from .tiles import Tile, instruction_set, tile_for
+
+
+@once
+def host_tile(dtype: str) -> Tile:
+    """The tile of this machine."""
+    return tile_for(instruction_set(target().triple, target().features), dtype)
+
+
+def module_of(body: Callable[..., Any], tile: Tile, *constants: Hashable) -> ir.Module:
+    """Return the module with the C function that ``body(emitter, *pointers, *constants)`` writes.
+
+    Each pointer is annotated as a ``Value`` or as a class of records. The function returns nothing, or an integer.
+    """
+    _, *classes, returns = get_annotations(body, eval_str=True).values()
+    kinds, e = [POINTER if kind is Value else kind for kind in classes[: len(classes) - len(constants)]], Emitter(tile)
+    e.define(body.__name__, lambda *arguments: body(*arguments, *constants), kinds, VOID if returns is None else I64)
+    return e.module
+
+
+@once
+def address_of(body: Callable[..., Any], dtype: str, *constants: Hashable) -> int:
+    """Compile that function, or load it from disk, and return its address. Raises MemoryError.
+
+    ``constants`` are told apart by their ``repr``. The cache depends on this folder and on that of ``body``.
+    """
+    tile, file = host_tile(dtype), code_file(body, (dtype, constants), folders=[Path(__file__).parent])
+    return load_function(lambda: module_of(body, tile, *constants), body.__name__, file)

@@ -1,0 +1,113 @@
+"""Describes the inputs of a call to compiled code: the fields of ``records.Call``."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from ...scoring.attention import Attention
+from ...scoring.masking.band import Band
+from ...scoring.masking.base import IntervalMask
+from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.ranges import Range
+from ...scoring.scores.score import Distance, DotProduct
+from .addresses import NO_ARRAY, bytes_address, strided
+from .code import address_of
+from .formula import program_of
+from .records import Keys, Layer
+from .scores import score_block
+from .tiles import CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
+
+DTYPE_NAMES = {np.dtype(name): name for name in ("float32", "float64")}
+_PIECE, _NO_DISTANCES = struct.Struct("5q"), (*NO_ARRAY, 0, 0)
+
+
+class Descriptor:
+    """``fields`` are those of ``Call`` from ``batches`` on. They are valid while this object exists.
+
+    Arrays have four axes, one dtype and a contiguous last axis; ``blocks`` are (first token, keys, values), in token
+    order. ``bias`` and ``booleans`` are broadcast to (batch, heads, rows, keys), with any strides. The booleans begin
+    at ``first_key``. ``by_rows`` leaves out the code of scores, which the row kernel does not call.
+    """
+
+    __slots__ = ("_owners", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape")
+
+    def __init__(
+        self,
+        queries: np.ndarray,
+        query_start: int,
+        blocks: Sequence[tuple[int, np.ndarray, np.ndarray]],
+        attention: Attention,
+        layers: Sequence[IntervalMask],
+        bias: np.ndarray | None = None,
+        booleans: np.ndarray | None = None,
+        first_key: int = 0,
+        by_rows: bool = False,
+    ) -> None:
+        self._owners: list[Any] = [queries, blocks, attention, layers, bias, booleans]
+        self.dtype, self.layer_count, self.by_rows = DTYPE_NAMES[queries.dtype], len(layers), by_rows
+        batches, heads, rows, head_dim = queries.shape
+        self.key_tokens, key_records, layer_records = 0, b"", b""
+        for start, keys, values in blocks:
+            _, key_heads, tokens, value_dim = values.shape
+            key_records += Keys.layout.pack(start, tokens, *strided(keys), *strided(values))
+            self.key_tokens += tokens
+        for layer in layers:
+            layer_records += self._layer(layer, query_start, rows)
+        self._owners += key_records, layer_records
+        self.shape = batches, heads, rows, head_dim, value_dim
+        added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
+        if first_key:
+            shown = shown[0] - first_key * shown[4], *shown[1:]
+        code = 0 if by_rows else load_scores(self.dtype, attention, head_dim, bias is not None, booleans is not None)
+        self.fields = (
+            batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
+            bytes_address(key_records), len(blocks), bytes_address(layer_records), len(layers),
+            code, *self._score(attention, head_dim), *strided(queries), *added, *shown,
+        )  # fmt: skip
+
+    def _keep(self, data: bytes) -> int:
+        self._owners.append(data)
+        return bytes_address(data)
+
+    def _layer(self, layer: IntervalMask, start: int, rows: int) -> bytes:
+        if isinstance(layer, Band):
+            low, high = layer.low, layer.high
+            return Layer.layout.pack(self._keep(_PIECE.pack(0, low.at, low.slope, high.at, high.slope)), 1, 8, 0)
+        if isinstance(layer, PiecewiseMask):
+            table = np.asarray(layer.table, np.int64)
+        else:  # a piece for each row
+            table = np.zeros((5, rows), np.int64)
+            table[0], table[1::2] = np.arange(start, start + rows), layer.bounds(Range(start, start + rows))
+        self._owners.append(table)
+        return Layer.layout.pack(strided(table)[0], table.shape[1], *table.strides)
+
+    def _score(self, attention: Attention, head_dim: int) -> tuple[float, ...]:
+        """The fields from ``scale`` to ``last_distance``."""
+        score, bias, scale, factors, parameters = attention.score, attention.bias, 1.0, 0, 0
+        if isinstance(score, DotProduct):
+            scale = score.scale
+            if score.softcap is not None:
+                factors = self._keep(np.array([1 / score.softcap, score.softcap], self.dtype).tobytes())
+        elif isinstance(score, Distance):
+            factors = self._keep(score.factors(head_dim).astype(self.dtype).tobytes())
+        if score.formula is not None:
+            self._owners.append(program := program_of(score.node, self.dtype))
+            parameters = bytes_address(program.parameters)
+        distances = _NO_DISTANCES if bias is None else (*strided(bias.numbers), bias.first, bias.last)
+        return scale, factors, parameters, score.first_head, *distances
+
+
+def load_scores(dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool) -> int:
+    """Compile or load ``scores.score_block`` for a call, and return its address. Raises MemoryError."""
+    if isinstance(score := attention.score, DotProduct):
+        form = PRODUCTS if score.softcap is None else CAPPED
+    else:
+        assert isinstance(score, Distance)
+        form = DISTANCES if score.kind == "laplacian" else SQUARES
+    steps = () if score.formula is None else program_of(score.node, dtype).steps
+    variant = form, steps, head_dim > SEGMENT_DIM, attention.bias is not None, has_bias, has_booleans
+    return address_of(score_block, dtype, variant)

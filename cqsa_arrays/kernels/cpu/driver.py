@@ -1,0 +1,106 @@
+"""Divides a described call into work items, and has a team compute them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+
+import numpy as np
+
+from ...scoring.block_statistics import BlockStatistics
+from ...scoring.ranges import Range
+from .addresses import NO_ARRAY, strided
+from .attend import attend_panels
+from .code import address_of, host_tile
+from .descriptor import Descriptor
+from .panels import LAYER_BYTES
+from .records import AttentionCall
+from .rows import attend_rows
+from .segments import LEAST_KEYS, join, segment_keys
+from .team import run_items
+from .tiles import SHARING_PANELS, room_panels
+
+# With fewer items for each thread, some would wait for others at the end. With ``MANY_ITEMS``, their order no longer
+# matters, and each thread takes neighbouring ones, which share keys and pages of the output.
+ITEMS_PER_THREAD, MANY_ITEMS = 16, 64
+# The time of a pair's exponential, in operations, and the number of rows that take as long as reading the keys.
+EXP_FLOPS, READING_ROWS = 32, 4
+# acc, m and l of a state; or the output, any log-sum-exp, and None.
+Targets = tuple[np.ndarray, np.ndarray | None, np.ndarray | None]
+
+
+@lru_cache(maxsize=256)
+def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int = 0) -> tuple[int, int, int]:
+    """Return the rows of a work item, and the panels and bytes of its scratch, for ``Descriptor.shape``."""
+    (batches, heads, rows, *dims), tile = shape, host_tile(dtype)
+    heads, panels, max_panels = batches * heads, -(-rows // tile.rows), max_panels or room_panels(tile, rows, *dims)
+    groups = min(-(-ITEMS_PER_THREAD * threads // heads), panels // SHARING_PANELS)
+    groups = max(groups, -(-panels // max_panels), -(-threads // heads))
+    if heads < threads:
+        groups += -groups % (threads // heads)
+    return -(-panels // groups) * tile.rows, max_panels, tile.panel_bytes(max_panels, *dims)
+
+
+def compute(
+    inputs: Descriptor,
+    targets: Targets,
+    threads: int,
+    whole: tuple[int, int],
+    done: Callable[[Range], None] | None = None,
+    max_panels: int = 0,
+    scratches: np.ndarray | None = None,
+) -> None:
+    """Compute the attention of ``inputs``, and call ``done`` with rows, from 0, that one head has finished.
+
+    ``whole`` is the number of rows of a whole step and of keys of the problem, by which keys are divided into segments.
+    ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; by default the team's is used.
+    """
+    batches, heads, rows, head_dim, value_dim = shape = inputs.shape
+    (acc, m, normalizer), keys, segments = targets, inputs.key_tokens or 1, 1
+    if whole[1] >= LEAST_KEYS:
+        keys = segment_keys(host_tile(inputs.dtype), batches * heads, whole[0], value_dim, whole[1], keys)
+        segments = -(-inputs.key_tokens // keys) or 1
+    if segments > 1:
+        parts = BlockStatistics.empty((segments, batches, heads, rows), value_dim, inputs.dtype)
+        shape = segments * batches, *shape[1:]
+        acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in (parts.acc, parts.m, parts.l))
+    item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
+    call = AttentionCall.layout.pack(
+        item_rows, max_panels, keys, *inputs.fields, *strided(acc), *(NO_ARRAY if m is None else strided(m[..., None])),
+        *(NO_ARRAY if normalizer is None else strided(normalizer[..., None])),
+    )  # fmt: skip
+    all_heads = segments * batches * heads
+    items = all_heads * -(-rows // item_rows)
+    progress = None if done is None else ItemProgress(done, batches * heads, rows, item_rows)
+    run_items(
+        address_of(attend_rows if inputs.by_rows else attend_panels, inputs.dtype), call, items, threads,
+        all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS),
+        LAYER_BYTES * inputs.layer_count, scratch_bytes if scratches is None else scratches,
+        all_heads % threads == 0 or items >= MANY_ITEMS * threads,
+        progress.report if progress and segments == 1 else None,
+    )  # fmt: skip
+    if segments > 1:
+        join(parts, *targets)
+    if progress:
+        progress.finish()
+
+
+class ItemProgress:
+    """Tells ``done`` of each row of each head once, in ranges that are as long as possible."""
+
+    def __init__(self, done: Callable[[Range], None], heads: int, rows: int, item_rows: int) -> None:
+        self._done, self._heads, self._rows, self._item_rows = done, heads, rows, item_rows
+        self._reported: np.ndarray | None = None
+
+    def report(self, finished: np.ndarray) -> None:
+        new, self._reported = finished if self._reported is None else finished & ~self._reported, finished
+        edges = np.diff(new.reshape(self._heads, -1), prepend=False, append=False).nonzero()[1]
+        for start, stop in sorted((edges.reshape(-1, 2) * self._item_rows).tolist()):
+            self._done(Range(start, min(stop, self._rows)))
+
+    def finish(self) -> None:
+        if self._reported is not None:
+            self.report(np.ones_like(self._reported))
+            return
+        for rows in [Range(0, self._rows)] * self._heads:
+            self._done(rows)

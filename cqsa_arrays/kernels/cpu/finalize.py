@@ -1,0 +1,73 @@
+"""Turns a state into the output and the log-sum-exp, with the bits of ``BlockStatistics.output`` and ``lse``."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ...scoring.block_statistics import BlockStatistics
+from .addresses import NO_ARRAY, strided
+from .board import Work
+from .builder import Field, Record
+from .code import address_of
+from .descriptor import DTYPE_NAMES
+from .emitter import Emitter
+from .records import Strided
+from .team import run_items
+from .totals import log_sum_exp
+from .transpose_ir import gather, scatter
+
+ITEM_ROWS = 2048
+# Reading, dividing and writing a number takes as long as this many operations of a product.
+ELEMENT_FLOPS = 16
+
+
+class FinalizeCall(Record):
+    """Each head has ``groups`` work items."""
+
+    groups, heads, rows, value_dim = Field(), Field(), Field(), Field()
+    acc, m, normalizer, out, lse = (Field(Strided) for _ in range(5))
+
+
+def finalize(
+    state: BlockStatistics, out: np.ndarray | None = None, lse: np.ndarray | None = None, threads: int = 1
+) -> None:
+    """Write the output to ``out`` and the log-sum-exp to ``lse``, without the GIL. Either may be None.
+
+    They have the dtype and shape of ``state.acc`` (at most four axes) and ``state.m``, and may be these arrays. Raises
+    ValueError if they do not, or are read-only.
+    """
+    for array, like in ((out, state.acc), (lse, state.m)):
+        if array is not None and not (
+            array.shape == like.shape and array.dtype == like.dtype and array.flags.writeable
+        ):
+            raise ValueError(f"expected a writable array of {like.dtype} {like.shape}: {array.dtype} {array.shape}")
+    batches, heads, rows, value_dim = (1, 1, *state.acc.shape)[-4:]
+    groups = -(-rows // ITEM_ROWS)
+    call = FinalizeCall.layout.pack(
+        groups, heads, rows, value_dim, *strided(state.acc), *strided(state.m[..., None]), *strided(state.l[..., None]),
+        *(NO_ARRAY if out is None else strided(out)), *(NO_ARRAY if lse is None else strided(lse[..., None])),
+    )  # fmt: skip
+    function = address_of(finalize_rows, DTYPE_NAMES[state.acc.dtype])
+    run_items(function, call, batches * heads * groups, threads, ELEMENT_FLOPS * state.m.size * (value_dim + 2))
+
+
+def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
+    """Compute one work item."""
+    head, first = work.item // call.groups, work.item % call.groups * ITEM_ROWS
+    count, value_dim = e.minimum(call.rows - first, ITEM_ROWS), call.value_dim
+    arrays = call.acc, call.m, call.normalizer, call.out, call.lse
+    acc, m, normalizer, out, lse = (array.row(head // call.heads, head % call.heads, first) for array in arrays)
+    acc_stride, m_stride, l_stride, out_stride, lse_stride = (array.row_stride for array in arrays)
+    acc_step, out_step = call.acc.column_stride, call.out.column_stride
+    whole = e.where((acc_step == e.itemsize) & (out_step == e.itemsize), value_dim & -e.lanes, 0)
+    with e.when(call.out.data.is_set), e.loop(count) as row:
+        divisor = (normalizer + row * l_stride).load(e.scalar)
+        saw_no_key = (divisor == 0) & ((m + row * m_stride).load(e.scalar) == -np.inf)
+        for start, stop, step, kind in ((e.value(0), whole, e.lanes, e.vector), (whole, value_dim, 1, e.scalar)):
+            with e.range(start, stop, step) as d:
+                quotient = (acc + row * acc_stride + d * acc_step).load(kind) / divisor
+                (out + row * out_stride + d * out_step).store(e.where(saw_no_key, 0, quotient))
+    with e.when(call.lse.data.is_set), e.loop(count, e.lanes) as row:
+        base = gather(e, m + row * m_stride, m_stride, count - row)
+        total = gather(e, normalizer + row * l_stride, l_stride, count - row)
+        scatter(e, log_sum_exp(e, base, total), lse + row * lse_stride, lse_stride, count - row)

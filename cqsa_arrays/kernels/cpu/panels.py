@@ -1,0 +1,99 @@
+"""The loops that reductions share: over the panels of a work item, and over the blocks of keys that they see."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from ...scoring.masking.base import FAR
+from .builder import F64, Value, subroutine
+from .emitter import Emitter
+from .records import Block, Call, Item, Layer, Panel, Reach, key_blocks
+from .tiles import BLOCK_KEYS, GROUP_PANELS, PART_KEYS, SPAN_KEYS
+from .transpose_ir import to_lanes
+from .visible import cut_panel
+
+# The workspace that a thread needs for each layer of the mask.
+LAYER_BYTES = GROUP_PANELS * Reach.layout.size
+
+
+class Group(NamedTuple):
+    """``size`` panels that share a pass over the keys, and their ``reaches`` (panels, layers)."""
+
+    panels: Panel
+    size: Value
+    reaches: Reach
+
+
+@contextmanager
+def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value, panel_bytes: Value) -> Iterator[Group]:
+    """Loop over the rows of an item in groups: one, unless the mask cuts panels short.
+
+    Each panel has ``panel_bytes`` of the ``scratch``, which begin with its queries.
+    """
+    panels, reaches, row = Panel.on_stack(e, GROUP_PANELS), Reach(workspace), e.variable(item.first_row)
+    with e.repeat(lambda: row.value < item.stop_row):
+        size = e.variable(0)
+        with e.repeat(lambda: (row.value < item.stop_row) & (size.value < call.max_panels)):
+            panel, max_rows = panels[size.value], e.minimum(item.stop_row - row.value, e.tile.rows)
+            rows = cut_panel(e, call, reaches[size.value * call.layer_count], row.value, max_rows)
+            panel.first_row, panel.rows, panel.vectors = row.value, rows, (rows + (e.lanes - 1)) // e.lanes
+            panel.queries, panel.is_packed = scratch + size.value * panel_bytes, 0
+            panel.is_pending, panel.span, panel.has_totals = 1, -1, 0
+            row.value += rows
+            size.value += 1
+        yield Group(panels, size.value, reaches)
+
+
+@contextmanager
+def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Value) -> Iterator[tuple[Panel, Block]]:
+    """Loop over each block and pending panel with a visible pair, once for each layer in which they have one.
+
+    ``scores`` is a panel array of ``BLOCK_KEYS`` keys. Blocks are the outer loop, so that their keys and values stay in
+    the first-level cache while all panels use them. Blocks that no panel sees take no time.
+    """
+    block, first_span, span_keys = Block.on_stack(e), e.variable(0), e.variable(0)
+    block.scores, block.maxima = scores, e.stack(e.vector, e.tile.vectors)
+    block.bits = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS)
+    with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):
+        at, value_stride = e.variable(0), block.value_stride
+        with e.repeat(lambda: at.value < tokens):
+            start, count = first_key + at.value, e.minimum(tokens - at.value, BLOCK_KEYS)
+            block.start, block.tokens, block.keys = start, count, keys + at.value * block.key_stride
+            block.values, block.value_stride = values + at.value * value_stride, value_stride
+            block.span = first_span.value + _span_at(e, span_keys.value, at.value + count)[0]
+            next_key, layers = e.variable(FAR), call.layer_count
+            with e.loop(group.size) as index, e.loop(layers) as layer:
+                panel, reach = group.panels[index], group.reaches[index * layers + layer]
+                with e.when(reach.any_high > start):
+                    next_key.value = e.minimum(next_key.value, reach.any_low)
+                    with e.when((reach.any_low < start + count) & (panel.is_pending != 0)):
+                        with e.when(panel.is_packed == 0):
+                            _pack(e, call, item, panel)
+                        e.call(call.score_block, call, item, panel, Layer(call.layers)[layer], reach, block)
+                        with e.when(block.count > 0):
+                            yield panel, block
+            at.value = e.maximum(next_key.value - first_key, at.value + BLOCK_KEYS) // BLOCK_KEYS * BLOCK_KEYS
+        spans, span_keys.value = _span_at(e, span_keys.value, tokens)
+        first_span.value += spans
+
+
+def _span_at(e: Emitter, span_keys: Value, tokens: Value) -> tuple[Value, Value]:
+    """Return how many spans begin within ``tokens`` keys that follow ``span_keys`` of a span, and the keys of the last.
+
+    A span has as many whole blocks as fit. Hidden keys count, so the spans of a row do not depend on other rows.
+    """
+    fits, last = span_keys + tokens <= SPAN_KEYS, tokens - 1 - (SPAN_KEYS - span_keys) // BLOCK_KEYS * BLOCK_KEYS
+    return e.where(fits, 0, last // SPAN_KEYS + 1), e.where(fits, span_keys + tokens, last % SPAN_KEYS + 1)
+
+
+@subroutine
+def _pack(e: Emitter, call: Call, item: Item, panel: Panel) -> None:
+    """Fill a panel with its queries, transposed and scaled in float64."""
+    queries, scale, panel.is_packed = call.queries, e.splat(call.scale), 1
+    with e.loop(panel.vectors) as v:
+        packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
+        to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
+        with e.loop(call.head_dim) as d:
+            e.store((e.load(packed, d, 0).astype(F64) * scale).astype(e.scalar), packed, d, 0)

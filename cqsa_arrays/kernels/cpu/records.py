@@ -1,0 +1,120 @@
+"""The records that compiled code reads: the descriptor of a call, and the parts into which kernels divide it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from .builder import F64, I64, POINTER, Builder, Field, Record, Value
+
+
+class Strided(Record):
+    """An array (batch, heads, rows, columns). Strides are in bytes, and 0 along an axis that is broadcast."""
+
+    data = Field(POINTER)
+    batch_stride, head_stride, row_stride, column_stride = Field(), Field(), Field(), Field()
+
+    def row(self, batch: Value, head: Value, row: Value) -> Value:
+        """Pointer to a row."""
+        return self.data + (batch * self.batch_stride + head * self.head_stride + row * self.row_stride)
+
+
+class Keys(Record):
+    """A ``KeyBlock``."""
+
+    start, tokens = Field(), Field()
+    keys, values = Field(Strided), Field(Strided)
+
+
+class Layer(Record):
+    """A layer of the mask, as a table of pieces; see ``masking.tables``."""
+
+    table = Field(POINTER)
+    pieces, field_stride, piece_stride = Field(), Field(), Field()
+
+    def entry(self, field: int, piece: Value) -> Value:
+        """``table[field, piece]``."""
+        return (self.table + (self.field_stride * field + self.piece_stride * piece)).load(I64)
+
+
+class Call(Record):
+    """The descriptor of a call. Rows count from the token ``query_start``; keys are tokens of the whole problem."""
+
+    # The work items: groups of ``item_rows`` rows, of each head and segment. The scratch holds ``max_panels`` panels.
+    item_rows, max_panels, segment_keys = Field(), Field(), Field()
+    batches, heads, rows, head_dim, value_dim = Field(), Field(), Field(), Field(), Field()
+    heads_per_key, query_start = Field(), Field()
+    key_blocks, key_block_count, layers, layer_count = Field(POINTER), Field(), Field(POINTER), Field()
+    # The machine code of ``scores.score_block``. Factors are 1 / cap and cap, or one for each coordinate of a distance.
+    score_block, scale, factors = Field(POINTER), Field(F64), Field(POINTER)
+    formula_parameters, first_head = Field(POINTER), Field()
+    # ``DistanceBias.numbers`` with a row for each head, and the distances of the ends of its table.
+    distance_bias, first_distance, last_distance = Field(Strided), Field(), Field()
+    queries, bias, booleans = Field(Strided), Field(Strided), Field(Strided)
+
+
+class AttentionCall(Call):
+    """A call that updates a state. Without ``normalizer``, it writes the output to ``acc`` and any lse to ``m``.
+
+    The states of segments follow each other along the batch axis.
+    """
+
+    acc, m, normalizer = Field(Strided), Field(Strided), Field(Strided)
+
+
+class Item(Record):
+    """A work item: some rows of one head against one segment of the keys."""
+
+    segment, batch, head, first_row, stop_row, state_batch = Field(), Field(), Field(), Field(), Field(), Field()
+
+
+class Panel(Record):
+    """The rows of one register tile, which fill ``vectors`` vectors. ``queries`` is a panel array (D, rows)."""
+
+    first_row, rows, vectors, queries, is_packed = Field(), Field(), Field(), Field(POINTER), Field()
+    # For the reduction: whether the panel still needs keys, the span of its sums, and whether it has merged one.
+    is_pending, span, has_totals = Field(), Field(), Field()
+
+
+class Reach(Record):
+    """The keys that any row of a panel sees in a layer, those that all of them see, and the piece of its first row."""
+
+    any_low, any_high, all_low, all_high, piece = Field(), Field(), Field(), Field(), Field()
+
+
+class Block(Record):
+    """A cache block: at most ``BLOCK_KEYS`` keys from the token ``start`` on, and their scores for one panel."""
+
+    start, tokens, span = Field(), Field(), Field()
+    keys, key_stride, values, value_stride = Field(POINTER), Field(), Field(POINTER), Field()
+    # The panel sees nothing outside the ``count`` keys from ``offset`` on. ``scores`` is a panel array of these keys.
+    offset, count, scores, maxima = Field(), Field(), Field(POINTER), Field(POINTER)
+    # If some pairs are hidden: a panel array of 32-bit words, with a set bit for each visible key of the block.
+    is_masked, bits = Field(), Field(POINTER)
+
+
+def item_of(e: Builder, call: Call, number: Value) -> Item:
+    """Return the work item with this ``number``: the flat index of (segment, batch, head, group of rows)."""
+    item, groups = Item.on_stack(e), (call.rows + call.item_rows - 1) // call.item_rows
+    head, item.first_row = number // groups, number % groups * call.item_rows
+    item.state_batch, item.head = head // call.heads, head % call.heads
+    item.segment, item.batch = item.state_batch // call.batches, item.state_batch % call.batches
+    item.stop_row = e.minimum(item.first_row + call.item_rows, call.rows)
+    return item
+
+
+@contextmanager
+def key_blocks(e: Builder, call: Call, item: Item, block: Block) -> Iterator[tuple[Value, Value, Value, Value]]:
+    """Loop over the key blocks of an item: yield first token, tokens, keys and values. ``block`` gets the strides."""
+    segment_start, head = e.variable(item.segment * call.segment_keys), item.head // call.heads_per_key
+    with e.range(0, call.key_block_count) as index:
+        given = Keys(call.key_blocks)[index]
+        first, stop = (
+            e.maximum(segment_start.value, 0),
+            e.minimum(segment_start.value + call.segment_keys, given.tokens),
+        )
+        segment_start.value -= given.tokens
+        with e.when(first < stop):
+            block.key_stride, block.value_stride = given.keys.row_stride, given.values.row_stride
+            keys, values = (array.row(item.batch, head, first) for array in (given.keys, given.values))
+            yield given.start + first, stop - first, keys, values

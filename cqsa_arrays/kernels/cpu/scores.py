@@ -1,0 +1,134 @@
+"""The scores of a panel against a cache block, with every kind of score, bias and mask.
+
+This function is compiled apart from the reductions that call it, and only with what a call needs.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from .builder import F64, I32, Value
+from .emitter import Emitter
+from .formula import Steps, formula
+from .records import Block, Call, Item, Layer, Panel, Reach
+from .tiles import BLOCK_KEYS, CAPPED, DISTANCES, SEGMENT_DIM, SQUARES
+from .transpose_ir import to_lanes
+from .vector_ir import products
+from .visible import find_visible, hide
+
+
+class Variant(NamedTuple):
+    """What the machine code of scores depends on. ``is_long``: vectors have more than ``SEGMENT_DIM`` coordinates."""
+
+    form: int
+    steps: Steps
+    is_long: bool
+    has_distance_bias: bool
+    has_bias: bool
+    has_booleans: bool
+
+
+def score_block(
+    e: Emitter,
+    call: Call,
+    item: Item,
+    panel: Panel,
+    layer: Layer,
+    reach: Reach,
+    block: Block,
+    features: tuple[Any, ...],
+) -> None:
+    """Find the keys of a block that a panel sees in a layer, and set their scores and the maximum of each row.
+
+    Hidden pairs get -inf. ``features`` are the fields of a ``Variant``.
+    """
+    variant = Variant(*features)
+    find_visible(
+        e, call, item, panel, layer, reach, block, has_booleans=variant.has_booleans, has_bias=variant.has_bias
+    )
+    with e.when(block.count <= 0):
+        e.leave()
+    keys, squares = block.keys + block.offset * block.key_stride, variant.form in (SQUARES, DISTANCES)
+
+    def multiply(first: Value | int, add: bool) -> None:
+        queries, dim, at = e.at(panel.queries, first), e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
+        for width in e.widths(panel.vectors):
+            products(e, block, queries, keys + at, dim, call.factors + at, width=width, squares=squares, add=add)
+
+    multiply(0, False)
+    if variant.is_long:
+        with e.range(SEGMENT_DIM, call.head_dim, SEGMENT_DIM) as first:
+            multiply(first, True)
+    if variant.form in (CAPPED, DISTANCES) or variant.steps or variant.has_distance_bias:
+        _transform(e, call, item, panel, block, variant)
+    if variant.has_bias:
+        _add_bias(e, call, item, panel, block)
+    with e.when(block.is_masked != 0):
+        hide(e, block)
+
+
+def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, variant: Variant) -> None:
+    """Apply the expression of the score, and add the bias of distances, in one pass."""
+    query, first_key, count = call.query_start + panel.first_row, block.start + block.offset, block.count
+    if variant.form == CAPPED:
+        inverse, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
+    if variant.has_distance_bias:
+        diagonals = _diagonals(e, call, item, first_key + count - 1 - query, count + e.tile.rows)
+    with e.loop(panel.vectors) as v:
+        evaluate = formula(e, variant.steps, call.formula_parameters, call.first_head + item.head, query + v * e.lanes)
+        scores, best = e.at(block.scores, 0, v), e.variable(-np.inf, e.vector)
+        with e.loop(count) as key:
+            score = e.load(scores, key, 0)
+            if variant.form == DISTANCES:
+                score = -e.intrinsic("sqrt", -score)
+            if variant.form == CAPPED:
+                score = e.tanh(score * inverse) * cap
+            if variant.steps:
+                score = evaluate(score, first_key + key)
+            if variant.has_distance_bias:
+                score += e.load(diagonals + (count - 1 - key) * e.itemsize, 0, v)
+            e.store(score, scores, key, 0)
+            best.value = e.maximum(score, best.value)
+        e.store(best.value, block.maxima, 0, v)
+
+
+def _diagonals(e: Emitter, call: Call, item: Item, farthest: Value, count: Value) -> Value:
+    """Return the biases of ``count`` distances, from ``farthest`` down: along a diagonal the bias is the same."""
+    diagonals, numbers = e.stack(e.scalar, BLOCK_KEYS + e.tile.rows), call.distance_bias
+    row, step, last = numbers.data + item.head * numbers.row_stride, numbers.column_stride, call.last_distance
+    before, after, first = row.load(F64), (row + step).load(F64), call.first_distance
+
+    def entry(distance: Value) -> Value:
+        return (row + (e.clip(distance, first, last) - first + 2) * step).load(F64)
+
+    with e.either((farthest < first) | (farthest - count >= last)) as (on_a_line, near_the_table):
+        with on_a_line:
+            slope, end = e.where(farthest < first, -before, after), e.clip(farthest, first, last)
+            nearest, tokens = entry(farthest), (farthest - end).astype(F64)
+            with e.loop(count, e.lanes) as i:
+                line = nearest + slope * (tokens - (e.lane_numbers() + i.astype(I32)).astype(F64))
+                (diagonals + i * e.itemsize).store(line.astype(e.scalar))
+        with near_the_table, e.loop(count) as i:
+            at = farthest - i
+            outside = before * e.maximum(first - at, 0).astype(F64) + after * e.maximum(at - last, 0).astype(F64)
+            (diagonals + i * e.itemsize).store((entry(at) + outside).astype(e.scalar))
+    return diagonals
+
+
+def _add_bias(e: Emitter, call: Call, item: Item, panel: Panel, block: Block) -> None:
+    bias, step, count = call.bias, call.bias.column_stride, block.count
+    with e.loop(panel.vectors) as v:
+        scores, best = e.at(block.scores, 0, v), e.variable(-np.inf, e.vector)
+        first = bias.row(item.batch, item.head, panel.first_row + v * e.lanes)
+        first += (block.start + block.offset) * step
+        with e.either(bias.row_stride == 0) as (of_keys, of_pairs):
+            with of_keys, e.loop(count) as key:
+                e.store(score := e.load(scores, key, 0) + (first + key * step).load(e.scalar), scores, key, 0)
+                best.value = e.maximum(score, best.value)
+            with of_pairs:
+                to_lanes(e, scores, first, bias.row_stride, panel.rows - v * e.lanes, step, count, add=True)
+                with e.loop(count) as key:
+                    best.value = e.maximum(e.load(scores, key, 0), best.value)
+        e.store(best.value, block.maxima, 0, v)
