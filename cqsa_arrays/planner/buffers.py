@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ..kernels.cuda.parts import part_keys
-from ..kernels.selection import TILE_KEYS
+from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS, tile_keys
 from ..scoring.masking.condition import is_computed
 from .groups import COLUMNS, ROWS, WHOLE
 from .problem import MASKS, Problem
@@ -123,7 +123,8 @@ def _state_slots(r: Residency) -> Iterator[Buffer]:
 
 def mask_tile_bytes(problem: Problem, r: Residency, rows: int) -> int:
     """Return the size of a computed tile of at most ``rows`` rows; 0 if the mask is not computed."""
-    return min(r.query_chunk, rows) * min(r.key_chunk, TILE_KEYS) * is_computed(problem.attention.mask)
+    keys = TILE_KEYS if rows == DEVICE_TILE_ROWS else tile_keys(r.query_chunk)
+    return min(r.query_chunk, rows) * min(r.key_chunk, keys) * is_computed(problem.attention.mask)
 
 
 def keys_of_block(problem: Problem, r: Residency) -> int | None:

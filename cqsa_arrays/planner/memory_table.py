@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, temporary_bytes
+from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .problem import Problem
 from .sizes import HOST, MEMORY, Buffer, Residency, aligned
@@ -85,7 +85,8 @@ def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
 def _tile_bytes(problem: Problem, residency: Residency, rows: int, copies: int) -> int:
     """Return the memory of a thread that computes tiles of a mask, and holds so many ``copies`` of tiles of arrays."""
     size = mask_tile_bytes(problem, residency, rows)
-    return size and (1 + copies) * size + temporary_bytes(size)
+    in_thread_bytes = LEAN_TILE_BYTES + temporary_bytes(LEAN_TILE_BYTES)  # THREAD_BYTES has room for a lean tile
+    return max(0, (1 + copies) * size + temporary_bytes(size) - in_thread_bytes)
 
 
 def _staging_bytes(problem: Problem, readers: int, writers: int) -> int:

@@ -6,7 +6,9 @@ import pickle
 import numpy as np
 import pytest
 import store_pickles
+import xarray
 from store_masks import ARCHIVE, CALLS, attend
+from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
@@ -61,3 +63,19 @@ def test_a_mask_is_true_without_a_warning():
     assert (mask or default) is mask
     assert (mask and default & mask) == cqsa.window(1, 0)
     assert [one for one in (mask, None) if one and default] == list(filter(None, [mask]))
+
+
+def test_the_least_budget_of_2f2028e_is_enough_for_a_computed_mask():
+    x, (i, j) = np.random.default_rng(0).standard_normal((3000, 64), "f4"), np.ogrid[:3000:50, :3000]
+    out = cqsa.attention(x, x, x, **CALLS["layers"], memory=2_358_144, options=cqsa.Options(threads=2))
+    assert_close(out[::50], dense(x[::50], x, x, ((i - j) % 4 == 0) & (abs(i - j) < 30)))
+
+
+@pytest.mark.parametrize(("queries", "bias_shape"), [(1, (200,)), (200, (200,)), (200, (200, 200))])
+def test_a_bias_of_minus_infinity_hides_fill_values(queries, bias_shape):
+    rng = np.random.default_rng(0)
+    (q, k, v), bias = rng.standard_normal((3, 200, 8), "f4"), rng.standard_normal(bias_shape, "f4")
+    k[3, 0] = v[150, 1] = -9999
+    bias[..., [3, 150]] = -np.inf
+    marked = (xarray.DataArray(array, attrs={"_FillValue": -9999}) for array in (k, v))
+    assert_close(cqsa.attention(q[:queries], *marked, bias=bias), dense(q[:queries], k, v, bias=bias))

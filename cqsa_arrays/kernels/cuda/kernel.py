@@ -83,7 +83,7 @@ class CudaKernel:
 
     ``bounds`` are device arrays (2, rows) int64: ``BOUND_SLOTS`` for each layer of the mask that needs bounds per row.
     ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states, and ``tiles``
-    as many for the computed tiles of a mask.
+    has one for the computed tiles of a mask.
     ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
     they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
     states of all parts then, one for each stream. ``variant`` replaces the usual choice. ``check`` is called before a
@@ -167,6 +167,7 @@ class CudaKernel:
                     mask_start=block.start,
                 )  # fmt: skip
                 self._start(*launched, done, some, heads=0)
+        cupy.cuda.get_current_stream().synchronize()  # the next call may fill the slot from another stream
         return self._start([], (), done, rows, heads)
 
     def _start(

@@ -21,9 +21,9 @@ def bounds_buffer(problem: Problem, r: Residency) -> Buffer:
 
 
 def mask_tiles_buffer(problem: Problem, r: Residency) -> Buffer:
-    """Return the buffer for the tiles of a computed mask."""
+    """Return the buffer for one tile of a computed mask. A kernel waits for its last launch before it returns."""
     size = mask_tile_bytes(problem, r, DEVICE_TILE_ROWS)
-    return Buffer("mask tiles", "mask tiles", MEMORY, (BOUND_SLOTS if size else 0, 1, size), "bool")
+    return Buffer("mask tiles", "mask tiles", MEMORY, (1 if size else 0, 1, size), "bool")
 
 
 def numbers_buffer(problem: Problem, r: Residency) -> Buffer:
