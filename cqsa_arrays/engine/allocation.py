@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 
 from ..planner import Plan
+from ..storage.halves import load_conversions
 from ..system import maps
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import span
@@ -35,6 +36,7 @@ def make_ready(plan: Plan) -> None:
     problem, size = plan.problem, plan.chosen.residency
     if plan.device == "cpu":
         problem.reduction.load(problem, size, gpu=False)
+        load_conversions()
         threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
     else:

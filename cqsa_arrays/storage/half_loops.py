@@ -1,18 +1,19 @@
 """Vector loops that convert float16 and bfloat16 to and from float32 and float64, with the bits that NumPy gives.
 
-They work on the bits as integers, so they serve every instruction set. LLVM compiles a loop in a hundredth of a
-second, which needs no cache. This module imports LLVM.
+They work on the bits as integers, so they serve every instruction set. This module imports LLVM.
 """
 
 from __future__ import annotations
 
+import ctypes
 import re
 from collections.abc import Callable
 
 import numpy as np
+from llvmlite import ir
 
 from ..system.llvm_target import target
-from ..system.machine_code import compile_function
+from ..system.machine_code import code_file, load_function
 
 LANES = 8
 
@@ -130,7 +131,7 @@ _CONVERSIONS = {
 
 # The last vector of a row overlaps the one before it. The result says whether any element was flagged.
 _LOOP = """
-define i8 @convert(i64 %source, i64 %out, i64 %rows, i64 %length, i64 %source_stride, i64 %out_stride) nounwind {{
+define i8 @{name}(i64 %source, i64 %out, i64 %rows, i64 %length, i64 %source_stride, i64 %out_stride) nounwind {{
 entry:
 %last = sub i64 %length, {lanes}
 br label %row
@@ -189,14 +190,29 @@ def loop_text(source: np.dtype, out: np.dtype, features: str) -> str:
         x_infinity, y_infinity = (np.array(np.inf, dtype).view(f"i{dtype.itemsize}") for dtype in (source, out))
         unsigned = np.iinfo(x_infinity.dtype).max
         overflow = _OVERFLOW.format(x=x, unsigned=unsigned, x_infinity=x_infinity, y_infinity=y_infinity)
-    text = _LOOP.format(x=x, y=y, lanes=LANES, conversion=conversion, overflow=overflow)
+    text = _LOOP.format(name=f"{source}_{out}", x=x, y=y, lanes=LANES, conversion=conversion, overflow=overflow)
     text = re.sub(r"\[(\w+)\]", rf"<{LANES} x \1>", text)
     return re.sub(r"\[(\w+ [-.\w]+)\]", lambda match: f"<{', '.join([match[1]] * LANES)}>", text)
 
 
-def compile_loop(source: np.dtype, out: np.dtype) -> Callable[..., int]:
-    """Return a function of two addresses, rows, their length (at least ``LANES``), and two strides of rows in bytes.
+class _Module(ir.Module):
+    """All loops, and the function "table", which returns an array of their addresses."""
 
-    It releases the GIL, and returns nonzero if a finite number has become infinite, or a signalling NaN quiet.
+    def __str__(self) -> str:
+        loops = [loop_text(np.dtype(source), np.dtype(out), target().features) for source, out in _CONVERSIONS]
+        kind, array = "i8 (i64, i64, i64, i64, i64, i64)*", f"[{len(loops)} x i64]"
+        addresses = ", ".join(f"i64 ptrtoint ({kind} @{source}_{out} to i64)" for source, out in _CONVERSIONS)
+        table = f"@loops = constant {array} [{addresses}]\ndefine {array}* @table() {{ ret {array}* @loops }}"
+        return "\n".join([repr(self), *loops, table])
+
+
+def load_loops() -> dict[tuple[np.dtype, np.dtype], Callable[..., int]]:
+    """Return the loops by the types from and to which they convert. They release the GIL.
+
+    A loop takes two addresses, rows, their length (at least ``LANES``), and two strides of rows in bytes. It returns
+    nonzero if a finite number has become infinite, or a signalling NaN quiet.
     """
-    return compile_function(loop_text(source, out, target().features), "convert", 6)
+    table = load_function(_Module, "table", code_file(load_loops, None))
+    addresses = ctypes.CFUNCTYPE(ctypes.POINTER(ctypes.c_uint64))(table)()
+    loop = ctypes.CFUNCTYPE(ctypes.c_uint8, *[ctypes.c_int64] * 6)
+    return {(np.dtype(source), np.dtype(out)): loop(addresses[i]) for i, (source, out) in enumerate(_CONVERSIONS)}

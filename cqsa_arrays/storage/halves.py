@@ -14,8 +14,8 @@ from ..system.limits import has_room_for_compiler
 MIN_ELEMENTS = 1 << 13
 """NumPy converts fewer elements in the time that a loop takes to start."""
 
-# NumPy converts this many elements in the time that it takes to compile a loop, and to import the compiler.
-COMPILING_ELEMENTS, IMPORTING_ELEMENTS = 1 << 22, 1 << 27
+# NumPy converts this many elements in the time that it takes to import LLVM.
+IMPORTING_ELEMENTS = 1 << 25
 # One vector of the loops.
 _MIN_ROW_ELEMENTS = 8
 
@@ -25,16 +25,16 @@ _requested_elements = 0
 def convert(out: np.ndarray, block: np.ndarray) -> bool:
     """Convert ``block`` to ``out``, of which one has 16 bits. Return False if NumPy has to do it.
 
-    That is so until the process has converted enough to repay the compiler, for elements that lie apart, and after an
+    That is so until LLVM is imported or would repay its import, for elements that lie apart, and after an
     overflow, which NumPy reports as ``np.errstate`` says.
     """
     global _requested_elements
     _requested_elements += out.size
-    if _requested_elements < (COMPILING_ELEMENTS if "llvmlite.binding" in sys.modules else IMPORTING_ELEMENTS):
+    if _requested_elements < IMPORTING_ELEMENTS and "llvmlite.binding" not in sys.modules:
         return False
     if out.shape != block.shape or not out.flags.writeable or np.may_share_memory(out, block):
         return False
-    if (loop := _loop(block.dtype, out.dtype)) is None:
+    if (loop := load_conversions().get((block.dtype, out.dtype))) is None:
         return False
     if out.flags.c_contiguous and block.flags.c_contiguous:
         return not loop(block.ctypes.data, out.ctypes.data, 1, out.size, 0, 0)
@@ -53,12 +53,13 @@ def convert(out: np.ndarray, block: np.ndarray) -> bool:
 
 
 @once
-def _loop(source: np.dtype, out: np.dtype) -> Callable[..., int] | None:
-    """Compile a loop. Return None if memory or stack may be too small: LLVM would end the process."""
+def load_conversions() -> dict[tuple[np.dtype, np.dtype], Callable[..., int]]:
+    """Load the loops; none if memory is tight. Jobs call this first, so that no compiler runs within their budget."""
     if not has_room_for_compiler():
-        return None
+        return {}
     try:
-        from .half_loops import compile_loop
-    except (ImportError, RuntimeError):  # as while the interpreter shuts down
-        return None
-    return compile_loop(source, out)
+        from .half_loops import load_loops
+
+        return load_loops()
+    except (ImportError, RuntimeError, MemoryError):  # as while the interpreter shuts down
+        return {}

@@ -67,6 +67,7 @@ def test_the_first_process_compiles_and_says_so_the_second_loads(tmp_path):
         "attend",
         "board",
         "finalize",
+        "half_loops",
         "scores",
     ]
     assert run_child(tmp_path, "float32", "float32") == []

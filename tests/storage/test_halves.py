@@ -14,9 +14,12 @@ PAIRS = [(half, np.dtype(wide)) for half in (np.dtype("f2"), BFLOAT16) for wide 
 PAIRS += [pair[::-1] for pair in PAIRS]
 
 
-@pytest.fixture(autouse=True)
-def compiled_at_once(monkeypatch):
-    monkeypatch.setattr(halves, "COMPILING_ELEMENTS", 0)
+@pytest.fixture(scope="module", params=["this processor", "generic"])
+def loops(request):
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (half_loops, machine_code) if request.param == "generic" else ():
+            patch.setattr(module, "target", lambda: target()._replace(processor="generic", features=""))
+        return half_loops.load_loops()
 
 
 def bits(array):
@@ -34,16 +37,12 @@ def hard_numbers(source, out):
     return np.concatenate([points, points + 1, points - 1, random]).view(source)
 
 
-@pytest.mark.parametrize("generic", [False, True])
 @pytest.mark.parametrize(("source", "out"), PAIRS, ids=str)
-def test_bits_are_those_of_numpy(source, out, generic, monkeypatch):
-    if generic:
-        for module in (half_loops, machine_code):
-            monkeypatch.setattr(module, "target", lambda: target()._replace(processor="generic", features=""))
+def test_bits_are_those_of_numpy(source, out, loops):
     with np.errstate(all="ignore"):
         numbers = hard_numbers(source, out)
         expected, result = numbers.astype(out), np.zeros(len(numbers), out)
-        flagged = half_loops.compile_loop(source, out)(numbers.ctypes.data, result.ctypes.data, 1, len(numbers), 0, 0)
+        flagged = loops[source, out](numbers.ctypes.data, result.ctypes.data, 1, len(numbers), 0, 0)
         same = bits(result) == bits(expected)
         if (flagged and source == "f2") or platform.machine() != "x86_64":  # signalling NaN may become quiet
             same |= np.isnan(result) & np.isnan(expected)
@@ -96,4 +95,4 @@ def test_read_only_arrays_are_refused():
 
 def test_nothing_is_compiled_without_room(monkeypatch):
     monkeypatch.setattr("cqsa_arrays.system.limits.room_bytes", lambda: 100 << 20)
-    assert halves._loop.__wrapped__(*PAIRS[0]) is None
+    assert halves.load_conversions.__wrapped__() == {}
