@@ -28,9 +28,9 @@ def load_kernel(problem: Problem) -> None:
 
 def load_scores(problem: Problem) -> None:
     """Compile or load the code that computes the scores of ``problem`` in panels."""
-    arrays = problem.bias is not None, isinstance(problem.attention.mask, Condition)
+    arrays = problem.bias is not None, isinstance(problem.definition.mask, Condition)
     descriptor = preload("cqsa_arrays.kernels.cpu.descriptor")
-    descriptor.load_scores(problem.compute_dtype, problem.attention, problem.head_dim, *arrays)
+    descriptor.load_scores(problem.compute_dtype, problem.definition, problem.head_dim, *arrays)
 
 
 def finalized(state: BlockStatistics, name: str, in_place: bool) -> np.ndarray:

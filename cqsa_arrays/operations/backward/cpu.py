@@ -1,0 +1,185 @@
+"""Gradients and column sums on the CPU. Work items are groups of queries, whichever side owns the rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import product
+
+import numpy as np
+
+from ...kernels.base import KeyBlock
+from ...kernels.cpu.addresses import NO_ARRAY, bytes_address, strided
+from ...kernels.cpu.code import address_of, host_tile
+from ...kernels.cpu.descriptor import Descriptor
+from ...kernels.cpu.driver import EXP_FLOPS
+from ...kernels.cpu.formula import program_of
+from ...kernels.cpu.key_sums import KeySumsCall, sum_weights
+from ...kernels.cpu.panels import LAYER_BYTES
+from ...kernels.cpu.records import Keys
+from ...kernels.cpu.team import load_board, run_items
+from ...kernels.cpu.tiles import GROUP_PANELS
+from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
+from ...planner import Problem
+from ...planner.groups import ROWS
+from ...planner.reduction import Block, Part, Slots
+from ...planner.sizes import Residency
+from ...scoring.attention import Attention
+from ...scoring.expressions.derivative import derivative
+from ...scoring.masking.base import joined
+from ...scoring.masking.condition import Condition, is_computed
+from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.ranges import Range
+from ...scoring.scores.score import Distance, DotProduct
+from ...scoring.state_layout import State, StateLayout
+from ..attention.cpu import load_scores
+from .vector_ir import GradientCall, apply_slopes, gradient_panels
+from .workspace import ITEM_ROWS, item_rows, slice_keys
+
+# The queries of a launch, in whole work items. Under a mask without a table, their bounds take 40 bytes each.
+LAUNCH_ROWS, UNTABULATED_ROWS = 256 * ITEM_ROWS[-1], 16 * ITEM_ROWS[-1]
+# Gets the number of heads that have finished some queries, and these.
+Report = Callable[[int, Range], None]
+
+
+class Code:
+    """The machine code of a problem, and the last ``fields`` of a ``GradientCall``."""
+
+    def __init__(self, problem: Problem) -> None:
+        load_board()
+        dtype, score = problem.compute_dtype, problem.definition.score
+        if "v" not in problem.named:
+            self.function = address_of(sum_weights, dtype)
+            return
+        assert isinstance(score, (Distance, DotProduct))
+        squares, slope, slopes = isinstance(score, Distance), derivative(score.node, score.variable), (0, 0)
+        if not isinstance(slope, float):
+            self._program, slope = program_of(slope, dtype), 1.0
+            slopes = (
+                address_of(apply_slopes, dtype, self._program.steps, squares),
+                bytes_address(self._program.parameters),
+            )
+        scales = 2 * score.factors(problem.head_dim) ** 2 if isinstance(score, Distance) else score.scale
+        self._scales = np.full(problem.head_dim, slope * scales, np.float64).tobytes()
+        self.function, self.fields = address_of(gradient_panels, dtype, squares), (bytes_address(self._scales), *slopes)
+
+
+def load_kernel(problem: Problem) -> None:
+    """Compile or load the code that ``problem`` needs."""
+    load_scores(problem)
+    Code(problem)
+
+
+class HostSums:
+    """The HostKernel of all ``WeightedSums``. It computes the results that it finds among the arrays of its blocks."""
+
+    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+        self._problem, self._sizes, self._code = problem, sizes, Code(problem)
+        self._item_rows, self._scratch = item_rows(problem, sizes), slots_of("scratch")
+        self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
+        self._addresses = np.array([array.ctypes.data for array in self._scratch])
+        self._totals = () if problem.axes["q"] == ROWS else slots_of("totals")
+
+    def accumulate(self, part: Part, state: State) -> None:
+        def report(heads: int, rows: Range) -> None:
+            for _ in range(heads):
+                part.done(rows)
+
+        if not self._totals:
+            self._compute(_with(part.rows, state), part.columns, part.attention, report)
+            return
+        layout = StateLayout(tuple(replace(field, dtype="float64") for field in self._problem.state.fields), "float64")
+        for tokens in part.rows.tokens.split(slice_keys(self._sizes)):
+            layout.clear(totals := layout.view(self._totals[0], shape := part.group.rows_shape(tokens)))
+            for queries, keys, attention in self._seeing(part, _with(part.rows.part(tokens), totals)):
+                self._compute(queries, [keys], attention, lambda *_: None)
+            with np.errstate(all="ignore"):
+                for name, total in totals.items():
+                    state[name][:, :, tokens.within(part.rows.tokens)] += total
+            report(shape[0] * shape[1], tokens)
+
+    def _seeing(self, part: Part, keys: Block) -> Iterator[tuple[Block, Block, Attention]]:
+        """Yield the queries that see ``keys``, for heads that share a mask, with their keys and attention."""
+        problem, group, unit = self._problem, part.group, ITEM_ROWS[-1]
+        mask, runs = problem.definition.mask, part.attention.mask.runs(keys.tokens)
+        apart = mask.by_head or (is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks))
+        batches = group.batch.split(1 if apart or mask.by_batch else len(group.batch))
+        for batch, heads, block in product(
+            batches, group.key_heads.split(1) if apart else [group.key_heads], part.columns
+        ):
+            if seen := [common for run in runs if len(common := run & block.tokens)]:
+                # Work items begin and end at the same queries, whichever keys a part has.
+                first, stop, origin = seen[0].start, seen[-1].stop, block.tokens.start
+                tokens = Range(first - (first - origin) % unit, stop + (origin - stop) % unit) & block.tokens
+                b, h, sharing = batch.within(group.batch), heads.within(group.key_heads), problem.heads_per_row
+                own_keys = _of_heads(keys, b, slice(h.start // sharing, -(-h.stop // sharing)))
+                yield _of_heads(block.part(tokens), b, h), own_keys, problem.definition.of(batch.start, heads)
+
+    def _compute(self, queries: Block, keys: Sequence[Block], attention: Attention, report: Report) -> None:
+        """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
+        mask, tokens = attention.mask, queries.tokens
+        if not (isinstance(mask, Condition) and is_computed(mask)):
+            has_tables = all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
+            for rows in map(
+                queries.part, reversed(list(tokens.split(LAUNCH_ROWS if has_tables else UNTABULATED_ROWS)))
+            ):
+                self._launch(rows, keys, attention, next(iter(rows.masks), None), 0, report)
+            return
+        for rows in map(queries.part, reversed(list(tokens.split(HOST_TILE_ROWS)))):
+            for block in keys:
+                whole, arrays = [KeyBlock(block.tokens.start, block["k"], block["k"])], [a[0, 0] for a in rows.masks]
+                for tile, shown in computed_tiles(mask, rows.tokens, whole, arrays, chunk_rows=self._sizes.query_chunk):
+                    self._launch(rows, [block.part(tile.tokens)], attention, shown, tile.start, lambda *_: None)
+            report(rows["q"].shape[0] * rows["q"].shape[1], rows.tokens)
+
+    def _launch(
+        self, queries: Block, keys: Sequence[Block], attention: Attention, booleans: np.ndarray | None, first_key: int,
+        report: Report,
+    ) -> None:  # fmt: skip
+        def arrays(*names: str) -> list[int]:
+            return [n for name in names for n in (strided(queries[name]) if name in queries.arrays else NO_ARRAY)]
+
+        blocks = [(block.tokens.start, block["k"], block.arrays.get("v", block["k"][..., :0])) for block in keys]
+        bias, layers = queries.arrays.get("bias"), attention.mask.layers
+        inputs = Descriptor(queries["q"], queries.tokens.start, blocks, attention, layers, bias, booleans, first_key)
+        (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, list(queries.tokens.split(self._item_rows))
+        first, second = ("dk", "dv") if value_dim else ("sums", "sums")
+        sums = b"".join(
+            Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
+            for block in keys
+            if first in block.arrays
+        )
+        passed, reported = np.zeros((len(groups), batches * heads), np.int64), np.zeros(len(groups), bool)
+        fields = self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *arrays("m", "l")
+        fields += (bytes_address(sums), keys[0][first].itemsize == 8) if sums else (0, 0)
+        fields += passed.size, passed.ctypes.data
+        if value_dim:
+            fields += *arrays("grad_output", "acc", "delta", "dq"), *self._code.fields
+
+        def progress(finished: np.ndarray) -> None:
+            new = finished.reshape(len(groups), -1).all(axis=1) & ~reported
+            reported[new] = True
+            for run in joined(groups[number] for number in np.flatnonzero(new)):
+                report(batches * heads, run)
+
+        run_items(
+            self._code.function, (GradientCall if value_dim else KeySumsCall).layout.pack(*fields), passed.size,
+            len(self._scratch), batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
+            LAYER_BYTES * len(layers), self._addresses, in_parts=False, report=progress,
+        )  # fmt: skip
+        progress(np.ones_like(reported))
+
+    def close(self) -> None:
+        self._scratch = self._totals = ()
+
+
+def _with(block: Block, results: State) -> Block:
+    arrays = {name: array if array.ndim == 4 else array[..., None] for name, array in results.items()}
+    return Block(block.tokens, {**block.arrays, **arrays})
+
+
+def _of_heads(block: Block, batch: slice, heads: slice) -> Block:
+    """Return some heads of ``block``. An axis of length 1 is broadcast, and stays."""
+    every = slice(None)
+    arrays = {n: a[batch if len(a) > 1 else every, heads if a.shape[1] > 1 else every] for n, a in block.arrays.items()}
+    return Block(block.tokens, arrays)
