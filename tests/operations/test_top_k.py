@@ -2,12 +2,16 @@
 
 import os
 from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
 import ml_dtypes
 import numpy as np
 import pytest
 import xarray as xr
+from support.fresh_process import in_fresh_process
+from support.peak import resident_bytes
 
 import cqsa_arrays as cqsa
 
@@ -189,3 +193,91 @@ def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, in
     with h5py.File("out.h5", "r+") as file:
         file["indices"][0], file["scores"][0] = indices, scores
     assert cqsa.verify("out.h5").verdict == ("passed" if passes else "failed")
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("data", ["far from 0", "far clusters", "sphere", "tiny", "huge", "duplicates", "not finite"])
+def test_products_rule_out_no_neighbour(data, dtype):
+    """With a place for every key, none is ruled out."""
+    rng, info = np.random.default_rng(3), np.finfo(dtype)
+    x = rng.standard_normal((800, 21))
+    x = {
+        "far from 0": x + 0.05 / info.eps,
+        "far clusters": x + rng.choice([-1, 0, 1], (800, 1)) / np.sqrt(info.eps),
+        "sphere": np.where(np.arange(800)[:, None] < 60, x * info.eps, x / np.linalg.norm(x, axis=1, keepdims=True)),
+        "tiny": x * np.sqrt(info.smallest_subnormal),
+        "huge": (x / 100 + rng.choice([-1, 0, 0.1, 1], (800, 1))) * np.sqrt(info.max),
+        "duplicates": x[rng.integers(0, 3, 800)],
+        "not finite": x + rng.choice([0, np.inf, np.nan], x.shape, p=[0.9949, 0.005, 0.0001]),
+    }[data].astype(dtype)
+    for score in NEAR, cqsa.gaussian(rng.uniform(0.5, 2, 21)):
+        every = cqsa.top_k(x[:60], x[60:], 740, score=score)
+        for count in 1, 5:
+            np.testing.assert_equal(cqsa.top_k(x[:60], x[60:], count, score=score), [a[:, :count] for a in every])
+
+
+@pytest.mark.parametrize("dim", [2, 16, 37, 300])
+def test_neighbours_keep_their_digits_far_from_the_origin(dim):
+    rng = np.random.default_rng(4)
+    x, widths = rng.standard_normal((500, dim), "f4") + 1e4, rng.uniform(1, 2, dim)
+    distances = np.linalg.norm((x[:30, None] - x) / widths, axis=2)
+    check(cqsa.top_k(x[:30], x, 4, score=cqsa.laplacian(widths)), -distances, 4)
+
+
+def test_threads_share_the_keys_of_few_queries():
+    k = np.random.default_rng(5).integers(-2, 3, (70_000, 19)).astype("f4")
+    for rows in 1, 30:
+        check(cqsa.top_k(Q[0, 0, :rows], k, 100, scale=1, options=cqsa.Options(threads=4)), Q[0, 0, :rows] @ k.T, 100)
+
+
+@pytest.mark.parametrize("keys", [2**31 - 1, 2**33])
+def test_indices_beyond_32_bits(keys):
+    k = np.broadcast_to(np.float32(1), (keys, 1))
+    scores, indices = cqsa.top_k(k[:1], k, 4, mask=cqsa.window(2, 0, offset=keys - 1))
+    assert indices.tolist() == [[keys - 3, keys - 2, keys - 1, -1]]
+    assert scores.tolist() == [[1, 1, 1, -np.inf]]
+
+
+@pytest.mark.parametrize("rows", [1, 3])
+def test_few_queries_under_a_mask(rows):
+    q, mask, seen = Q[:, :, :rows], ~cqsa.window(200, 77, offset=300), (KEY - ROW < 100) | (KEY - ROW > 377)
+    for keywords, dense in ({"scale": 2}, 2 * PRODUCTS), ({"score": NEAR}, -np.sqrt(SQUARES)):
+        for count in 2, 400:
+            check(cqsa.top_k(q, K, count, mask=mask, **keywords), np.where(seen, dense, -np.inf)[:, :, :rows], count)
+
+
+def peak_bytes(count, memory, options):
+    cqsa.top_k(*FILES, 1, score=NEAR, mask=cqsa.window(1, 1), out="first.h5", memory=memory, options=options)
+    Path("/proc/self/clear_refs").write_text("5")
+    before = resident_bytes("VmRSS")
+    cqsa.top_k(*FILES, count, score=NEAR, out="out.h5", memory=memory, options=options)
+    return resident_bytes("VmHWM") - before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rows", "count", "lanes", "mebibytes"), [(1000, 2000, 1, 12), (40, 40_000, 2, 36)])
+def test_the_peak_stays_within_the_budget(folder, rows, count, lanes, mebibytes):
+    k, memory = np.random.default_rng(6).random((50_000, 64), "f4"), mebibytes << 20
+    np.save("q.npy", k[:rows])
+    np.save("k.npy", k)
+    assert memory / 4 < in_fresh_process(peak_bytes, count, memory, cqsa.Options(lanes=lanes)) <= memory
+    assert cqsa.verify("out.h5", rows=3).passed
+
+
+class Like32BitJax:
+    def __init__(self, array):
+        self.array = array.astype("i4") if array.dtype == np.int64 else array
+        self.dtype, self.__dlpack__, self.__dlpack_device__ = (
+            self.array.dtype,
+            self.array.__dlpack__,
+            array.__dlpack_device__,
+        )
+
+    def __array_namespace__(self):
+        return SimpleNamespace(from_dlpack=Like32BitJax)
+
+
+def test_a_library_without_int64_truncates_no_index():
+    q, k = Like32BitJax(np.ones((1, 1), "f4")), np.broadcast_to(np.float32(1), (2**33, 1))
+    assert cqsa.top_k(q, k, 1, mask=cqsa.window(0, 0, offset=2**31 - 1))[1].array == 2**31 - 1
+    assert cqsa.top_k(q, k, 1, mask=cqsa.window(0, 0, offset=2**31))[1] == 2**31

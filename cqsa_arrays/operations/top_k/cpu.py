@@ -1,58 +1,156 @@
-"""The best keys on the CPU."""
+"""The best keys on the CPU: divides a part into work items for ``search``."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import product
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple, cast
 
 import numpy as np
 
-from ...kernels.selection import part_of
+from ...kernels.base import KeyBlock
+from ...kernels.cpu.addresses import strided
+from ...kernels.cpu.code import address_of, host_tile
+from ...kernels.cpu.descriptor import Descriptor
+from ...kernels.cpu.driver import ITEMS_PER_THREAD, ItemProgress, work_items
+from ...kernels.cpu.kernel import UNTABULATED_ROWS
+from ...kernels.cpu.panels import LAYER_BYTES
+from ...kernels.cpu.segments import MIN_SEGMENT_KEYS
+from ...kernels.cpu.team import load_board, run_items
+from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS
+from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ...planner import Problem
-from ...planner.reduction import Part
+from ...planner.reduction import Block, Part
 from ...planner.sizes import Residency
-from ...scoring.expressions.integers import values
-from ...scoring.masking.condition import Condition
-from ...scoring.state_layout import State
-from .ranking import best_of
+from ...scoring.attention import Attention
+from ...scoring.masking.condition import Condition, is_computed
+from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.ranges import Range
+from ...scoring.scores.score import Distance, DotProduct
+from ...scoring.state_layout import State, rows_of_state
+from ...system.workers import Workers
+from ..attention.cpu import key_blocks, load_scores
+from .pairs import score_rows
+from .records import SearchCall
+from .search import search
 from .sizes import Scratch
 
+# In their own order, sorted keys would each beat the floor. Steps of the golden ratio spread segments most evenly.
+MAX_SEGMENTS, SEGMENT_STEP = 512, 0.618
+# ``pairs`` needs a whole vector of coordinates on any processor. With more queries, panels are faster.
+MIN_PAIR_DIM, MAX_SINGLE_ROWS = 16, 3
+# Threads that share the keys of a row each find a list of their own, so each takes this many keys for a place in it.
+MIN_KEYS_PER_PLACE = 64
+MUTEX_BYTES = 64
+_SCORE_FIELD = (SearchCall.score_block.offset - SearchCall.batches.offset) // 8  # in ``Descriptor.fields``
 
-def load_kernel(problem: Problem, scratch: Scratch) -> None:
-    """NumPy needs no compiled code."""
+
+class Code(NamedTuple):
+    """The addresses of ``search`` and of any ``score_rows``, and whether products screen distances."""
+
+    search: int
+    score_rows: int
+    screens: bool
+
+
+def _by_products(attention: Attention) -> Attention:
+    return replace(attention, score=DotProduct(1.0))
+
+
+def load_kernel(problem: Problem, scratch: Scratch) -> Code:
+    """Compile or load the code that ``problem`` needs."""
+    attention, score, dtype = problem.attention, problem.attention.score, problem.compute_dtype
+    distance = score.kind if isinstance(score, Distance) and score.formula is None else ""
+    is_plain = (bool(distance) or score.is_product) and attention.bias is None and problem.bias is None
+    is_plain &= problem.head_dim >= MIN_PAIR_DIM
+    by_rows = is_plain and problem.query_tokens <= MAX_SINGLE_ROWS and not isinstance(attention.mask, Condition)
+    screened = distance if is_plain and not by_rows else ""
+    load_board()
+    if not by_rows:
+        load_scores(replace(problem, definition=_by_products(attention)) if screened else problem)
+    rows_code = address_of(score_rows, dtype, distance or "product") if by_rows else 0
+    return Code(address_of(search, dtype, scratch.entry_bits, screened), rows_code, bool(screened))
+
+
+def _power_of_2(limit: int) -> int:
+    """Return the largest power of 2 up to ``limit``, or 1."""
+    return 1 << max(0, limit.bit_length() - 1)
 
 
 class HostTopK:
-    """The HostKernel of ``TopK``."""
+    """The HostKernel of ``TopK``, with a thread for each array of ``memory``."""
 
     def __init__(self, problem: Problem, sizes: Residency, scratch: Scratch, memory: Sequence[np.ndarray]) -> None:
-        self._rows = scratch.rows
+        self._scratch, self._chunk_rows, self._code = scratch, sizes.query_chunk, load_kernel(problem, scratch)
+        self._memory, self._workers = list(memory), Workers(len(memory), "condition")
+        self._tile, score = host_tile(problem.compute_dtype), problem.attention.score
+        factors = score.factors(problem.head_dim) if isinstance(score, Distance) else cast(DotProduct, score).scale
+        self._factors = np.full(problem.head_dim, factors, problem.compute_dtype)
 
-    @np.errstate(all="ignore")
     def accumulate(self, part: Part, state: State) -> None:
-        blocks = [block.part(tokens) for block in part.columns for tokens in block.tokens.split(256)]
-        attention, mask = part.attention, part.attention.mask
-        for rows, block in product(map(part.rows.part, part.rows.tokens.split(self._rows)), blocks):
-            queries, keys = (np.arange(one.tokens.start, one.tokens.stop) for one in (rows, block))
-            at, pairs = np.s_[:, :, rows.tokens.within(part.rows.tokens)], (slice(None), block.tokens.slice)
-            base = attention.score.of_vectors(
-                rows["q"].astype("f8"), block["k"].repeat(rows["q"].shape[1] // block["k"].shape[1], 1)
+        attention = _by_products(part.attention) if self._code.screens else part.attention
+        mask, blocks, all_rows, free = attention.mask, key_blocks(part), part.rows.tokens, deque(self._memory)
+
+        def describe(rows: Block, keys: Sequence[KeyBlock], shown: np.ndarray | None, first_key: int) -> Descriptor:
+            arrays, bias = [(one.start, one.keys, one.values) for one in keys], rows.arrays.get("bias")
+            start, by_rows = rows.tokens.start, bool(self._code.score_rows)
+            return Descriptor(rows["q"], start, arrays, attention, mask.layers, bias, shown, first_key, by_rows)
+
+        def by_tiles(tokens: Range) -> None:
+            rows, own, memory = part.rows.part(tokens), rows_of_state(state, tokens.within(all_rows)), free.popleft()
+            if blocks and isinstance(mask, Condition):
+                arrays = [array[0, 0] for array in rows.masks]
+                for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=self._chunk_rows):
+                    self._search(describe(rows, [block], shown, block.start), own, [memory], lambda rows: None)
+            free.append(memory)
+            for _ in np.ndindex(rows["q"].shape[:2]):
+                part.done(tokens)
+
+        def at_once(tokens: Range) -> None:
+            rows, start = part.rows.part(tokens), tokens.start
+            inputs, own = (
+                describe(rows, blocks, next(iter(rows.masks), None), 0),
+                rows_of_state(state, tokens.within(all_rows)),
             )
-            bias = part_of(rows.arrays.get("bias", np.zeros((1, 1))), *pairs)
-            bounds = (layer.bounds(rows.tokens)[..., None] for layer in mask.layers)
-            seen = np.any([(low <= keys) & (keys < high) for low, high in bounds], axis=0) & (bias != -np.inf)
-            if isinstance(mask, Condition):
-                seen = seen & (
-                    values(mask.node, rows.tokens, block.tokens, [part_of(a, *pairs) for a in rows.masks]) != 0
-                )
-            new = np.where(seen, attention.of_pairs(base, 0.0, queries, keys)[0] + bias, -np.inf).astype(
-                rows["q"].dtype
+            self._search(
+                inputs, own, self._memory, lambda some: part.done(Range(start + some.start, start + some.stop))
             )
-            scores, indices = state["scores"][at], state["indices"][at]
-            both = np.append(scores, new, 3), np.append(indices, np.broadcast_to(keys, new.shape), 3)
-            scores[...], indices[...] = best_of(*both, scores.shape[3])
-        for _ in np.ndindex(state["scores"].shape[:2]):
-            part.done(part.rows.tokens)
+
+        if is_computed(mask) or not blocks:  # NumPy computes the booleans, so Python's threads share the work
+            self._workers.run(all_rows.split(min(HOST_TILE_ROWS, -(-len(all_rows) // len(free)))), by_tiles)
+            return
+        has_tables = all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
+        for tokens in all_rows.split(len(all_rows) if has_tables else UNTABULATED_ROWS):
+            at_once(tokens)
+
+    def _search(
+        self, inputs: Descriptor, state: State, memory: list[np.ndarray], done: Callable[[Range], None]
+    ) -> None:
+        (batches, heads, rows, count), keys, threads = state["scores"].shape, inputs.key_tokens, len(memory)
+        panels = min(GROUP_PANELS, -(-self._scratch.rows // self._tile.rows))
+        item_rows = min(self._scratch.rows, work_items(inputs.dtype, inputs.shape, threads, panels)[0])
+        items, segments = batches * heads * -(-rows // item_rows), _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
+        # If there are few rows, each item takes a share of the segments.
+        shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))
+        shares = _power_of_2(min(shares, ITEMS_PER_THREAD * (threads - 1) // items))
+        mutex = np.zeros(MUTEX_BYTES, np.uint8)  # zeros are an unlocked pthread_mutex_t
+        fields = list(inputs.fields)
+        fields[_SCORE_FIELD] = self._code.score_rows or fields[_SCORE_FIELD]
+        call = SearchCall.layout.pack(
+            item_rows, panels, -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS, *fields,
+            *strided(state["scores"]), *strided(state["indices"]), count, self._scratch.capacity,
+            segments, int(segments * SEGMENT_STEP) | 1, segments // shares, mutex.ctypes.data if shares > 1 else 0,
+            self._factors.ctypes.data,
+        )  # fmt: skip
+        progress = ItemProgress(done, batches * heads, rows, item_rows)
+        run_items(
+            self._code.search, call, shares * items, threads, items * item_rows * keys * 2 * inputs.shape[3],
+            LAYER_BYTES * inputs.layer_count, np.array([array.ctypes.data for array in memory]), in_parts=False,
+            report=lambda finished: progress.report(np.logical_and.reduce(finished.reshape(shares, items))),
+        )  # fmt: skip
+        progress.finish()
 
     def close(self) -> None:
-        """There are no threads."""
+        self._workers.close()
+        self._memory.clear()

@@ -12,8 +12,8 @@ from ...planner.sizes import Residency
 PANEL_ROWS, VECTOR_ROWS = 48, 16
 # Limits of a work item: its queries stay in the second-level cache, and its candidates in the third.
 MAX_ITEM_ROWS, MAX_QUERY_BYTES, MAX_CANDIDATE_BYTES = 8 * PANEL_ROWS, 256 << 10, 2 << 20
-# What a row has in its panel besides the query: three floats and two integers; see ``search.Limits``.
-LIMIT_BYTES = 5 * 8
+# What a row has in its panel besides the query; see ``records.Rows``.
+ROW_BYTES = 5 * 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +35,6 @@ def scratch_of(problem: Problem, sizes: Residency, count: int) -> Scratch:
     rows = min(MAX_ITEM_ROWS, MAX_QUERY_BYTES // query_bytes, MAX_CANDIDATE_BYTES // row_bytes)
     rows = min(rows, PANEL_ROWS) if sizes.lean_scratch else rows
     rows = min(sizes.query_chunk, max(VECTOR_ROWS, rows - rows % (PANEL_ROWS if rows > PANEL_ROWS else VECTOR_ROWS)))
-    size = PANEL_ROWS * BLOCK_KEYS * itemsize + (rows + -rows % PANEL_ROWS) * (query_bytes + LIMIT_BYTES)
+    size = PANEL_ROWS * BLOCK_KEYS * itemsize + (rows + -rows % PANEL_ROWS) * (query_bytes + ROW_BYTES)
     size += rows * row_bytes + query_bytes
     return Scratch(rows, capacity, entry_bits, size + -size % ALIGNMENT)

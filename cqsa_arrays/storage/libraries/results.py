@@ -34,14 +34,17 @@ def dlpack_importer(model: Any) -> Callable[[Any], Any] | None:
 def like(array: Any, model: Any) -> Any:
     """Convert ``array``, a NumPy or CuPy array, to the library of ``model`` through DLPack.
 
-    Returns ``array`` unchanged if that library cannot import it through DLPack. The memory is shared unless the library
-    copies it.
+    Returns ``array`` unchanged if that library cannot import it through DLPack, or cannot hold its indices. The memory
+    is shared unless the library copies it.
     """
     take = None if type(array) is type(model) else dlpack_importer(model)
     if take is None:
         return array
     with scope_of(array):  # CuPy orders the importer's stream after the stream of the current device
-        return take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
+        result = take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
+        # By default, JAX silently keeps the lower 32 bits of integers.
+        is_truncated = array.dtype == np.int64 and "int32" in str(result.dtype) and array.max() >= 1 << 31
+        return array if is_truncated else result
 
 
 def check_like(array: Any, model: Any) -> None:

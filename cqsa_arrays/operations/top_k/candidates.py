@@ -1,0 +1,95 @@
+"""Compiled code for the candidates of one row: an unsorted list, which is halved whenever it is full.
+
+An entry is one integer of ``bits`` bits, with the score in its upper half and the index in the lower. The larger entry
+is the better key in the order of ``ranking``, so ties and NaN need no branches.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from llvmlite import ir
+
+from ...kernels.cpu.builder import I64, Value, subroutine
+from ...kernels.cpu.emitter import Emitter
+
+# Lists of at most this length are sorted by insertion.
+SHORT_LIST = 12
+
+
+class Entries:
+    """An array of entries at ``pointer``."""
+
+    def __init__(self, pointer: Value, bits: int) -> None:
+        self.pointer, self.bits = pointer, bits
+
+    def __getitem__(self, index: Value | int) -> Value:
+        return (self.pointer + index * (self.bits // 8)).load(ir.IntType(self.bits))
+
+    def __setitem__(self, index: Value | int, entry: Value) -> None:
+        (self.pointer + index * (self.bits // 8)).store(entry)
+
+
+def _ordered(e: Emitter, word: Value) -> Value:
+    """Turn the bits of a float into an integer that compares like it, or back."""
+    return word ^ (-(word >> (8 * e.itemsize - 1)) >> 1)
+
+
+def encode(e: Emitter, score: Value, index: Value, bits: int) -> Value:
+    """Return an entry. That of an empty place, -inf and -1, beats every key whose score is -inf."""
+    kind, score = ir.IntType(bits), e.where(score != score, np.nan, score + 0.0)  # one NaN, and one zero
+    return (_ordered(e, score.view(e.integer)).astype(kind) << bits // 2) + (2 ** (bits // 2) - 2 - index.astype(kind))
+
+
+def decode(e: Emitter, entry: Value) -> tuple[Value, Value]:
+    """Return the score and the index."""
+    half = entry.type.width // 2
+    score = _ordered(e, (entry >> half).astype(e.integer)).view(e.scalar)
+    return score, (~entry.astype(ir.IntType(half)) - 1).astype(I64)
+
+
+@subroutine
+def partial_sort(e: Emitter, pointer: Value, start: Value, stop: Value, low: Value, high: Value, *, bits: int) -> None:
+    """Quicksort the entries from ``start`` to ``stop``, best first, as far as the places ``low`` to ``high`` need."""
+    entries, size = Entries(pointer, bits), stop - start
+    with e.when((stop <= low) | (start >= high)):
+        e.leave()
+    with e.when(size <= SHORT_LIST):
+        with e.range(start + 1, stop) as i:
+            moving = e.variable(entries[i])
+            with e.loop(i, start=start) as j:
+                entries[j], moving.value = e.maximum(entries[j], moving.value), e.minimum(entries[j], moving.value)
+            entries[i] = moving.value
+        e.leave()
+    # The pivot is the median of three entries at hashed places, so that no pattern in the data takes quadratic time.
+    noise = (entries[start].astype(I64) + stop) * 0x5851F42D4C957F2D
+    a, b, c = (start + (((noise >> shift) & 0xFFFF) * size >> 16) for shift in (16, 32, 48))
+    x, y, z = entries[a], entries[b], entries[c]
+    place = e.where((x > y) ^ (x > z), a, e.where((x > y) ^ (y > z), c, b))
+    pivot, border = entries[place], e.variable(start)
+    entries[place] = entries[stop - 1]
+    with e.loop(stop - 1, start=start) as i:  # Lomuto's partition, without a branch
+        entry = entries[i]
+        entries[i], entries[border.value] = entries[border.value], entry
+        border.value += (entry > pivot).astype(I64)
+    entries[stop - 1], entries[border.value] = entries[border.value], pivot
+    partial_sort(e, pointer, start, border.value, low, high, bits=bits)
+    partial_sort(e, pointer, border.value + 1, stop, low, high, bits=bits)
+
+
+def state_entry(e: Emitter, scores: Value, indices: Value, place: Value, bits: int) -> Value:
+    """Return the entry at a ``place`` of the state of a row."""
+    return encode(e, (scores + place * e.itemsize).load(e.scalar), (indices + place * 8).load(I64), bits)
+
+
+def merge_into(e: Emitter, scores: Value, indices: Value, count: Value, entries: Entries, size: Value) -> None:
+    """Merge ``size`` sorted entries into the state of a row, in place: from the worst on, of which as many drop out."""
+    old, new = e.variable(count), e.variable(size)
+    with e.repeat(lambda: new.value > 0):
+        kept, added = state_entry(e, scores, indices, e.maximum(old.value - 1, 0), entries.bits), entries[new.value - 1]
+        takes_old, place = (old.value > 0) & (kept < added), old.value + new.value - 1
+        with e.when(place < count):
+            score, index = decode(e, e.where(takes_old, kept, added))
+            (scores + place * e.itemsize).store(score)
+            (indices + place * 8).store(index)
+        old.value -= takes_old.astype(I64)
+        new.value -= (~takes_old).astype(I64)

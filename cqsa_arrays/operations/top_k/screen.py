@@ -1,0 +1,63 @@
+"""Compiled code that rules out far keys by dot products, which take half the time of distances.
+
+With a centre c and the factors f of the coordinates, let A = |f (q - c)|^2, B = |f (k - c)|^2 and w = 2 f^2 (q - c).
+Minus the squared distance is then ``w . k - B - (A + w . c)``: a product, a term of the key and a term of the query.
+Both terms are lowered by the worst case of all rounding errors, so no key is ruled out wrongly. A term that might
+overflow becomes NaN, which rules out nothing. Keys that remain get their distance from differences of coordinates.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ...kernels.cpu.builder import Value
+from ...kernels.cpu.emitter import Emitter
+from ...kernels.cpu.records import Block, Call, Item, Panel
+from ...kernels.cpu.transpose_ir import to_lanes
+from .pairs import key_scores
+from .records import Rows, SearchCall
+
+
+def relative_error(e: Emitter, call: Call) -> Value:
+    """Return the error bound of docs/design/top-k.md, relative to the magnitude of what a term adds up."""
+    return (call.head_dim + 8).astype(e.scalar) * (3 * float(np.finfo(e.tile.dtype).eps))
+
+
+def _error(e: Emitter, call: Call, magnitude: Value) -> Value:
+    info = np.finfo(e.tile.dtype)
+    error = (magnitude + float(info.tiny / info.eps)) * relative_error(e, call)
+    return e.where(magnitude < float(info.max) / 16, error, np.nan)
+
+
+def choose_centre(e: Emitter, call: Call, item: Item, centre: Value) -> None:
+    """Set each coordinate to the median of three queries. The centre affects only the speed."""
+    rows = item.first_row, (item.first_row + item.stop_row) >> 1, item.stop_row - 1
+    queries = [call.queries.row(item.batch, item.head, row) for row in rows]
+    with e.loop(call.head_dim * e.itemsize, e.itemsize) as at:
+        a, b, c = ((query + at).load(e.scalar) for query in queries)
+        median = e.clip(c, e.minimum(a, b), e.maximum(a, b))
+        (centre + at).store(e.where(median - median == 0, median, 0))
+
+
+def pack_queries(e: Emitter, call: SearchCall, item: Item, panel: Panel, centre: Value, rows: Rows) -> None:
+    """Fill a panel with w in place of its queries, and set their terms and errors."""
+    queries, panel.is_packed = call.queries, 1
+    with e.loop(panel.vectors) as v:
+        packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
+        to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
+        term, size = e.variable(0, e.vector), e.variable(0, e.vector)
+        with e.loop(call.head_dim) as d:
+            c, factor = ((pointer + d * e.itemsize).load(e.scalar) for pointer in (centre, call.coordinate_factors))
+            a = (e.load(packed, d, 0) - c) * factor
+            e.store(w := a * (2 * factor), packed, d, 0)
+            term.value += e.fma(a, a, w * c)
+            size.value += e.fma(a, a, e.intrinsic("fabs", w * c))
+        e.store(error := _error(e, call, size.value), rows.errors, 0, v)
+        e.store(term.value - error, rows.terms, 0, v)
+
+
+def set_key_terms(e: Emitter, call: SearchCall, block: Block, centre: Value, terms: Value) -> None:
+    """Set the ``terms`` of all keys of a block."""
+    with e.loop(block.tokens, e.lanes) as first:
+        squares = -key_scores(e, call, centre, block, first, "gaussian")
+        (terms + first * e.itemsize).store(squares - _error(e, call, squares))

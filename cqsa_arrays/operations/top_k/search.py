@@ -1,0 +1,161 @@
+"""Compiled code for a work item. Vectors compare each score with the floor of its row, which few keys pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+from llvmlite import ir
+
+from ...kernels.cpu.board import Work
+from ...kernels.cpu.builder import I1, I32, I64, Value, subroutine
+from ...kernels.cpu.emitter import Emitter
+from ...kernels.cpu.panels import Group, groups, scored_blocks
+from ...kernels.cpu.records import Block, Item, Panel, item_of
+from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
+from ...kernels.cpu.visible import parts
+from . import screen
+from .candidates import encode, merge_into, partial_sort, state_entry
+from .pairs import pair_score
+from .records import Rows, SearchCall
+from .sizes import ROW_BYTES
+
+
+def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -> None:
+    """Compute one work item. With a kind of ``distance``, the scores of the call are the products of ``screen``."""
+    item, panel_bytes = item_of(e, call, work.item), (call.head_dim * e.itemsize + ROW_BYTES) * e.tile.rows
+    panels, first_turn = e.at(work.scratch, BLOCK_KEYS), item.segment * call.item_segments
+    lists = panels + call.max_panels * panel_bytes
+    centre = lists + call.item_rows * (call.capacity + 1) * (bits // 8)
+    key_terms, terms_start = e.stack(e.scalar, BLOCK_KEYS), e.variable(-1)
+
+    @contextmanager
+    def each_row(group: Group) -> Iterator[tuple[Rows, Value, Value, Value]]:
+        with e.loop(group.size) as index, e.loop((panel := group.panels[index]).rows) as row:
+            at = item.batch, item.head, panel.first_row + row
+            yield Rows(e, call, item, panel, lists, bits), row, call.scores.row(*at), call.indices.row(*at)
+
+    with groups(e, call, item, work.workspace, panels, panel_bytes) as group:
+        with _locked(e, call), each_row(group) as (rows, row, scores, indices):
+            rows.set_floor(row, state_entry(e, scores, indices, call.count - 1, bits))
+            (rows.sizes + row * 8).store(e.value(0))
+        if distance:
+            screen.choose_centre(e, call, item, centre)
+            with e.loop(group.size) as index:
+                panel = group.panels[index]
+                screen.pack_queries(e, call, item, panel, centre, Rows(e, call, item, panel, lists, bits))
+        with e.loop(call.item_segments) as turn:
+            item.segment = (first_turn + turn) * call.segment_step % call.segments
+            with scored_blocks(e, call, item, group, work.scratch) as (panel, block):
+                if distance:
+                    with e.when(terms_start.value != block.start):
+                        screen.set_key_terms(e, call, block, centre, key_terms)
+                        terms_start.value = block.start
+                _add_block(e, call, item, panel, block, lists, key_terms, bits=bits, distance=distance)
+        with each_row(group) as (rows, row, scores, indices):
+            entries, size = rows.candidates(row), (rows.sizes + row * 8).load(I64)
+            partial_sort(e, entries.pointer, 0, size, 0, call.count, bits=bits)
+            with _locked(e, call):
+                merge_into(e, scores, indices, call.count, entries, e.minimum(size, call.count))
+
+
+@contextmanager
+def _locked(e: Emitter, call: SearchCall) -> Iterator[None]:
+    with e.when(call.mutex.is_set):
+        e.call("pthread_mutex_lock", call.mutex)
+    yield
+    with e.when(call.mutex.is_set):
+        e.call("pthread_mutex_unlock", call.mutex)
+
+
+@contextmanager
+def _set_bits(e: Emitter, word: Value) -> Iterator[Value]:
+    """Loop over the numbers of the bits that are set."""
+    left = e.variable(word)
+    with e.repeat(lambda: left.value != 0):
+        yield e.intrinsic("cttz", left.value, e.value(1, I1)).astype(I64)
+        left.value &= left.value - 1
+
+
+def _limit(e: Emitter, rows: Rows, v: Value, first_key: Value, distance: str) -> Value:
+    """Return, for a vector of rows, a score up to which no key from ``first_key`` on can beat the floor."""
+    floor = e.load(rows.floor_scores, 0, v)
+    wins_ties = (rows.floor_indices + v * e.lanes * 8).load(ir.VectorType(I64, e.lanes)) > first_key
+    if distance:  # the error bound lets ties pass, but no key is nearer than a duplicate
+        limit = e.load(rows.terms, 0, v) + (-(floor * floor) if distance == "laplacian" else floor)
+        return e.where(wins_ties | (floor < 0) | (limit != limit), limit, np.inf)
+    return e.where(wins_ties, _just_below(e, floor), e.minimum(floor, np.inf))
+
+
+def _just_below(e: Emitter, score: Value) -> Value:
+    info = np.finfo(e.tile.dtype)
+    score = e.minimum(score, float(info.max))
+    return score - e.fma(e.intrinsic("fabs", score), float(info.eps), float(info.tiny))
+
+
+def _first_limit(e: Emitter, call: SearchCall, rows: Rows, v: Value, block: Block, key_terms: Value | None) -> Value:
+    """Return a limit for rows without a floor: below the best score of each of ``count`` groups of a block's keys."""
+    lowest, size = e.variable(np.inf, e.vector), block.count // call.count
+    raised = 1 + 3 * screen.relative_error(e, call)  # the upper bounds of ``screen`` become lower bounds
+    with e.loop(call.count) as group:
+        best = e.variable(-np.inf, e.vector)
+        with e.loop((group + 1) * size, start=group * size) as key:
+            score = e.load(block.scores, key, v)
+            if key_terms is not None:
+                score -= (key_terms + (block.offset + key) * e.itemsize).load(e.scalar) * raised
+            best.value = e.maximum(score, best.value)
+        lowest.value = e.minimum(best.value, lowest.value)
+    return _just_below(e, lowest.value) if key_terms is None else lowest.value - 5 * e.load(rows.errors, 0, v)
+
+
+@subroutine
+def _add_block(
+    e: Emitter, call: SearchCall, item: Item, panel: Panel, block: Block, lists: Value, key_terms: Value,
+    *, bits: int, distance: str,
+) -> None:  # fmt: skip
+    """Add the keys of a block that beat the floor of a row to its candidates."""
+    rows, offset, scores = Rows(e, call, item, panel, lists, bits), block.offset, block.scores
+    start, words, zero = block.start + offset, e.stack(e.words, e.tile.vectors), e.splat(0).view(e.integer)
+    all_limits, vectors = e.stack(e.vector, e.tile.vectors), range(e.tile.vectors)
+    with e.loop(e.tile.vectors) as vector:
+        e.store(limit := _limit(e, rows, vector, start, distance), all_limits, 0, vector)
+        has_no_floor = e.reduce("or", (limit == -np.inf) & e.below(panel.rows - vector * e.lanes))
+        with e.when(has_no_floor & (call.count < block.count)):
+            first_limit = _first_limit(e, call, rows, vector, block, key_terms if distance else None)
+            e.store(e.maximum(first_limit, limit), all_limits, 0, vector)
+    limits = [e.load(all_limits, 0, v) for v in vectors]
+    with parts(e, offset, block.count) as (first, keys):
+        passing, passing_rows = [e.variable(zero) for _ in vectors], e.value(0)  # a bit for each key, and each row
+        with e.loop(keys) as i:
+            key = first + keys - 1 - i
+            for v, word in enumerate(passing):
+                score = e.load(scores, key, v)
+                if distance:
+                    score -= (key_terms + (offset + key) * e.itemsize).load(e.scalar)
+                word.value += word.value - e.where(~(score <= limits[v]), -1, zero)  # NaN passes
+        for v in vectors:
+            passed = passing[v].value.astype(I32)
+            if distance:  # a term of NaN would reveal hidden keys
+                seen = e.load(block.bits, (offset + first) // PART_KEYS, v, e.words)
+                passed &= e.where(block.is_masked != 0, seen >> ((offset + first) % PART_KEYS).astype(I32), -1)
+            e.store(passed, words, 0, v)
+            passing_rows |= (
+                Value(e, e.build.zext(e.build.bitcast(passed != 0, ir.IntType(e.lanes)), I64)) << v * e.lanes
+            )
+        with _set_bits(e, passing_rows & (1 << panel.rows) - 1) as row:
+            entries, size = rows.candidates(row), e.variable((rows.sizes + row * 8).load(I64))
+            with _set_bits(e, (words + row * 4).load(I32)) as bit:
+                if distance:
+                    query = call.queries.row(item.batch, item.head, panel.first_row + row)
+                    point = block.keys + (offset + first + bit) * block.key_stride
+                    score = pair_score(e, call, query, point, distance)
+                else:
+                    score = (e.at(scores, first + bit) + row * e.itemsize).load(e.scalar)
+                entries[size.value] = entry = encode(e, score, start + first + bit, bits)
+                size.value += (entry > entries[-1]).astype(I64)
+            with e.when(size.value >= call.capacity - PART_KEYS):
+                partial_sort(e, entries.pointer, 0, size.value, call.count - 1, call.count, bits=bits)
+                rows.set_floor(row, entries[call.count - 1])
+                size.value = call.count
+            (rows.sizes + row * 8).store(size.value)
