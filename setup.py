@@ -57,7 +57,7 @@ setup(
         "test": TEST,
         "docs": DOCS,
         "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT, *ZARR, *DASK],
-        "bench": ["scipy>=1.13", "torch>=2.6", *PLOT],
+        "bench": ["faiss-cpu>=1.9", "scikit-learn>=1.5", "scipy>=1.13", "torch>=2.6", *PLOT],
     },
     project_urls={"Method": "https://arxiv.org/abs/2604.20819"},
     entry_points={"console_scripts": ["cqsa = cqsa_arrays.cli:main"]},

@@ -1,0 +1,95 @@
+"""Exact search on the CPU: top_k beside faiss and scikit-learn, which must be installed.
+
+python benchmarks/top_k.py --json benchmarks/results/top_k.json
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from importlib.metadata import version
+
+import numpy as np
+from report import machine, store, table
+
+import cqsa_arrays as cqsa
+
+# A time is the best of the calls within so many seconds, of at least two.
+DIM, TIMING_S = 64, 0.4
+# Score, data, queries, keys, count.
+CASES = [
+    ("product", "normal", 2048, 100_000, 10),
+    ("distance", "normal", 2048, 100_000, 10),
+    ("product", "normal", 512, 100_000, 1000),
+    ("distance", "normal", 512, 100_000, 1000),
+    ("product", "sorted", 512, 100_000, 10),
+    ("product", "tied", 512, 100_000, 10),
+    ("distance", "around 1000", 512, 100_000, 10),
+    ("product", "normal", 1, 1_000_000, 10),
+    ("distance", "normal", 1, 1_000_000, 10),
+    ("product", "normal", 16, 100_000, 10),
+]
+
+
+def points(score: str, data: str, queries: int, keys: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return queries and keys. For products, keys have length 1: scikit-learn's distances then give the same order."""
+    q, k = np.split(np.random.default_rng(0).standard_normal((queries + keys, DIM), np.float32), [queries])
+    if data == "sorted":  # each key beats all before it
+        q[:, :2], k[:] = (1, 0), 0
+        k[:, 0], k[:, 1] = np.linspace(-1, 1, keys), 1
+    if data == "tied":
+        k[:] = k[0]
+    if data == "around 1000":
+        q, k = q + 1000, k + 1000
+    if score == "product":
+        k /= np.sqrt(np.einsum("nd,nd->n", k, k))[:, None]
+    return q, k
+
+
+def recall(indices: np.ndarray, exact: np.ndarray) -> float:
+    """Return the share of the exact keys that are listed."""
+    return float((np.diff(np.sort(np.hstack([indices, exact]))) == 0).sum() / exact.size)
+
+
+def measure(score: str, data: str, queries: int, keys: int, count: int) -> dict[str, object]:
+    import faiss
+    from sklearn.neighbors import NearestNeighbors
+
+    q, k = points(score, data, queries, keys)
+    index = (faiss.IndexFlatIP if score == "product" else faiss.IndexFlatL2)(DIM)
+    index.add(k)
+    model = NearestNeighbors(n_neighbors=count, algorithm="brute").fit(k)
+    keywords = {"scale": 1} if score == "product" else {"score": cqsa.laplacian(1)}
+    searches = {
+        "ms": lambda: cqsa.top_k(q, k, count, device="cpu", **keywords),
+        "faiss ms": lambda: index.search(q, count),
+        "scikit-learn ms": lambda: model.kneighbors(q),
+    }
+    times, indices = dict.fromkeys(searches, np.inf), {}
+    for name, search in searches.items():  # not in turns: the idle threads of one library would slow the next
+        calls, end = 0, time.perf_counter() + TIMING_S
+        while (start := time.perf_counter()) < end or calls < 2:
+            calls += 1
+            indices[name] = search()[1]
+            times[name] = min(times[name], 1e3 * (time.perf_counter() - start))
+    # scikit-learn computes in float64.
+    shares = [recall(indices[name], indices["scikit-learn ms"]) for name in ("ms", "faiss ms")]
+    return {
+        "score": score, "data": data, "queries": queries, "keys": keys, "count": count, "D": DIM, "dtype": "float32",
+        **times, "ratio": min(times["faiss ms"], times["scikit-learn ms"]) / times["ms"],
+        "recall": None if data == "tied" else shares[0], "faiss recall": None if data == "tied" else shares[1],
+    }  # fmt: skip
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--json", help="store the results in this file")
+    arguments = parser.parse_args()
+    rows = table(measure(*case) for case in CASES)
+    if arguments.json:
+        peers = f"faiss {version('faiss-cpu')}, scikit-learn {version('scikit-learn')}"
+        store(arguments.json, {"machine": machine(), "peer": peers, "rows": rows})
+
+
+if __name__ == "__main__":
+    main()

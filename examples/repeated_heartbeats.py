@@ -1,0 +1,48 @@
+"""
+Find repeated heartbeats
+========================
+
+Which beat of an electrocardiogram repeats most closely, and which has no match at all? Each window of the recording
+looks for its nearest neighbours among all the others. The distance to the nearest one is called the *matrix profile*.
+"""
+
+import matplotlib.pyplot as plt
+import numpy as np
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.demo import load_recording
+
+# %%
+# Take five minutes of record 208 of the MIT-BIH Arrhythmia Database, at 90 samples a second. Each window of one second
+# gets mean 0 and variance 1, so that only its shape counts.
+
+rate = 90
+signal = load_recording().reshape(-1, 4).mean(axis=1).astype("float32")
+windows = np.lib.stride_tricks.sliding_window_view(signal, rate)
+shapes = (windows - windows.mean(axis=1, keepdims=True)) / windows.std(axis=1, keepdims=True)
+
+# %%
+# A window resembles those that overlap it, so a mask hides them. The matrix of all distances would take 2.9 GB.
+
+scores, indices = cqsa.top_k(shapes, shapes, 5, score=cqsa.laplacian(1), mask=~cqsa.window(rate, rate), memory="16MiB")
+profile = -scores[:, 0]
+
+# %%
+# Stretches where the baseline only drifts repeat too. Beats are the windows with a sharp peak, here at a third.
+
+beats = np.flatnonzero((shapes.argmax(axis=1) == rate // 3) & (shapes.max(axis=1) > 2.5))
+extremes = {"closest repeat": beats[profile[beats].argmin()], "most unusual beat": beats[profile[beats].argmax()]}
+for name, start in extremes.items():
+    print(f"{name}: {start / rate:.1f} s, at distance {profile[start]:.2f} from {indices[start, 0] / rate:.1f} s")
+
+# %%
+figure, axes = plt.subplot_mosaic([["profile", "profile"], list(extremes)], figsize=(9, 5.5), layout="constrained")
+seconds = np.arange(len(profile)) / rate
+axes["profile"].plot(seconds, profile, color="#64748b", linewidth=0.6)
+axes["profile"].set(xlabel="time (s)", ylabel="nearest distance")
+for (name, start), color in zip(extremes.items(), ("#0f766e", "#c2703d"), strict=True):
+    axes["profile"].plot(seconds[start], profile[start], "o", color=color)
+    axes[name].plot(seconds[:rate], shapes[indices[start]].T, color="#b8c0c8")
+    axes[name].plot(seconds[:rate], shapes[start], color=color)
+    axes[name].set(title=f"{name}, and its 5 neighbours", xlabel="time (s)", ylabel="standard deviations")
+plt.show()
