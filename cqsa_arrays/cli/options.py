@@ -346,7 +346,7 @@ def _moved_inputs(parser: Parser) -> None:
         parser.add_argument(f"--{name}", metavar="FILE.h5:/PATH", help=text)
     text = "where an array of the mask is now; repeat it for several, in their order (default: as for --q)"
     parser.add_argument("--mask", action="append", metavar="FILE.h5:/PATH", help=text)
-    text = "where another input is now, such as grad_output=g.h5:/g; may be repeated (default: as for --q)"
+    text = "where another input is now, by its name in the plan; may be repeated (default: as for --q)"
     parser.add_argument("--input", dest="inputs", action="append", type=values.named, metavar="NAME=PLACE", help=text)
 
 

@@ -72,7 +72,7 @@ def test_the_reference_lists_every_public_name(suffix: str) -> None:
 
 
 def test_the_reference_lists_every_command() -> None:
-    listed = re.findall(r"-m cqsa_arrays (\w+) --help", (ROOT / "docs/reference/commands.md").read_text())
+    listed = re.findall(r"-m cqsa_arrays ([a-z][\w-]+) --help", (ROOT / "docs/reference/commands.md").read_text())
     assert sorted(listed) == sorted(COMMANDS)
 
 
