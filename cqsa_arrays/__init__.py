@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from .masks import block_sparse, causal, global_tokens, lengths, segments, window
     from .operations.backward.api import attention_backward
     from .operations.column_sums.api import column_sums
+    from .operations.layers.api import feed_forward, layer_norm, linear, map_rows, rms_norm, rotary
     from .operations.top_k import top_k
     from .planner import Plan
     from .proof.comparison import ErrorReport, Tolerance, compare
@@ -68,6 +69,7 @@ _PUBLIC = {
     "jobs.workers": ("run_lane",),
     "calls.options": ("Options",),
     "operations.top_k": ("top_k",),
+    "operations.layers.api": ("feed_forward", "layer_norm", "linear", "map_rows", "rms_norm", "rotary"),
     "planner": ("Plan",),
     "scoring.block_statistics": ("BlockStatistics", "merge"),
     "scoring.masking.base": ("Mask",),
@@ -78,10 +80,10 @@ _MODULE_OF = {name: module for module, names in _PUBLIC.items() for name in name
 __all__ = [
     "ArgumentError", "BlockStatistics", "BudgetError", "CqsaError", "DeviceError", "ErrorReport", "JobBusyError",
     "JobStopped", "Mask", "Options", "Plan", "StorageError", "Tolerance", "__version__", "alibi", "attention",
-    "attention_backward", "block_sparse", "causal", "column_sums",
-    "compare", "gaussian", "global_tokens", "laplacian", "lengths", "log_sum_exp",
-    "merge", "open", "plan", "relative_bias", "resume", "run_lane", "segments", "statistics", "status", "table",
-    "top_k", "verify", "visible", "window",
+    "attention_backward", "block_sparse", "causal", "column_sums", "compare", "feed_forward", "gaussian",
+    "global_tokens", "laplacian", "layer_norm", "lengths", "linear", "log_sum_exp", "map_rows", "merge", "open", "plan",
+    "relative_bias", "resume", "rms_norm", "rotary", "run_lane", "segments", "statistics", "status", "table", "top_k",
+    "verify", "visible", "window",
 ]  # fmt: skip
 
 _moved.install()

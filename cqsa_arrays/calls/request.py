@@ -17,8 +17,8 @@ from ..engine import (
     Inputs,
 )
 from ..planner import INPUTS, MASKS, Plan
-from ..planner.groups import WHOLE
-from ..planner.reduction import Reduction
+from ..planner.groups import ROWS, WHOLE
+from ..planner.reduction import Input, Reduction
 from ..scoring.attention import Attention
 from ..scoring.expressions.formula import needs_float64
 from ..scoring.masking.condition import GivenArray
@@ -33,10 +33,13 @@ from ..storage import (
     MatchedArray,
     Output,
     TokenSource,
+    as_array,
     as_source,
     match_parameters,
 )
+from ..storage.adapters import check_open
 from ..storage.converted import ConvertedSource
+from ..storage.matching import match_rows
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
@@ -88,6 +91,7 @@ class Request:
     resumes: bool = False  # continue an existing job; never start a new one
     earlier_bytes: int = 0  # of the budget, which the results of earlier passes take
     dry_run: bool = False  # only the plan is wanted
+    keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
 
     def __post_init__(self) -> None:
         if isinstance(bias := BiasSum(self.bias, None) if isinstance(self.bias, DistanceBias) else self.bias, BiasSum):
@@ -140,17 +144,41 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
     if {"q", "k"} <= {one.name for one in request.reduction.inputs}:
         request, inputs, attention = _open_attention(request, stack)
     else:
-        inputs = arguments.promoted(_open_sources(request, {}, stack), request.reduction)
+        inputs = arguments.promoted(_open_sources(request, _matched_rows(request), stack), request.reduction)
         attention = Attention(Full(), DotProduct(1.0))
     return request, request.reduction.checked(inputs), attention
+
+
+def _array_and_layout(request: Request, one: Input, given: Any) -> tuple[Any, str | Layout | None]:
+    """Return the array that is ``given`` or named for an input, and its layout unless that is the array's own."""
+    layout = None if one.scalars or one.layouts or one.along == WHOLE else request.layout
+    array = arguments.named_array(given, one.name, layout, request.options)
+    if not one.layouts or isinstance(array, MatchedArray) or (request.resumes and isinstance(array, DiskArray)):
+        return array, array.layout if one.layouts else layout
+    check_open(array, one.name)
+    shape = tuple((array if hasattr(array, "shape") else as_array(array, one.name)).shape)
+    by_rank = {len(name): Layout(name) for name in one.layouts}
+    if len(shape) not in by_rank:
+        expected = f"{' or '.join(f'{rank}-D' for rank in by_rank)} data"
+        raise ArgumentError(one.name, f"shape {shape}", expected, "Check the order of the arguments.")
+    return array, by_rank[len(shape)]
+
+
+def _matched_rows(request: Request) -> dict[str, Any]:
+    """Return the inputs along the rows with their files found, and their dimensions and labels matched."""
+    reduction, arrays, layouts = request.reduction, {}, {}
+    for one in reduction.inputs:
+        if one.along == ROWS and not (one.scalars or one.made_by or request.resumes):
+            arrays[one.name], layouts[one.name] = _array_and_layout(request, one, request.arrays.get(one.name))
+    labelled = "bn" + "h" * (not reduction.mixed_heads) + "d" * bool(reduction.labelled_like(reduction.returns[0])[1])
+    return arrays and arrays | match_rows(arrays, layouts, labelled)
 
 
 def _open_sources(request: Request, matched: Mapping[str, Any], stack: ExitStack) -> Inputs:
     """Open the inputs that the reduction lists."""
     sources, arrays = {}, request.arrays | dict(matched)
     for one in request.reduction.inputs:
-        layout = None if one.scalars or one.along == WHOLE else request.layout
-        array = arguments.named_array(arrays.get(one.name), one.name, layout, request.options)
+        array, layout = _array_and_layout(request, one, arrays.get(one.name))
         if isinstance(array, Pending):
             sources[one.name] = array.source()
             continue

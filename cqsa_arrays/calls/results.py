@@ -34,6 +34,7 @@ from ..storage import (
     with_dimensions,
     zarr_output,
 )
+from ..storage.dimensions import with_row_labels
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import gpu_scope, is_cupy
@@ -50,7 +51,7 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     dtype = dtype_of(given, request.dtype) if given else resolve_dtype(request.dtype, rows.dtype)
     fields = reduction.outputs(inputs, dtype.name, compute := compute_dtype(rows.dtype), in_file=in_file)
     columns = reduction.column_outputs(inputs, dtype.name)
-    outputs = [*(_output(field, rows) for field in fields), *_column_outputs(reduction, columns, inputs)]
+    outputs = [*(_output(field, rows, reduction) for field in fields), *_column_outputs(reduction, columns, inputs)]
     if fields[0].dtype in FLOATS:
         dtype = outputs[0].dtype
     if in_file:
@@ -82,13 +83,15 @@ def given_arrays(out: Any) -> tuple[Any, ...]:
     return arrays if all(isinstance(one, np.ndarray) or is_on_gpu(one) for one in arrays) else ()
 
 
-def _output(field: Field, rows: TokenSource) -> Output:
-    layout = rows.layout.of_result if field.shape else Layout(rows.layout.lse_name)
-    return Output(field.name, (*rows.shape[:3], field.shape[0] if field.shape else 1), np.dtype(field.dtype), layout)
+def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
+    batch, heads, tokens, _ = rows.shape
+    shape = batch, reduction.mixed_heads or heads, tokens, field.shape[0] if field.shape else 1
+    layout = reduction.result_layout(rows.layout) if field.shape else Layout(rows.layout.lse_name)
+    return Output(field.name, shape, np.dtype(field.dtype), layout)
 
 
 def _column_outputs(reduction: Reduction, fields: tuple[Field, ...], inputs: Inputs) -> tuple[Output, ...]:
-    return tuple(_output(field, inputs[reduction.labelled_like(field.name)[0]]) for field in fields)
+    return tuple(_output(field, inputs[reduction.labelled_like(field.name)[0]], reduction) for field in fields)
 
 
 def outputs_of(job: Job) -> tuple[Output, ...]:
@@ -98,14 +101,13 @@ def outputs_of(job: Job) -> tuple[Output, ...]:
 
 
 def _row_outputs(job: Job) -> tuple[Output, ...]:
-    rows = job.inputs[job.request.reduction.inputs[0].name]
-    if job.plan.problem.result.place == "file":  # scalars have the axes of the vectors beside them
+    reduction, result = job.request.reduction, job.plan.problem.result
+    rows = job.inputs[reduction.inputs[0].name]
+    outputs = tuple(_output(field, rows, reduction) for field in result.outputs)
+    if result.place == "file":  # scalars have the axes of the vectors beside them
         scalars = Layout(rows.layout.of_result.lse_name)
-        return tuple(
-            _output(field, rows) if field.shape else replace(_output(field, rows), layout=scalars)
-            for field in job.plan.problem.result.outputs
-        )
-    return tuple(_output(field, rows) for field in job.plan.problem.result.outputs)
+        return tuple(one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs)
+    return outputs
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
@@ -126,7 +128,10 @@ def file_outputs(job: Job) -> tuple[Output, ...]:
         )
         source = job.inputs[tokens]
         names = file_dimensions(next(arrays), next(arrays), source, job.inputs[features or tokens])
-        by_axis = dict(zip(source.layout.of_result.name, names, strict=False)) | ({} if features else {"d": "rank"})
+        by_axis = dict(zip(source.layout.of_result.name, names, strict=False)) | (
+            {} if features else {"d": request.reduction.new_axis}
+        )
+        by_axis |= {"h": "head"} if request.reduction.mixed_heads else {}
         dimensions = tuple(by_axis[axis] for axis in output.layout.name if names)
         for name, length in zip(dimensions, output.physical_shape, strict=False):
             # A dimension is a data set of its own, and has one length.
@@ -162,7 +167,12 @@ def handed_back(job: Job, name: str, array: Any) -> Any:
         return array
     given = {key: one.array if isinstance(one, MatchedArray) else one for key, one in request.arrays.items()}
     sources = (job.inputs[tokens], job.inputs[features or tokens])
-    return with_dimensions(like(array, given[tokens]), given[tokens], given.get(features), *sources)
+    array, reduction = like(array, given[tokens]), request.reduction
+    if features:
+        return with_dimensions(array, given[tokens], given[features], *sources)
+    [layout] = (output.layout for output in outputs_of(job) if output.name == name)
+    new_axes = {"d": reduction.new_axis} | ({"h": "head"} if reduction.mixed_heads else {})
+    return with_row_labels(array, layout, given[tokens], sources[0], new_axes)
 
 
 def check_library(job: Job) -> None:

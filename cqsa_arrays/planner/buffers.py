@@ -99,7 +99,8 @@ def _chunks(problem: Problem, r: Residency, terms: Mapping[str, str], dtype: str
     ):
         for name, operand in problem.along(along).items():
             batch, own_heads, own_tokens, dim = operand.shape  # of a bias, an axis of length 1 is that of all
-            shape = min(heads, batch * own_heads), min(tokens, own_tokens), dim
+            held = heads // problem.query_heads * own_heads if problem.reduction.mixed_heads else heads
+            shape = min(held, batch * own_heads), min(tokens, own_tokens), dim
             term = terms.get(name, f"chunks of {name}")
             element = dtype if dtype and name not in MASKS else operand.dtype
             yield Buffer(name, term, MEMORY, (0 if operand.in_place else slots, *shape), element)
@@ -117,7 +118,8 @@ def _state_rows(name: str, term: str, place: str, r: Residency, rows: int) -> It
 def _state_slots(r: Residency) -> Iterator[Buffer]:
     """Yield a buffer of aligned slots, each for the states of a chunk."""
     if r.state is not None:
-        elements = aligned(r.query_chunk * r.state_row_bytes) // np.dtype(r.state.dtype).itemsize
+        # A chunk takes a slot even if the result holds all of its state.
+        elements = aligned(max(1, r.query_chunk * r.state_row_bytes)) // np.dtype(r.state.dtype).itemsize
         yield Buffer("states", "states", MEMORY, (r.state_slots, elements), r.state.dtype)
 
 

@@ -262,6 +262,8 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
     else:
         pair_s, most_s = rates.cpu_s(problem.compute_dtype, per_pair, machine.threads), HOST_PART_S
         unit = -(-machine.threads // heads) * HOST_PART_ROWS
+    if block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu):
+        unit = residency.block_tokens(block_rows) * (1 if machine.gpu else machine.threads)
     row_s = heads * keys * pair_s
     rows = min(max(unit, int(most_s / row_s) // unit * unit), residency.query_chunk)
     return rows, rows * row_s, unit

@@ -81,6 +81,9 @@ def choose(
         interval_s = min_interval_s(problem, chosen, machine.rates)
         if interval_s > MAX_INTERVAL_S:
             chosen, reason = found["rectangular"], f"cqs could be saved only every {format_seconds(interval_s)}"
+    is_streamed = problem.rows.file_bytes or not problem.result.holds_states
+    if cover == "auto" and found["rectangular"] and is_streamed and problem.reduction.block_rows(problem, gpu=False):
+        chosen, reason = found["rectangular"], "each row is read once, so that short chunks suffice"
     if chosen is None:
         too_large = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
         if too_large:

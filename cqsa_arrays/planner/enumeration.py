@@ -33,6 +33,8 @@ TASK_TILES, DEVICE_TASK_TILES = 2, 8
 KEY_BLOCK_TOKENS = 1 << 20
 # Most key blocks of which all are resident on a GPU.
 MAX_RESIDENT_BLOCKS = 64
+# Blocks in a chunk of a reduction without columns, unless there are more threads.
+STREAMED_BLOCKS = 16
 
 
 def head_groups(problem: Problem) -> list[tuple[int, int]]:
@@ -46,7 +48,7 @@ def head_groups(problem: Problem) -> list[tuple[int, int]]:
     if mask.by_head or any(shape[1] > 1 for shape in shapes):
         return [(1, 1)]
     groups = [(1 if by_batch else problem.batch, heads), (1, heads)]
-    while heads > 1 and not problem.token_major:
+    while heads > 1 and not (problem.token_major or problem.reduction.mixed_heads):
         heads = -(-heads // 2)
         groups.append((1, heads))
     return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in dict.fromkeys(groups)]
@@ -132,9 +134,9 @@ def rectangular_candidates(
     For several ``lanes`` also smaller tiles, of which each lane has some. For a GPU also a tile as long as the key
     block, which arrives sooner, and such tiles with all key blocks resident.
     """
-    parts = range(1, machine.tiles(problem.query_tokens) + 1)
     groups = head_groups(problem)
     for group in groups:
+        parts = range(_min_parts(problem, machine, group), machine.tiles(problem.query_tokens) + 1)
         found, staying = [], []
         for block in _key_blocks(problem, machine, budget_bytes):
             build = partial(rectangular_candidate, problem, machine, group, block * machine.tile_tokens)
@@ -161,6 +163,15 @@ def rectangular_candidates(
                 staying += [build(count, keys_stay=True) for count in sorted(filter(stays, counts))]
         yield from (make() for make in islice(found, 2 * CHOICES))
         yield from staying
+
+
+def _min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:
+    """Return the fewest query tiles to try. Without columns short ones are faster, because they stay in the cache."""
+    if (block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu)) is None:
+        return 1
+    blocks = STREAMED_BLOCKS if machine.gpu else max(STREAMED_BLOCKS, machine.threads)
+    tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
+    return -(-machine.tiles(problem.query_tokens) // tiles)
 
 
 def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[int]:

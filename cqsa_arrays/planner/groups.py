@@ -18,13 +18,14 @@ ROWS, COLUMNS, WHOLE = "rows", "columns", "whole"
 class Group:
     """Heads that go through the cover together: query heads, and the key heads that they use.
 
-    ``index`` is the position of the group in the plan.
+    ``index`` is the position of the group in the plan. With ``all_heads``, blocks have all heads of their input.
     """
 
     batch: Range
     query_heads: Range
     key_heads: Range
     index: int = field(default=0, compare=False)
+    all_heads: bool = False
 
     def heads_of(self, along: str | None) -> Range:
         """Return the heads of an input ``along`` that axis."""
@@ -41,7 +42,7 @@ class Group:
             Range(0, 1) if length == 1 else wanted
             for length, wanted in zip(shape, (self.batch, self.heads_of(along), tokens), strict=False)
         )
-        return batch, heads, part
+        return batch, Range(0, shape[1]) if self.all_heads else heads, part
 
     def share(self, attention: Attention) -> Attention:
         """Return the attention of its heads, which all see the same keys."""
@@ -66,6 +67,7 @@ class Groups(Sequence[Group]):
     together: int
     heads_per_key: int = 1
     heads_per_row: int = 1
+    all_heads: bool = False
 
     def __len__(self) -> int:
         return -(-self.batch // self.batches) * self._across
@@ -87,4 +89,4 @@ class Groups(Sequence[Group]):
         queries = Range(head, min(head + self.together, self.heads))
         first, last = queries.start // self.heads_per_key, -(-queries.stop // self.heads_per_key)
         keys = Range(first * self.heads_per_row, last * self.heads_per_row)
-        return Group(Range(batch, min(batch + self.batches, self.batch)), queries, keys, index)
+        return Group(Range(batch, min(batch + self.batches, self.batch)), queries, keys, index, self.all_heads)

@@ -139,7 +139,8 @@ class Plan:
     def groups(self) -> Groups:
         """The groups of heads in the order they run."""
         p, c = self.problem, self.chosen
-        return Groups(p.batch, c.batches, p.query_heads, c.heads, p.heads_per_key, p.heads_per_row)
+        all_heads = p.reduction.mixed_heads is not None
+        return Groups(p.batch, c.batches, p.query_heads, c.heads, p.heads_per_key, p.heads_per_row, all_heads)
 
     def build_cover(self) -> Cover:
         """Return the cover of one group of heads."""

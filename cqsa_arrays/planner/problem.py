@@ -194,7 +194,7 @@ class Problem:
 
     @property
     def query_heads(self) -> int:
-        return self.rows.shape[1]
+        return self.reduction.mixed_heads or self.rows.shape[1]
 
     @property
     def key_heads(self) -> int:

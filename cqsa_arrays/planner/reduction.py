@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
@@ -15,6 +15,7 @@ from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..scoring.state_layout import Field, State
 from ..storage.inputs import PAIRS, Inputs
+from ..storage.layout import Layout
 from ..system.devices import Gpu
 from ..system.forks import preload
 from .groups import Group
@@ -35,7 +36,7 @@ class Input:
     Inputs that are ``promoted`` get one common type. Others are converted to that of the arithmetic. With ``scalars``
     it has no last axis, like a log-sum-exp. If the caller does not give it, an earlier pass computes it: it is the
     output of the same name of ``made_by``. An input that is ``carried`` is also copied to the results; if it lies along
-    None, kernels do not get it.
+    None, kernels do not get it. With ``layouts`` it has the one of its rank, whatever layout the call names.
     """
 
     name: str
@@ -44,6 +45,7 @@ class Input:
     scalars: bool = False
     made_by: Reduction | None = None
     carried: bool = False
+    layouts: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +157,8 @@ class Reduction(ABC):
     keeps_library: ClassVar[bool] = True
     # A mask that hides all pairs is taken for a mistake.
     needs_pairs: ClassVar[bool] = True
+    # The name of a last axis that no input has.
+    new_axis: ClassVar[str] = "rank"
 
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
@@ -189,6 +193,15 @@ class Reduction(ABC):
         """Return the type in which these sums are accumulated."""
         return problem.compute_dtype
 
+    @property
+    def mixed_heads(self) -> int | None:
+        """The number of heads of the outputs, if each depends on all heads of the inputs. Blocks then have them all."""
+        return None
+
+    def result_layout(self, layout: Layout) -> Layout:
+        """Return the layout of the outputs for that of the first input."""
+        return layout.of_result
+
     def labelled_like(self, output: str) -> tuple[str, str]:
         """Return the inputs whose names and labels an output has: for its rows, and for its last axis ("": none)."""
         return self.inputs[0].name, ""
@@ -204,6 +217,13 @@ class Reduction(ABC):
     @abstractmethod
     def flops_per_pair(self, problem: Problem) -> int:
         """Return the floating-point operations of a row and a column."""
+
+    def block_rows(self, problem: Problem, *, gpu: bool) -> int | None:
+        """Return how many rows, of all heads together, a reduction without columns computes at once.
+
+        Parts are then cut only between such blocks, and chunks are a few blocks long: longer ones would save nothing.
+        """
+        return None
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         """Return the buffers of the kernel."""
@@ -252,11 +272,18 @@ class Reduction(ABC):
 
     def axis_of(self, name: str) -> str | None:
         """Return the axis along which the input ``name`` lies."""
-        return {one.name: one.along for one in self.inputs}["q" if name in PAIRS else name]
+        axes = {one.name: one.along for one in self.inputs}
+        return axes[name if name in axes else "q"]
+
+    @property
+    def parameters(self) -> dict[str, Any]:
+        """The fields as JSON has them, without those that ``repr`` omits."""
+        values = {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry of plans, records and outputs that names it. Those of attention have none."""
-        return {} if self.kind == "attention" else {"reduction": {"kind": self.kind, **asdict(self)}}
+        return {} if self.kind == "attention" else {"reduction": {"kind": self.kind, **self.parameters}}
 
     @staticmethod
     def from_dict(stored: Mapping[str, Any]) -> Reduction:
@@ -272,4 +299,6 @@ class Reduction(ABC):
         raise ValueError(f"an unknown reduction: {entry!a:.80}")
 
     def __str__(self) -> str:
-        return ", ".join([self.kind, *(f"{name} {value}" for name, value in asdict(self).items())])
+        return ", ".join(
+            [self.kind, *(f"{name} {value!s:.60}" for name, value in self.parameters.items() if value is not None)]
+        )

@@ -65,6 +65,15 @@ class Residency:
         """Query rows that a launch has for each key head."""
         return self.query_chunk * max(1, self.query_heads // self.key_heads)
 
+    def max_block_tokens(self, block_rows: int) -> int:
+        """Return how many tokens, with all heads of a group, fit a block of ``block_rows``: at least one."""
+        return min(self.query_chunk, max(1, block_rows // self.query_heads))
+
+    def block_tokens(self, block_rows: int) -> int:
+        """Return the tokens of a block. A chunk has a power of two of equal ones, which threads can share evenly."""
+        blocks = -(-self.query_chunk // self.max_block_tokens(block_rows))
+        return -(-self.query_chunk // (1 << (blocks - 1).bit_length()))
+
     @property
     def state_row_bytes(self) -> int:
         """Bytes of the states of one token, for all heads together."""

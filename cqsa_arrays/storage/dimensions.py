@@ -8,6 +8,7 @@ from typing import Any
 
 from .adapters import is_dataset
 from .disk_array import DiskArray
+from .layout import Layout
 from .libraries.frames import is_frame
 from .source import TokenSource
 from .zarr import store as zarr_store
@@ -68,18 +69,25 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
         return array
     names = result_dimensions(q, v, q_source, v_source)
     assert names is not None
-    if v is None:  # its last axis, if it has one, is none of the inputs'
-        by_axis = dict(zip(q_source.layout.of_result.name, names, strict=True))
-        rows = tuple(by_axis[axis] for axis in q_source.layout.lse_name)
-        coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(rows)}
-        if "h" in by_axis and q.sizes.get(by_axis["h"]) != q_source.shape[1]:  # the heads were repeated
-            coords = {key: one for key, one in coords.items() if by_axis["h"] not in one.dims}
-        return xarray.DataArray(array, coords=coords, dims=rows if array.ndim == len(rows) else (*names[:-1], "rank"))
     coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(names[:-1])}
     last = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
     if isinstance(last, xarray.DataArray):
         coords |= {key: one for key, one in last.coords.items() if one.dims == names[-1:]}
     return xarray.DataArray(array, coords=coords, dims=names)
+
+
+def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, new_axes: dict[str, str]) -> Any:
+    """Like ``with_dimensions``, for a result in ``layout`` whose ``new_axes`` have these names, and no coordinates."""
+    xarray = sys.modules.get("xarray")
+    if xarray is None or not isinstance(q, xarray.DataArray):
+        return array
+    kept = {axis: name for axis, name in _name_by_axis(q, q_source).items() if axis not in new_axes}
+    names = {axis: name for axis, name in new_axes.items() if name not in kept.values()} | kept
+    lengths = dict(zip(layout.name, array.shape, strict=True))  # heads may have been repeated
+    same = {name for axis, name in kept.items() if q.sizes[name] == lengths[axis]}
+    coords = {key: one for key, one in q.coords.items() if set(one.dims) <= same}
+    dims = [names.get(axis, f"axis_{axis}") for axis in layout.name]
+    return xarray.DataArray(array, {key: one for key, one in coords.items() if one.dims or key not in dims}, dims)
 
 
 def _name_by_axis(array: Any, source: TokenSource) -> dict[str, Any]:

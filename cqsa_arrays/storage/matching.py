@@ -91,6 +91,22 @@ def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str |
     return matched
 
 
+def match_rows(arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: str) -> dict[str, Any]:
+    """Return the ``arrays`` that have names or labels, matched to the first; by labels on the ``labelled`` axes."""
+    with ExitStack() as stack:
+        axes = {name: _axes_of(array, name, layouts[name], stack) for name, array in arrays.items()}
+        (first, model), matched = next(iter(axes.items())), {}
+        if layouts[first] is None:
+            _choose_query_axes(model, model)
+        for name, own in axes.items():
+            own.letters = own.letters_for({key: a for key, a in model.letter_by_name.items() if a in labelled})
+            orders = {a: _reordering(own.labels_of(a), model.labels_of(a), name, first + a) for a in labelled}
+            if own.letters:
+                positions = {axis: order for axis, order in orders.items() if order is not None}
+                matched[name] = MatchedArray(arrays[name], Layout(own.letters), positions)
+        return matched
+
+
 def match_parameters(made: Any, q: Any, k: Any, layout: str | None) -> Any:
     """Return a mask or score, made again with its labelled ids, lengths or bandwidths in the order of q and k."""
     with ExitStack() as stack:
@@ -136,7 +152,7 @@ def _indexes(array: Any) -> list[Any]:
     return list(array.axes) if is_frame(array) else []
 
 
-def _axes_of(array: Any, argument: str, layout: str | None, stack: ExitStack) -> _Axes:
+def _axes_of(array: Any, argument: str, layout: str | Layout | None, stack: ExitStack) -> _Axes:
     check_open(array, argument)
     names = dimension_names(array) or ()
     labels = _indexes(array)
@@ -210,5 +226,5 @@ def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.nda
     if labels is None or wanted is None or len(labels) != len(wanted) or first_difference(labels, wanted) is None:
         return None
     if (indices := permutation(labels, wanted)) is None:
-        check_positions(labels, wanted, argument, partner[0], of_features=partner[1] == "d")
+        check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
     return indices

@@ -43,7 +43,7 @@ class Output:
 
     @property
     def dataset(self) -> NewDataset:
-        attributes = {"layout": self.layout.name}
+        attributes = {"layout": self.layout.name.replace("bnd", "hnd")}  # which users name, and computes alike
         return NewDataset(f"/{self.name}", self.physical_shape, self.dtype, attributes, self.dimensions)
 
     @property

@@ -1,7 +1,8 @@
 """Puts the mock's functions in the place of CUDA's, in this process's memory. No installed file is changed.
 
-The driver is a generated libcuda.so.1 of empty functions. CUDA's runtime is linked statically into a module of CuPy,
-whose symbol table says where its functions are. The first instructions of each function become a jump to Python.
+The driver and cuBLAS are generated libraries of empty functions. CUDA's runtime is linked statically into a module
+of CuPy, whose symbol table says where its functions are. The first instructions of each function become a jump
+to Python.
 """
 
 import atexit
@@ -22,15 +23,15 @@ import threading
 import traceback
 from pathlib import Path
 
-from support.mock_cuda import abi, calls, compiler, devices, kernels, memory, streams
+from support.mock_cuda import abi, calls, compiler, cublas, devices, kernels, memory, streams
 from support.mock_cuda.abi import CudaError, Int, Status, Word, libc, require
 from support.mock_cuda.devices import current
 
 FUNCTIONS = {
     name: function
-    for module in (abi, devices, streams, memory, kernels)
+    for module in (abi, devices, streams, memory, kernels, cublas)
     for name, function in vars(module).items()
-    if re.match("cu(da)?[A-Z]", name)
+    if re.match("cu(da|blas)?[A-Z]", name)
 }
 # These work without a driver, and stay as they are.
 _UNCHANGED = ("cudaGetErrorName", "cudaGetErrorString", "cudaRuntimeGetVersion")
@@ -49,19 +50,29 @@ def install():
         raise RuntimeError("the mock of CUDA needs CuPy: pip install '.[cuda13]'")
     if "cupy" in sys.modules:
         raise RuntimeError("the mock of CUDA must be enabled before CuPy is imported")
-    for name, address in (_driver_symbols() | _runtime_symbols()).items():
+    for name, address in (_driver_symbols() | _runtime_symbols() | _cublas_symbols()).items():
         _redirect(name, address)
     compiler.stop_at_ptx(importlib.import_module("cupy_backends.cuda.libs.nvrtc"))
     atexit.register(_disconnect)
 
 
 def _driver_symbols():
-    names = [name for name in FUNCTIONS if not name.startswith("cuda")]
+    names = [name for name in FUNCTIONS if not name.startswith(("cuda", "cublas"))]
+    return _empty_library("libcuda.so.1", names)
+
+
+def _cublas_symbols():
+    (path,) = Path(importlib.util.find_spec("cupy_backends").origin).parent.glob("cuda/libs/cublas.*.so")
+    table = subprocess.check_output(["nm", "-D", path], text=True)
+    return _empty_library("libcublas.so.13", re.findall(r" U (cublas\w+)", table), "-Wl,--default-symver")
+
+
+def _empty_library(soname, names, *flags):
     source = "".join(f'void {name}(void) {{ __asm__(".skip 16"); }}\n' for name in names)  # room for the jump
     with tempfile.TemporaryDirectory() as folder:
-        command = ["gcc", "-shared", "-nostdlib", "-Wl,-soname,libcuda.so.1", "-o", f"{folder}/libcuda.so.1"]
+        command = ["gcc", "-shared", "-nostdlib", f"-Wl,-soname,{soname}", *flags, "-o", f"{folder}/{soname}"]
         subprocess.run([*command, "-xc", "-"], input=source, text=True, check=True)
-        library = ctypes.CDLL(f"{folder}/libcuda.so.1")
+        library = ctypes.CDLL(f"{folder}/{soname}")
     return {name: _address_of(library[name]) for name in names}
 
 
@@ -98,7 +109,7 @@ def _call(name, *arguments):
         try:
             if not _WITHOUT_CONTEXT.match(name):
                 devices.visible_devices()
-                current.has_context |= name.startswith("cuda")
+                current.has_context |= name.startswith(("cuda", "cublas"))
                 require(current.has_context, Status.INVALID_CONTEXT, "this thread has no context")
             FUNCTIONS.get(name, _unsupported)(*arguments)
             return 0

@@ -1,0 +1,104 @@
+"""Reductions without columns that are written with NumPy's functions, and run unchanged with CuPy's."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from queue import SimpleQueue
+from typing import Any
+
+import numpy as np
+
+from ..planner import Buffer, Problem
+from ..planner.groups import WHOLE
+from ..planner.reduction import Block, GpuCode, HostKernel, Part, Reduction, Slots
+from ..planner.sizes import MEMORY, Residency, aligned
+from ..scoring.ranges import Range
+from ..scoring.state_layout import State, rows_of_state
+from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas
+from ..system.devices import Gpu
+from ..system.forks import preload
+from ..system.workers import Workers
+from .scratch import ALIGNMENT, MAX_ARRAYS, Scratch
+
+
+@dataclass(frozen=True)
+class BlockReduction(Reduction):
+    """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes."""
+
+    @abstractmethod
+    def block_rows(self, problem: Problem, *, gpu: bool) -> int: ...
+
+    @abstractmethod
+    def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
+        """Return how much scratch ``compute`` takes for a block; ``heads`` are those of all its batch entries."""
+
+    def constants(self, problem: Problem) -> dict[str, np.ndarray]:
+        """Return small tables, which ``compute`` gets beside the whole inputs."""
+        return {}
+
+    @abstractmethod
+    def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
+        """Write the ``state`` of ``rows``, with the functions of ``scratch.xp`` and no other memory.
+
+        The ``whole`` inputs have the type of the arithmetic. On a GPU, ``rows`` are as stored.
+        """
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        block_rows, padding = self.block_rows(problem, gpu=gpu), ALIGNMENT * MAX_ARRAYS
+        threads = 1 if gpu else min(sizes.threads, -(-sizes.query_chunk // sizes.block_tokens(block_rows)))
+        size_bytes = self.scratch_bytes(problem, sizes.query_heads, sizes.max_block_tokens(block_rows)) + padding
+        scratch = Buffer("scratch", "scratch of the blocks", MEMORY, (threads, aligned(size_bytes)), "uint8")
+        if not gpu:
+            return scratch, Buffer("blas", "buffers of BLAS", MEMORY, (threads, BLAS_THREAD_BYTES), "uint8")
+        widened = [one for one in problem.along(WHOLE).values() if one.dtype != problem.compute_dtype]
+        size_bytes = sum(int(np.prod(one.shape)) for one in widened) * problem.compute_itemsize + padding
+        size_bytes += sum(table.nbytes for table in self.constants(problem).values())
+        return scratch, Buffer("constants", "tables, widened weights", MEMORY, (1, size_bytes), "uint8")
+
+    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        return HostBlocks(self, problem, sizes, slots_of)
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
+        similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
+        return GpuCode(f"CuPy {self.kind}", f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        return preload(f"{__package__}.device_blocks").DeviceBlocks(self, problem, sizes, slots_of)
+
+    def merge(self, state: State, other: State) -> State:
+        """One lane computes a row, and it is zero in the others."""
+        return {name: np.add(array, other[name], out=array) for name, array in state.items()}
+
+
+class HostBlocks:
+    """Computes the blocks of a part on several threads, each of which calls BLAS on its own."""
+
+    def __init__(self, reduction: BlockReduction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+        self._reduction, self._dtype, self._constants = reduction, problem.compute_dtype, reduction.constants(problem)
+        self._tokens = sizes.block_tokens(reduction.block_rows(problem, gpu=False))
+        self._slots, self._stack = SimpleQueue[np.ndarray](), ExitStack()
+        for slot in slots_of("scratch"):
+            self._slots.put(slot)
+        self._limit_blas = self._stack.enter_context(single_threaded_blas())
+        self._workers = self._stack.enter_context(closing(Workers(self._slots.qsize(), "blocks")))
+
+    def accumulate(self, part: Part, state: State) -> None:
+        whole = {**self._constants, **part.whole}
+
+        def compute(tokens: Range) -> None:
+            self._limit_blas()
+            slot, own = self._slots.get_nowait(), rows_of_state(state, tokens.within(part.rows.tokens))
+            try:
+                self._reduction.compute(part.rows.part(tokens), whole, own, Scratch(np, slot, self._dtype))
+            finally:
+                self._slots.put(slot)
+
+        self._workers.run(part.rows.tokens.split(self._tokens), compute)
+        for _ in range(len(part.group.batch) * len(part.group.query_heads)):
+            part.done(part.rows.tokens)
+
+    def close(self) -> None:
+        self._stack.close()

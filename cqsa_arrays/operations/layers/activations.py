@@ -1,0 +1,77 @@
+"""Activation functions: in place for NumPy and CuPy, and by their definitions for the reference."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.polynomial import Chebyshev, Polynomial
+
+# An activation may overwrite this many arrays of the shape of its argument.
+TEMPORARIES = 3
+_TANH_SCALE, _TANH_CUBIC = math.sqrt(2 / math.pi), 0.044715
+# The tail of the normal distribution is approximated in t = 1 / (a + _POLE). Beyond _MAX_TAIL it is 0 in every type.
+_POLE, _MAX_TAIL = 4.0, 40.0
+
+
+@cache
+def _tail_polynomial(itemsize: int) -> list[float]:
+    """Return the coefficients, highest first, of P(t) = Phi(-a) exp(a**2 / 2). Neither NumPy nor CuPy has ``erf``."""
+
+    def scaled_tail(t: float) -> float:
+        z = (1 / t - _POLE) / math.sqrt(2)
+        return math.erfc(z) * math.exp(z * z) / 2
+
+    degree, last = {4: (8, 10.0), 8: (19, 20.0)}[itemsize]
+    fit = Chebyshev.interpolate(np.vectorize(scaled_tail), degree, [1 / (last + _POLE), 1 / _POLE])
+    return fit.convert(kind=Polynomial).coef[::-1].tolist()
+
+
+def _gelu(xp: Any, x: Any, a: Any, t: Any, tail: Any) -> None:
+    """x Phi(x) = max(x, 0) - a Phi(-a) with a = |x|, which has no cancellation."""
+    xp.clip(xp.abs(x, out=a), 0, _MAX_TAIL, out=a)
+    xp.divide(1, xp.add(a, _POLE, out=t), out=t)
+    first, *middle, last = _tail_polynomial(x.itemsize)
+    xp.multiply(t, first, out=tail)
+    for coefficient in middle:
+        tail += coefficient
+        tail *= t
+    tail += last
+    tail *= a
+    tail *= xp.exp(xp.multiply(xp.square(a, out=t), -0.5, out=t), out=t)
+    _relu(xp, x)
+    x -= tail
+
+
+def _gelu_tanh(xp: Any, x: Any, t: Any, *_: Any) -> None:
+    """(1 + tanh(y)) / 2 is the sigmoid of 2 y."""
+    xp.multiply(xp.square(x, out=t), -2 * _TANH_SCALE * _TANH_CUBIC, out=t)
+    t -= 2 * _TANH_SCALE
+    t *= x
+    x /= xp.add(xp.exp(t, out=t), 1, out=t)
+
+
+def _silu(xp: Any, x: Any, t: Any, *_: Any) -> None:
+    x /= xp.add(xp.exp(xp.negative(x, out=t), out=t), 1, out=t)
+
+
+def _relu(xp: Any, x: Any, *_: Any) -> None:
+    xp.maximum(x, 0, out=x)
+
+
+class Activation(NamedTuple):
+    """``apply(xp, x, *temporaries)`` overwrites x. ``exact(x)`` returns the values of float64."""
+
+    apply: Callable[..., None]
+    exact: Callable[[np.ndarray], np.ndarray]
+
+
+ACTIVATIONS = {
+    "gelu": Activation(_gelu, lambda x: x * np.vectorize(math.erfc)(-x / math.sqrt(2)) / 2),
+    "gelu_tanh": Activation(_gelu_tanh, lambda x: x * (1 + np.tanh(_TANH_SCALE * (x + _TANH_CUBIC * x**3))) / 2),
+    "relu": Activation(_relu, lambda x: np.where(x < 0, 0, x)),
+    "silu": Activation(_silu, lambda x: x * (1 + np.tanh(x / 2)) / 2),
+}

@@ -1,0 +1,183 @@
+"""A function of the caller as a layer. Records hold its name and a fingerprint, never the function."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from hashlib import sha256
+from types import CodeType
+from typing import Any
+
+import numpy as np
+
+from ...calls.arguments import FLOATS, compute_dtype, computing_devices
+from ...calls.batches import merged_batches
+from ...calls.job import checked_request
+from ...calls.request import Request, open_inputs
+from ...calls.results import given_arrays
+from ...planner import Problem
+from ...planner.groups import ROWS
+from ...planner.reduction import Block, Expected, Input, Sample
+from ...scoring.ranges import Range
+from ...scoring.state_layout import Field, State
+from ...storage import is_on_gpu, unconverted
+from ...storage.inputs import Inputs
+from ...system.blas import single_threaded_blas
+from ...system.errors import ArgumentError
+from ...system.forks import preload
+from ...system.gpu_scope import gpu_scope, to_host
+from ..blocks import BlockReduction
+from ..exact import read_tokens
+from ..scratch import ALIGNMENT, Scratch
+from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
+
+# The function is tried on this many rows, to learn the shape and the type of its results.
+TRIAL_ROWS = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class RowFunction(BlockReduction):
+    """Calls ``function`` with at most ``rows`` rows of each of ``count`` arrays.
+
+    Each result has ``width`` numbers, or one without an axis, which are kept as ``dtype``. The ``arguments`` are the
+    type and the shape of a row of each array, as the function gets it.
+    """
+
+    kind, accumulates_in_output, new_axis = "layers.map_rows", True, "feature"
+    name: str
+    count: int
+    rows: int | None
+    fingerprint: str = ""
+    width: int | None = None
+    dtype: str = "float32"
+    arguments: tuple[tuple[str, tuple[int, ...]], ...] = field(default=(), repr=False)
+    function: weakref.ref[Any] | None = field(default=None, repr=False)
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        return tuple(Input(f"array{number}", ROWS) for number in range(self.count))
+
+    def checked(self, inputs: Inputs) -> Inputs:
+        if self.function is None:
+            remedy = "Repeat the call that started it, with the same function."
+            raise ArgumentError("out", f"a job of map_rows({self.name})", "a job that needs no function", remedy)
+        refuse_empty(inputs)
+        for name, source in inputs.named.items():
+            check_rows(name, source, (*inputs["array0"].shape[:3], source.shape[3]), inputs["array0"].layout.of_result)
+        return inputs
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return (Field("out", self.width, "int64" if self.dtype == "int64" else dtype),)
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return (Field("out", self.width, problem.compute_dtype if self.dtype == "float32" else self.dtype, None),)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        """Unknown; one for each element."""
+        return sum(one.shape[3] for one in problem.operands) + (self.width or 1)
+
+    def block_rows(self, problem: Problem, *, gpu: bool) -> int:
+        width = max(self.width or 1, *(one.shape[3] for one in problem.operands))
+        return self.rows or max(1, BLOCK_ELEMENTS // width) * (DEVICE_BLOCK_FACTOR if gpu else 1)
+
+    def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
+        """The arguments, a copy of the result, and room for the one that the function allocates."""
+        row_bytes = sum(np.dtype(dtype).itemsize * int(np.prod(shape)) for dtype, shape in self.arguments)
+        return heads * tokens * (row_bytes + 2 * problem.state.row_bytes) + ALIGNMENT * self.count
+
+    def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
+        target, arrays = state["out"], []
+        for one, (dtype, shape) in zip(self.inputs, self.arguments, strict=True):
+            _check_integers(one.name, rows[one.name], dtype)
+            copy = scratch.empty(*target.shape[:3], rows[one.name].shape[3], dtype=dtype)  # which it may overwrite
+            copy[...] = rows[one.name]
+            arrays.append(copy.reshape(-1, *shape))
+        out = target if target.flags.c_contiguous else scratch.empty(*target.shape, dtype=target.dtype.name)
+        results = out.reshape(-1, *out.shape[3:])
+        for part in Range(0, len(results)).split(self.rows or len(results)):  # one token may have more heads
+            result = self.call([array[part.slice] for array in arrays], scratch.xp)
+            if result.shape[1:] != results.shape[1:] or (self.dtype == "int64" and result.dtype.kind not in "biu"):
+                found = f"rows of shape {result.shape[1:]} and type {result.dtype}"
+                expected = f"{results.shape[1:]} and {self.dtype}, as for the first rows"
+                raise ArgumentError("function", found, expected, "Return the same kind of rows for every block.")
+            results[part.slice] = result
+        if out is not target:
+            target[...] = out
+
+    def call(self, arrays: list[Any], xp: Any) -> Any:
+        """Return the result of the function. Raises ArgumentError unless it has numbers for each row."""
+        function = self.function and self.function()
+        assert function is not None, "the request keeps it alive"
+        result, rows = function(*arrays), len(arrays[0])
+        remedy = "Compute each row from the same row of the arguments, and reduce only along axis=-1."
+        if not isinstance(result, xp.ndarray) or np.ma.isMaskedArray(result):
+            raise ArgumentError(
+                "function", f"a result of type {type(result).__name__}", f"a {xp.__name__} array", remedy
+            )
+        if result.ndim not in (1, 2) or len(result) != rows or not result.size:
+            found = f"a result of shape {result.shape} for {rows} rows"
+            raise ArgumentError("function", found, f"({rows},) or ({rows}, features)", remedy)
+        if result.dtype.name not in FLOATS and result.dtype.kind not in "biu":
+            raise ArgumentError(
+                "function", f"a result of dtype {result.dtype}", "real numbers", "Convert it to floats."
+            )
+        return result
+
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        found, remedy = f"an output of map_rows({self.name})", "Apply the function to some rows, and use compare."
+        raise ArgumentError("path", found, "an output that needs no function: none is stored", remedy)
+
+
+def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows: int | None, **call: Any) -> Request:
+    """Return the request of ``map_rows``, after a trial of the function on the device that will compute."""
+    held, name = partial(function), getattr(function, "__name__", type(function).__name__)
+    reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(held))
+    others = {one.name: array for one, array in zip(reduction.inputs, arrays, strict=True)}
+    request = Request(reduction=reduction, others=others, keeps_alive=held, **call)
+    out = next(iter(given_arrays(request.out)), None)
+    if request.device == "auto" and not any(map(is_on_gpu, (*arrays, out))):  # the function may need NumPy
+        request = replace(request, device="cpu")
+    with ExitStack() as stack:
+        inputs = open_inputs(checked_request(merged_batches(request)[0]), stack)[1]
+        gpu = next((gpu.index for gpu in computing_devices(request.device, inputs, out, dry_run=True)), None)
+        samples, xp = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS)), np if gpu is None else preload("cupy")
+        with single_threaded_blas(), nullcontext() if gpu is None else gpu_scope(gpu):
+            result = to_host(reduction.call(list(map(xp.asarray, samples)), xp))
+    dtype = compute_dtype(result.dtype) if result.dtype.name in FLOATS else "float64"
+    if request.dtype is None and out is None and result.dtype.name not in FLOATS:
+        dtype = "int64"
+    elif request.dtype is None and out is None and result.dtype != compute_dtype(inputs["array0"].dtype):
+        request = replace(request, dtype=result.dtype)
+    text = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
+    return replace(request, reduction=replace(
+        reduction, fingerprint=sha256(text).hexdigest()[:16], width=result.shape[1] if result.ndim == 2 else None,
+        dtype=dtype, arguments=tuple((sample.dtype.name, sample.shape[1:]) for sample in samples),
+    ))  # fmt: skip
+
+
+def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
+    """Return the first rows of each input. Each has its own type, but floats of 16 bits are widened."""
+    samples = []
+    for name, source in inputs.named.items():
+        stored = np.dtype(unconverted(source).dtype.name)
+        rows = read_tokens(source, 0, 0, np.arange(min(count, source.shape[2])))
+        _check_integers(name, rows, stored.name)
+        rows = rows.astype(stored if stored.kind in "biu" else compute_dtype(stored))
+        samples.append(rows if "d" in source.layout.name else rows[:, 0])
+    return samples
+
+
+def _check_integers(name: str, rows: Any, dtype: str) -> None:
+    """Raise ArgumentError if ``rows`` were integers of ``dtype`` that have been rounded: the engine reads floats."""
+    if dtype.endswith("int64") and max(rows.max(), -rows.min()) >= 2**53:
+        raise ArgumentError(name, "integers that float64 cannot hold", "less than 2**53", "Subtract an origin first.")
+
+
+def _code_text(code: object) -> str:
+    """Return the instructions, names and constants of ``code`` as a text that is the same in every process."""
+    if isinstance(code, CodeType):
+        return repr((code.co_code, code.co_names, *map(_code_text, code.co_consts)))
+    return repr(sorted(map(repr, code)) if isinstance(code, frozenset) else code)

@@ -1,0 +1,196 @@
+"""What all layers share: weights, a residual, and heads that are joined before or split after them."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any, ClassVar
+
+import numpy as np
+
+from ...planner import Problem
+from ...planner.groups import ROWS, WHOLE
+from ...planner.reduction import Block, Expected, Input, Sample
+from ...scoring.ranges import Range
+from ...scoring.state_layout import Field, State
+from ...storage import Layout, TokenSource
+from ...storage.inputs import Inputs
+from ...system.errors import ArgumentError
+from ..blocks import BlockReduction
+from ..exact import read_tokens, unit_roundoff
+from ..scratch import Scratch
+
+# Elements of a block that is computed element by element: it stays in the cache, and its calls cost little.
+BLOCK_ELEMENTS = 1 << 17
+# Blocks of a GPU are this many times as large, because Python launches each of their steps.
+DEVICE_BLOCK_FACTOR = 16
+# The operands of a problem or the open inputs, by name: both have a logical ``shape``.
+Shaped = Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Layer(BlockReduction):
+    """A function of the rows of "x". ``given`` names its other inputs. ``tokens_first`` is for split heads."""
+
+    accumulates_in_output, new_axis = True, "feature"
+    # The weights that have two axes. Others have one.
+    matrices: ClassVar[tuple[str, ...]] = ()
+
+    given: tuple[str, ...] = ()
+    split_heads: int | None = None
+    join_heads: bool = False
+    tokens_first: bool = False
+
+    def __post_init__(self) -> None:
+        for one in fields(self):
+            if isinstance(value := getattr(self, one.name), list):  # from JSON
+                object.__setattr__(self, one.name, tuple(value))
+
+    @abstractmethod
+    def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
+        """Return the shapes that the weights must have."""
+
+    @abstractmethod
+    def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
+        """Write the results of ``x`` to ``out``: both are contiguous, (batch, tokens, heads, dim)."""
+
+    @abstractmethod
+    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
+        """Return the results of such an ``x`` in float64, and the errors that they may have, in units of roundoff."""
+
+    def as_matrix(self, block: Any) -> Any:
+        """Return such an ``x`` or ``out`` as a matrix of the rows that the layer maps."""
+        return block.reshape(-1, block.shape[3] * (block.shape[2] if self.mixed_heads else 1))
+
+    def scratch_width(self, named: Shaped) -> int:
+        """Return how many elements of scratch ``transform`` takes for each row."""
+        return 0
+
+    def in_width(self, named: Shaped) -> int:
+        _, heads, _, dim = named["x"].shape
+        return heads * dim if self.join_heads else dim
+
+    def out_width(self, named: Shaped) -> int:
+        return self.in_width(named)
+
+    def matrix_rows(self, named: Shaped) -> int:
+        """Return how many rows ``transform`` gets at most on the CPU."""
+        return max(1, BLOCK_ELEMENTS // max(self.in_width(named), self.out_width(named)))
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        x = Input("x", ROWS, layouts=("nd", "bnd") if self.split_heads and not self.join_heads else ())
+        return x, *(
+            Input(name, ROWS, layouts=self._result_layouts)
+            if name == "residual"
+            else Input(name, WHOLE, layouts=("nd" if name in self.matrices else "d",))
+            for name in self.given
+        )
+
+    @property
+    def _result_layouts(self) -> tuple[str, ...]:
+        """The layouts without and with a batch, if the heads are not those of x."""
+        name = ("nhd" if self.tokens_first else "hnd") if self.split_heads else "nd"
+        return (name, f"b{name}") if self.mixed_heads else ()
+
+    @property
+    def mixed_heads(self) -> int | None:
+        return self.split_heads or (1 if self.join_heads else None)
+
+    def result_layout(self, layout: Layout) -> Layout:
+        return Layout(self._result_layouts["b" in layout.name]) if self.mixed_heads else layout.of_result
+
+    def labelled_like(self, output: str) -> tuple[str, str]:
+        return "x", "" if self.mixed_heads or self.matrices else "x"
+
+    def checked(self, inputs: Inputs) -> Inputs:
+        x, width = inputs["x"], self.out_width(inputs.named)
+        refuse_empty(inputs)
+        if "d" not in x.layout.name:
+            raise ArgumentError("x", "1 dimension", "(..., tokens, features)", "For a single row, pass x[None].")
+        for name, shape in self.weight_shapes(inputs.named).items():
+            if name in self.given and (own := stored_shape(inputs[name])) != shape:
+                remedy = "Matrices are (out, in), as PyTorch stores them; vectors have a number for each output."
+                expected = f"{shape}, for rows of {self.in_width(inputs.named)} features"
+                raise ArgumentError(name, f"shape {own}", expected, remedy)
+        if width % (heads := self.split_heads or 1):
+            raise ArgumentError("split_heads", heads, f"a divisor of the {width} features", "Pass the number of heads.")
+        if "residual" in self.given:
+            shape = x.shape[0], self.mixed_heads or x.shape[1], x.shape[2], width // heads
+            check_rows("residual", inputs["residual"], shape, self.result_layout(x.layout))
+        return inputs
+
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        return (Field("out", self.out_width(inputs.named) // (self.split_heads or 1), dtype),)
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        return (Field("out", problem.result.outputs[0].width, problem.compute_dtype, None),)
+
+    def flops_per_pair(self, problem: Problem) -> int:
+        elements = sum(int(np.prod(problem.named[name].shape)) for name in self.matrices if name in self.given)
+        return (2 * elements or 6 * self.in_width(problem.named)) // (self.split_heads or 1)
+
+    def block_rows(self, problem: Problem, *, gpu: bool) -> int:
+        return self.matrix_rows(problem.named) * (self.split_heads or 1) * (DEVICE_BLOCK_FACTOR if gpu else 1)
+
+    def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
+        width = self.in_width(problem.named) + self.out_width(problem.named) + self.scratch_width(problem.named)
+        return heads // (self.split_heads or 1) * tokens * width * problem.compute_itemsize
+
+    @np.errstate(all="ignore")  # NaN and infinities follow the formula
+    def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
+        x = scratch.contiguous(rows["x"].swapaxes(1, 2))
+        target = state["out"].swapaxes(1, 2)
+        out = target if target.flags.c_contiguous else scratch.empty(*target.shape)
+        weights = {name: array[0, 0] if name in self.given else array for name, array in whole.items()}
+        self.transform(x, out, rows.tokens, weights, scratch)
+        if "residual" in self.given:
+            scratch.xp.add(out, rows["residual"].swapaxes(1, 2), out=target)
+        elif out is not target:
+            target[...] = out
+
+    @np.errstate(all="ignore")
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        inputs = self.checked(sample.inputs)
+        rows, whole = sample.rows(inputs["x"].shape[2]), [one.name for one in self.inputs if one.along == WHOLE]
+        weights = {name: read_tokens(inputs[name], 0, 0, np.arange(inputs[name].shape[2])) for name in whole}
+        x = _read_rows(inputs["x"], rows).swapaxes(1, 2)
+        values, errors = (
+            array.reshape(len(x), len(rows), self.mixed_heads or x.shape[2], -1).swapaxes(1, 2)
+            for array in self.exact(x, rows, weights)
+        )
+        if "residual" in self.given:
+            values = values + _read_rows(inputs["residual"], rows)
+        errors = np.nan_to_num(errors + 2 * np.abs(values), posinf=0)
+        unit = unit_roundoff("float64" if sample.arithmetic == "float64" else "float32")
+        allowed, shape = np.hypot.reduce(unit * errors, axis=3), values.shape
+        if self.join_heads and not self.split_heads:  # a file of three axes is opened as (heads, tokens, dim)
+            shape = 1, len(x), *shape[2:]
+        return {"out": Expected(rows, values.reshape(shape), allowed.reshape(shape[:3]))}
+
+
+def _read_rows(source: TokenSource, rows: np.ndarray) -> np.ndarray:
+    batch, heads, *_ = source.shape
+    return np.array([[read_tokens(source, b, h, rows) for h in range(heads)] for b in range(batch)])
+
+
+def stored_shape(source: TokenSource) -> tuple[int, ...]:
+    """Return the shape of the caller's array."""
+    return source.layout.order(source.shape)
+
+
+def refuse_empty(inputs: Inputs) -> None:
+    """Raise ArgumentError for an input without elements."""
+    for name, source in inputs.named.items():
+        if not all(source.shape):
+            raise ArgumentError(name, f"shape {stored_shape(source)}", "elements", "Pass arrays without empty axes.")
+
+
+def check_rows(name: str, source: TokenSource, shape: tuple[int, ...], layout: Layout) -> None:
+    """Raise ArgumentError unless ``source`` has this logical ``shape``, but for batch and heads that are broadcast."""
+    batch, heads, tokens, dim = shape
+    if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads) or source.shape[2:] != (tokens, dim):
+        expected = f"{layout.order((batch, heads, tokens, dim))}, which is {layout.axes}"
+        remedy = "Only batch and heads are broadcast. Check the layout, too."
+        raise ArgumentError(name, f"shape {stored_shape(source)}", expected, remedy)

@@ -1,0 +1,101 @@
+"""A function of the caller over rows."""
+
+import gc
+import os
+import weakref
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.cases.layer_cases import rows
+
+import cqsa_arrays as cqsa
+
+X, IDS = rows(3, 500, 6), np.arange(500) % 7
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("out", [None, "out.h5", "out.npy"])
+@pytest.mark.parametrize(
+    ("function", "arrays"),
+    [
+        (np.add, (X, X[0])),
+        (np.negative, (X.astype("f2"),)),
+        (np.negative, (X.astype("bfloat16"),)),
+        (lambda x: x.max(axis=-1), (X,)),
+        (lambda x: x.argmax(axis=-1), (X,)),
+        (lambda x: x[..., :2] * np.float64(np.pi), (X,)),
+        (lambda ids: X[0, ids], (IDS,)),
+        (lambda x, keep: x * ~keep[:, None], (X[0], IDS > 2)),
+    ],
+)
+def test_shapes_and_types_are_those_of_the_function(function, arrays, out):
+    got, expected = cqsa.map_rows(function, *arrays, out=out, block_rows=100), function(*arrays)
+    assert (got.shape, got.dtype, got[...].tobytes()) == (expected.shape, expected.dtype, expected.tobytes())
+
+
+def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
+    x, sizes = X.copy(), []
+
+    def doubled(block):
+        sizes.append(len(block))
+        return np.multiply(block, 2, out=block)
+
+    assert (cqsa.map_rows(doubled, x.swapaxes(0, 1), layout="nhd", block_rows=2) == 2 * x.swapaxes(0, 1)).all()
+    assert (max(sizes), sum(sizes[1:])) == (2, 1500)
+    alive = weakref.ref(doubled)
+    del doubled
+    gc.collect()
+    assert alive() is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ((lambda x: x[1:], X), r"shape \(2, 6\) for 3 rows"),
+        ((lambda x: x[:50], X), r"shape \(50, 6\) for"),
+        ((lambda x: x @ x.T, X), "as for the first rows"),
+        ((np.sum, X), "type float32"),
+        ((np.fft.fft, X), "complex"),
+        ((np.add, X, X[:, 1:]), "array1.*499"),
+        ((np.negative, IDS + 2**60), r"array0.*2\*\*53"),
+        ((X, np.abs), "Pass it first"),
+        ((np.abs,), "at least one"),
+    ],
+)
+def test_bad_functions_leave_no_file(arguments, message):
+    with pytest.raises(cqsa.ArgumentError, match=message):
+        cqsa.map_rows(*arguments, out="out.h5")
+    assert not os.listdir()
+
+
+def test_only_the_same_call_continues_or_skips_a_job():
+    np.save("x.npy", X)
+    sizes = []
+
+    def scaled(factor):
+        return lambda x: sizes.append(len(x)) or (x * factor * len("in no file")).clip(-99, 99)
+
+    def run(function, **options):
+        return cqsa.map_rows(function, "x.npy", out="o.h5", block_rows=9, options=cqsa.Options(durable=True, **options))
+
+    with pytest.raises(cqsa.JobStopped):
+        run(scaled(1), max_time_s=1e-9)
+    assert not any(b"in no file" in path.read_bytes() for path in Path().rglob("*") if path.is_file())
+    for call in (cqsa.resume, cqsa.run_lane):
+        with pytest.raises(cqsa.ArgumentError, match="Repeat the call"):
+            call("o.h5")
+    for other in (scaled(2), lambda x: (x * 10).clip(-98, 98)):
+        with pytest.raises(cqsa.ArgumentError, match="fingerprint"):
+            run(other)
+    for result in (run(scaled(1)), run(scaled(1)), cqsa.resume("o.h5")):
+        assert (result[...] == X * 10).all()
+    assert sum(sizes) == 1500 + 4 * 3  # with the trials
+    with pytest.raises(cqsa.ArgumentError, match="exists"):
+        run(scaled(2))
+    with pytest.raises(cqsa.ArgumentError, match="none is stored"):
+        cqsa.verify("o.h5")
