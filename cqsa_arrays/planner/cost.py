@@ -76,7 +76,7 @@ def estimate_s(
     if state_bytes and 2 * once > cache_bytes:
         disk_s += moved.state_read_bytes / rates.disk_read_bytes + moved.state_written_bytes / rates.disk_write_bytes
     copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes
-    items = residency.query_heads * max(1, -(-access.rows_per_step // 768))
+    items = residency.query_heads * max(1, -(-access.rows_per_step // problem.reduction.item_rows))
     items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
     idle = -(-items // residency.threads) * residency.threads / items
     pair_s = rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, residency.threads)

@@ -184,6 +184,7 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
         return [tiles]
     itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize
     tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
+    tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
     longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the

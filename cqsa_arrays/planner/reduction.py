@@ -159,6 +159,8 @@ class Reduction(ABC):
     needs_pairs: ClassVar[bool] = True
     # The name of a last axis that no input has.
     new_axis: ClassVar[str] = "rank"
+    # The rows that keep a thread of the CPU busy, for prices.
+    item_rows: ClassVar[int] = 768
 
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):

@@ -26,7 +26,7 @@ from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ..attention import Statistics
 from .reference import exact_sums
-from .workspace import host_workspace
+from .workspace import ITEM_ROWS, host_workspace
 
 # With more queries for each key, its running sums are kept in float64.
 MAX_NARROW_TERMS = 1 << 16
@@ -49,6 +49,7 @@ class WeightedSums(Reduction):
     """Sums over pairs whose weights are known, of which queries or keys own the rows."""
 
     needs_pairs = False
+    item_rows = ITEM_ROWS[0]
 
     def oriented(self, problem: Problem) -> Attention:
         if problem.axes["q"] == ROWS:
