@@ -1,12 +1,17 @@
 """Gradients and column sums, against complex-step derivatives of the formula."""
 
 import os
+import re
 from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
 import ml_dtypes
 import numpy as np
 import pytest
+from support.fresh_process import in_fresh_process
+from support.peak import resident_bytes
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine.pace import Pace
@@ -339,3 +344,71 @@ def test_labels(route):
     assert cqsa.column_sums(q, k).sel(key=7).shape == (4,)
     with pytest.raises(cqsa.ArgumentError, match="reindex"):
         backward((q, k, v[:, ::-1], grad), route)
+
+
+def test_pieces_of_the_keys_take_the_merged_statistics():
+    q, k, v, grad = arrays = inputs()
+    pieces = [(q, k[:, :, at], v[:, :, at]) for at in (slice(40), slice(40, None))]
+    forward = cqsa.merge(*(cqsa.statistics(*piece) for piece in pieces))
+    dq, dk, dv = zip(*(backward((*piece, grad), forward=forward) for piece in pieces), strict=True)
+    assert_close((sum(dq), np.concatenate(dk, 2), np.concatenate(dv, 2)), backward(arrays))
+
+
+@routes
+def test_progress_counts_each_pair_once(route, monkeypatch):
+    counts, keywords = [], {**CASES["masks of heads"][0], "options": cqsa.Options(**route, chunks=2)}
+    monkeypatch.setattr("cqsa_arrays.engine.Silent.advance", lambda _, pairs: counts.append(pairs))
+    cqsa.attention_backward(*inputs(), **keywords)
+    assert sum(counts) == sum(plan.problem.pairs for plan in cqsa.attention_backward.plan(*inputs(), **keywords))
+
+
+def peak_bytes(memory):
+    peaks = []
+    for call, count, durable in (
+        (cqsa.attention_backward, 4, False),
+        (cqsa.attention_backward, 4, True),
+        (cqsa.column_sums, 2, False),
+    ):
+        keywords = {
+            "mask": cqsa.window(50, 0),
+            "out": "out.h5",
+            "options": cqsa.Options(durable=durable, overwrite=True),
+        }
+        call(*inputs("f4")[:count], **keywords)
+        Path("/proc/self/clear_refs").write_text("5")
+        before = resident_bytes("VmRSS")
+        call(*["x.npy"] * count, **keywords, memory=memory)
+        peaks.append(resident_bytes("VmHWM") - before)
+    return peaks
+
+
+@pytest.mark.slow
+def test_peaks_stay_within_the_budget():
+    np.save("x.npy", np.ones((70_000, 64), "f4"))
+    assert max(in_fresh_process(peak_bytes, 12 << 20)) <= 12 << 20
+
+
+def wrapper_of_the_guide(library):
+    pytest.importorskip(library)
+    guide, names = Path(__file__).parents[2].joinpath("docs/guide/gradients.md").read_text(), {}
+    exec(re.search(rf"```py\n(import {library}.*?)```", guide, re.DOTALL)[1], names)
+    return SimpleNamespace(**names)
+
+
+@pytest.mark.slow
+def test_the_wrapper_for_pytorch():
+    run = wrapper_of_the_guide("torch")
+    out = run.torch.nn.functional.scaled_dot_product_attention(*(arrays := (run.q, run.k, run.v)), is_causal=True)
+    expected = [x.double().numpy() for x in run.torch.autograd.grad(out.sum(), arrays)]
+    assert_close([x.grad.numpy() for x in arrays], expected, 1e-5)
+    narrow = run.Attention.apply(*(x.bfloat16() for x in arrays), {"causal": True})
+    assert_close([x.numpy() for x in run.torch.autograd.grad(narrow.sum(), arrays)], expected, 0.05)
+
+
+@pytest.mark.slow
+def test_the_wrapper_for_jax():
+    run = wrapper_of_the_guide("jax")
+    arrays = run.q, run.k, run.v
+    expected = backward([*np.float64(arrays), np.ones(run.v.shape)], causal=True)
+    assert_close((run.dq, run.dk, run.dv), expected, 1e-5)
+    assert_close(run.jax.vmap(run.jax.grad(lambda *x: run.attention(*x).sum(), (0, 1, 2)))(*arrays), expected, 1e-5)

@@ -1,0 +1,48 @@
+"""
+Fit bandwidths by their gradient
+================================
+
+Kernel regression has a bandwidth for each feature. A grid search over four of them takes thousands of trials. With the
+gradient of the leave-one-out error, SciPy needs a few dozen, and finds the features that do not matter.
+"""
+
+import matplotlib.pyplot as plt
+import numpy as np
+from scipy.optimize import minimize
+
+import cqsa_arrays as cqsa
+
+# %%
+# The target changes quickly with the first feature, slowly with the second, and not with the others:
+
+rng = np.random.default_rng(0)
+x = rng.uniform(-1, 1, (1500, 4))
+y = np.sin(8 * x[:, :1]) + x[:, 1:2] + 0.2 * rng.standard_normal((1500, 1))
+
+# %%
+# Bandwidths of a score are constants, so divide the points by them instead. The scaled points are both queries and
+# keys, and their gradient is ``dq + dk``. The mask leaves each point out of its own prediction.
+
+leave_one_out = {"score": cqsa.gaussian(1.0), "mask": ~cqsa.window(0, 0)}
+
+
+def error_and_gradient(log_bandwidths):
+    """Return the mean squared error, and its gradient by the logarithms."""
+    z = x / np.exp(log_bandwidths)
+    forward = cqsa.statistics(z, z, y, **leave_one_out)
+    residuals = forward.output() - y
+    dq, dk, _ = cqsa.attention_backward(z, z, y, 2 * residuals / len(y), forward=forward, **leave_one_out)
+    return np.mean(residuals**2), -np.sum((dq + dk) * z, axis=0)
+
+
+steps = [np.full(4, -1.0)]
+fit = minimize(error_and_gradient, steps[0], jac=True, bounds=[(-5, 2)] * 4, callback=lambda step: steps.append(step))
+print(f"bandwidths {np.exp(fit.x).round(2)} after {fit.nfev} trials")
+print(f"error {np.sqrt(fit.fun):.3f}, of which 0.2 is noise")
+
+# %%
+figure, axes = plt.subplots(figsize=(7, 4), layout="constrained")
+axes.semilogy(np.exp(steps), ".-", label=["quick", "slow", "unused", "unused"])
+axes.set(xlabel="iteration", ylabel="bandwidth")
+axes.legend(title="feature", frameon=False)
+plt.show()
