@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -20,7 +21,8 @@ import report
 
 import cqsa_arrays as cqsa
 
-HEADS, FILE_SHAPE = 4, (1, 16, 16384, 64)
+# PyTorch gives each thread whole heads.
+HEADS, FILE_SHAPE = os.cpu_count(), (1, 16, 16384, 64)
 
 
 def best_times(calls: list[Callable[[], object]], rounds: int) -> list[float]:

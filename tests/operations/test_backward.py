@@ -293,7 +293,12 @@ def test_forward_saves_a_pass_in_any_layout(route, layout):
         {"causal": True, "layout": layout},
     )
     cqsa.attention(*arrays[:3], **keywords, out="out.h5")
-    for forward in (None, "out.h5", cqsa.statistics(*arrays[:3], **keywords)):
+    for forward in (
+        None,
+        "out.h5",
+        cqsa.attention(*arrays[:3], **keywords, out="out.zarr"),
+        cqsa.statistics(*arrays[:3], **keywords),
+    ):
         assert_close(backward(arrays, route, **keywords, forward=forward), expected)
         assert len(cqsa.attention_backward.plan(*arrays, **keywords, forward=forward)) == 1 + (forward is None)
 

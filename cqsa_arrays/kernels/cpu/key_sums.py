@@ -13,6 +13,7 @@ from contextlib import contextmanager
 import numpy as np
 
 from ...scoring.masking.base import FAR
+from ...system.exponentials import LOG2E
 from .board import PATIENCE_NS, Work, _load, _now, _update, _wait
 from .builder import F64, I32, POINTER, Field, Value, subroutine
 from .emitter import Emitter
@@ -137,10 +138,13 @@ def weights_of(e: Emitter, block: Block, v: Value, m: Value, factor: Value) -> I
     scores, count = e.at(block.scores, 0, v), block.count
     for j in range(EXP_KEYS - 1):
         e.store(e.splat(-np.inf), scores, count + j, 0)
+    # ``exps`` rounds log2(e). All exponents are near -log(keys), so that error would be common to all weights.
+    correction = factor * (1 - float(np.dtype(e.tile.dtype).type(LOG2E)) / LOG2E)
     with e.loop(count, EXP_KEYS) as key:
         row = e.at(scores, key)
-        for j, weight in enumerate(e.exps([e.load(row, j, 0) - m for j in range(EXP_KEYS)])):
-            yield key + j, weight * factor, e.load(row, j, 0) == -np.inf
+        exponents = [e.load(row, j, 0) - m for j in range(EXP_KEYS)]
+        for j, weight in enumerate(e.exps(exponents)):
+            yield key + j, weight * e.fma(exponents[j], correction, factor), e.load(row, j, 0) == -np.inf
 
 
 def clear(e: Emitter, memory: Value, size_bytes: Value | int) -> None:

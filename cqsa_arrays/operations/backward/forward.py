@@ -21,7 +21,7 @@ from ...durable.inputs import differences
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
-from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference
+from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference, zarr_output
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from .reduction import KeyGradients, SavedStatistics
@@ -43,6 +43,7 @@ def with_forward(request: Request, forward: Any) -> Request:
             arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
         else:
             path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
+            path = path.removesuffix(f"/out/{zarr_output.METADATA}")
             arrays = _file_arrays(path, request, inputs.updated(grad_output=None), attention)
     dtype, acc = compute_dtype(inputs.q.dtype), arrays["acc"]
     if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:

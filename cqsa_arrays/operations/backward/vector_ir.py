@@ -118,8 +118,10 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
         with e.either(call.dq.data.is_set) as (computed, given):
             with computed:
                 to_lanes(e, acc, call.acc.row(*at), call.acc.row_stride, count, e.itemsize, value_dim)
-                with e.loop(value_dim) as d:  # in the order of dP, so that a single key gives exactly dS = 0
-                    delta.value = e.fma(e.load(acc, d, 0) / normalizer, e.load(grad, d, 0), delta.value)
+                total = e.variable(0, e.wide)  # its error would be the same for all keys, and not average out
+                with e.loop(value_dim) as d:
+                    total.value = e.fma(e.load(acc, d, 0).astype(F64), e.load(grad, d, 0).astype(F64), total.value)
+                delta.value = (total.value / normalizer.astype(F64)).astype(e.scalar)
                 delta.value = e.where((m == -np.inf) & (normalizer == normalizer), 0, delta.value)
                 scatter(e, delta.value, call.delta.row(*at), call.delta.row_stride, count)
             with given:
