@@ -63,7 +63,7 @@ class BlockReduction(Reduction):
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
-        return GpuCode(f"CuPy {self.kind}", f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
+        return GpuCode(self.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return preload(f"{__package__}.device_blocks").DeviceBlocks(self, problem, sizes, slots_of)
