@@ -59,6 +59,9 @@ def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
                 with e.when(attempt.value > 0), e.loop(panel.vectors) as v:
                     margins = e.load(panel.queries + layout.margins, 0, v)
                     e.store(e.load(block.maxima, 0, v) + margins, block.maxima, 0, v)
+                with e.when((panel.span < 0) & (block.during_values.rows <= 0)):
+                    out = call.acc.row(item.state_batch, item.head, panel.first_row)
+                    block.during_values.request(e, out, call.acc.row_stride, panel.rows, call.value_dim)
                 is_finite.value = _add_block(e, call, panel, block, alpha, is_finite.value)
             pending.value = 0
             with e.loop(group.size) as index, e.when(group.panels[index].is_pending != 0):

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from ...scoring.masking.base import FAR
 from .builder import F64, Value, subroutine
 from .emitter import Emitter
+from .prefetch import Prefetch
 from .records import Block, Call, Item, Layer, Panel, Reach, key_blocks
 from .tiles import BLOCK_KEYS, GROUP_PANELS, PART_KEYS, SPAN_KEYS
 from .transpose_ir import to_lanes
@@ -63,6 +64,9 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
             block.start, block.tokens, block.keys = start, count, keys + at.value * block.key_stride
             block.values, block.value_stride = values + at.value * value_stride, value_stride
             block.span = first_span.value + _span_at(e, span_keys.value, at.value + count)[0]
+            block.during_scores.request(e, block.values, value_stride, count, call.value_dim)
+            following = block.keys + count * block.key_stride
+            block.during_values.request(e, following, block.key_stride, BLOCK_KEYS, call.head_dim)
             next_key, layers = e.variable(FAR), call.layer_count
             with e.loop(group.size) as index, e.loop(layers) as layer:
                 panel, reach = group.panels[index], group.reaches[index * layers + layer]
@@ -70,7 +74,7 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
                     next_key.value = e.minimum(next_key.value, reach.any_low)
                     with e.when((reach.any_low < start + count) & (panel.is_pending != 0)):
                         with e.when(panel.is_packed == 0):
-                            _pack(e, call, item, panel)
+                            _pack(e, call, item, panel, block.during_scores)
                         e.call(call.score_block, call, item, panel, Layer(call.layers)[layer], reach, block)
                         with e.when(block.count > 0):
                             yield panel, block
@@ -89,9 +93,12 @@ def _span_at(e: Emitter, span_keys: Value, tokens: Value) -> tuple[Value, Value]
 
 
 @subroutine
-def _pack(e: Emitter, call: Call, item: Item, panel: Panel) -> None:
+def _pack(e: Emitter, call: Call, item: Item, panel: Panel, prefetch: Prefetch) -> None:
     """Fill a panel with its queries, transposed and scaled in float64."""
     queries, scale, panel.is_packed = call.queries, e.splat(call.scale), 1
+    with e.when(prefetch.rows <= 0):
+        following = queries.row(item.batch, item.head, panel.first_row + panel.rows)
+        prefetch.request(e, following, queries.row_stride, 2 * e.tile.rows, call.head_dim)
     with e.loop(panel.vectors) as v:
         packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
         to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from .builder import F64, I64, POINTER, Builder, Field, Record, Value
+from .prefetch import Prefetch
 
 
 class Strided(Record):
@@ -91,6 +92,7 @@ class Block(Record):
     offset, count, scores, maxima = Field(), Field(), Field(POINTER), Field(POINTER)
     # If some pairs are hidden: a panel array of 32-bit words, with a set bit for each visible key of the block.
     is_masked, bits = Field(), Field(POINTER)
+    during_scores, during_values = Field(Prefetch), Field(Prefetch)
 
 
 def item_of(e: Builder, call: Call, number: Value) -> Item:

@@ -11,9 +11,8 @@ import numpy as np
 from . import wide
 from .builder import F64, POINTER, Field, Record, Value, subroutine
 from .emitter import Emitter
+from .prefetch import LINE_BYTES
 
-# What is read at once from memory.
-LINE_BYTES = 64
 # Keys at once: they stay in the first-level cache while some rows use them.
 STEP_KEYS = 32
 # Sums that are added up side by side: as many as take the time of one addition.

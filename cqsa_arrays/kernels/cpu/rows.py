@@ -21,6 +21,8 @@ from .visible import bounds, piece_of
 
 # With more of both, panels are faster.
 MOST_ROWS, MOST_KEYS = 8, 32
+# Against many keys, a panel is faster as soon as rows fill over half of a vector, or a quarter if they are short.
+MANY_KEYS, SHORT_DIM = 1 << 16, 16
 # Later keys are asked for if there are more than in a cache. Processors do not read ahead across pages.
 MEMORY_KEYS, KEYS_AHEAD = 4096, 16
 
@@ -34,6 +36,8 @@ class Interval(Record):
 def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int) -> bool:
     """Whether ``attend_rows`` computes the dot products of a problem: few rows or few keys."""
     few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
+    if key_tokens >= MANY_KEYS:
+        few = rows <= host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4) or rows == 1
     return few and (head_dim | value_dim) % host_tile(dtype).lanes == 0
 
 

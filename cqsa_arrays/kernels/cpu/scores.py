@@ -55,7 +55,8 @@ def score_block(
     def multiply(first: Value | int, add: bool) -> None:
         queries, dim, at = e.at(panel.queries, first), e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
         for width in e.widths(panel.vectors):
-            products(e, block, queries, keys + at, dim, call.factors + at, width=width, squares=squares, add=add)
+            arrays = queries, keys + at, dim, call.factors + at
+            products(e, block, *arrays, width=width, squares=squares, add=add, prefetches=True)
 
     multiply(0, False)
     if variant.is_long:

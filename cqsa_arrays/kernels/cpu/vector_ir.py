@@ -70,13 +70,15 @@ def multiply_tile(
 @subroutine
 def products(
     e: Emitter, block: Block, queries: Value, keys: Value, dim: Value, factors: Value,
-    *, width: int, squares: bool, add: bool,
+    *, width: int, squares: bool, add: bool, prefetches: bool = False,
 ) -> None:  # fmt: skip
     """Set the scores and maxima of a block from ``dim`` coordinates, or ``add`` further coordinates to them."""
     count, stride, scores, maxima = block.count, block.key_stride, block.scores, block.maxima
     for v in range(width):
         e.store(e.splat(-np.inf), maxima, 0, v)
     with e.loop(count, tile_scalars(e, width)) as first:
+        if prefetches:
+            block.during_scores.advance(e, tile_scalars(e, width))
         pointers = e.following(keys, first, count, stride, tile_scalars(e, width))
         tile = multiply_tile(e, pointers, e.itemsize, queries, dim, width, factors=factors if squares else None)
         out = e.at(scores, first)
@@ -127,6 +129,7 @@ def values(
         row, panel = block.values + (offset + first) * stride, e.at(scores, first)
         visible = (lambda i: sees(e, bits, offset + first + i, vector)) if masked else None
         with e.loop(value_dim, columns) as column:
+            block.during_values.advance(e, columns // 2)
             pointers = e.following(row, column, value_dim, e.itemsize, columns)
             tile = multiply_tile(e, pointers, stride, panel, keys, width, visible)
             for start in range(0, columns, e.tile.keys):

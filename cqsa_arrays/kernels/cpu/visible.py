@@ -176,7 +176,8 @@ def hide(e: Emitter, block: Block) -> None:
         with e.loop(first + count, start=first) as key:
             row = e.at(scores, key)
             for v in vectors:
-                e.store(score := e.where(words[v] & bit.value == 0, -np.inf, e.load(row, 0, v)), row, 0, v)
+                # Without the addition LLVM makes a masked store of this, which takes ten cycles on AMD's processors.
+                e.store(score := e.where(words[v] & bit.value == 0, -np.inf, e.load(row, 0, v) + 0), row, 0, v)
                 maxima[v].value = e.maximum(score, maxima[v].value)
             bit.value += bit.value
     for v in vectors:
