@@ -12,6 +12,7 @@ from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 
 SCORE, FULL = DotProduct(0.25), Full()
+SHAPES = (3, 300), (130, 200, 5), (41, 1700, 16, "f8")
 MASKS = {
     "full": lambda rows, keys: FULL,
     "rows without keys": lambda rows, keys: cqsa.causal(-2),
@@ -27,6 +28,11 @@ def inputs(rows, keys, dim=16, dtype="f4"):
     return [rng.standard_normal((2, *shape, dim), dtype) for shape in ((4, rows), (2, keys), (2, keys))]
 
 
+def formula(q, k, v, shown):
+    weights = np.exp(0.25 * q.astype("f8") @ k.repeat(2, 1).swapaxes(2, 3)) * shown
+    return weights @ v.repeat(2, 1) / np.maximum(weights.sum(3, keepdims=True), 1e-300)
+
+
 def results(q, k, v, mask=FULL, **arrays):
     out, lse = np.full_like(q, np.nan), np.full_like(q[..., 0], np.nan)
     attend(q, k, v, Attention(mask, SCORE), out, lse, threads=2, **arrays)
@@ -36,7 +42,7 @@ def results(q, k, v, mask=FULL, **arrays):
 @pytest.mark.parametrize(
     ("mask", "shape"),
     [
-        *((mask, shape) for mask in MASKS for shape in ((3, 300), (130, 200, 5), (41, 1700, 16, "f8"))),
+        *((mask, shape) for mask in MASKS for shape in SHAPES),
         ("full", (2, 70_000, 2)),
     ],
     ids=str,
@@ -50,6 +56,16 @@ def test_the_bits_are_those_of_a_planned_run(mask, shape):
     lse[:] = np.nan
     attend(*arrays[:2], None, Attention(mask, SCORE), None, lse, threads=1)
     np.testing.assert_allclose(lse, planned.lse(), atol=1e-6)
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.parametrize("mask", MASKS)
+def test_it_is_the_formula(mask, shape):
+    (q, k, v), mask, shown = inputs(*shape), MASKS[mask](*shape[:2]), np.zeros((2, 1, *shape[:2]), bool)
+    for batch, row in np.ndindex(2, shape[0]):
+        for keys in mask.of(batch, 0).keys_of(row, shape[1]):
+            shown[batch, 0, row, keys.slice] = True
+    np.testing.assert_allclose(results(q, k, v, mask)[0], formula(q, k, v, shown), atol=10 * np.finfo(q.dtype).eps)
 
 
 @pytest.mark.parametrize("layout", [np.asfortranarray, lambda x: x[:, ::-1, ::-1].copy()[:, ::-1, ::-1]])
@@ -66,9 +82,7 @@ def test_strides_do_not_change_the_bits(layout):
 def test_hidden_keys_have_no_effect_even_if_they_are_nan(by, shape):
     (q, k, v), shown = inputs(50, 203), np.random.default_rng(0).random(shape) < 0.7
     shown[..., 90:135] = shown[..., 7:8] = False
-    weights = np.exp(0.25 * q.astype("f8") @ k.repeat(2, 1).swapaxes(2, 3)) * shown
-    expected = weights @ v.repeat(2, 1) / np.maximum(weights.sum(3, keepdims=True), 1e-300)
-    hidden = ~weights.any((0, 1, 2))
+    expected, hidden = formula(q, k, v, shown), ~np.broadcast_to(shown, (2, 4, 50, 203)).any((0, 1, 2))
     k[:, :, hidden] = v[:, :, hidden] = np.nan
     out, _ = results(q, k, v, **{by: shown if by == "booleans" else np.where(shown, 0, -np.inf).astype("f4")})
     np.testing.assert_allclose(out, expected, atol=1e-6)

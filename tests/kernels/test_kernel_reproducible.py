@@ -96,6 +96,14 @@ def test_rows_have_the_same_bits_alone_however_many_keys_others_see(dtype, order
             assert same_bits(alone, BlockStatistics(whole.acc[part], whole.m[part], whole.l[part])), (border, start)
 
 
+def test_a_span_ends_at_the_same_key_however_much_of_the_next_block_is_seen(dtype):
+    """The visible keys of the second block would still fit the span, but the whole block does not."""
+    queries, keys, values = normal(np.random.default_rng(0), 3, 1, 1, SPAN_KEYS + 200, 4, dtype=dtype)
+    blocks, first = blocks_of(keys, values, (SPAN_KEYS - 10,)), SPAN_KEYS - 8
+    alone, among = (run_fast(queries[:, :, :rows], first, blocks, diagonal=0, scale=0.3) for rows in (6, 12))
+    assert np.array_equal(alone.acc, among.acc[:, :, :6])
+
+
 def repeatedly(kernel, queries, blocks, times):
     states = []
     for _ in range(times):

@@ -225,5 +225,23 @@ def test_other_processors_compute_right(processor, children):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("family", ["avx512", "neon"])
+def test_the_tiles_of_other_processors_compute_right_on_this_one(family):
+    """LLVM splits vectors that are too long, so any machine can run their logic."""
+    program = f"""
+from cqsa_arrays.kernels.cpu import code
+code.instruction_set = lambda *target: {family!r}
+import test_kernel_in_memory as tests
+for mask in tests.MASKS:
+    for shape in tests.SHAPES:
+        tests.test_it_is_the_formula(mask, shape)
+tests.test_hidden_keys_have_no_effect_even_if_they_are_nan("bias", (50, 203))
+assert code.host_tile("float32").name == {family!r}
+"""
+    environment = os.environ | {"PYTHONPATH": str(Path(cqsa_arrays.__file__).parents[1])}
+    subprocess.run([sys.executable, "-c", program], cwd=HERE, env=environment, check=True)
+
+
+@pytest.mark.slow
 def test_each_processor_has_code_of_its_own(children, cache):
     assert len(list(cache.rglob("attend.*.nbc"))) == sum(len(FOREIGN_DTYPES[processor]) for processor in children)

@@ -15,7 +15,7 @@ MULTIPLY_ADD = {
 COMPARISON = re.compile(r"^\s+(?:vcmp|fcm)")
 EXPONENTIAL = re.compile(r"^\s+(?:vpsll|shl\s+v)")
 # The address of a function is loaded before a call, or named in it.
-SYMBOL = re.compile(r"(?:movabsq\s+\$|:got:|:abs_g3:|\b(?:callq|bl)\s+)([A-Za-z_]\w*)")
+SYMBOL = re.compile(r"(?:movabsq\s+\$|:got:|:abs_g3:|\t(?:callq|bl)\t)([A-Za-z_]\w*)")
 
 
 @dataclass(frozen=True)

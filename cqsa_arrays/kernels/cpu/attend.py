@@ -24,8 +24,8 @@ from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights
 
 # Values whose rows are farther apart are copied to rows with a cache line of padding: at a stride that is a multiple
-# of 512 bytes, a column maps to only a few cache sets.
-MAX_VALUE_STRIDE = 128
+# of 1024 bytes, a column maps to too few cache sets for the keys of a part.
+MAX_VALUE_STRIDE = 512
 
 
 class Layout:
@@ -44,14 +44,14 @@ class Layout:
 
 
 def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
-    """Compute one work item. The scratch has its panels, 4 + 2 spare rows, a block of scores and one of values.
+    """Compute one work item. The scratch has its panels, then alpha, a block of scores and one of values.
 
     Rows with a sum that is not finite are computed again with a margin, because the sum may have overflowed. If that
     does not help, their inputs are not finite, and they are computed a third time without it.
     """
     item, layout = item_of(e, call, work.item), Layout(e.tile, call.head_dim, call.value_dim)
     alpha = work.scratch + call.max_panels * layout.size
-    scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)
+    scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)  # as ``Tile.panel_bytes`` counts
     with groups(e, call, item, work.workspace, work.scratch, layout.size) as group:
         attempt, pending, is_finite = e.variable(0), e.variable(1), e.variable(1)
         with e.repeat(lambda: pending.value != 0):

@@ -305,7 +305,7 @@ def subroutine(body: Callable[..., Any]) -> Callable[..., Value]:
 
     @wraps(body)
     def call(e: Builder, *values: Any, **constants: Any) -> Value:
-        name = "_".join([body.__name__, *map(str, constants.values())])
+        name = "_".join([body.__module__.replace(".", "_"), body.__name__, *map(str, constants.values())])
         kinds = [type(x) if isinstance(x, Record) else e.value(x).type for x in values]
         if name not in e.module.globals:
             returns = kinds[-1] if body.__annotations__["return"] == "Value" else VOID

@@ -40,5 +40,5 @@ def address_of(body: Callable[..., Any], dtype: str, *constants: Hashable) -> in
 
     ``constants`` are told apart by their ``repr``. The cache depends on this folder and on that of ``body``.
     """
-    tile, file = host_tile(dtype), code_file(body, (dtype, constants), folders=[Path(__file__).parent])
+    file = code_file(body, (tile := host_tile(dtype), constants), folders=[Path(__file__).parent])
     return load_function(lambda: module_of(body, tile, *constants), body.__name__, file)

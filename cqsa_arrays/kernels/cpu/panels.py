@@ -57,6 +57,8 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
     block, first_span, span_keys = Block.on_stack(e), e.variable(0), e.variable(0)
     block.scores, block.maxima = scores, e.stack(e.vector, e.tile.vectors)
     block.bits = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS)
+    with e.loop(group.size) as index:
+        group.panels[index].next_key = e.where(group.panels[index].is_pending != 0, 0, FAR)
     with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):
         at, value_stride = e.variable(0), block.value_stride
         with e.repeat(lambda: at.value < tokens):
@@ -67,20 +69,32 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
             block.during_scores.request(e, block.values, value_stride, count, call.value_dim)
             following = block.keys + count * block.key_stride
             block.during_values.request(e, following, block.key_stride, BLOCK_KEYS, call.head_dim)
-            next_key, layers = e.variable(FAR), call.layer_count
-            with e.loop(group.size) as index, e.loop(layers) as layer:
-                panel, reach = group.panels[index], group.reaches[index * layers + layer]
-                with e.when(reach.any_high > start):
-                    next_key.value = e.minimum(next_key.value, reach.any_low)
-                    with e.when((reach.any_low < start + count) & (panel.is_pending != 0)):
-                        with e.when(panel.is_packed == 0):
-                            _pack(e, call, item, panel, block.during_scores)
-                        e.call(call.score_block, call, item, panel, Layer(call.layers)[layer], reach, block)
-                        with e.when(block.count > 0):
-                            yield panel, block
+            next_key = e.variable(FAR)
+            with e.loop(group.size) as index:
+                panel = group.panels[index]
+                with _layers_within(e, call, panel, group.reaches[index * call.layer_count], block) as (layer, reach):
+                    with e.when(panel.is_packed == 0):
+                        _pack(e, call, item, panel, block.during_scores)
+                    e.call(call.score_block, call, item, panel, layer, reach, block)
+                    with e.when(block.count > 0):
+                        yield panel, block
+                next_key.value = e.minimum(next_key.value, panel.next_key)
             at.value = e.maximum(next_key.value - first_key, at.value + BLOCK_KEYS) // BLOCK_KEYS * BLOCK_KEYS
         spans, span_keys.value = _span_at(e, span_keys.value, tokens)
         first_span.value += spans
+
+
+@contextmanager
+def _layers_within(e: Emitter, call: Call, panel: Panel, reaches: Reach, block: Block) -> Iterator[tuple[Layer, Reach]]:
+    """Loop over the layers in which a panel reaches into a block, and find the next key that it may see."""
+    start, stop = block.start, block.start + block.tokens
+    with e.when((panel.next_key < stop) & (panel.is_pending != 0)):
+        panel.next_key = e.value(FAR)
+        with e.loop(call.layer_count) as index:
+            reach = reaches[index]
+            panel.next_key = e.minimum(panel.next_key, e.where(reach.any_high > stop, reach.any_low, FAR))
+            with e.when((reach.any_high > start) & (reach.any_low < stop)):
+                yield Layer(call.layers)[index], reach
 
 
 def _span_at(e: Emitter, span_keys: Value, tokens: Value) -> tuple[Value, Value]:

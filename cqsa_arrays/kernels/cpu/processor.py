@@ -1,4 +1,4 @@
-"""Finds the instruction set that Numba will compile for, without importing Numba."""
+"""Finds the instruction set that kernels are compiled for, without importing LLVM."""
 
 from __future__ import annotations
 

@@ -73,6 +73,7 @@ class Panel(Record):
     """The rows of one register tile, which fill ``vectors`` vectors. ``queries`` is a panel array (D, rows)."""
 
     first_row, rows, vectors, queries, is_packed = Field(), Field(), Field(), Field(POINTER), Field()
+    next_key = Field()  # it sees no key between the last block and this one
     # For the reduction: whether the panel still needs keys, the span of its sums, and whether it has merged one.
     is_pending, span, has_totals = Field(), Field(), Field()
 

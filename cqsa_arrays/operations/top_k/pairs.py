@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ...kernels.cpu.builder import I32, Value
 from ...kernels.cpu.emitter import Emitter
+from ...kernels.cpu.prefetch import LINE_BYTES
 from ...kernels.cpu.records import Block, Item, Layer, Panel, Reach
-from ...kernels.cpu.row_ir import LINE_BYTES
 from ...kernels.cpu.rows import KEYS_AHEAD
 from ...kernels.cpu.visible import find_visible, hide
 from .records import SearchCall
