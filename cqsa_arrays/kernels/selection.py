@@ -42,11 +42,12 @@ def computed_tiles(
     arrays: Sequence[Any],
     to_host: Callable[[Any], np.ndarray] = np.asarray,
     chunk_rows: int = DEVICE_TILE_ROWS,
+    first_key: int = 0,
 ) -> Iterator[tuple[KeyBlock, np.ndarray]]:
     """Yield the keys and the booleans (rows, keys) of each tile that is not empty. The next tile overwrites them.
 
-    ``arrays`` (rows, all keys) are those of the mask. Tiles begin at fixed keys of a block, so the sums of a row do not
-    depend on the rows computed with it. ``chunk_rows`` is the query chunk of the plan.
+    ``arrays`` (rows, keys from ``first_key`` on) are those of the mask. Tiles begin at fixed keys of a block, so the
+    sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the query chunk of the plan.
     """
     width = tile_keys(chunk_rows)
     memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
@@ -54,7 +55,8 @@ def computed_tiles(
     for block in blocks:
         for keys, live in _live_tiles(block.tokens, runs, width):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))
-            shown[:], given = False, [to_host(part_of(array, slice(None), live.slice)) for array in arrays]
+            columns = slice(live.start - first_key, live.stop - first_key)
+            shown[:], given = False, [to_host(part_of(array, slice(None), columns)) for array in arrays]
             for some in rows.split(max(1, pairs_at_once // len(live))):
                 at = some.within(rows)
                 shown[at, live.within(keys)] = values(mask.node, some, live, [part_of(array, at) for array in given])

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from ..kernels.selection import DEVICE_TILE_ROWS, HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
+from ..kernels.selection import HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .problem import Problem
 from .sizes import HOST, MEMORY, Buffer, Residency, aligned
@@ -41,7 +41,7 @@ def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer])
         MemoryTerm("read and write staging", _staging_bytes(problem, 1, r.threads)),
         MemoryTerm("threads", (2 * r.threads + 1) * THREAD_BYTES),
         *_input_terms(problem),
-        MemoryTerm("mask tiles", r.threads * _tile_bytes(problem, r, HOST_TILE_ROWS, 0)),
+        MemoryTerm("mask tiles", r.threads * _tile_bytes(mask_tile_bytes(problem, r, HOST_TILE_ROWS), 0)),
         MemoryTerm("cover", r.cover_bytes),
         MemoryTerm("result", _new_array_bytes(problem)),
     )
@@ -52,14 +52,15 @@ def device_terms(buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
     return _table(*(MemoryTerm(b.term, aligned(b.size_bytes)) for b in buffers if b.place == MEMORY))
 
 
-def host_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
+def host_terms(problem: Problem, residency: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the host, for a run on a GPU."""
+    tile_bytes = sum(buffer.size_bytes for buffer in buffers if buffer.name == "mask tiles")
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == HOST),
         MemoryTerm("read and write staging", _staging_bytes(problem, READER_THREADS, OUTPUT_SLOTS)),
         MemoryTerm("threads", (READER_THREADS + OUTPUT_SLOTS + 1) * THREAD_BYTES),
         *_input_terms(problem),
-        MemoryTerm("mask tiles", _tile_bytes(problem, residency, DEVICE_TILE_ROWS, 2 * len(problem.masks))),
+        MemoryTerm("mask tiles", _tile_bytes(tile_bytes, 2 * len(problem.masks))),
         MemoryTerm("cover", residency.cover_bytes),
         MemoryTerm("result", 0 if problem.result.on_device else _new_array_bytes(problem)),
     )
@@ -82,9 +83,8 @@ def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
     return tuple(term for term in terms if term.size_bytes)
 
 
-def _tile_bytes(problem: Problem, residency: Residency, rows: int, copies: int) -> int:
+def _tile_bytes(size: int, copies: int) -> int:
     """Return the memory of a thread that computes tiles of a mask, and holds so many ``copies`` of tiles of arrays."""
-    size = mask_tile_bytes(problem, residency, rows)
     in_thread_bytes = LEAN_TILE_BYTES + temporary_bytes(LEAN_TILE_BYTES)  # THREAD_BYTES has room for a lean tile
     return max(0, (1 + copies) * size + temporary_bytes(size) - in_thread_bytes)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,7 +19,13 @@ from ..calls.options import Options
 from ..calls.request import Request
 from ..diagnostics.doctor import examine
 from ..durable import Stop
+from ..jobs.passes import plan_call, run_call
 from ..jobs.resumable import resumed, run_job
+from ..operations.attention import SoftmaxAttention
+from ..operations.backward.reduction import KeyGradients
+from ..operations.column_sums.reduction import ColumnSums
+from ..operations.top_k.reduction import TopK
+from ..planner.reduction import Reduction
 from ..scoring.scores.score import Distance
 from ..storage import as_numpy
 from ..system.devices import Gpu, usable_gpus
@@ -28,6 +35,7 @@ from ..system.gpu_scope import gpu_scope
 from .comparison import compare, compare_rows
 from .device_report import CaseResult, DeviceReport, Measurement
 from .reference import ReferenceRows, reference_rows
+from .verification import verify
 
 logger = logging.getLogger("cqsa_arrays")
 # For its rate, a problem is doubled until it takes this long, or until an input has this size.
@@ -45,6 +53,7 @@ class Case:
     route: Literal["memory", "file", "resume"] = "memory"
     queries: int = 270
     keys: int = 270
+    reduction: Reduction | None = None  # instead of attention
 
 
 CASES = (
@@ -56,6 +65,9 @@ CASES = (
     Case("additive mask", FLOATS, 64, "bias"),
     Case("streamed file", ("float16",), 64, route="file", queries=400, keys=400),
     Case("resumed job", ("float32",), 64, route="resume", queries=400, keys=400),
+    Case("gradients", FLOATS, 64, reduction=KeyGradients()),
+    Case("column sums", ("float16", "float32"), 64, reduction=ColumnSums()),
+    Case("top-k", ("float16", "float32"), 64, reduction=TopK(10)),
 )
 
 
@@ -69,12 +81,7 @@ def check_devices(*, measure: bool = True) -> DeviceReport:
 
 def _check(case: Case, dtype: str, models: list[Gpu], measure: bool) -> Iterator[CaseResult]:
     logger.info("checking %s, %s", case.name, dtype)
-    with prepared(_request(case, dtype, None)) as job:
-        inputs, problem = job.inputs, job.plan.problem
-        reference = reference_rows(
-            inputs.q, inputs.k, inputs.v, np.arange(case.queries), attention=problem.attention, bias=inputs.bias,
-            arithmetic=problem.compute_dtype,
-        )  # fmt: skip
+    reference = None if case.reduction else _reference(case, dtype)
     cpu, on_cpu = _measurement(case, dtype, None, reference, measure)
     if not models:
         yield CaseResult(case.name, dtype, cpu)
@@ -84,22 +91,43 @@ def _check(case: Case, dtype: str, models: list[Gpu], measure: bool) -> Iterator
         yield CaseResult(case.name, dtype, cpu, gpu, difference)
 
 
+def _reference(case: Case, dtype: str) -> ReferenceRows:
+    with prepared(_request(case, dtype, None)) as job:
+        inputs, problem = job.inputs, job.plan.problem
+        return reference_rows(
+            inputs.q, inputs.k, inputs.v, np.arange(case.queries), attention=problem.attention, bias=inputs.bias,
+            arithmetic=problem.compute_dtype,
+        )  # fmt: skip
+
+
 def _measurement(
-    case: Case, dtype: str, gpu: Gpu | None, reference: ReferenceRows, measure: bool
+    case: Case, dtype: str, gpu: Gpu | None, reference: ReferenceRows | None, measure: bool
 ) -> tuple[Measurement, np.ndarray | None]:
     """Compute ``case`` on one device; also return the output. An error is reported, so that other cases still run."""
     device = "cpu" if gpu is None else gpu.name
     try:
         run = _run(case, dtype, gpu)
-        report = compare_rows(run.out, None, reference, dtype=dtype)
-        failure = "" if report.passed else repr(report)
+        if reference is None:
+            (error, failure), allowed = _verified(case, dtype, gpu), None
+        else:
+            report = compare_rows(run.out, None, reference, dtype=dtype)
+            error, allowed = report.frobenius, report.tolerance.frobenius + report.inherent
+            failure = "" if report.passed else repr(report)
         if case.route == "resume" and run.out.tobytes() != _run(replace(case, route="file"), dtype, gpu).out.tobytes():
             failure = failure or "the bits differ from those of a run without a stop"
         rate = _rate(case, dtype, gpu, run) if measure and not failure and case.route != "resume" else None
-    except CqsaError as error:
-        return Measurement(device, failure=str(error)), None
-    allowed = report.tolerance.frobenius + report.inherent
-    return Measurement(device, run.kernel, report.frobenius, allowed, rate, failure), run.out
+    except CqsaError as refusal:
+        return Measurement(device, failure=str(refusal)), None
+    return Measurement(device, run.kernel, error, allowed, rate, failure), run.out
+
+
+def _verified(case: Case, dtype: str, gpu: Gpu | None) -> tuple[float, str]:
+    """Compute a reduction into a file. Return the largest error of its outputs, and the report if it fails."""
+    with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
+        run_call(request := _through_files(_request(replace(case, route="file"), dtype, gpu), folder))
+        report: Any = verify(request.out, rows=None)
+    errors = (one.frobenius for one in report.outputs if one.name in request.reduction.returns)
+    return max(errors), "" if report.passed else str(report)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +152,11 @@ def _rate(case: Case, dtype: str, gpu: Gpu | None, run: _Run) -> float:
 def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
     with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
         request = _request(case, dtype, gpu)
+        if case.reduction:
+            plans, began = plan_call(request), time.perf_counter()
+            (out, *_), elapsed_s = run_call(request).values(), time.perf_counter() - began
+            rate = sum(plan.problem.flops for plan in plans) / elapsed_s
+            return _Run(as_numpy(out, "out"), plans[-1].arithmetic, elapsed_s, rate)
         if case.route != "memory":
             request = _through_files(request, folder)
         if case.route == "resume":
@@ -138,10 +171,11 @@ def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
 
 def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
     """Return the request of ``case``. Its arrays are on ``gpu``, unless they are to be written to a file."""
-    rng = np.random.default_rng(0)
+    rng, reduction = np.random.default_rng(0), case.reduction or SoftmaxAttention()
     arrays: dict[str, Any] = {
         name: rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype)
-        for name, tokens in {"q": case.queries, "k": case.keys, "v": case.keys}.items()
+        for name, tokens in {"q": case.queries, "k": case.keys, "v": case.keys, "grad_output": case.queries}.items()
+        if any(one.name == name for one in reduction.inputs)
     }
     if case.score == "bias":  # padding on the left, so that whole tiles are hidden before the first visible key
         arrays["bias"] = np.where(np.arange(case.keys) < case.keys // 2, -1e9, 0).astype("f4")[None]
@@ -151,9 +185,11 @@ def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
         with gpu_scope(gpu.index):
             arrays = {name: cupy.asarray(array) for name, array in arrays.items()}
     return Request(
-        **arrays, causal=case.score == "product" and case.queries == case.keys, device=gpu.name if gpu else "cpu",
+        reduction=reduction,
+        causal=case.score == "product" and case.queries == case.keys,
+        device=gpu.name if gpu else "cpu",
         score=Distance("gaussian", (case.dim**0.25,)) if case.score == "distance" else None,
-    )  # fmt: skip
+    ).with_arrays(arrays)
 
 
 def _through_files(request: Request, folder: str) -> Request:
@@ -162,6 +198,6 @@ def _through_files(request: Request, folder: str) -> Request:
 
     path = os.path.join(folder, "qkv.h5")
     with h5py.File(path, "w") as file:
-        file.update(q=request.q, k=request.k, v=request.v)
+        file.update(arrays := {name: array for name, array in request.arrays.items() if array is not None})
     out, options = os.path.join(folder, "out.h5"), Options(cover="cqs", chunks=3, durable=True)
-    return replace(request, q=f"{path}:/q", k=f"{path}:/k", v=f"{path}:/v", out=out, options=options)
+    return replace(request, out=out, options=options).with_arrays({name: f"{path}:/{name}" for name in arrays})

@@ -25,6 +25,10 @@ for tool in memcheck racecheck; do
     done
   done
   echo "check $tool few_rows test_parts_of_the_keys_are_merged random-37"  # merge.cu
+  for operation in backward sums top; do
+    echo "check $tool tiled test_dimensions $operation"
+    echo "check $tool tiled test_masks_and_scores '$operation and hooks'"
+  done
   for source in cqsa_arrays/kernels/cuda/*.cu; do  # with scores; rows.cu has no other use
     [[ $source == */merge.cu ]] || echo "check $tool variants test_scores ${source##*/}"
   done

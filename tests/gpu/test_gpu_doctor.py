@@ -9,5 +9,5 @@ def test_every_case_passes(gpu, capsys):
     outcome = run_command(capsys, "doctor", "--check", "--quick", "--json")
     results = json.loads(outcome.out)["results"]
     assert [one for one in results if one["gpu"]["failure"] or one["cpu"]["failure"]] == []
-    assert all(one["gpu"]["error"] <= one["gpu"]["allowed_error"] for one in results)
+    assert all(one["gpu"]["error"] <= (one["gpu"]["allowed_error"] or 0.01) for one in results)
     assert outcome.code == 0

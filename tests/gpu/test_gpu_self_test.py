@@ -89,7 +89,7 @@ def test_a_verdict_holds_for_one_model_and_driver(probes, monkeypatch, gpu):
         ("call.fresh", "true", {}),
         ("return SCORE;", "return 1.01f * SCORE;", {"softcap": 30.0}),
         ("call.bias_first, int", "call.bias_first + 1, int", {"bias": cqsa.alibi([0.5, 0.25])}),
-        ("shown[uint32(min(step(n), end))]", "shown[0]", {"mask": np.array(True)}),
+        ("uint32(min(step(n), end))", "0", {"mask": np.array(True)}),
     ],
     ids=["diagonal", "ragged edge", "state", "score", "bias", "selection"],
 )
@@ -146,6 +146,20 @@ def test_a_kernel_that_is_chosen_at_the_launch_is_tested(probes, monkeypatch):
     with pytest.raises(cqsa.DeviceError, match=r"half\.cu for float16 fails"):
         cqsa.attention(*unaligned)
     assert probes == ["few.cu", "half.cu"]
+
+
+@pytest.mark.parametrize(
+    ("source", "old", "new", "call"),
+    [
+        ("gradients", "sum / l;", "sum;", lambda q, k, v: cqsa.attention_backward(q, k, v, v)),
+        ("column_sums", "1 / l : 1", "1.02f / l : 1", lambda q, k, v: cqsa.column_sums(q, k)),
+        ("top_k", "= moved.token", "= moved.token ^ 1", lambda q, k, v: cqsa.top_k(q, k, 3)),
+    ],
+)
+def test_the_kernels_of_other_reductions_are_tested(probes, monkeypatch, source, old, new, call):
+    sabotage(monkeypatch, old, new, f"tiled/{source}.cu")
+    with pytest.raises(cqsa.DeviceError, match=rf"{source}\.cu for float16 fails its self-test"):
+        call(*ARRAYS)
 
 
 def test_an_inconclusive_probe_warns_once_and_clears_no_other_numbers(probes, caplog):

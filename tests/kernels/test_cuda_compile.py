@@ -12,6 +12,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
 from cqsa_arrays.kernels.cuda.source import flattened
+from cqsa_arrays.kernels.cuda.tiled.variants import COLUMN_SUMS, GRADIENTS, TOP_K, tiled_variant
 from cqsa_arrays.kernels.cuda.variant import SIMPLE
 from cqsa_arrays.kernels.cuda.variants import (
     choose_variant,
@@ -162,6 +163,32 @@ def everything(product, query, key, head):
     return np.minimum(near, np.log(product + head)) - np.maximum(tables, 1.5 * query)
 
 
+def tiled(*cases):
+    """Source, whether keys own the rows, type, dimension and architecture."""
+    plain = Attention(Full(), DotProduct(0.1))
+    return [
+        (tiled_variant(name, dtype, (dim, dim), capability(arch), plain, transposed=transposed), arch)
+        for (name, transposed), dtype, dim, arch in cases
+    ]
+
+
+TILED = BY_QUERIES, BY_KEYS, SUMS, BEST = (GRADIENTS, False), (GRADIENTS, True), (COLUMN_SUMS, True), (TOP_K, False)
+COMMON_TILED = tiled(
+    (BY_KEYS, "float16", 128, "sm_90"), (SUMS, "float64", 300, "sm_80"), (BEST, "float32", 64, "sm_120")
+)
+MORE_TILED = tiled(*product(TILED, ("bfloat16", "float32", "float64"), (96, 512), ("sm_86", "sm_100")))
+
+
+def test_tiles_fit_for_all_dimensions():
+    dims, capped = (1, 33, 96, 128, 160, 256, 5000), Attention(Full(), DotProduct(0.1, 5.0))
+    for (name, transposed), dtype, *both, gpu in product(
+        TILED, ("float16", "float32", "float64"), dims, dims, ((8, 6), (9, 0))
+    ):
+        variant = tiled_variant(name, dtype, tuple(both), gpu, capped, transposed=transposed)
+        assert variant.shared_bytes < shared_limit_bytes(gpu)
+        assert variant.chunked or (both[0] <= variant.head_dim and both[1] <= variant.value_dim)
+
+
 def case_id(case):
     variant, arch = case
     name = f"{Path(variant.source).stem}{'-scored' * bool(variant.hook)}"
@@ -189,8 +216,8 @@ def test_the_common_cases_have_every_kernel_on_every_architecture():
 @pytest.mark.parametrize(
     "case",
     [
-        *(pytest.param(case, marks=pytest.mark.slow) for case in common_cases()),
-        *(pytest.param(case, marks=pytest.mark.campaign) for case in sweep()),
+        *(pytest.param(case, marks=pytest.mark.slow) for case in common_cases() + COMMON_TILED),
+        *(pytest.param(case, marks=pytest.mark.campaign) for case in sweep() + MORE_TILED),
     ],
     ids=case_id,
 )

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.command_line import run_command
 
-from cqsa_arrays.calls.job import prepared
+from cqsa_arrays.jobs.passes import plan_call
 from cqsa_arrays.kernels.cuda.source import HERE
 from cqsa_arrays.proof import device_check
 from cqsa_arrays.proof.device_check import CASES
@@ -16,7 +16,7 @@ from cqsa_arrays.system.gpu_health import NO_CUPY, Obstacle
 
 @pytest.fixture(autouse=True)
 def _two_cases_without_a_gpu(monkeypatch):
-    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), CASES[-1]])
+    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), CASES[7]])
     monkeypatch.setattr(device_check, "usable_gpus", list)
     monkeypatch.setattr(device_check, "cupy_obstacle", lambda: NO_CUPY)
 
@@ -25,9 +25,9 @@ def test_the_cases_reach_every_kernel():
     sources = {"merge.cu"}  # follows the kernels for few queries
     for case in CASES:
         for dtype in case.dtypes:
-            with prepared(replace(device_check._request(case, dtype, None), device="cuda:h200", dry_run=True)) as job:
-                sources.add(job.plan.arithmetic.split()[1])
-    assert sources == {path.name for path in HERE.glob("*.cu")}
+            plans = plan_call(replace(device_check._request(case, dtype, None), device="cuda:h200"))
+            sources.add(plans[-1].arithmetic.split()[1])
+    assert sources == {path.name for path in HERE.rglob("*.cu")}
 
 
 def test_the_table_says_that_no_gpu_was_checked(capsys, monkeypatch):
@@ -46,6 +46,13 @@ def test_a_wrong_result_fails(capsys, monkeypatch, factor):
     report = json.loads(outcome.out, parse_constant=pytest.fail)
     assert (outcome.code, report["passed"]) == (1, False)
     assert ["Frobenius" in one["cpu"]["failure"] for one in report["results"]] == [True, True]
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_other_reductions_are_verified(capsys, monkeypatch, code):
+    monkeypatch.setattr(device_check, "CASES", [replace(CASES[9], dtypes=("float32",))])
+    monkeypatch.setattr(device_check.ColumnSums, "finalize", lambda _, state, name, **how: state[name] + code / 100)
+    assert run_command(capsys, "doctor", "--check", "--quick").code == code
 
 
 def test_a_gpu_that_cannot_be_used_fails(capsys, monkeypatch):

@@ -38,6 +38,8 @@ _REPORT = "Please report this with the output of cqsa doctor --check."
 # The kernels that this process may launch, and the failures that it could not cache on disk.
 _CLEARED: set[object] = set()
 _MISMATCHES: dict[object, str] = {}
+# Computes a probe. Returns what is wrong, or "", and whether the probe is conclusive.
+Trial = Callable[[], tuple[str, bool]]
 
 
 def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], Sequence[Any]]) -> CudaKernel:
@@ -57,31 +59,42 @@ def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
     """Raise DeviceError unless ``variant`` passes on the current device; if ``merged``, with the merging kernel."""
     if merged:
         require_sound(problem, variant, merged=False)
-    cache_key = cupy.cuda.runtime.getDevice(), variant, merged, problem.head_dim, problem.value_dim
+
+    def trial() -> tuple[str, bool]:
+        dims = problem.head_dim, problem.value_dim
+        probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
+        return expected.mismatch(*_compute(probe, variant, merged)), expected.is_conclusive
+
+    require_passed(problem, (variant, merge_variant(variant.element)) if merged else (variant,), trial)
+
+
+def require_passed(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> None:
+    """Raise DeviceError unless ``variants`` pass their ``trial`` on the current device, or have passed it before."""
+    cache_key = cupy.cuda.runtime.getDevice(), variants, problem.head_dim, problem.value_dim
     # A probe that is inconclusive with these numbers in the score does not speak for other numbers.
     narrow_key = cache_key, problem.attention.score, problem.attention.bias
     if cache_key not in _CLEARED and narrow_key not in _CLEARED:
-        _CLEARED.add(cache_key if _self_test(problem, variant, merged) else narrow_key)
+        _CLEARED.add(cache_key if _self_test(problem, variants, trial) else narrow_key)
 
 
-def _self_test(problem: Problem, variant: Variant, merged: bool) -> bool:
+def _self_test(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> bool:
     """Compute the probe, unless the cache has a verdict. Return whether it is conclusive. Raises DeviceError.
 
     The same code serves several dimensions. It has to pass for each, and a failure counts for all.
     """
     index, dims = cupy.cuda.runtime.getDevice(), (problem.head_dim, problem.value_dim)
-    variants = (variant, merge_variant(variant.element)) if merged else (variant,)
+    variant = variants[0]
     machine = f"{describe_gpu(index).model}, driver {driver_version()}"
     subject = tuple(load(one, index).digest for one in variants), machine, __version__
     failed, passed = cache_file(subject, "failed"), cache_file((subject, dims), "passed")
     mismatch = _MISMATCHES.get(subject) or (failed.load() or b"").decode()
     if not mismatch and passed.load() is None:
-        probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
-        if mismatch := expected.mismatch(*_compute(probe, variant, merged)):
+        mismatch, is_conclusive = trial()
+        if mismatch:
             _CLEARED.clear()
             if not failed.save(mismatch.encode()):
                 _MISMATCHES[subject] = mismatch
-        elif expected.is_conclusive:
+        elif is_conclusive:
             passed.save(b"")
         else:
             logger.warning(
@@ -105,7 +118,7 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
     def blank(*shape: int, dtype: np.dtype = probe.real) -> np.ndarray:
         return np.broadcast_to(np.array(np.nan, dtype), shape)  # what the kernel fails to write stays NaN
 
-    q, k, v, bias, shown, bounds, numbers, parts, out, lse, *state = _upload(
+    q, k, v, bias, shown, bounds, numbers, parts, out, lse, *state = upload(
         probe.q, probe.k, probe.v, probe.bias, probe.shown, np.zeros((2, rows[2]), np.int64),
         blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]), blank(2 * HEADS * rows[2] * (value_dim + 2)),
         blank(*rows, value_dim, dtype=probe.q.dtype), blank(*rows), blank(*rows, value_dim), blank(*rows), blank(*rows),
@@ -128,7 +141,7 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
     return out.get(), lse.get()
 
 
-def _upload(*arrays: np.ndarray | None) -> list[Any]:
+def upload(*arrays: np.ndarray | None) -> list[Any]:
     """Return device copies of ``arrays``, in one allocation that is freed with them; None stays None."""
     sizes = [0 if array is None else aligned(array.nbytes) for array in arrays]
     memory, copies = allocate_device(sum(sizes), "the kernel's self-test"), list[Any]()

@@ -80,7 +80,18 @@ struct Call {
     Strides mask_strides;
     int64 mask_start, mask_keys;
     double constants[CONSTANTS];
+    int64 pair_step, mask_step;        // with TRANSPOSED: the elements from one key of `pairs` and `mask` to the next
 };
+
+// The rows of some kernels of tiled/ are keys. They read bias and mask arrays across the contiguous vectors.
+#ifndef TRANSPOSED
+#define TRANSPOSED 0
+#endif
+template <typename Index>
+__device__ __forceinline__ auto strided(Index key, int64 step) {
+    if constexpr (TRANSPOSED) return key * step;
+    else return key;
+}
 
 // The keys  low <= j < high.
 struct Interval {
@@ -164,9 +175,12 @@ __device__ __forceinline__ void map_keys(const Call& call, const Place& block, i
         if (begin < end) {
             const int64 column = least(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
             const int columns = int(least(end - begin, call.mask_keys - column));
-            const bool whole_words = ((reinterpret_cast<int64>(mask + column) | stride | columns) & 7) == 0;
-            shown = whole_words ? any_shown<int64>(mask + column, stride, rows, columns)
-                                : any_shown<unsigned char>(mask + column, stride, rows, columns);
+            const unsigned char* bytes = mask + strided(column, call.mask_step);
+            const bool across = TRANSPOSED && call.mask_step != 1;
+            const int64 pitch = across ? call.mask_step : stride;
+            const int vectors = across ? columns : rows, length = across ? rows : columns;
+            const bool whole_words = ((reinterpret_cast<int64>(bytes) | pitch | length) & 7) == 0;
+            shown = whole_words ? any_shown<int64>(bytes, pitch, vectors, length) : any_shown<unsigned char>(bytes, pitch, vectors, length);
         }
         const uint32 word = __ballot_sync(~0u, shown);
         if (bit % 32 == 0) key_map.words[bit / 32] = word;

@@ -39,7 +39,7 @@ CALL = np.dtype(
     + [(name, "i8") for name in ("table_length", "bias_first", "bias_last")]
     + [("pairs", "u8"), ("pair_strides", _STRIDES), ("pair_keys", "i8")]
     + [("mask", "u8"), ("mask_strides", _STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
-    + [("constants", "f8", CONSTANTS)]
+    + [("constants", "f8", CONSTANTS), ("pair_step", "i8"), ("mask_step", "i8")]
 )
 
 
@@ -82,6 +82,7 @@ def pack_call(
     pairs: Any | None = None,
     mask: Any | None = None,
     mask_start: int = 0,
+    regroup: bool = True,
 ) -> np.ndarray:
     """Return the argument, an array of one ``CALL``, for at most ``MAX_PIECES`` blocks of equal strides.
 
@@ -91,6 +92,7 @@ def pack_call(
 
     Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. ``heads.py`` says
     when blocks may have fewer heads. Without ``queries`` and ``blocks``, it only finishes the rows of ``state``.
+    Without ``regroup``, the kernel finds the key head of each query head itself.
     """
     call = np.zeros(1, CALL)
     entry = call[0]
@@ -122,7 +124,7 @@ def pack_call(
     rows = arrays.get("query", arrays.get("acc"))
     assert rows is not None, "pass queries or a state"
     entry["query_tokens"] = rows.shape[2]
-    _lay_out(entry, rows.shape, arrays)
+    _lay_out(entry, rows.shape, arrays, regroup)
     entry["value_dim"] = next(arrays[name].shape[3] for name in ("value", "acc") if name in arrays)
     entry["query_start"] = query_start
     if isinstance(seen, Diagonals):
@@ -132,7 +134,7 @@ def pack_call(
     entry["span_keys"], entry["scale"], entry["fresh"] = span_keys, scale, fresh
     entry["piece_count"] = len(blocks)
     given = [] if queries is None else [queries]
-    entry["aligned"] = all(map(_is_aligned, [*given, *(a for block in blocks for a in (block.keys, block.values))]))
+    entry["aligned"] = all(map(is_aligned, [*given, *(a for block in blocks for a in (block.keys, block.values))]))
     return call
 
 
@@ -146,13 +148,13 @@ def _set_numbers(entry: Any, numbers: ScoreNumbers) -> None:
     entry["constants"].view(constants.dtype)[: len(constants)] = constants
 
 
-def _lay_out(entry: Any, rows: Sequence[int], arrays: Mapping[str, Any]) -> None:
+def _lay_out(entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], regroup: bool) -> None:
     """Set ``batches``, ``heads`` and all strides of ``entry``; ``rows`` is the shape (batch, heads, ...) of the rows.
 
     If query heads share key heads, every key head becomes a batch entry of the launch, with its query heads as heads.
     """
     key_heads = arrays["key"].shape[1] if "key" in arrays else rows[1]
-    grouped = key_heads < rows[1]
+    grouped = regroup and key_heads < rows[1]
     entry["batches"], entry["heads"] = (rows[0] * key_heads, rows[1] // key_heads) if grouped else rows[:2]
     for name, array in arrays.items():
         batch, head, token = (stride // array.itemsize for stride in array.strides[:3])
@@ -178,7 +180,7 @@ def _fold_heads(entry: Any, arrays: Mapping[str, Any]) -> None:
     entry["heads"], entry["query_tokens"] = 1, heads * tokens
 
 
-def _is_aligned(array: Any) -> bool:
+def is_aligned(array: Any) -> bool:
     """Whether every vector of ``array`` starts at a multiple of 16 bytes and is a multiple of 16 bytes long."""
     if not array.shape[3]:
         return True

@@ -155,11 +155,11 @@ class CudaKernel:
             at = some.within(rows)
             part = BlockStatistics(state.acc[:, :, at], state.m[:, :, at], state.l[:, :, at])
             arrays = [part_of(array[0, 0], at) for array in masks]
-            tiles = computed_tiles(mask, some, in_token_order(blocks), arrays, _download)
+            tiles = computed_tiles(mask, some, in_token_order(blocks), arrays, download)
             # Rows that see no key need a state, too.
             nothing = blocks[0].part(Range(blocks[0].start, blocks[0].start + 1)), np.zeros((1, 1), bool)
             for number, (block, shown) in enumerate(chain([next(tiles, nothing)], tiles)):
-                slot = _copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
+                slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
                 cupy.cuda.get_current_stream().synchronize()  # the next tile overwrites this one on the host
                 launched = self.calls(
                     queries[:, :, at], some.start, [block], part, attention=attention, fresh=fresh and not number,
@@ -200,10 +200,10 @@ class CudaKernel:
         """Return the arguments of the launches for ``accumulate``, and host arrays that are being copied for them."""
         pieces = [block.part(keys) for block in in_token_order(blocks) for keys in block.tokens.split(PIECE_TOKENS)]
         rows = Range(query_start, query_start + queries.shape[2])
-        numbers, copied = self._score_numbers(attention, queries.shape)
+        numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         pairs = (None if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
         seen, bounds = zip(
-            *(self._seen(layer, rows) for layer in live_layers(attention.mask, rows, blocks)), strict=True
+            *(seen_keys(layer, rows, self._bounds) for layer in live_layers(attention.mask, rows, blocks)), strict=True
         )
         # With numbers, the kernel is told how to scale products.
         scale = 1.0 if numbers is not None or not isinstance(attention.score, DotProduct) else attention.score.scale
@@ -219,33 +219,6 @@ class CudaKernel:
             for number, (keys, first) in enumerate(launches, 1)
         ]  # fmt: skip
         return calls, (*bounds, copied)
-
-    def _seen(self, layer: IntervalMask, rows: Range) -> tuple[Diagonals | Any, np.ndarray | None]:
-        """Return the argument ``seen`` of ``pack_call``, and the host array that is copied for it, if any."""
-        if (diagonals := diagonals_of(layer)) is not None:
-            return diagonals, None
-        bounds = np.ascontiguousarray(layer.bounds(rows))
-        return _copy_to_next(self._bounds, bounds), bounds
-
-    def _score_numbers(
-        self, attention: Attention, shape: Sequence[int]
-    ) -> tuple[ScoreNumbers | None, np.ndarray | None]:
-        """Return what the kernel reads for scores, and the host array that is copied for it, if any.
-
-        ``shape`` is that of the queries, (batch, heads, rows, D).
-        """
-        if not self.variant.hook:
-            return None, None
-        score, bias = attention.score, attention.bias
-        layout, real = layout_of(attention, shape[1], shape[3]), "f8" if self.variant.element == "float64" else "f4"
-        copied = numbers_of(attention, layout, shape[3]).astype(real)
-        slot = _copy_to_next(self._numbers, copied[None])[0] if copied.size else cupy.empty(0, real)
-        of_heads, factors, tables = (slot[a:b] for a, b in pairwise((0, *layout.ends)))
-        return ScoreNumbers(
-            cupy.broadcast_to(of_heads.reshape(layout.heads, 1, layout.of_head), (*shape[:2], 1, layout.of_head)),
-            factors, tables.reshape(layout.tables, layout.table_length), np.array(code_of(score).constants, real),
-            bias_first=bias.first if bias else 0, bias_last=bias.last if bias else 0,
-        ), copied  # fmt: skip
 
     def finish(self, state: BlockStatistics, to: Finish, *, fresh: bool) -> None:
         """Write ``acc / l`` and the log-sum-exp of ``state``; ``fresh``: it was never written. For any thread.
@@ -309,7 +282,36 @@ class CudaKernel:
                 launch.done(launch.rows)
 
 
-def _copy_to_next(slots: deque[Any], rows: np.ndarray) -> Any:
+def seen_keys(layer: IntervalMask, rows: Range, slots: deque[Any]) -> tuple[Diagonals | Any, np.ndarray | None]:
+    """Return the argument ``seen`` of ``pack_call``, and the host array that is copied for it, if any."""
+    if (diagonals := diagonals_of(layer)) is not None:
+        return diagonals, None
+    bounds = np.ascontiguousarray(layer.bounds(rows))
+    return copy_to_next(slots, bounds), bounds
+
+
+def score_numbers(
+    variant: Variant, attention: Attention, shape: Sequence[int], slots: deque[Any]
+) -> tuple[ScoreNumbers | None, np.ndarray | None]:
+    """Return what the kernel reads for scores, and the host array that is copied for it, if any.
+
+    ``shape`` is that of the queries, (batch, heads, rows, D).
+    """
+    if not variant.hook:
+        return None, None
+    score, bias = attention.score, attention.bias
+    layout, real = layout_of(attention, shape[1], shape[3]), "f8" if variant.element == "float64" else "f4"
+    copied = numbers_of(attention, layout, shape[3]).astype(real)
+    slot = copy_to_next(slots, copied[None])[0] if copied.size else cupy.empty(0, real)
+    of_heads, factors, tables = (slot[a:b] for a, b in pairwise((0, *layout.ends)))
+    return ScoreNumbers(
+        cupy.broadcast_to(of_heads.reshape(layout.heads, 1, layout.of_head), (*shape[:2], 1, layout.of_head)),
+        factors, tables.reshape(layout.tables, layout.table_length), np.array(code_of(score).constants, real),
+        bias_first=bias.first if bias else 0, bias_last=bias.last if bias else 0,
+    ), copied  # fmt: skip
+
+
+def copy_to_next(slots: deque[Any], rows: np.ndarray) -> Any:
     """Start to copy the ``rows`` of a host array to the first of ``slots``, which becomes the last. Return it."""
     slot, runtime, stream = slots[0], cupy.cuda.runtime, cupy.cuda.get_current_stream()
     slots.rotate(-1)
@@ -318,7 +320,7 @@ def _copy_to_next(slots: deque[Any], rows: np.ndarray) -> Any:
     return slot
 
 
-def _download(tile: Any) -> np.ndarray:
+def download(tile: Any) -> np.ndarray:
     """Return the booleans ``tile`` (rows, keys) on the host. ``get`` would first copy them on the device."""
     host, runtime, stream = np.empty(tile.shape, bool), cupy.cuda.runtime, cupy.cuda.get_current_stream()
     (rows, keys), pitch = tile.shape, tile.strides[0]

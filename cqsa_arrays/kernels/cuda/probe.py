@@ -79,14 +79,14 @@ class Expected:
         return bool(np.isfinite(self.values + self.allowed).all(2).mean() > 0.5)
 
     @np.errstate(all="ignore")
-    def mismatch(self, out: np.ndarray, lse: np.ndarray) -> str:
-        """Describe what is wrong with ``out`` (1, heads, rows, Dv) and ``lse`` (1, heads, rows); "" if nothing is."""
-        actual = np.dstack([out[0].astype("f8"), lse[0]])
+    def mismatch(self, *results: np.ndarray) -> str:
+        """Describe what is wrong with ``results`` (1, heads, rows, ...), such as out and lse; "" if nothing is."""
+        actual = np.dstack([result[0].astype("f8") for result in results])
         wrong = ~((np.abs(actual - self.values) <= self.allowed) | (actual == self.values) | np.isnan(self.allowed))
         if not wrong.any():
             return ""
         example = f"{actual[wrong][0]:.9g} instead of {self.values[wrong][0]:.9g}"
-        return f"{wrong.any(2).sum()} of {lse.size} rows differ from float64, such as {example}"
+        return f"{wrong.any(2).sum()} of {wrong[..., 0].size} rows differ from float64, such as {example}"
 
 
 def make_probe(
@@ -169,7 +169,7 @@ def _bias(rng: np.random.Generator, shape: tuple[int, ...], dtype: str) -> np.nd
 def _expected(probe: Probe) -> Expected:
     values, allowed, peaks, v = [], [], [], probe.v[0].astype("f8")
     for rows in Range(0, probe.q.shape[2]).split(_ROWS_AT_ONCE):
-        scores, errors = _scores(probe, rows)
+        scores, errors = probe_scores(probe, rows)
         lse = np.logaddexp.reduce(scores, axis=2, keepdims=True)
         exponents = np.where(scores == -np.inf, scores, scores - lse)
         weights = np.exp(exponents)
@@ -184,7 +184,7 @@ def _expected(probe: Probe) -> Expected:
     return Expected(np.hstack(values), np.hstack(allowed), bool(np.hstack(peaks).mean() > 0.5))
 
 
-def _scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
+def probe_scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ."""
     q, k, score = probe.q[0, :, rows.slice].astype("f8"), probe.k[0].astype("f8"), probe.attention.score
     query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(k.shape[1])

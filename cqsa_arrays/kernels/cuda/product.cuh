@@ -16,3 +16,14 @@ __device__ __forceinline__ void multiply(float (&sum)[4], const uint32 (&a)[4], 
             : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b0), "r"(b1));
     }
 }
+
+// Two numbers in one register, the first in the low half.
+__device__ __forceinline__ uint32 packed(float low, float high) {
+    uint32 both;
+    if (ELEMENT == FLOAT16) {
+        asm("cvt.rn.f16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
+    } else {
+        asm("cvt.rn.bf16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
+    }
+    return both;
+}

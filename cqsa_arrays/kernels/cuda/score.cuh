@@ -158,21 +158,22 @@ __device__ __forceinline__ void score_pairs(
                     at_row);
             }
             if constexpr (PAIRS >= 0) {
-                const void* numbers = element_at<PAIRS>(call.pairs, element_of(call.pair_strides, block, first.row) + key);
+                const void* numbers =
+                    element_at<PAIRS>(call.pairs, element_of(call.pair_strides, block, first.row) + strided(key, call.pair_step));
                 int last = int(least(call.pair_keys - 1 - key, width));
 #pragma unroll
                 for (int n = 0; n < KEYS; ++n) {
-                    const REAL added = load_element<PAIRS, REAL>(numbers, min(step(n), last));
+                    const REAL added = load_element<PAIRS, REAL>(numbers, strided(min(step(n), last), call.pair_step));
                     at_row(n) = added == negative_infinity(REAL(0)) ? added : at_row(n) + added;
                 }
             }
 #ifdef SELECTS
             const int64 column = least(key - call.mask_start, call.mask_keys - 1);
-            const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first.row) + column;
+            const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first.row) + strided(column, call.mask_step);
             const int end = int(least(call.mask_keys - 1 - column, width));
 #pragma unroll
             for (int n = 0; n < KEYS; ++n)  // a signed index needs a second register for its sign
-                at_row(n) = shown[uint32(min(step(n), end))] ? at_row(n) : negative_infinity(REAL(0));
+                at_row(n) = shown[strided(uint32(min(step(n), end)), call.mask_step)] ? at_row(n) : negative_infinity(REAL(0));
 #endif
         }
     }

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import math
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
@@ -10,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...scoring.attention import Attention
+from ...scoring.expressions.derivative import derivative
 from ...scoring.expressions.formula import PRODUCT, SQUARE
 from ...scoring.expressions.tree import Node, of_tokens, substituted
 from ...scoring.masking.condition import Condition
@@ -36,14 +38,30 @@ class ScoreCode:
 @lru_cache(maxsize=64)
 def code_of(score: Score) -> ScoreCode:
     """Return the code that turns products, or the squares of distances, into ``score``."""
-    code, node = ScoreCode(), substituted(score.node, {SQUARE: "x"})
+    code = ScoreCode()
+    code.text = _text(_node_of(score), code)
+    return code
+
+
+def slope_of(score: Score) -> str:
+    """Return the expression of the derivative by ``x``, which reads the numbers of ``code_of(score)``."""
+    code, node = code_of(score), _node_of(score)
+    if score.formula is None:  # one kernel serves all scales and caps
+        node = substituted(node, {number: _text(number, code) for number in code.constants})
+    # No place is free for further constants, so they become part of the code.
+    taken = code.constants if score.formula is not None else []
+    return _text(derivative(node, "x"), replace(code, constants=taken + [math.nan] * CONSTANTS))
+
+
+def _node_of(score: Score) -> Node:
+    """Return ``score`` as a tree of ``x``."""
+    node = substituted(score.node, {SQUARE: "x"})
     match score, node:
         case DotProduct(scale, cap), (outer, ("tanh", _), factor) if cap:  # one product less for each pair
-            node = outer, ("tanh", ("multiply", "x", scale / cap)), factor
+            return outer, ("tanh", ("multiply", "x", scale / cap)), factor
         case DotProduct(scale), _:
-            node = substituted(node, {PRODUCT: ("multiply", "x", scale)})
-    code.text = _text(node, code)
-    return code
+            return substituted(node, {PRODUCT: ("multiply", "x", scale)})
+    return node
 
 
 def _text(node: Node, code: ScoreCode) -> str:
@@ -51,10 +69,10 @@ def _text(node: Node, code: ScoreCode) -> str:
     if (tokens := of_tokens(node)) is not None:
         return "at.tokens({},{},{})".format(*tokens)
     match node:
-        case "x":
-            return "x"
         case "head" | ("table", "head", _):
             return f"at.of_head({_place(code.by_head, node)})"
+        case str():
+            return node
         case ("table", index, table):
             return "at.entry({},{},{},{})".format(_place(code.by_token, table), *of_tokens(index) or ())
         case (str() as name, *arguments):

@@ -20,6 +20,7 @@
 #pragma once
 #include "fragment.cuh"
 #include "origin.cuh"
+#include "product.cuh"
 #include "score.cuh"
 #include "state.cuh"
 
@@ -64,17 +65,6 @@ struct Scores {
 struct Weights {
     uint32 at[BLOCK_KEYS / 16][ROW_TILES][4];
 };
-
-// Two numbers in one register, the first in the low half.
-__device__ __forceinline__ uint32 packed(float low, float high) {
-    uint32 both;
-    if (ELEMENT == FLOAT16) {
-        asm("cvt.rn.f16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
-    } else {
-        asm("cvt.rn.bf16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
-    }
-    return both;
-}
 
 // threadIdx.x where it may not be worked out before the loop: what only rare tiles need would take registers.
 __device__ __forceinline__ int thread_now() {

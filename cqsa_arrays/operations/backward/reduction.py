@@ -12,6 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from ...kernels.cuda.tiled.variants import GRADIENTS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
@@ -25,6 +26,7 @@ from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ..attention import Statistics
+from ..tiled import TiledReduction
 from .reference import exact_sums
 from .workspace import ITEM_ROWS, host_workspace
 
@@ -45,7 +47,7 @@ class SavedStatistics(Statistics):
 
 
 @dataclass(frozen=True)
-class WeightedSums(Reduction):
+class WeightedSums(TiledReduction):
     """Sums over pairs whose weights are known, of which queries or keys own the rows."""
 
     needs_pairs = False
@@ -58,10 +60,15 @@ class WeightedSums(Reduction):
         return Attention(mask, problem.definition.score)
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        if gpu:
+            return super().workspace(problem, sizes, gpu=gpu)
         return host_workspace(problem, sizes)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
-        preload("cqsa_arrays.operations.backward.cpu").load_kernel(problem)
+        if gpu:
+            super().load(problem, sizes, gpu=gpu)
+        else:
+            preload("cqsa_arrays.operations.backward.cpu").load_kernel(problem)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         return preload("cqsa_arrays.operations.backward.cpu").HostSums(problem, sizes, slots_of)
@@ -90,6 +97,7 @@ class Gradients(WeightedSums):
     """A pass of the backward computation. ``normalized`` statistics, those of an output file, have no l: it is 1."""
 
     returns: ClassVar[tuple[str, ...]] = "dq", "dk", "dv"
+    cuda_source = GRADIENTS
     normalized: bool = False
 
     def statistics(self, along: str, *, carried: bool) -> tuple[Input, ...]:

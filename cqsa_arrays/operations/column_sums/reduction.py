@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from ...kernels.cuda.tiled.variants import COLUMN_SUMS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Input
@@ -35,6 +36,7 @@ class ColumnSums(WeightedSums):
     """The sum of ``exp(score - m) / l`` over the queries that see a key. Kernels get k once for each query head."""
 
     kind = "column_sums"
+    cuda_source = COLUMN_SUMS
     returns = ("sums",)
 
     @property

@@ -6,14 +6,16 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from ...kernels.cuda.tiled.variants import TOP_K
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.reduction import Expected, HostKernel, Input, Sample, Slots
 from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage.inputs import Inputs
 from ...system.forks import preload
+from ..tiled import TiledReduction
 from .ranking import best_of
 from .reference import expected_keys
 from .sizes import scratch_of
@@ -24,10 +26,11 @@ MERGED_PLACES = 1 << 11
 
 
 @dataclass(frozen=True)
-class TopK(Reduction):
+class TopK(TiledReduction):
     """The ``count`` best keys of each query, in the order of ``ranking``. States are sorted between kernel calls."""
 
     kind = "top_k"
+    cuda_source = TOP_K
     returns = "scores", "indices"
     needs_pairs = False
     count: int
@@ -53,11 +56,16 @@ class TopK(Reduction):
         return 2 * problem.head_dim
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        if gpu:
+            return super().workspace(problem, sizes, gpu=gpu)
         shape = sizes.threads, scratch_of(problem, sizes, self.count).size_bytes
         return (Buffer("scratch", "kernel scratch", MEMORY, shape, "uint8"),)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
-        preload(f"{__package__}.cpu").load_kernel(problem, scratch_of(problem, sizes, self.count))
+        if gpu:
+            super().load(problem, sizes, gpu=gpu)
+        else:
+            preload(f"{__package__}.cpu").load_kernel(problem, scratch_of(problem, sizes, self.count))
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         from .cpu import HostTopK

@@ -1,0 +1,199 @@
+"""Launches the kernels of ``kernels/cuda/tiled``, and tests them before their first use."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import cupy
+import numpy as np
+
+from ...kernels.base import KeyBlock, live_layers
+from ...kernels.cuda.call import PIECE_TOKENS, is_aligned, pack_call
+from ...kernels.cuda.cubin import load
+from ...kernels.cuda.kernel import copy_to_next, download, score_numbers, seen_keys
+from ...kernels.cuda.probe import HEADS, make_probe
+from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.tiled.call import TILED_PIECES, pack_arrays
+from ...kernels.cuda.tiled.probe import tiled_probe
+from ...kernels.cuda.tiled.variants import TiledVariant
+from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
+from ...planner import Group, Problem
+from ...planner.groups import COLUMNS
+from ...planner.reduction import Block, Part, Slots
+from ...scoring.attention import Attention
+from ...scoring.masking.condition import Condition, is_computed
+from ...scoring.ranges import Range
+from ...scoring.state_layout import State
+from . import self_test
+from .kernel import QueuedKernel
+
+
+class Launcher:
+    """Puts launches of ``variant`` on one stream, whose order lets them share one slot of each buffer."""
+
+    def __init__(self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], tiles: Iterable[Any]):
+        self._variant, self._function = variant, load(variant, cupy.cuda.runtime.getDevice()).function
+        self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
+        self.span_keys = variant.span_keys
+
+    def accumulate(self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention) -> object:
+        """Merge ``columns`` into the fields of ``state``. Return the host arrays that are being copied for that."""
+        pieces = [block.part(tokens) for block in columns for tokens in block.tokens.split(PIECE_TOKENS)]
+        if isinstance(mask := attention.mask, Condition) and is_computed(mask):
+            for some in rows.tokens.split(DEVICE_TILE_ROWS):
+                fields = [field[:, :, some.within(rows.tokens)] for field in state]
+                self._by_tiles(rows.part(some), pieces, fields, attention, mask)
+            return None
+        at_once = 1 if pieces[0].masks or "bias" in pieces[0].arrays else TILED_PIECES  # a launch has one of each
+        return [self._launch(rows, pieces[at.slice], state, attention) for at in Range(0, len(pieces)).split(at_once)]
+
+    def _by_tiles(
+        self, rows: Block, pieces: Sequence[Block], state: Sequence[Any], attention: Attention, mask: Condition
+    ) -> None:
+        """Launch each tile of a computed mask. The host computes the next one meanwhile."""
+        stream, held = cupy.cuda.get_current_stream(), list[object]()
+        for piece in pieces:
+            arrays = [self._oriented(array, rows)[0, 0] for array in (*rows.masks, *piece.masks)]
+            first, to_host = (piece.tokens.start, lambda tile: download(tile.T).T) if piece.masks else (0, download)
+            for block, shown in computed_tiles(
+                mask, rows.tokens, [self._vectors(piece)], arrays, to_host, first_key=first
+            ):
+                slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size].reshape(shown.shape)
+                stream.synchronize()  # the next tile overwrites this one on the host
+                held[:] = [self._launch(rows, [piece.part(block.tokens)], state, attention, slot)]
+        stream.synchronize()  # the other stream may fill the slot next
+
+    def _launch(
+        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention, tile: Any = None
+    ) -> object:
+        """Launch each layer of the mask, whose array ``tile`` replaces. Keys meet their query heads one by one."""
+        shape = max((self._vectors(block).keys.shape for block in (rows, columns[0])), key=lambda shape: shape[1])
+        numbers, *copied = score_numbers(self._variant, attention, shape, self._numbers)
+        group = shape[1] // state[0].shape[1]
+        for layer in live_layers(attention.mask, rows.tokens, list(map(self._vectors, columns))):
+            seen, bounds = seen_keys(layer, rows.tokens, self._bounds)
+            copied.append(bounds)
+            for at in (np.s_[:, first::group] for first in range(group)):
+                own = numbers and replace(numbers, heads=numbers.heads[at])
+                scoring = {"seen": seen, "scale": getattr(attention.score, "scale", 1.0), "numbers": own}
+                self._start(rows, [_heads(block, *at) for block in columns], state, tile, scoring)
+        return copied
+
+    def _start(
+        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: Any, scoring: dict[str, Any]
+    ) -> None:
+        variant, own, blocks = self._variant, self._vectors(rows), list(map(self._vectors, columns))
+        batches, heads, count, dim = own.keys.shape
+        queries = [block.arrays for block in (columns if variant.transposed else [rows])]
+        bias, mask = (self._oriented(queries[0].get(name), rows) for name in ("bias", "mask1"))
+        bias, mask = (
+            None if array is None else cupy.broadcast_to(array, (batches, heads, count, array.shape[-1]))
+            for array in (bias, mask if tile is None else tile)
+        )
+        call = pack_call(
+            own.keys, own.start, blocks, None, None, **scoring, span_keys=self.span_keys, fresh=False, regroup=False,
+            pairs=bias, mask=mask, mask_start=blocks[0].start if variant.transposed or tile is not None else 0,
+        )  # fmt: skip
+        call["aligned"] &= is_aligned(own.values)
+        if variant.transposed:
+            _set_steps(call, bias, mask, blocks[0].tokens)
+        arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, heads // blocks[0].keys.shape[1])
+        grid = batches * heads * -(-count // variant.block_rows) * variant.slices(dim, own.values.shape[3])
+        arguments = tuple(one.view((np.void, one.itemsize)) for one in (call, arrays))
+        self._function((grid,), (variant.threads,), arguments, shared_mem=variant.shared_bytes)
+
+    def _oriented(self, array: Any, rows: Block) -> Any:
+        """Return a bias or mask array as a view (batch, heads, rows, columns); None stays None."""
+        if array is None or not self._variant.transposed:
+            return array
+        return part_of(array.swapaxes(2, 3), rows.tokens.slice)
+
+    @staticmethod
+    def _vectors(block: Block) -> KeyBlock:
+        first, second = ("q", "grad_output") if "q" in block.arrays else ("k", "v")
+        return KeyBlock(block.tokens.start, block[first], block.arrays.get(second, block[first][..., :0]))
+
+
+def _heads(block: Block, *index: slice) -> Block:
+    """Return some batch entries and heads of ``block``. An axis of length 1 is broadcast, and stays."""
+
+    def part(array: Any) -> Any:
+        return array[tuple(at if length > 1 else slice(None) for at, length in zip(index, array.shape, strict=False))]
+
+    return Block(block.tokens, {name: part(array) for name, array in block.arrays.items()})
+
+
+def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
+    """Tell a transposed kernel the strides of the columns of ``bias`` and ``mask``, which have only ``columns``."""
+    if mask is not None:
+        call["mask_step"] = mask.strides[3] if mask.shape[3] > 1 else 1
+    if bias is not None:  # its columns count from token 0
+        stride = bias.strides[3] if bias.shape[3] > 1 else 0
+        call["pairs"] = (bias.data.ptr - columns.start * stride) % 2**64
+        call["pair_step"], call["pair_keys"] = stride // bias.itemsize, columns.stop
+
+
+class TiledKernel(QueuedKernel):
+    """The DeviceKernel of a ``variant``. ``attention`` is that of rows over columns, by query head."""
+
+    def __init__(self, problem: Problem, variant: TiledVariant, attention: Attention, slots_of: Slots) -> None:
+        super().__init__(problem)
+        require_sound(problem, variant, attention)
+        self._variant, self._attention = variant, attention
+        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles")]
+        self._launchers: dict[int, Launcher] = {}  # by stream
+
+    def launch(self, part: Part, state: State) -> object:
+        if (stream := cupy.cuda.get_current_stream().ptr) not in self._launchers:
+            (bounds, numbers, tiles), own = self._slots, slice(len(self._launchers), len(self._launchers) + 1)
+            self._launchers[stream] = Launcher(self._variant, bounds[own], numbers[own], tiles)
+        fields, launcher = [state[field.name] for field in self.problem.state.fields], self._launchers[stream]
+        if not self._variant.transposed:
+            return launcher.accumulate(part.rows, part.columns, fields, part.attention)
+        return [
+            launcher.accumulate(
+                _heads(part.rows, batch, row_heads), [_heads(block, batch, heads) for block in part.columns],
+                [field[batch, row_heads] for field in fields], attention,
+            )
+            for batch, row_heads, heads, attention in self._by_mask(part.group)
+        ]  # fmt: skip
+
+    def _by_mask(self, group: Group) -> Iterator[tuple[slice, slice, slice, Attention]]:
+        """Yield the batch entries, key heads and query heads that share a mask, and their attention."""
+        mask, heads, per_row = self._attention.mask, group.heads_of(COLUMNS), self.problem.heads_per_row
+        shapes = [array.shape for array in self.problem.masks if is_computed(mask)]
+        batch_step = 1 if mask.by_batch or any(shape[0] > 1 for shape in shapes) else len(group.batch)
+        head_step = 1 if mask.by_head or any(shape[1] > 1 for shape in shapes) else len(heads)
+        for batch, some in product(group.batch.split(batch_step), heads.split(head_step)):
+            at = some.within(heads)
+            row_heads = slice(at.start // per_row, -(-at.stop // per_row))
+            yield batch.within(group.batch), row_heads, at, self._attention.of(batch.start, some)
+
+
+def require_sound(problem: Problem, variant: TiledVariant, attention: Attention) -> None:
+    """Raise DeviceError unless ``variant``, which is compiled for ``attention``, passes on the current device."""
+    self_test.require_passed(problem, (variant,), lambda: _trial(problem, variant, attention))
+
+
+def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tuple[str, bool]:
+    probe, _ = make_probe(variant, problem.head_dim, problem.value_dim, attention, problem.bias_dtype, divided=False)
+    case, numbers = tiled_probe(variant, probe), layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
+    slots = np.zeros((1, 2, probe.q.shape[2]), np.int64), np.zeros((1, 1, numbers), probe.real)
+    copies = iter(self_test.upload(*slots, *case.queries.values(), *case.keys.values(), *case.state))
+    launcher = Launcher(variant, next(copies), next(copies), ())
+    launcher.span_keys = 2 * variant.block_keys
+    sides = [
+        Block(Range(0, side[first].shape[2]), {name: next(copies) for name in side})
+        for first, side in (("q", case.queries), ("k", case.keys))
+    ]
+    (rows, columns), state = sides[:: -1 if variant.transposed else 1], list(copies)
+    for tokens, mask in probe.launches:
+        _copied = launcher.accumulate(rows, [columns.part(tokens)], state, replace(probe.attention, mask=mask))
+        cupy.cuda.get_current_stream().synchronize()
+    computed = [field.get() for field in state]
+    expected = case.expected(computed)
+    return expected.mismatch(*computed), expected.is_conclusive

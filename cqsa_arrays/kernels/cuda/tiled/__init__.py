@@ -1,0 +1,1 @@
+"""The CUDA kernels that share one tile of scores: gradients, column sums and top-k."""

@@ -1,0 +1,211 @@
+// What the kernels of this folder share: the arguments, and the walk of a thread block through its tiles of scores.
+//
+// A launch takes the `Call` of attention, whose "queries" are the rows and whose "keys" are the columns, and `Arrays`.
+// With TRANSPOSED the rows are keys, and the host has transposed mask and score.
+//
+//             BLOCK_KEYS
+//   warp 0  +-----------+--      A warp owns whole rows, and ROW_LANES lanes share each of them. A thread has the scores
+//   warp 1  +-----------+--      of ROWS rows and KEYS columns in registers. mma.cuh (with TENSOR) or fma.cuh computes
+//    ...    +-----------+--      them, and says which they are.
+//
+// The vectors of the rows stay in shared memory. Those of the next tile are copied while one is computed, with one
+// barrier per tile. With CHUNKED, vectors are longer than HEAD_DIM or VALUE_DIM, and those of rows and columns pass
+// through in chunks. The bits of a row depend neither on the other rows nor on the tiles that are skipped.
+#pragma once
+#include "copy.cuh"
+#include "fragment.cuh"
+#include "score.cuh"
+
+typedef ARITHMETIC REAL;
+#if ELEMENT < 2
+typedef uint16 Element;
+#else
+typedef REAL Element;
+#endif
+constexpr int THREADS = 32 * WARPS, WARP_ROWS = BLOCK_ROWS / WARPS, RING = CHUNKED ? 1 : 2, TILED_PIECES = 32;
+// Elements from one vector in shared memory to the next: eight of them begin in different banks.
+template <int WIDTH>
+constexpr int PITCH = WIDTH + 16 / sizeof(Element);
+
+#if TENSOR
+#include "tiled/mma.cuh"
+#else
+#include "tiled/fma.cuh"
+#endif
+
+struct Array {
+    void* data;
+    Strides strides;
+
+    template <typename T>
+    __device__ __forceinline__ T* of(const Place& place, int64 row) const {
+        return static_cast<T*>(data) + element_of(strides, place, row);
+    }
+};
+
+// A number for each query.
+struct Scalars {
+    const REAL* pieces[TILED_PIECES];
+    Strides strides;
+};
+
+struct Arrays {
+    Array state[2];
+    Array values, acc;   // of the rows: what multiplies the values of the columns, and the sums of the forward pass
+    Scalars scalars[3];  // m, l and delta: of each piece of columns if TRANSPOSED, else of the rows
+    int64 width;         // of a row of the first state
+    int64 heads_per_key;
+};
+
+template <int WIDTH>
+struct Vectors {
+    alignas(16) Element rows[BLOCK_ROWS * PITCH<WIDTH>];
+    Element columns[RING][BLOCK_KEYS * PITCH<WIDTH>];
+};
+
+// A tile of columns, and its stage in the ring.
+struct Tile : Walk<BLOCK_KEYS> {
+    int stage;
+};
+
+struct Block {
+    const Call& call;
+    const Arrays& arrays;
+    const Place place, columns;  // the latter has the head of the columns
+    const BlockView& view;
+
+    __device__ __forceinline__ Block(const Call& call, const Arrays& arrays)
+        : call(call), arrays(arrays), place(place_of<BLOCK_ROWS>(call)),
+          columns{place.batch, place.head / int(arrays.heads_per_key)}, view(view_of_rows<THREADS>(call, place, BLOCK_ROWS)) {}
+
+    // Whether this thread's row `i` exists, and its number in the launch; the last row stands in for those that do not.
+    __device__ __forceinline__ bool has(int i) const { return place.row + row_of(i) < call.query_tokens; }
+    __device__ __forceinline__ int64 row(int i) const { return least(place.row + row_of(i), call.query_tokens - 1); }
+
+    // Call `compute(tile, next)` for each tile in view. Before, `fetch(tile)` starts its copies, and in `arrived(tile)` a
+    // thread may change what it has copied itself.
+    template <typename Fetch, typename Arrived, typename Compute>
+    __device__ __forceinline__ void walk(Fetch fetch, Arrived arrived, Compute compute) const {
+        Tile next = {{call, view}, 0}, tile = next;
+#pragma unroll 1
+        for (bool first = true;; first = false) {  // the first round only fetches
+            if (next.more(call)) fetch(next);
+            copies_issued();
+            if (!first) compute(tile, next);
+            copies_arrived();
+            if (!next.more(call)) return;
+            arrived(next);
+            __syncthreads();
+            tile = next, next.step(call, view), next.stage ^= 1;
+        }
+    }
+
+    // Products become scores, and those of hidden pairs -inf.
+    __device__ __forceinline__ void score(Pairs& x, const Tile& tile) const {
+        const int64 token = tile.token(call) + first_key();
+        if (!SCORED) each_pair([&](int i, int n) { x[i][n] = multiply_by(x[i][n], REAL(call.scale)); });
+        score_pairs<REAL, ROWS, KEYS>(
+            call, place, token, BLOCK_KEYS, REAL(1), [](int i) { return row_of(i); }, [](int n) { return key_step(n); },
+            [&](int i, int n) -> REAL& { return x[i][n]; });
+        if (tile.full(call, view)) return;
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            const Interval seen = visible_keys(call, row(i));
+            const int low = int(most(0, least(seen.low - token, BLOCK_KEYS)));
+            const int high = int(most(0, least(seen.high - token, tile.count(call) - first_key())));
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n)
+                if (key_step(n) < low || key_step(n) >= high) x[i][n] = negative_infinity(REAL(0));
+        }
+    }
+
+    template <typename Action>
+    __device__ __forceinline__ static void each_pair(Action action) {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i)
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n) action(i, n);
+    }
+};
+
+// The vectors of rows and columns that are multiplied with each other: queries and keys, or with VALUES the second pair.
+template <bool VALUES>
+struct Factors {
+    static constexpr int WIDTH = VALUES ? VALUE_DIM : HEAD_DIM;
+#ifdef SQUARES
+    static constexpr bool DIFFERENCES = !VALUES;
+#else
+    static constexpr bool DIFFERENCES = false;
+#endif
+    const Block& block;
+    Vectors<WIDTH>& shared;
+
+    __device__ __forceinline__ Factors(const Block& block, Vectors<WIDTH>& shared) : block(block), shared(shared) {
+        if (!CHUNKED) copy_own(0);
+    }
+    __device__ __forceinline__ int dim() const { return VALUES ? block.call.value_dim : block.call.head_dim; }
+
+    __device__ __forceinline__ void fetch(const Tile& tile) const {
+        if (!CHUNKED) copy_columns(tile, 0);
+    }
+
+    // The products, or the squared distances, of this thread's pairs.
+    __device__ __forceinline__ void multiply(Pairs& x, const Tile& tile) const {
+        if constexpr (CHUNKED) {
+            Block::each_pair([&](int i, int n) { x[i][n] = 0; });
+#pragma unroll 1
+            for (int first = 0; first < dim(); first += WIDTH) {
+                Pairs part;  // from zero, because a longer running sum loses digits
+                load_chunk(tile, first, true);
+                multiply_vectors<WIDTH, DIFFERENCES>(part, shared.rows, shared.columns[0], block.call, first, dim());
+                Block::each_pair([&](int i, int n) { x[i][n] += part[i][n]; });
+            }
+        } else {
+            multiply_vectors<WIDTH, DIFFERENCES>(x, shared.rows, shared.columns[tile.stage], block.call, 0, dim());
+        }
+    }
+
+    // Bring the coordinates from `first` on to shared memory; two barriers.
+    __device__ __forceinline__ void load_chunk(const Tile& tile, int first, bool with_rows) const {
+        __syncthreads();
+        if (with_rows) copy_own(first);
+        copy_columns(tile, first);
+        copies_issued(), copies_arrived();
+        __syncthreads();
+    }
+
+  private:
+    __device__ __forceinline__ void copy_own(int first) const {
+        const Call& call = block.call;
+        const Strides& strides = VALUES ? block.arrays.values.strides : call.query_strides;
+        const Element* from = static_cast<const Element*>(VALUES ? block.arrays.values.data : call.queries);
+        copy<BLOCK_ROWS>(
+            shared.rows, from + element_of(strides, block.place, block.place.row), strides.token,
+            int(least(call.query_tokens - block.place.row, BLOCK_ROWS)), first);
+    }
+    __device__ __forceinline__ void copy_columns(const Tile& tile, int first) const {
+        const Call& call = block.call;
+        const Strides& strides = VALUES ? call.value_strides : call.key_strides;
+        const Piece& piece = call.pieces[tile.piece];
+        const Element* from = static_cast<const Element*>(VALUES ? piece.values : piece.keys);
+        copy<BLOCK_KEYS>(
+            shared.columns[tile.stage % RING], from + element_of(strides, block.columns, tile.offset), strides.token,
+            tile.count(call), first);
+    }
+    // As copy_rows, but a thread keeps its coordinates from pass to pass, so that it needs few registers for addresses.
+    template <int COUNT>
+    __device__ __forceinline__ void copy(Element* to, const Element* from, int64 stride, int count, int first) const {
+        const int length = dim() - first;
+        from += first;
+        if (!block.call.aligned) return copy_rows<Element, COUNT, WIDTH, PITCH<WIDTH>, THREADS>(to, from, stride, count, length, false);
+        constexpr int WORD = 16 / sizeof(Element), WORDS = WIDTH / WORD, LANES = WORDS % 8 ? WORDS & -WORDS : 8;
+        const int column = threadIdx.x % LANES * WORD;
+#pragma unroll 1
+        for (int row = threadIdx.x / LANES; row < COUNT; row += THREADS / LANES) {
+            const Element* vector = from + min(row, count - 1) * stride + column;
+            const int left = row < count ? length - column : 0;
+#pragma unroll
+            for (int j = 0; j < WIDTH; j += LANES * WORD) copy_word(shared_address(to + row * PITCH<WIDTH> + column + j), vector + j, j < left);
+        }
+    }
+};

@@ -1,0 +1,40 @@
+"""Build the second argument of the kernels of this folder, ``struct Arrays`` of block.cuh."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+# Blocks of columns in one launch: both arguments together may have 4 KiB.
+TILED_PIECES = 32
+_ARRAY = np.dtype([("data", "u8"), ("strides", "i8", 3)])
+_SCALARS = np.dtype([("pieces", "u8", TILED_PIECES), ("strides", "i8", 3)])
+ARRAYS = np.dtype(
+    [
+        ("state", _ARRAY, 2), ("values", _ARRAY), ("acc", _ARRAY), ("scalars", _SCALARS, 3), ("width", "i8"),
+        ("heads_per_key", "i8"),
+    ]
+)  # fmt: skip
+
+
+def pack_arrays(
+    state: Sequence[Any], values: Any, acc: Any, queries: Sequence[Mapping[str, Any]], heads_per_key: int
+) -> np.ndarray:
+    """Return an array of one ``ARRAYS``. ``queries`` has the named arrays of each block, with equal strides."""
+    arrays = np.zeros(1, ARRAYS)
+    entry = arrays[0]
+    for to, array in zip((entry["values"], entry["acc"], *entry["state"]), (values, acc, *state), strict=False):
+        if array is not None:
+            to["data"], to["strides"] = array.data.ptr, _strides(array)
+    for to, name in zip(entry["scalars"], ("m", "l", "delta"), strict=True):
+        if name in queries[0]:
+            to["pieces"][: len(queries)] = [block[name].data.ptr for block in queries]
+            [to["strides"]] = {_strides(block[name]) for block in queries}
+    entry["width"], entry["heads_per_key"] = state[0].shape[-1], heads_per_key
+    return arrays
+
+
+def _strides(array: Any) -> tuple[int, ...]:
+    return tuple(stride // array.itemsize for stride in array.strides[:3])

@@ -1,0 +1,135 @@
+// The two products of a tile on tensor cores, for 16-bit elements. Part of block.cuh; fma.cuh describes the interface.
+//
+// The result of the first product has the layout of a left factor, so weights never leave the registers.
+// Source: PTX ISA, "Matrix fragments for mma.m16n8k16".
+#pragma once
+#include "product.cuh"
+
+constexpr int ROW_LANES = 4, ROWS = WARP_ROWS / 8, KEYS = BLOCK_KEYS / ROW_LANES;
+typedef float Pairs[ROWS][KEYS];
+
+__device__ __forceinline__ int row_of(int i) { return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / ROW_LANES + 8 * i; }
+__device__ __forceinline__ int first_key() { return threadIdx.x % ROW_LANES * 2; }
+__device__ __forceinline__ int key_step(int n) { return n / 2 * 8 + n % 2; }
+
+// Add a product to the fragment of `sums` that begins at (i, n).
+template <int N>
+__device__ __forceinline__ void multiply_into(float (&sums)[ROWS][N], int i, int n, const uint32 (&a)[4], uint32 b0, uint32 b1) {
+    float sum[4] = {sums[i][n], sums[i][n + 1], sums[i + 1][n], sums[i + 1][n + 1]};
+    multiply(sum, a, b0, b1);
+    sums[i][n] = sum[0], sums[i][n + 1] = sum[1], sums[i + 1][n] = sum[2], sums[i + 1][n + 1] = sum[3];
+}
+
+// All bits of those halves of a word that are not 0, or that are finite.
+__device__ __forceinline__ uint32 nonzero(uint32 pair) { return (pair << 16 ? 0xffffu : 0) | (pair >> 16 ? 0xffff0000u : 0); }
+__device__ __forceinline__ uint32 finite_halves(uint32 pair) { return nonzero(~pair & (ELEMENT == FLOAT16 ? 0x7c007c00 : 0x7f807f80)); }
+
+// Add a product in which an infinity or NaN of b reaches only the rows whose weight for it is not -0.
+__device__ __noinline__ float4 multiply_carefully(float4 sums, uint4 weights, uint32 b0, uint32 b1) {
+    constexpr uint32 ONES = ELEMENT == FLOAT16 ? 0x3c003c00 : 0x3f803f80;
+    auto shown = [&](uint32 pair) { return nonzero(pair ^ 0x80008000) & ONES; };
+    const uint32 a[4] = {weights.x, weights.y, weights.z, weights.w};
+    const uint32 finite0 = finite_halves(b0), finite1 = finite_halves(b1);
+    float all[4] = {sums.x, sums.y, sums.z, sums.w}, finite[4] = {sums.x, sums.y, sums.z, sums.w}, reached[4] = {};
+    multiply(all, a, b0, b1);
+    multiply(finite, a, b0 & finite0, b1 & finite1);
+    multiply(reached, {shown(a[0]), shown(a[1]), shown(a[2]), shown(a[3])}, ONES & ~finite0, ONES & ~finite1);
+    auto result = [&](int j) { return reached[j] ? all[j] : finite[j]; };
+    return {result(0), result(1), result(2), result(3)};
+}
+
+template <int WIDTH, bool DIFFERENCES>
+__device__ __forceinline__ void multiply_vectors(Pairs& x, const Element* rows, const Element* columns, const Call&, int, int) {
+    static_assert(!DIFFERENCES, "products of points would lose the digits of small distances");
+    const int lane = threadIdx.x % 32;
+    const uint32 left = shared_address(rows + (threadIdx.x / 32 * WARP_ROWS + lane % 16) * PITCH<WIDTH> + lane / 16 * 8);
+    const uint32 right = shared_address(columns + (lane / 16 * 8 + lane % 8) * PITCH<WIDTH> + lane / 8 % 2 * 8);
+#pragma unroll
+    for (int pair = 0; pair < ROWS * KEYS; ++pair) x[pair / KEYS][pair % KEYS] = 0;
+#pragma unroll
+    for (int d = 0; d < WIDTH; d += 16) {
+        uint32 a[ROWS / 2][4], b[4];
+#pragma unroll
+        for (int i = 0; i < ROWS; i += 2) load_matrices(a[i / 2], left + 2 * (8 * i * PITCH<WIDTH> + d));
+#pragma unroll
+        for (int n = 0; n < KEYS; n += 4) {
+            load_matrices(b, right + 2 * (4 * n * PITCH<WIDTH> + d));
+#pragma unroll
+            for (int i = 0; i < ROWS; i += 2)
+                multiply_into(x, i, n, a[i / 2], b[0], b[1]), multiply_into(x, i, n + 2, a[i / 2], b[2], b[3]);
+        }
+    }
+}
+
+struct alignas(16) Exchange {};
+
+template <int WIDTH, int SLICE, bool, bool SPOILS>
+struct Sums {
+    static constexpr int COLUMNS = SLICE / ROW_LANES, MAX_POWER = 100;
+    float acc[ROWS][COLUMNS] = {};
+    int lowered[ROWS] = {};
+
+    __device__ __forceinline__ static int coordinate(int c) { return first_key() + key_step(c); }
+    __device__ __forceinline__ float scale(int i) const { return ELEMENT == FLOAT16 ? two_to(MAX_POWER - lowered[i]) : 1; }
+    __device__ __forceinline__ static float two_to(int power) { return __int_as_float(max(127 + power, 0) << 23); }
+
+    __device__ __forceinline__ void add(Pairs& w, const Element*, const Element* columns, bool careful, Exchange&, const Call&, int) {
+        if (ELEMENT == FLOAT16) fit_scales(w);
+        uint32 a[KEYS / 4][ROWS / 2][4];
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i)
+#pragma unroll
+            for (int n = 0; n < KEYS; n += 2)
+                a[n / 4][i / 2][n % 4 + i % 2] =
+                    ELEMENT == FLOAT16 ? packed(w[i][n] * scale(i), w[i][n + 1] * scale(i)) : packed(w[i][n], w[i][n + 1]);
+        if (careful) add_fragments<true>(a, columns);
+        else add_fragments<false>(a, columns);
+    }
+
+    // The weights of long rows are below the range of float16. So each row has a power of two that takes its largest
+    // weight so far to between 2^12 and 2^15.
+    __device__ __forceinline__ void fit_scales(const Pairs& w) {
+        float largest[ROWS] = {};
+        bool overflows = false;
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n) largest[i] = fmaxf(largest[i], fabsf(w[i][n]));
+            overflows |= largest[i] * scale(i) >= 0x1p15f;
+        }
+        if (!__any_sync(~0u, overflows)) return;
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            for (int offset = 1; offset < ROW_LANES; offset *= 2) largest[i] = fmaxf(largest[i], __shfl_xor_sync(~0u, largest[i], offset));
+            const int power = (__float_as_int(largest[i]) >> 23) - 127 + MAX_POWER - lowered[i], by = power < 15 ? 0 : power - 12;
+            lowered[i] += by;
+#pragma unroll
+            for (int c = 0; c < COLUMNS; ++c) acc[i][c] *= two_to(-by);
+        }
+    }
+
+    template <bool CAREFUL>
+    __device__ __forceinline__ void add_fragments(const uint32 (&a)[KEYS / 4][ROWS / 2][4], const Element* columns) {
+        const uint32 right = shared_address(columns + threadIdx.x % 16 * PITCH<WIDTH> + threadIdx.x % 32 / 16 * 8);
+#pragma unroll
+        for (int step = 0; step < KEYS / 4; ++step) {
+            uint32 b[4];
+#pragma unroll
+            for (int c = 0; c < COLUMNS; c += 2) {
+                if (c % 4 == 0) load_transposed(b, right + 2 * (16 * step * PITCH<WIDTH> + 4 * c));
+                if (CAREFUL && !SPOILS) b[c % 4] &= finite_halves(b[c % 4]), b[c % 4 + 1] &= finite_halves(b[c % 4 + 1]);
+#pragma unroll
+                for (int i = 0; i < ROWS; i += 2) {
+                    const uint32(&w)[4] = a[step][i / 2];
+                    if constexpr (CAREFUL && SPOILS) {
+                        const float4 sum = multiply_carefully(
+                            {acc[i][c], acc[i][c + 1], acc[i + 1][c], acc[i + 1][c + 1]}, {w[0], w[1], w[2], w[3]}, b[c % 4], b[c % 4 + 1]);
+                        acc[i][c] = sum.x, acc[i][c + 1] = sum.y, acc[i + 1][c] = sum.z, acc[i + 1][c + 1] = sum.w;
+                    } else {
+                        multiply_into(acc, i, c, w, b[c % 4], b[c % 4 + 1]);
+                    }
+                }
+            }
+        }
+    }
+};

@@ -1,0 +1,73 @@
+"""The GPU side of the reductions that a kernel of ``kernels/cuda/tiled`` computes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, ClassVar
+
+from ..kernels.cuda.bounds import diagonals_of
+from ..kernels.cuda.score import layout_of
+from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
+from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
+from ..planner import Problem
+from ..planner.groups import COLUMNS
+from ..planner.reduction import GpuCode, Reduction, Slots
+from ..planner.sizes import MEMORY, Buffer, Residency
+from ..scoring.attention import Attention
+from ..scoring.masking.condition import is_computed
+from ..system.devices import Gpu, describe_gpu
+
+_transposed = lru_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
+
+
+def _attention(problem: Problem) -> Attention:
+    """Return the exact attention of rows over columns, by query head."""
+    return _transposed(problem.definition) if problem.axes["q"] == COLUMNS else problem.definition
+
+
+@dataclass(frozen=True)
+class TiledReduction(Reduction):
+    """A reduction whose CUDA kernel is ``cuda_source``. Subclasses add the CPU to ``workspace`` and ``load``."""
+
+    cuda_source: ClassVar[str]
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        attention, rows = _attention(problem), sizes.query_chunk
+        mask, streams = attention.mask, 2
+        bounded = mask.by_batch or mask.by_head or any(diagonals_of(layer) is None for layer in mask.layers)
+        numbers = layout_of(attention, max(sizes.query_heads, sizes.key_heads), problem.head_dim).ends[-1]
+        tile = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
+        return (
+            Buffer("bounds", "bounds of the rows", MEMORY, (streams * bounded, 2, rows), "int64"),
+            Buffer(
+                "numbers", "numbers of the scores", MEMORY, (streams * bool(numbers), 1, numbers), problem.compute_dtype
+            ),
+            Buffer("mask tiles", "mask tiles", MEMORY, (int(is_computed(mask)), 1, tile), "bool"),
+        )
+
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
+        from ..engine.cuda.tiled import require_sound
+
+        require_sound(problem, self._variant(problem), _attention(problem))
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
+        variant = self._variant(problem, gpu)
+        similar = "half.cu" if variant.tensor else "single.cu"
+        return GpuCode(variant.source.removeprefix("tiled/"), str(variant), similar, variant.block_rows)
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        from ..engine.cuda.tiled import TiledKernel
+
+        return TiledKernel(problem, self._variant(problem), _attention(problem), slots_of)
+
+    def _variant(self, problem: Problem, gpu: Gpu | None = None) -> TiledVariant:
+        """Return the kernel for ``gpu``, by default the current one."""
+        if gpu is None:
+            import cupy
+
+            gpu = describe_gpu(cupy.cuda.runtime.getDevice())
+        return tiled_variant(
+            self.cuda_source, problem.q.dtype, (problem.head_dim, problem.value_dim), gpu.capability,
+            _attention(problem), problem.bias_dtype, transposed=problem.axes["q"] == COLUMNS,
+        )  # fmt: skip
