@@ -28,6 +28,7 @@ from ..storage import (
     match_arrays,
     unconverted,
 )
+from ..storage.source import content_key
 from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
@@ -294,10 +295,14 @@ def build_problem(
 ) -> Problem:
     """Return the problem for the planner. The arithmetic is float64 for float64 inputs, otherwise float32."""
     compute = compute_dtype(inputs[reduction.inputs[0].name].dtype)
-    operands = tuple(
-        (name, _operand(one, compute, gpu)) for name, one in inputs.named.items() if reduction.axis_of(name)
-    )
-    return Problem(reduction, operands, result, compute, attention)
+    operands, first_names = [], dict[object, str]()
+    for name in filter(reduction.axis_of, inputs.named):
+        operand = _operand(inputs[name], compute, gpu)
+        if gpu is None and not operand.in_place and (key := content_key(inputs[name])) is not None:
+            operand = replace(operand, same_as=first_names.get(key, ""))
+            first_names.setdefault(key, name)
+        operands.append((name, operand))
+    return Problem(reduction, tuple(operands), result, compute, attention)
 
 
 def check_visible(problem: Problem) -> None:

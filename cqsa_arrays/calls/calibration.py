@@ -30,6 +30,8 @@ from ..planner import (
     priced_on,
     rate_source,
 )
+from ..planner.cost import kernel_s
+from ..planner.groups import COLUMNS, ROWS
 from ..planner.reduction import GpuCode
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
@@ -41,6 +43,7 @@ FOLDER = "~/.cache/cqsa_arrays"
 LEAST_BUSY_S, LEAST_ROWS, LEAST_CHANGE = 3.0, 1000, 0.1
 # A CUDA kernel is about equally efficient for vectors up to this length. Longer ones have much smaller tiles.
 MAX_SHORT_DIM = 128
+DISK_READ, DISK_WRITE = "disk read", "disk write"
 
 
 def _file(name: str) -> CodeFile:
@@ -90,8 +93,7 @@ def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
     problem, rates = plan.problem, Rates()
     if gpu is None:
         threads, rows = plan.chosen.residency.threads, problem.batch * problem.query_heads * problem.query_tokens
-        merge_s = rows * problem.state.row_bytes / rates.merged_bytes / threads
-        pair_s = rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s / problem.pairs
+        pair_s = kernel_s(problem, rates, threads, rows) / problem.pairs
     else:
         pair_s = gpu_pair_s(problem, plan.chosen, gpu)
     return report.computed_pairs * pair_s / report.busy_s
@@ -115,7 +117,7 @@ def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
     def measured_s(candidate: Candidate) -> float:
         share = speeds().get(speed_key(problem, candidate, gpu), 1.0)
         if gpu is None:
-            return expected_s(problem, candidate, replace(machine, rates=machine.rates.computing(share)))
+            return expected_s(problem, candidate, replace(machine, rates=_with_disk(problem, machine).computing(share)))
         return priced_on(gpu, problem, candidate, machine, share).estimated_s
 
     if gpu is not None:
@@ -127,6 +129,13 @@ def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
     if speed_key(problem, plan.chosen, gpu) not in speeds():
         return plan
     return replace(plan, measured_s=tuple(map(measured_s, candidates)), rate_source="this kernel on this machine")
+
+
+def _with_disk(problem: Problem, machine: Machine) -> Rates:
+    """Return the rates with those of the measured disk. Inputs that fit the page cache are assumed to be there."""
+    rates, is_cached = machine.rates, problem.distinct_bytes(ROWS, COLUMNS) <= machine.cache_bytes
+    read = rates.cached_bytes if is_cached else rates.disk_read_bytes * speeds().get(DISK_READ, 1.0)
+    return replace(rates, disk_read_bytes=read, disk_write_bytes=rates.disk_write_bytes * speeds().get(DISK_WRITE, 1.0))
 
 
 @lru_cache(maxsize=1)

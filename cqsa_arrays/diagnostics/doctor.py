@@ -14,16 +14,18 @@ from typing import Any
 import numpy as np
 
 from ..calls import arguments
-from ..calls.calibration import FOLDER, remember, speed_key, speed_of
+from ..calls.calibration import DISK_READ, DISK_WRITE, FOLDER, remember, speed_key, speed_of
 from ..calls.job import compute, prepared
 from ..calls.request import Request
 from ..kernels.cpu.processor import processor_name, this_instruction_set
+from ..planner import Rates
 from ..system.cupy_internals import nvrtc_version
 from ..system.devices import Gpu, gpus, usable_gpus
 from ..system.gpu_health import cupy_obstacle, driver_version, kernel_obstacle
 from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.units import format_bytes
 from ..version import __version__
+from .reading import disk_rates
 
 # Extras for users; the others are for work on the package itself.
 EXTRAS = {"plot": "pictures", "zarr": "Zarr stores", "dask": "Dask clusters", "ray": "Ray clusters"}
@@ -126,6 +128,10 @@ def _rates() -> Iterator[Finding]:
             device = "cpu" if gpu is None else gpu.name
             text = f"{rate / 1e9:,.0f} GFLOP/s, {share:.0%} of what plans assume"
             yield Finding(f"{device}, {dtype}", text, number=rate)
+    if (disk := disk_rates(".")) is not None:
+        shares |= {DISK_READ: disk[0] / Rates().disk_read_bytes, DISK_WRITE: disk[1] / Rates().disk_write_bytes}
+        read, write = (format_bytes(int(rate)) for rate in disk)
+        yield Finding("disk speed", f"reads {read}/s and writes {write}/s in this folder")
     if remember(shares):
         yield Finding("rates", "kept: plans show the times that follow from them")
     else:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import tempfile
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,12 +15,13 @@ import numpy as np
 from ..calls.job import prepared
 from ..calls.request import Request
 from ..scoring.ranges import Range
-from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, TokenSource, dataset_in, split_reference
+from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource, dataset_in, split_reference
 from ..system.errors import CqsaError, one_line
 from ..system.units import format_bytes, format_seconds
 
 # Blocks that are read, the bytes of each, and the time after which no other one is read.
 BLOCKS, BLOCK_BYTES, ENOUGH_S = 4, 8 << 20, 0.5
+DISK_TRIAL_BYTES = 64 << 20
 _BOUND = ". Reading takes longer: if the array is in chunks, cqsa convert makes a copy that is read faster"
 
 
@@ -83,3 +87,24 @@ def _measured(source: TokenSource, heads: int, tokens: int) -> float:
         if out.nbytes / rates[-1] > ENOUGH_S:
             break
     return median(rates)
+
+
+def disk_rates(folder: str) -> tuple[float, float] | None:
+    """Return the bytes per second at which an unnamed file in ``folder`` is read and written; None if that fails."""
+    block = np.frombuffer(np.random.default_rng(0).bytes(1 << 20), np.uint8)  # file systems may compress
+    with suppress(OSError, AttributeError), tempfile.TemporaryFile(dir=folder) as unnamed:
+        if shutil.disk_usage(folder).free < 16 * DISK_TRIAL_BYTES:  # running jobs may need the rest
+            return None
+        file, read_s, write_s = RawFile.of_descriptor(unnamed.fileno(), folder), [], []
+        for _ in range(2):
+            began = time.perf_counter()
+            for position in range(0, DISK_TRIAL_BYTES, len(block)):
+                file.write_from(block, position)
+            file.sync()
+            write_s.append(time.perf_counter() - began)
+            os.posix_fadvise(file.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            began = time.perf_counter()
+            list(file.read_ahead([(0, DISK_TRIAL_BYTES)]))
+            read_s.append(time.perf_counter() - began)
+        return DISK_TRIAL_BYTES / min(read_s), DISK_TRIAL_BYTES / min(write_s)
+    return None

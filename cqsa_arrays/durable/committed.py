@@ -19,6 +19,11 @@ from .record_file import damaged
 WINDOW_BYTES = 1 << 20
 # Entries for border pages span less than a page on either side. Longer entries hold strided vectors.
 _SHORT = 2 * PAGE
+# Reading this many bytes between two border pages is cheaper than another window.
+_MAX_GAP_BYTES = 64 << 10
+_RUN_ENTRIES = 1024
+# Bytes that a thread checks at once, in the memory that the plan has for its writes.
+_CHECK_BYTES = 512 << 10
 
 
 class _StoredBytes(NamedTuple):
@@ -64,31 +69,39 @@ class CommittedOutput:
         table = table[np.argsort(table[:, 0], kind="stable")]
         lengths = table[:, 1] - table[:, 0]
         short = lengths <= _SHORT
-        self._short, self._long, self._longest = table[short], table[~short], int(lengths.max(initial=0))
+        # By columns, or each search would copy the positions.
+        self._short, self._long, self._longest = (
+            np.asfortranarray(table[short]),
+            np.asfortranarray(table[~short]),
+            int(lengths.max(initial=0)),
+        )
 
     def check(self, output: RawFile, threads: int, check_stop: Callable[[], None]) -> None:
         """Raise StorageError if a whole page of the output differs from what was committed."""
 
-        def check(position: int, size_bytes: int, checksum: int) -> None:
-            check_stop()
-            if output.checksum(position, size_bytes) != checksum:
-                raise StorageError(
-                    f"{output.label}: bytes {position} to {position + size_bytes - 1} differ from what was committed:"
-                    " the file is damaged. ", START_OVER,
-                )  # fmt: skip
+        def check(run: Range) -> None:
+            for position, size_bytes, checksum in self.whole[order[run.slice]].tolist():
+                check_stop()
+                if output.checksum(position, size_bytes, piece_bytes=_CHECK_BYTES) != checksum:
+                    raise StorageError(
+                        f"{output.label}: bytes {position} to {position + size_bytes - 1} differ from what was"
+                        " committed: the file is damaged. ", START_OVER,
+                    )  # fmt: skip
 
+        # Each thread reads one long run of the file at a time, so that the system reads ahead.
+        order = np.argsort(self.whole[:, 0])
         with closing(Workers(threads, "check")) as workers:
-            workers.run(self.whole, lambda span: check(*span.tolist()))
+            workers.run(Range(0, len(order)).split(min(_RUN_ENTRIES, len(order) // threads + 1)), check)
 
     def compose(self, output: RawFile, end: int, check_stop: Callable[[], None]) -> None:
         """Compose the pages on borders from the journals, and write them whole; the file has ``end`` bytes."""
-        for start in self._windows():
+        for pages in self._windows():
             check_stop()
-            window = np.empty(min(WINDOW_BYTES, end - start), np.uint8)
-            output.read_into(window, start)
-            touched = self.apply_to(start, window)
+            window = np.empty(min(pages.stop, end) - pages.start, np.uint8)
+            output.read_into(window, pages.start)
+            touched = self.apply_to(pages.start, window)
             for first, last in _runs(touched):
-                output.write_from(window[first * PAGE : last * PAGE], start + first * PAGE)
+                output.write_from(window[first * PAGE : last * PAGE], pages.start + first * PAGE)
 
     def apply_to(self, start: int, window: np.ndarray) -> np.ndarray:
         """Copy the journals' bytes into ``window``, which is the output from byte ``start`` on.
@@ -111,13 +124,13 @@ class CommittedOutput:
                 _apply_entry(stored, files[stored.file], start, window, touched)
         return touched
 
-    def _windows(self) -> Iterator[int]:
-        """Yield the first byte of each window that needs bytes from a journal."""
-        starts = set((self._short[:, 0] // WINDOW_BYTES).tolist())
-        starts.update(((self._short[:, 1] - 1) // WINDOW_BYTES).tolist())
-        for position, stop in self._long[:, :2].tolist():
-            starts.update(range(position // WINDOW_BYTES, (stop - 1) // WINDOW_BYTES + 1))
-        return (number * WINDOW_BYTES for number in sorted(starts))
+    def _windows(self) -> Iterator[Range]:
+        """Yield ranges of whole pages, of at most ``WINDOW_BYTES``, that hold all bytes of the journals."""
+        spans = np.concatenate([self._short[:, :2], self._long[:, :2]])
+        starts, stops = np.sort(spans[:, 0]) // PAGE * PAGE, -(-np.sort(spans[:, 1]) // PAGE) * PAGE
+        gaps = np.flatnonzero(starts[1:] - stops[:-1] > _MAX_GAP_BYTES)
+        for start, stop in zip(np.r_[starts[:1], starts[gaps + 1]], np.r_[stops[gaps], stops[-1:]], strict=True):
+            yield from Range(int(start), int(stop)).split(WINDOW_BYTES)
 
 
 def _stored_bytes(entry: Entry, stop: int, file: int) -> _StoredBytes:

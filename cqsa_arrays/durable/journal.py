@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
+from deflate import crc32
 
 from ..storage import RawFile
 from ..system.errors import StorageError
@@ -62,7 +63,7 @@ class Journal:
 
     def add_pages(self, position: int, pages: memoryview) -> None:
         """Record that ``pages`` were written to the output at ``position``."""
-        self._append(_ENTRY.pack(position, len(pages), 0, 0, zlib.crc32(pages)))
+        self._append(_ENTRY.pack(position, len(pages), 0, 0, crc32(pages)))
 
     def add_bytes(self, position: int, parts: np.ndarray, stride: int = 0) -> None:
         """Store the rows of ``parts``, (count, bytes); they belong at ``position`` and every ``stride`` bytes after."""

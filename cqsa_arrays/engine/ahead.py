@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from typing import Protocol
 
-from ..cover import Step
 from ..planner import Group
 from ..scoring.ranges import Range
 from ..system.workers import Pool
@@ -33,8 +32,8 @@ class Blocks(Protocol):
 class Operands(Protocol):
     """The inputs of a run; see ``resident.Operands``."""
 
-    def of(self, step: Step) -> Iterable[tuple[Blocks, Range]]:
-        """Iterate over the blocks of ``step`` as (input, token range)."""
+    def of(self, work: Work) -> Iterable[tuple[Blocks, Range]]:
+        """Iterate over what the step of ``work`` reads, as (input, token range)."""
 
 
 Block = tuple[Blocks, Group, Range]
@@ -93,7 +92,7 @@ class ReadAhead:
         if self._distance_bytes is None or work.step is None or not work.begins_step:
             return {}
         found = {}
-        for blocks, tokens in self._operands.of(work.step):
+        for blocks, tokens in self._operands.of(work):
             block = (blocks, work.group, tokens)
             if blocks.holds(work.group, tokens):
                 continue

@@ -13,15 +13,18 @@ from ..system.gpu_scope import gpu_scope
 from ..system.trace import span
 from ..system.workers import stack_bytes
 from .column_states import ColumnStates
-from .pages import Pages
+from .pages import open_pages
+from .reads import load_reader
 from .resident import HostResident, Inputs, Operands, Resident
-from .results import OutputResults, Results
+from .results import OutputResults, Results, WriteBehind
 from .schedule import Work
 from .statefile import StateFile
 from .states import open_states, scratch_file
 
 # Growth of the C heap during a run that the plan does not count: objects of Python and HDF5.
 HEAP_BYTES = 8 << 20
+# Inputs are read this far ahead, so that the disk stays busy during short steps.
+READ_AHEAD_BYTES = 64 << 20
 
 
 @span("load the kernel")
@@ -37,6 +40,7 @@ def make_ready(plan: Plan) -> None:
     if plan.device == "cpu":
         problem.reduction.load(problem, size, gpu=False)
         load_conversions()
+        load_reader(plan)
         threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
     else:
@@ -71,9 +75,13 @@ def allocate(
     if saved is None and plan.chosen.states_on_disk:
         saved = stack.enter_context(closing(scratch_file(plan.budget.scratch, plan.chosen.buffer("state file"))))
     states = stack.enter_context(closing(open_states(plan, accumulator, saved)))
-    pages = {name: Pages(inputs[name], plan.chosen.buffer(name), axis) for name, axis in problem.axes.items()}
+    operands = Operands(open_pages(plan, inputs), problem)
+    # The page cache counts against a control group's limit, which may be little more than the budget.
+    ahead_bytes = max(0, min(READ_AHEAD_BYTES, (plan.budget.memory_bytes - plan.memory_bytes) // 2))
     columns = None
     if problem.result.column_outputs:
         assert isinstance(results, OutputResults)
         columns = ColumnStates(plan, results.sink, stack)
-    return HostResident(kernel, Operands(pages, problem), states, results, columns=columns)
+    if plan.chosen.residency.writes_behind:
+        results = stack.enter_context(closing(WriteBehind(results)))
+    return HostResident(kernel, operands, states, results, ahead_bytes, columns)

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from functools import lru_cache
 
 from ..planner import Plan
 from ..scoring.ranges import Range
@@ -106,14 +105,9 @@ def run(
 
 def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -> Callable[[Range], None]:
     """Return a callback, for any thread, that counts the pairs of ``work`` when one head has finished some rows."""
-    attention, keys = work.group.share(plan.problem.attention), work.step.keys if work.step is not None else ()
-
-    @lru_cache(maxsize=4)  # all heads finish the same rows in turn
-    def pairs_of(rows: Range) -> int:
-        return sum(attention.work(rows, tokens) for tokens in keys)
 
     def done(rows: Range) -> None:
-        pairs = pairs_of(rows)
+        pairs = work.head_pairs(plan.problem.attention, rows)
         pace.done(pairs)
         progress.advance(pairs)
 

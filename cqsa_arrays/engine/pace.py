@@ -6,11 +6,12 @@ assumes. The split does not change a single bit of the result, so it need not be
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from ..planner import DEVICE_PART_S, HOST_PART_S, Plan
+from ..planner import DEVICE_PART_S, HOST_PART_S, Plan, Rates
 from .schedule import Work
 
 # Until the speed is measured, parts are planned to take this fraction of their usual time, for the machine may be slow.
@@ -20,6 +21,8 @@ from .schedule import Work
 HOST_FIRST, DEVICE_FIRST = 1 / 8, 1 / 2
 # On a GPU, the parts queued before the latest one should take at most this long: a save has to wait for all of them.
 MAX_QUEUED_S = 0.1
+# A CPU's speed is measured over at least this time: a step at the edge of a window has rows, but hardly any pairs.
+MIN_MEASURED_S = 0.02
 
 
 class Pace:
@@ -36,6 +39,13 @@ class Pace:
             first = 1.0
         row_s = plan.chosen.part_s / plan.chosen.part_rows
         self._first_rows = int(first * self._part_s / row_s) if row_s else self._max_rows
+        self._first_pairs, self._min_busy_s = math.inf, 0.0
+        if plan.device == "cpu":
+            problem, threads = plan.problem, plan.chosen.residency.threads
+            self._first_pairs = (
+                first * HOST_PART_S / Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, threads)
+            )
+            self._min_busy_s = MIN_MEASURED_S
         self._keeps_steps = bool(plan.problem.result.column_outputs)  # a cut would change the order of their sums
         self._clock, self._lock = clock, threading.Lock()
         self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
@@ -79,7 +89,7 @@ class Pace:
         if self._keeps_steps:
             return len(work.rows)
         with self._lock:
-            if self._done_pairs and self._busy_s > 0:
+            if self._done_pairs and self._busy_s > self._min_busy_s:
                 self._before = self._before[0] + self._done_pairs, self._before[1] + self._busy_s
                 self._rate, self._done_pairs, self._busy_s = self._done_pairs / self._busy_s, 0, 0.0
             rate = self._rate
@@ -88,7 +98,15 @@ class Pace:
             wanted = self._first_rows
         elif pairs := work.pairs(self._attention, rows):
             wanted = int(rows * rate * self._part_s / pairs)
-        return rows if wanted >= rows else max(self._unit, wanted // self._unit * self._unit)
+        rows = rows if wanted >= rows else self._rounded(wanted)
+        # A few rows may have most of the pairs, like global tokens beside a window.
+        max_pairs = 2 * (self._first_pairs if rate is None else rate * self._part_s)
+        while rows > self._unit and work.pairs(self._attention, rows) > max_pairs:
+            rows = self._rounded(rows // 2)
+        return rows
+
+    def _rounded(self, rows: int) -> int:
+        return max(self._unit, rows // self._unit * self._unit)
 
 
 def parts(

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
-from ..cover import Step
 from ..planner import Group, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.reduction import Block, HostKernel, Part
@@ -16,7 +15,7 @@ from ..storage.inputs import Inputs as Inputs
 from . import ahead
 from .column_states import ColumnStates
 from .pages import Pages
-from .results import Results
+from .results import Results, WriteBehind
 from .schedule import Work
 from .states import StateStore
 
@@ -52,20 +51,33 @@ class Operands(Generic[AnyBlocks]):
     def load(self, work: Work, done: Callable[[Range], None]) -> Part:
         """Return the blocks of ``work``. Those that are not resident are read."""
 
+        def load(name: str, tokens: Range) -> Any:
+            blocks = self.named[name]
+            if isinstance(blocks, Pages):
+                return blocks.load(tokens, self._needed(work, name, tokens))
+            return blocks.load(tokens)
+
         def block(axis: str, tokens: Range) -> Block:
-            return Block(tokens, {name: self.named[name].load(tokens) for name in self.problem.along(axis)})
+            return Block(tokens, {name: load(name, tokens) for name in self.problem.along(axis)})
 
         assert work.step is not None
         rows, whole = block(ROWS, work.step.queries).part(work.rows), block(WHOLE, work.rows).arrays
         columns = sorted((block(COLUMNS, tokens) for tokens in work.step.keys), key=lambda one: one.tokens.start)
         return Part(work.group, rows, columns, whole, work.group.share(self.problem.attention), done)
 
-    def of(self, step: Step) -> Iterator[tuple[AnyBlocks, Range]]:
-        """Iterate over the blocks of ``step`` as (input, token range)."""
-        for along, ranges in ((ROWS, (step.queries,)), (COLUMNS, step.keys)):
+    def of(self, work: Work) -> Iterator[tuple[AnyBlocks, Range]]:
+        """Iterate over what the step of ``work`` reads, as (input, token range)."""
+        assert work.step is not None
+        for along, ranges in ((ROWS, (work.step.queries,)), (COLUMNS, work.step.keys)):
             for tokens in ranges:
                 for name in self.problem.along(along):
-                    yield self.named[name], tokens
+                    yield self.named[name], self._needed(work, name, tokens)
+
+    def _needed(self, work: Work, name: str, tokens: Range) -> Range:
+        """A CPU reads only the visible part of a block of columns."""
+        problem = self.problem
+        is_partial = isinstance(self.named[name], Pages) and problem.axes[name] == COLUMNS and not problem.keys_in_place
+        return work.visible(problem.attention, tokens) if is_partial else tokens
 
 
 class Resident(Protocol):
@@ -118,7 +130,7 @@ class MovedStates(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class HostResident:
-    """``Resident`` on the CPU. Every call returns only when its work is done."""
+    """``Resident`` on the CPU. Every call returns when its work is done, except for rows that are written behind."""
 
     kernel: HostKernel
     operands: Operands[Pages]
@@ -150,11 +162,13 @@ class HostResident:
         self.states.finished(rows)
 
     def synchronize(self) -> None:
-        """Nothing to do."""
+        if isinstance(self.results, WriteBehind):
+            self.results.wait()
 
     def save(self) -> None:
         self.states.save()
 
     def finish(self) -> None:
+        self.synchronize()
         if self.columns is not None:
             self.columns.finish()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
 from typing import Self
 
 from ..cover import Cover, Step, Task
 from ..planner import Group, Plan
 from ..planner.deal import BALANCED, CYCLIC, CyclicDeal, Deal, Dealt
+from ..planner.streaming import read_parts
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 
@@ -41,14 +42,29 @@ class Work:
     rows: Range
     ends_task: int | None
     ends_group: bool
+    # Short steps would spend much of their time on asking the mask again.
+    _pairs: dict[Range, int] = field(default_factory=dict, init=False, compare=False, repr=False)
+    _visible: dict[Range, Range] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def pairs(self, attention: Attention, rows: int | None = None) -> int:
         """Number of visible (query, key) pairs in the first ``rows`` rows (None: all rows), over all query heads."""
-        if self.step is None:
-            return 0
         first = self.rows if rows is None else Range(self.rows.start, self.rows.start + rows)
-        pairs = sum(self.group.share(attention).work(first, keys) for keys in self.step.keys)
-        return len(self.group.batch) * len(self.group.query_heads) * pairs
+        return len(self.group.batch) * len(self.group.query_heads) * self.head_pairs(attention, first)
+
+    def head_pairs(self, attention: Attention, rows: Range) -> int:
+        """Number of visible pairs of some of its ``rows`` in one head. ``attention`` is always that of the plan."""
+        if rows not in self._pairs:
+            blocks = self.step.keys if self.step is not None else ()
+            self._pairs[rows] = sum(self.group.share(attention).work(rows, keys) for keys in blocks)
+        return self._pairs[rows]
+
+    def visible(self, attention: Attention, keys: Range) -> Range:
+        """The part of a key block that a CPU reads for the whole step."""
+        assert self.step is not None
+        if not self._visible:
+            mask = self.group.share(attention).mask
+            self._visible.update(zip(self.step.keys, read_parts(mask, self.step.queries, self.step.keys), strict=True))
+        return self._visible[keys]
 
     def cut(self, rows: int) -> tuple[Work, Work | None]:
         """Split off the first ``rows`` rows. The second item has the remaining rows, or is None if there are none."""

@@ -130,12 +130,15 @@ class ResidentStates:
 
 
 class TileStates:
-    """Keeps the state of one query tile in memory. A tile sees all of its keys before the next one starts."""
+    """Keeps the state of one query tile in memory. A tile sees all of its keys before the next one starts.
+
+    With a ``spare`` block, a finished state stays untouched until the next one is finished.
+    """
 
     moved_bytes = 0
 
-    def __init__(self, block: StateBlock, file: StateFile | None = None) -> None:
-        self._block, self._file = block, file
+    def __init__(self, block: StateBlock, file: StateFile | None = None, spare: StateBlock | None = None) -> None:
+        self._block, self._spare, self._file = block, spare or block, file
         self._group: Group | None = None
         self._rows: Range | None = None
 
@@ -155,7 +158,7 @@ class TileStates:
         """Nothing to do: ``state`` is the memory itself."""
 
     def finished(self, rows: Range) -> None:
-        self._rows = None
+        self._rows, self._block, self._spare = None, self._spare, self._block
 
     def save(self) -> None:
         if self._rows is not None:
@@ -282,6 +285,9 @@ def open_states(plan: Plan, accumulator: np.ndarray | None, file: StateFile | No
     if chosen.states_on_disk:
         assert file is not None, "states on disk need a file"
         return FileStates(block, file)
+    if chosen.residency.writes_behind:
+        first, second = (StateBlock(half, layout) for half in np.split(block.memory, 2))
+        return TileStates(first, file, second)
     if chosen.cover == "rectangular":
         return TileStates(block, file)
     return ResidentStates(block, accumulator, file)

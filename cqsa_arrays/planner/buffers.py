@@ -32,7 +32,7 @@ def cpu_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
     r, dtype = residency, problem.compute_dtype
     return (
         *_chunks(problem, r, _HOST_TERMS, dtype),
-        *_state_rows("states", "states", MEMORY, r, r.state_rows),
+        *_state_rows("states", "states", MEMORY, r, r.state_rows * (1 + r.writes_behind)),
         *problem.reduction.workspace(problem, r, gpu=False),
         *_column_states(problem, r),
     )

@@ -21,6 +21,7 @@ from .memory_table import (
 )
 from .problem import Problem
 from .sizes import DISK, MEMORY, Buffer, Residency
+from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
 
 # Memory per chunk while the tables of a CQS cover are built: owners of pairs, and the key chunks each chunk sees.
 CHUNK_TABLE_BYTES = 80
@@ -35,8 +36,6 @@ HOST_PART_S, DEVICE_PART_S = 0.9, 0.3
 # Parts are multiples of this many rows. Smaller ones would waste registers of a CPU, or leave multiprocessors of a GPU
 # idle. On a GPU they are whole row blocks of every kernel, which rescales 32 rows together.
 HOST_PART_ROWS, DEVICE_PART_ROWS = 48, 384
-# Number of evenly spaced query tiles that are sampled to estimate how many key blocks a tile sees.
-SAMPLED_TILES = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +113,7 @@ def _visible_blocks(problem: Problem, machine: Machine, query_parts: int, key_pa
         for tokens, parts in ((problem.query_tokens, query_parts), (problem.key_tokens, key_parts))
     )
     samples, seen = min(query_parts, SAMPLED_TILES), 0
-    for number in range(samples):
-        rows = queries[(2 * number + 1) * query_parts // (2 * samples)]
+    for rows in sampled_tiles(queries):
         for run in problem.attention.mask.runs(rows) if len(rows) else ():
             start, stop = max(run.start, 0), min(run.stop, keys.tokens)
             seen += keys.index_of(stop - 1) - keys.index_of(start) + 1 if start < stop else 0
@@ -188,6 +186,7 @@ def rectangular_residency(
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots, queries.longest,
         state, 0, machine.threads, query_slots, query_slots, machine.lean_scratch,
+        writes_behind(problem, machine, group[0] * group[1], query_parts),
     )  # fmt: skip
 
 
@@ -214,12 +213,13 @@ def rectangular_candidate(
         first = -(-max(seen, 1) // first) * first
     elif parts[1] > 1:
         blocks = max(1.0, _visible_blocks(problem, machine, *parts))
-        passes = query_parts * blocks / parts[1]
+        passes = query_parts * blocks / parts[1] if machine.gpu else key_passes(problem, machine, *parts)
     same_rows = parts[1] > 1 and not keys_stay
     steps = ceil(groups * query_parts * blocks)
     access = AccessPattern(
-        1.0, passes, 0.0, steps, residency.query_chunk, first, same_rows=same_rows, keys_stay=keys_stay
-    )
+        1.0, passes, 0.0, steps, residency.query_chunk, first, same_rows=same_rows, keys_stay=keys_stay,
+        rows_are_keys=residency.writes_behind and residency.is_square,
+    )  # fmt: skip
     return _priced("rectangular", problem, machine, group, parts, MEMORY, residency, access)
 
 
@@ -264,6 +264,9 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
         unit = -(-machine.threads // heads) * HOST_PART_ROWS
     if block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu):
         unit = residency.block_tokens(block_rows) * (1 if machine.gpu else machine.threads)
+    if not machine.gpu:  # under a causal mask, the last rows see twice the mean
+        mean_keys = problem.pairs // (problem.batch * problem.query_heads * problem.query_tokens)
+        keys = min(keys, 2 * mean_keys + TILE_TOKENS)
     row_s = heads * keys * pair_s
     rows = min(max(unit, int(most_s / row_s) // unit * unit), residency.query_chunk)
     return rows, rows * row_s, unit

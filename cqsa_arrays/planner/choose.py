@@ -225,6 +225,8 @@ def _select(
         return rectangular, "asked for"
     if cqs is None or rectangular is None:
         return (cqs or rectangular), "the only cover that fits the budget"
+    if rectangular.residency.writes_behind and not price(rectangular).missing_lanes:
+        return rectangular, "rows see few keys, so that short tiles suffice"
     priced, other = price(cqs), price(rectangular)
     if priced.missing_lanes != other.missing_lanes:
         more = cqs if priced.missing_lanes < other.missing_lanes else rectangular

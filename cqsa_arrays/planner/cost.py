@@ -8,10 +8,15 @@ from dataclasses import dataclass
 from ..kernels.cpu.segments import LEAST_KEYS, MOST_ITEMS
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
-from .groups import COLUMNS, ROWS
+from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Rates
 from .problem import Problem
 from .sizes import DISK, HOST, Residency
+
+# On a CPU, fetching a key takes as long as computing it for this many rows.
+KEY_FETCH_ROWS = 6
+# The logarithm of a row, and the hidden pairs at the ends of its keys, take as long as merging this many bytes.
+ROW_OVERHEAD_BYTES = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +35,7 @@ class AccessPattern:
 
     The first call needs ``first_keys`` keys. ``same_rows``: most calls continue the rows of the previous call.
     ``keys_stay``: each call sees all keys of its rows; the first call that needs a key block loads it.
+    ``rows_are_keys``: a query tile also serves as a key block, if their inputs are the same.
     """
 
     query_loads: float
@@ -40,6 +46,7 @@ class AccessPattern:
     first_keys: int
     same_rows: bool = False
     keys_stay: bool = False
+    rows_are_keys: bool = False
 
 
 def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffic:
@@ -47,7 +54,9 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
 
     A bias or mask that ``query_heads`` heads share is read for each group of as many heads.
     """
-    query_bytes, key_bytes = (sum(o.file_bytes for o in problem.along(t).values()) for t in (ROWS, COLUMNS))
+    query_bytes, key_bytes = map(problem.distinct_bytes, (ROWS, COLUMNS))
+    if access.rows_are_keys:
+        key_bytes = problem.distinct_bytes(ROWS, COLUMNS) - query_bytes
     for shared in (operand for name, operand in problem.along(ROWS).items() if name in PAIRS):
         own, groups = math.prod(shared.shape[:2]), problem.batch * problem.query_heads / query_heads
         query_bytes += int(shared.file_bytes * (max(1.0, groups * min(query_heads, own) / own) - 1))
@@ -68,7 +77,7 @@ def estimate_s(
     problem: Problem, residency: Residency, access: AccessPattern, moved: Traffic, rates: Rates, cache_bytes: int
 ) -> float:
     """Return the seconds of a run on the CPU: arithmetic overlaps with the disk; first loads, copies and calls add."""
-    once = problem.file_bytes
+    once = problem.distinct_bytes(ROWS, COLUMNS, WHOLE)
     # Inputs that fit the page cache are read from disk once.
     disk_read = min(once, moved.input_read_bytes) if once <= cache_bytes else moved.input_read_bytes
     disk_s = disk_read / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
@@ -79,13 +88,20 @@ def estimate_s(
     items = residency.query_heads * max(1, -(-access.rows_per_step // problem.reduction.item_rows))
     items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
     idle = -(-items // residency.threads) * residency.threads / items
-    pair_s = rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, residency.threads)
     rows = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
-    merge_s = rows * problem.state.row_bytes / rates.merged_bytes / residency.threads
-    compute_s = (problem.pairs * pair_s + merge_s) * idle
+    rows = min(rows, problem.batch * problem.query_heads * problem.query_tokens + problem.pairs // residency.key_chunk)
+    compute_s = kernel_s(problem, rates, residency.threads, rows) * idle
+    compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads
     first_rows = residency.key_heads * residency.key_chunk * residency.key_slots * problem.compute_itemsize
     first_s = first_rows * problem.column_dim / rates.disk_read_bytes if once else 0.0
     return max(compute_s, disk_s) + copies_s + first_s + access.steps * rates.step_s + rates.run_s
+
+
+def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> float:
+    """Return the seconds in the CPU kernel. ``merged_rows`` counts a row once for each step in which it sees a key."""
+    pairs = problem.pairs * (1 + KEY_FETCH_ROWS / problem.query_tokens)
+    merge_s = merged_rows * (problem.state.row_bytes + ROW_OVERHEAD_BYTES) / rates.merged_bytes / threads
+    return pairs * rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s
 
 
 def estimate_device_s(

@@ -21,6 +21,7 @@ from .machine import Machine
 from .memory_table import needed_bytes
 from .problem import Problem
 from .sizes import DISK, HOST, MEMORY, Residency
+from .streaming import has_few_keys, short_tiles
 
 # More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
 MAX_CHUNKS = 1 << 20
@@ -35,6 +36,8 @@ KEY_BLOCK_TOKENS = 1 << 20
 MAX_RESIDENT_BLOCKS = 64
 # Blocks in a chunk of a reduction without columns, unless there are more threads.
 STREAMED_BLOCKS = 16
+# With fewer tiles, lanes that get one more would take much longer than the others.
+MIN_SHORT_TILES_PER_LANE = 16
 
 
 def head_groups(problem: Problem) -> list[tuple[int, int]]:
@@ -137,6 +140,9 @@ def rectangular_candidates(
     groups = head_groups(problem)
     for group in groups:
         parts = range(_min_parts(problem, machine, group), machine.tiles(problem.query_tokens) + 1)
+        if streamed := _streamed(problem, machine, budget_bytes, group, lanes):
+            yield streamed
+            continue
         found, staying = [], []
         for block in _key_blocks(problem, machine, budget_bytes):
             build = partial(rectangular_candidate, problem, machine, group, block * machine.tile_tokens)
@@ -149,7 +155,7 @@ def rectangular_candidates(
             square = min(parts[-1], -(-machine.tiles(problem.query_tokens) // block))
             if fewest is not None:
                 of_lanes = _parts_of_lanes(problem, machine, group, lanes, fewest)
-                found += [partial(build, count) for count in dict.fromkeys((fewest, *of_lanes))]
+                found += [partial(build, count) for count in dict.fromkeys((fewest, *filter(fits, of_lanes)))]
                 if not machine.gpu:
                     break
                 found += [partial(build, square)] if square > fewest else []
@@ -172,6 +178,18 @@ def _min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> in
     blocks = STREAMED_BLOCKS if machine.gpu else max(STREAMED_BLOCKS, machine.threads)
     tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
     return -(-machine.tiles(problem.query_tokens) // tiles)
+
+
+def _streamed(
+    problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int], lanes: int
+) -> Candidate | None:
+    """Return short query tiles and as many key blocks, if the mask is narrow, they fit and each lane gets some."""
+    parts = short_tiles(problem, machine, group[0] * group[1])
+    if parts is None or (lanes > 1 and parts < MIN_SHORT_TILES_PER_LANE * lanes):
+        return None
+    key_block = -(-problem.key_tokens // (1 if problem.keys_in_place or has_few_keys(problem, parts) else parts))
+    candidate = rectangular_candidate(problem, machine, group, key_block, parts)
+    return candidate if candidate.memory_bytes <= budget_bytes else None
 
 
 def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[int]:

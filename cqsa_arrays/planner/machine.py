@@ -20,8 +20,8 @@ class Rates:
     float32_flops_per_thread: float = 190e9
     float64_flops_per_thread: float = 90e9
     # The softmax of a pair takes as long as this many operations, however short its vectors are.
-    float32_softmax_flops: int = 68
-    float64_softmax_flops: int = 76
+    float32_softmax_flops: int = 52
+    float64_softmax_flops: int = 60
     disk_read_bytes: float = 1.9e9
     disk_write_bytes: float = 1.2e9
     cached_bytes: float = 8e9
@@ -29,8 +29,10 @@ class Rates:
     saved_bytes: float = 0.7e9
     # A run on the CPU, a call of its kernel, and the states that a thread merges in each call.
     run_s: float = 1.8e-3
-    step_s: float = 1e-4
-    merged_bytes: float = 0.75e9
+    step_s: float = 3e-4
+    merged_bytes: float = 3.2e9
+    # Output that a thread finalizes, converts and writes to the page cache.
+    finished_bytes: float = 0.9e9
     # One GPU of the Hopper generation, by element type of the inputs. ``gpu_rates`` prices other kernels and models.
     device_flops: tuple[tuple[str, float], ...] = (
         ("float16", 500e12), ("bfloat16", 500e12), ("float32", 75e12), ("float64", 35e12),
@@ -57,6 +59,7 @@ class Rates:
             device_flops=tuple((dtype, rate * share) for dtype, rate in self.device_flops),
             device_pair_s=self.device_pair_s / share, row_launch_s=self.row_launch_s / share,
             run_s=self.run_s / share, step_s=self.step_s / share, merged_bytes=self.merged_bytes * share,
+            finished_bytes=self.finished_bytes * share,
         )  # fmt: skip
 
     def cpu_s(self, dtype: str, flops_per_pair: int, threads: int) -> float:

@@ -13,6 +13,8 @@ from .sizes import HOST, MEMORY, Buffer, Residency, aligned
 READER_THREADS = 6
 # Rows are finished (divided, and converted to the output's type) in pieces whose float arrays are about this large.
 OUTPUT_PIECE_BYTES = 1 << 19
+# Under a narrow mask, Python's time for each piece counts.
+STREAMED_PIECE_BYTES = 2 << 20
 # Stack and heap touched by each thread that we start: for the kernel, for the output, and one that reads ahead.
 THREAD_BYTES = 256 << 10
 
@@ -28,7 +30,8 @@ class MemoryTerm:
 def output_block_rows(problem: Problem, residency: Residency) -> int:
     """Return how many rows, of one batch entry and all heads of a group, are finished at once."""
     heads = min(residency.query_heads, problem.query_heads)
-    return max(1, OUTPUT_PIECE_BYTES // (heads * max(field.row_bytes for field in problem.state.fields)))
+    piece_bytes = STREAMED_PIECE_BYTES if residency.writes_behind else OUTPUT_PIECE_BYTES
+    return max(1, piece_bytes // (heads * max(field.row_bytes for field in problem.state.fields)))
 
 
 def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:

@@ -19,7 +19,7 @@ from ..storage.inputs import MASKS as MASKS
 from ..storage.inputs import PAIRS
 from ..system.deprecation import warn_deprecated
 from ..system.lazy import lazy_attribute
-from .groups import COLUMNS
+from .groups import COLUMNS, WHOLE
 from .reduction import Reduction
 
 # The inputs that commands and functions can name, if they have moved.
@@ -40,6 +40,7 @@ class Operand:
     description: str
     on_disk: bool = True
     touched_bytes: int = 0
+    same_as: str = ""  # an earlier input with the same elements
 
     @property
     def file_bytes(self) -> int:
@@ -109,6 +110,19 @@ class Problem:
     def along(self, axis: str) -> dict[str, Operand]:
         """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name."""
         return {name: operand for name, operand in self.inputs if self.axes[name] == axis}
+
+    def shared_inputs(self, *, across_axes: bool) -> list[list[str]]:
+        """The names of the inputs, grouped by their elements, and by their axis unless ``across_axes``."""
+        shared: dict[tuple[str, str | None], list[str]] = {}
+        for name, operand in self.inputs:
+            axis = None if across_axes and self.axes[name] != WHOLE else self.axes[name]
+            shared.setdefault((operand.same_as or name, axis), []).append(name)
+        return list(shared.values())
+
+    def distinct_bytes(self, *axes: str) -> int:
+        """Bytes to read for one pass over the inputs along ``axes``, if those with the same elements are read once."""
+        sizes = {one.same_as or name: one.file_bytes for name, one in self.inputs if self.axes[name] in axes}
+        return sum(sizes.values())
 
     def with_operands(self, **operands: Operand) -> Problem:
         """Return the problem with these inputs."""

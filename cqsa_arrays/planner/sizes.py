@@ -59,6 +59,12 @@ class Residency:
     query_slots: int = 1
     state_slots: int = 1
     lean_scratch: bool = False
+    writes_behind: bool = False  # a CPU writes one tile while it computes the next
+
+    @property
+    def is_square(self) -> bool:
+        """Whether chunks of queries and of keys have the same size."""
+        return (self.query_heads, self.query_chunk) == (self.key_heads, self.key_chunk)
 
     @property
     def rows_per_key_head(self) -> int:

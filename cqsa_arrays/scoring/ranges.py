@@ -39,6 +39,10 @@ class Range:
         """Return consecutive ranges of at most ``size`` tokens."""
         return [Range(s, min(s + size, self.stop)) for s in range(self.start, self.stop, size)]
 
+    def split_at_multiples(self, size: int) -> list[Range]:
+        """Return consecutive ranges whose inner borders are the multiples of ``size``."""
+        return [part & self for part in Range(self.start - self.start % size, self.stop).split(size) if len(self)]
+
 
 @dataclass(frozen=True, slots=True)
 class Cut:

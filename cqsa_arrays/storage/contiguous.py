@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.maps import allocate
+from ..system.maps import allocate, heap_bytes
 from .archives import UnpackedFile
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
 from .layout import Shape4
 from .rawfile import RawFile, coalesce
 from .rows import Run
-from .source import no_view
+from .source import PlainRuns, no_view
 from .stored_array import StoredArray
 from .strides import compact_slices
 
@@ -21,8 +21,8 @@ from .strides import compact_slices
 MAX_GAP_BYTES = 32 << 10
 # Tokens whose vectors are filled together, column by column, so that they stay in the processor's cache.
 TRANSPOSED_TOKENS = 8192
-# Size and alignment of the buffer through which rows are converted. The system copies slowly to other addresses.
-STAGE_BYTES, CACHE_LINE_BYTES = SLICE_BYTES // 2, 64
+# Size of the buffer through which rows are converted.
+STAGE_BYTES = SLICE_BYTES // 2
 
 
 class ContiguousSource:
@@ -43,7 +43,7 @@ class ContiguousSource:
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
         self._rows = stored.rows
         self.layout = stored.layout
-        self.identity = stored.identity
+        self.identity, self.content_key = stored.identity, stored.content_key
         form = "unpacked to a temporary file" if member else "contiguous"
         self.description = f"{stored.description}, {form}, positioned reads"
 
@@ -84,11 +84,21 @@ class ContiguousSource:
                 stage = self._stage(len(tokens))
             self._read_through(run, stage, target)
 
+    def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
+        """See ``PlainRuns``."""
+        runs = list(self._rows.runs(batch, heads, tokens))
+        if (
+            type(self) is not ContiguousSource
+            or type(self._file) is not RawFile
+            or not self._rows.is_whole_row(runs[0])
+        ):
+            return None
+        return PlainRuns(self._file.descriptor, [(run.position, run.of(out)) for run in runs], self._file.count_read)
+
     def _stage(self, tokens: int) -> np.ndarray:
-        """Return a buffer of rows. It comes from the heap: the page faults of a new map cost more than the read."""
+        """Return a buffer of rows."""
         tokens = max(1, min(tokens, STAGE_BYTES // max(1, self._rows.row_bytes)))
-        buffer = np.empty(tokens * self._rows.row_bytes + CACHE_LINE_BYTES, np.uint8)
-        return np.ndarray((tokens, *self._rows.row_shape), self.dtype, buffer, -buffer.ctypes.data % CACHE_LINE_BYTES)
+        return np.ndarray((tokens, *self._rows.row_shape), self.dtype, heap_bytes(tokens * self._rows.row_bytes))
 
     def _read_through(self, run: Run, stage: np.ndarray, target: np.ndarray) -> None:
         for tokens in Range(0, len(target)).split(len(stage)):

@@ -14,7 +14,7 @@ from .chunk_grid import ChunkGrid
 from .dtypes import copy_elements
 from .layout import Layout
 from .libraries.device import DeviceSource
-from .source import TokenSource, no_view
+from .source import TokenSource, content_key, no_view
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -33,6 +33,12 @@ class ConvertedSource:
         how = original.description.replace("used in place", "copied block by block")
         self.description = f"{how}, {order}{original.dtype.name} read as {dtype.name}"
         self._grid = ChunkGrid.of(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
+
+    @property
+    def content_key(self) -> tuple[object, ...] | None:
+        """None for subclasses, which change the elements in other ways."""
+        key = content_key(self.original) if type(self) is ConvertedSource else None
+        return None if key is None else (key, self.dtype)
 
     @property
     def bytes_read(self) -> int:

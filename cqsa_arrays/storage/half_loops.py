@@ -47,7 +47,7 @@ _FLOAT16_TO_64 = f"""
 %long = zext [i32] %upper to [i64]
 %y = shl [i64] %long, [i64 32]
 """
-# With F16C, one instruction widens. Unlike NumPy, it makes signalling NaN quiet, so these are flagged.
+# With F16C, one instruction converts. Unlike NumPy, it makes signalling NaN quiet, so these are flagged.
 _F16C = """
 %half = bitcast [i16] %x to [half]
 %wide = fpext [half] %half to [{real}]
@@ -56,6 +56,17 @@ _F16C = """
 %wrapped = add [i16] %size, [i16 512]
 %signals = icmp sgt [i16] %wrapped, [i16 32256]
 %next_flags = or [i1] %flags, %signals
+"""
+_TO_F16C = """
+%single = bitcast [i32] %x to [float]
+%half = fptrunc [float] %single to [half]
+%y = bitcast [half] %half to [i16]
+%size = and [i32] %x, [i32 2147483647]
+%wrapped = add [i32] %size, [i32 4194304]
+%is_large = icmp sge [i32] %wrapped, [i32 1203761152]
+%is_no_infinity = icmp ne [i32] %size, [i32 2139095040]
+%overflows_or_signals = and [i1] %is_large, %is_no_infinity
+%next_flags = or [i1] %flags, %overflows_or_signals
 """
 _FROM_BFLOAT16 = """
 %extended = zext [i16] %x to [i32]
@@ -184,7 +195,10 @@ def loop_text(source: np.dtype, out: np.dtype, features: str) -> str:
     """Return the LLVM IR of the loop."""
     x, y = (f"i{8 * dtype.itemsize}" for dtype in (source, out))
     conversion, overflow = _CONVERSIONS[source.name, out.name], _NO_OVERFLOW
-    if source == np.float16 and {"+avx", "+f16c"} <= set(features.split(",")):
+    has_f16c = {"+avx", "+f16c"} <= set(features.split(","))
+    if has_f16c and source == np.float32 and out == np.float16:
+        conversion, overflow = _TO_F16C, ""
+    elif has_f16c and source == np.float16:
         conversion, overflow = _F16C.format(y=y, real="float" if out == np.float32 else "double"), ""
     elif out.itemsize < source.itemsize:
         x_infinity, y_infinity = (np.array(np.inf, dtype).view(f"i{dtype.itemsize}") for dtype in (source, out))

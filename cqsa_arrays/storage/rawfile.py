@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import threading
-import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Self
 
 import numpy as np
+from deflate import crc32  # several times as fast as that of zlib
 
 from ..system.errors import StorageError
-from ..system.maps import allocate
+from ..system.maps import heap_bytes
 from .dtypes import SLICE_BYTES
 
 READ_AHEAD_BYTES, SCRATCH_BYTES = 4 << 20, 64 << 10
@@ -79,16 +79,20 @@ class RawFile:
                     f" {position}. It is truncated: copy or write it again."
                 )
             done += count
-        thread = threading.get_ident()
-        self._bytes_by_thread[thread] = self._bytes_by_thread.get(thread, 0) + done
+        self.count_read(done)
 
-    def checksum(self, position: int, size_bytes: int, start: int = 0) -> int:
+    def count_read(self, size_bytes: int) -> None:
+        """Add to ``bytes_read``."""
+        thread = threading.get_ident()
+        self._bytes_by_thread[thread] = self._bytes_by_thread.get(thread, 0) + size_bytes
+
+    def checksum(self, position: int, size_bytes: int, start: int = 0, piece_bytes: int = CHECKSUM_BYTES) -> int:
         """CRC-32 of ``size_bytes`` bytes at ``position``, continued from ``start``. Any thread may call this."""
-        buffer = allocate(CHECKSUM_BYTES, "u1")
-        for offset in range(0, size_bytes, CHECKSUM_BYTES):
-            part = buffer[: min(CHECKSUM_BYTES, size_bytes - offset)]
+        buffer = heap_bytes(min(size_bytes, piece_bytes))
+        for offset in range(0, size_bytes, piece_bytes):
+            part = buffer[: min(piece_bytes, size_bytes - offset)]
             self.read_into(part, position + offset)
-            start = zlib.crc32(part.data, start)
+            start = crc32(part.data, start)
         return start
 
     def write_from(self, array: np.ndarray, position: int) -> None:
@@ -110,18 +114,22 @@ class RawFile:
     def read_ahead(self, spans: Iterable[tuple[int, int]]) -> Iterator[None]:
         """Read the bytes ``start <= p < stop`` of each span into the page cache, at most 4 MiB per iteration.
 
-        The bytes are read and discarded, not mapped. Advice (POSIX_FADV_WILLNEED) would return at once, but queue
-        hundreds of megabytes before the next reads and writes of others, in an order that the disk chooses.
+        The bytes are discarded, not mapped. Advice (POSIX_FADV_WILLNEED) would return at once, but queue hundreds of
+        megabytes before the next reads and writes of others, in an order that the disk chooses.
         """
-        if not hasattr(os, "preadv"):
-            return
-        scratch = memoryview(bytearray(SCRATCH_BYTES))
-        with suppress(OSError):  # reading the data will raise the error
+        with suppress(OSError), open(os.devnull, "wb", buffering=0) as null:  # reading the data will raise any error
             for start, stop in spans:
                 for position in range(start, stop, READ_AHEAD_BYTES):
-                    count, rest = divmod(min(READ_AHEAD_BYTES, stop - position), SCRATCH_BYTES)
-                    os.preadv(self._fd, [scratch] * count + [scratch[:rest]], position)
+                    self._discard(position, min(READ_AHEAD_BYTES, stop - position), null.fileno())
                     yield
+
+    def _discard(self, position: int, size_bytes: int, null: int) -> None:
+        try:
+            os.sendfile(null, self._fd, position, size_bytes)  # Linux copies nothing
+        except (AttributeError, OSError):
+            if hasattr(os, "preadv"):
+                scratch, (count, rest) = memoryview(bytearray(SCRATCH_BYTES)), divmod(size_bytes, SCRATCH_BYTES)
+                os.preadv(self._fd, [scratch] * count + [scratch[:rest]], position)
 
     def _start_writeback(self, position: int, size_bytes: int) -> None:
         """Start to flush large writes to disk at once. Otherwise all of a result stays in memory until ``sync``.

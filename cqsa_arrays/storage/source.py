@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Protocol
+from collections.abc import Callable, Hashable, Iterator
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -85,6 +85,23 @@ class TokenSource(Protocol):
 
     def close(self) -> None:
         """Close files. Nothing can be read afterwards."""
+
+
+class PlainRuns(NamedTuple):
+    """Where the elements of a block lie, for compiled code that reads them. Some sources have ``plain_runs``.
+
+    Each run is a position in the file ``descriptor``, or an address if that is -1, and the part of the block whose
+    elements follow each other there. ``count_read`` is told the bytes that were read.
+    """
+
+    descriptor: int
+    runs: list[tuple[int, np.ndarray]]
+    count_read: Callable[[int], None]
+
+
+def content_key(source: TokenSource) -> Hashable | None:
+    """Return a key that only sources with the same elements have in common; None if the source offers none."""
+    return getattr(source, "content_key", None)
 
 
 def no_view(source: TokenSource) -> TypeError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -120,6 +120,11 @@ class StoredArray:
     def on_disk(self) -> bool:
         """Whether ``path`` is the file that holds the data. False for files in memory, in parts or without a name."""
         return self.file_size > 0
+
+    @property
+    def content_key(self) -> StoredArray | None:
+        """What is equal for arrays with the same elements, also if contiguous ones have several names."""
+        return replace(self, name=self.name if self.offset is None else "") if self.on_disk else None
 
     @property
     def identity(self) -> dict[str, object]:

@@ -11,6 +11,8 @@ import numpy as np
 
 from .units import format_bytes
 
+CACHE_LINE_BYTES = 64
+
 
 def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     """Allocate a zeroed, page-aligned array in a memory map of its own.
@@ -36,6 +38,15 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     if hasattr(mmap, "MADV_HUGEPAGE"):  # one page fault per 2 MiB instead of 512
         pages.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(pages, dtype, count).reshape(shape)
+
+
+def heap_bytes(count: int) -> np.ndarray:
+    """Return bytes for one short read, for which the page faults of a new map would cost more than the read.
+
+    They begin at a cache line: the system copies slowly to other addresses.
+    """
+    buffer = np.empty(count + CACHE_LINE_BYTES, np.uint8)
+    return buffer[-buffer.ctypes.data % CACHE_LINE_BYTES :][:count]
 
 
 def check_address_space(size_bytes: int) -> None:

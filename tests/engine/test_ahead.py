@@ -25,8 +25,8 @@ class Operands:
     def __init__(self, block_bytes: int) -> None:
         self.block_bytes, self.asked, self.sized = block_bytes, [], 0
 
-    def of(self, step):
-        yield self, step.queries
+    def of(self, work):
+        yield self, work.step.queries
 
     def size_bytes(self, group, tokens) -> int:
         self.sized += 1

@@ -65,8 +65,8 @@ def test_pieces_are_of_all_heads_of_one_batch_entry() -> None:
             Group(Range(1, 3), Range(2, 4), Range(2, 4)), Range(10, 30), fields_of(state_of(2, 2, 20)), in_place=False
         )
     expected = [
-        (Range(b, b + 1), Range(2, 4), Range(t, min(t + 7, 30)))
-        for b in (1, 2) for t in (10, 17, 24)
+        (Range(b, b + 1), Range(2, 4), Range(*tokens))
+        for b in (1, 2) for tokens in ((10, 14), (14, 21), (21, 28), (28, 30))
     ]  # fmt: skip
     assert written == expected
     assert (sink.out_times[1:3, 2:4, 10:] == 1).all()

@@ -8,6 +8,7 @@ from support.cases.planner_cases import MACHINE, calls_of, plan_for, problem
 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, evenness
+from cqsa_arrays.planner.streaming import read_parts
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 
 TOKENS = 1 << 20
@@ -27,7 +28,10 @@ def test_a_window_is_priced_by_the_blocks_that_it_sees(build) -> None:
     window, causal = build(one), build(problem(queries=TOKENS, mask=Causal()))
     row_bytes, read_bytes = 4 * 64, 0
     for task in window.build_cover(one).tasks():
-        read_bytes += row_bytes * sum(map(len, task.query_ranges())) + 2 * row_bytes * sum(map(len, task.key_ranges()))
+        keys = task.key_ranges()
+        if window.cover == "rectangular":
+            keys = read_parts(WINDOW, task.queries, keys)
+        read_bytes += row_bytes * sum(map(len, task.query_ranges())) + 2 * row_bytes * sum(map(len, keys))
     assert read_bytes <= window.traffic.input_read_bytes <= 1.6 * read_bytes
     assert window.traffic.input_read_bytes < causal.traffic.input_read_bytes / 3
     assert window.estimated_s < causal.estimated_s / 3

@@ -179,7 +179,8 @@ def test_systems_without_positioned_calls_read_the_same(tmp_path, monkeypatch):
     source.close()
 
 
-def test_prefetch_reads_joined_runs_in_order(tmp_path, monkeypatch):
+@pytest.mark.parametrize("can_send", [True, False])
+def test_prefetch_reads_joined_runs_in_order(tmp_path, monkeypatch, can_send):
     array = normal((1, 4, 10_007, 64))
     q = open_file(qkv(tmp_path / "x.h5", array)).q
     source, asked, whole_read = q.source(), [], os.preadv
@@ -189,6 +190,9 @@ def test_prefetch_reads_joined_runs_in_order(tmp_path, monkeypatch):
         return asked[-1][1]
 
     monkeypatch.setattr(os, "preadv", noted)
+    monkeypatch.setattr(os, "sendfile", lambda null, fd, at, size: asked.append((at, size)))
+    if not can_send:
+        monkeypatch.delattr(os, "sendfile")
     list(source.prefetch(Range(0, 1), Range(1, 3), Range(0, 10_007)))
     start = q.stored.offset + array[0, 0].nbytes
     assert asked[0][0] == start

@@ -89,7 +89,7 @@ def test_chunked_prefetch_asks_for_the_stored_chunks_only(tmp_path, monkeypatch)
     with h5py.File(path) as file:
         chunks = [file["q"].id.get_chunk_info_by_coord((t, 0)) for t in (20, 30)]
     source, asked = open_file(path).q.source(), []
-    monkeypatch.setattr(os, "preadv", lambda fd, buffers, at: asked.extend(range(at, at + sum(map(len, buffers)))))
+    monkeypatch.setattr(os, "sendfile", lambda null, fd, at, size: asked.extend(range(at, at + size)))
     assert list(source.prefetch(Range(0, 1), Range(0, 1), Range(25, 35)))
     assert sorted(asked) == sorted(at for c in chunks for at in range(c.byte_offset, c.byte_offset + c.size))
     source.close()

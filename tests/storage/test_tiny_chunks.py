@@ -158,7 +158,7 @@ def extents_asked_for(path: Path, monkeypatch, where: tuple[Range, Range, Range]
     """Bytes of the file that are read ahead for ``where``."""
     asked: list[range] = []
     with closing(dataset(f"{path}:/q").source()) as source, monkeypatch.context() as patched:
-        patched.setattr(os, "preadv", lambda fd, buffers, at: asked.append(range(at, at + sum(map(len, buffers)))))
+        patched.setattr(os, "sendfile", lambda null, fd, at, size: asked.append(range(at, at + size)))
         list(source.prefetch(*where))
     assert sum(map(len, asked)) == len(set().union(*asked))  # nothing twice
     return set().union(*asked)

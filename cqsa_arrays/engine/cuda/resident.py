@@ -176,7 +176,7 @@ def _preload(operands: Operands[DevicePages], upload: UploadPipeline, work: Work
     """Start to copy blocks of ``work`` into slots that no loaded block needs."""
     if work is None or work.step is None or not work.begins_step:
         return
-    for pages, tokens in operands.of(work.step):
+    for pages, tokens in operands.of(work):
         pages.preload(work.group, tokens)
     upload.submit()
 

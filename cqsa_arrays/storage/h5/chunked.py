@@ -52,7 +52,7 @@ class ChunkedSource:
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
         self.layout = stored.layout
-        self.identity = stored.identity
+        self.identity, self.content_key = stored.identity, stored.content_key
         self.bytes_read = 0
 
     @property

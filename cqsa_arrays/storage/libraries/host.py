@@ -11,7 +11,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout, Shape4
-from ..source import no_view
+from ..source import PlainRuns, no_view
 from ..strides import compact_slices
 from .overlap import share_elements
 
@@ -45,6 +45,10 @@ class HostSource:
         return self._array
 
     @property
+    def content_key(self) -> tuple[object, ...]:
+        return self._array.ctypes.data, self._array.strides, self.shape, self.dtype, self.token_major
+
+    @property
     def shape(self) -> Shape4:
         b, h, n, d = self._array.shape
         return b, h, n, d
@@ -66,6 +70,18 @@ class HostSource:
         block = self._array[batch.slice, heads.slice, tokens.slice]
         copy_elements(out, block)
         self.bytes_read += block.nbytes
+
+    def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
+        """See ``PlainRuns``."""
+        block = self._array[batch.slice, heads.slice, tokens.slice]
+        if self.token_major:
+            block, out = block.swapaxes(1, 2)[None], out.swapaxes(1, 2)[None]
+        if not block[0, 0].flags.c_contiguous:
+            return None
+        return PlainRuns(-1, [(block[at].ctypes.data, out[at]) for at in np.ndindex(block.shape[:2])], self._count_read)
+
+    def _count_read(self, size_bytes: int) -> None:
+        self.bytes_read += size_bytes
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         if not self.in_place:

@@ -1,0 +1,84 @@
+"""What a CPU reads under a narrow mask, and the short tiles in which it then streams through the tokens."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+
+from ..scoring.masking.base import Mask
+from ..scoring.ranges import Cut, Range
+from .groups import COLUMNS, ROWS
+from .machine import Machine
+from .problem import Problem
+
+# Kernels compute whole tiles, so this many keys are read on both sides of the visible ones.
+MARGIN_KEYS = 512
+# Number of evenly spaced query tiles that are sampled to estimate what a tile sees.
+SAMPLED_TILES = 5
+# The inputs and states of a short tile. Smaller ones would spend their time in Python, larger ones leave the cache.
+TILE_BYTES, MIN_TILE_TOKENS = 32 << 20, 1 << 13
+# Short tiles may read the keys this many times.
+MAX_KEY_PASSES = 1.5
+
+
+def read_parts(mask: Mask, rows: Range, blocks: Sequence[Range]) -> Sequence[Range]:
+    """Return the part of each key block that is read for ``rows``: from its first visible key to its last."""
+    if all(len(block) <= 2 * MARGIN_KEYS for block in blocks):
+        return blocks
+    runs, parts = mask.runs(rows), []
+    for block in blocks:
+        first = bisect_right(runs, block.start, key=lambda run: run.stop)
+        seen = runs[first : bisect_left(runs, block.stop, key=lambda run: run.start)] or (block,)
+        parts.append(block & Range(seen[0].start - MARGIN_KEYS, seen[-1].stop + MARGIN_KEYS))
+    return parts
+
+
+def sampled_tiles(queries: Cut) -> Iterator[Range]:
+    """Yield evenly spaced tiles."""
+    samples = min(queries.parts, SAMPLED_TILES)
+    return (queries[(2 * number + 1) * queries.parts // (2 * samples)] for number in range(samples))
+
+
+def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
+    """Estimate how often each key is read if no block stays resident between query tiles."""
+    keys, total = Cut(problem.key_tokens, key_parts, machine.tile_tokens), 0
+    for rows in filter(len, sampled_tiles(Cut(problem.query_tokens, query_parts, machine.tile_tokens))):
+        end = 0
+        for run in filter(len, (run & Range(0, keys.tokens) for run in problem.attention.mask.runs(rows))):
+            first, last = (keys[keys.index_of(token)] for token in (run.start, run.stop - 1))
+            margin = MARGIN_KEYS if keys.longest > 2 * MARGIN_KEYS else keys.longest
+            start = end if end > first.start else max(first.start, run.start - margin)
+            end = min(last.stop, run.stop + margin)
+            total += end - start
+    return total * query_parts / (min(query_parts, SAMPLED_TILES) * keys.tokens)
+
+
+@lru_cache(maxsize=64)
+def short_tiles(problem: Problem, machine: Machine, heads: int) -> int | None:
+    """Return the number of short query tiles for groups of ``heads``; None if they would read the keys too often."""
+    if machine.gpu or not problem.along(COLUMNS) or problem.reduction.block_rows(problem, gpu=False):
+        return None
+    if not problem.file_bytes and problem.result.place != "file":
+        return None
+    elements = problem.column_dim + sum(operand.shape[3] for operand in problem.along(ROWS).values())
+    token_bytes = heads * (elements * problem.compute_itemsize + problem.state.row_bytes)
+    parts = problem.query_tokens // max(MIN_TILE_TOKENS, TILE_BYTES // token_bytes)
+    if parts < 2:
+        return None
+    is_narrow = has_few_keys(problem, parts) or key_passes(problem, machine, parts, parts) <= MAX_KEY_PASSES
+    return parts if is_narrow else None
+
+
+def has_few_keys(problem: Problem, query_parts: int) -> bool:
+    """Whether all keys are no longer than a query tile. They are then one block, which stays resident."""
+    return problem.key_tokens * query_parts <= problem.query_tokens
+
+
+def writes_behind(problem: Problem, machine: Machine, heads: int, query_parts: int) -> bool:
+    """Whether writing a tile takes long enough, beside computing it, to be worth the memory of a second state."""
+    if machine.gpu or machine.lean_scratch or query_parts == 1:
+        return False
+    if problem.reduction.block_rows(problem, gpu=False):
+        return problem.result.place == "file"
+    return query_parts == short_tiles(problem, machine, heads)
