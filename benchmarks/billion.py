@@ -1,14 +1,15 @@
-"""A job of 2^30 tokens for real: planned, killed after a while, resumed, stopped by --max-time, verified so far.
+"""Finish and verify two jobs of 2^30 tokens on the CPU, by the commands that a user types.
 
-    python benchmarks/billion.py [--device cpu] [--seconds 60] [--directory DIR] [--results benchmarks/results]
+    python benchmarks/billion.py --directory DIR [--keep-input] [--json benchmarks/results/billion_finished.json]
 
-q = k = v is one data set of 8 float16 numbers a token (16 GiB), made once; full attention in 2 GiB. Nobody waits for
-its end: asked is that it is bounded, loses nothing and knows how long it will take.
+q = k = v is one data set of 8 float16 numbers a token. A window of 128 is killed after a commit and resumed; then 16
+queries see all keys. DIR needs 37 bytes a token. Each job begins with its input on the disk, not in the page cache.
 """
 
 from __future__ import annotations
 
 import argparse
+import mmap
 import os
 import shutil
 import signal
@@ -16,142 +17,97 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from report import machine, store, table
+from report import ROOT, machine, store, table
 
-from cqsa_arrays.durable import JobStatus, status
-from cqsa_arrays.system.units import format_seconds
+import cqsa_arrays as cqsa
+from cqsa_arrays.durable import status
 
-COMMAND = [sys.executable, "-m", "cqsa_arrays"]
-BASELINE_TOKENS = 1000
-
-
-def run(*argv: str) -> float:
-    """Seconds that a command took; it must succeed."""
-    begun = time.perf_counter()
-    done = subprocess.run([*COMMAND, *argv], stdout=subprocess.PIPE, text=True, check=True)
-    print(done.stdout, end="", flush=True)
-    return time.perf_counter() - begun
+TOKEN_BYTES = 37
+KILL_AT_SHARE = 0.25
 
 
-@dataclass(frozen=True)
-class Watched:
-    """A command that was watched: exit code, seconds, peaks of its resident pages and of the GPU's memory in MiB."""
-
-    code: int
-    elapsed_s: float
-    resident: float
-    device: float
-
-
-def watched(*argv: str, kill_after: float | None = None) -> Watched:
-    """Run a command, and kill it after so many seconds."""
-    begun, peak, device, idle = time.perf_counter(), 0.0, 0.0, device_mib()
-    with subprocess.Popen([*COMMAND, *argv]) as process:
-        while process.poll() is None:
-            peak, device = max(peak, resident_mib(process.pid)), max(device, device_mib() - idle)
-            if kill_after is not None and time.perf_counter() - begun > kill_after:
-                process.send_signal(signal.SIGKILL)
-                process.wait()
+def run(command: str, kill_when: Callable[[], bool] | None = None) -> dict[str, object]:
+    """Return the row of a ``cqsa`` command, which must succeed, or last until it is killed."""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
+    words, began = [sys.executable, "-m", "cqsa_arrays", *command.split()], time.perf_counter()
+    with subprocess.Popen(words, env=environment, stdout=sys.stderr) as process:
+        while not (ended := os.wait4(process.pid, os.WNOHANG if kill_when else 0))[0]:
+            if kill_when():
+                os.kill(process.pid, signal.SIGKILL)
             time.sleep(0.2)
-    return Watched(process.returncode, time.perf_counter() - begun, peak, device)
+        process.returncode = os.waitstatus_to_exitcode(ended[1])
+    if process.returncode != (-signal.SIGKILL if kill_when else 0):
+        sys.exit(f"cqsa {command}: exit code {process.returncode}" + ", before the kill" * bool(kill_when))
+    step = f"`cqsa {command}`" + ", until SIGKILL" * bool(kill_when)
+    return {"step": step, "s": round(time.perf_counter() - began, 2), "peak MiB": ended[2].ru_maxrss >> 10}
 
 
-def device_mib() -> float:
-    """Memory of the first GPU in use, by the driver; 0 where there is none."""
-    if shutil.which("nvidia-smi") is None:
-        return 0.0
-    query = ["nvidia-smi", "--query-gpu=memory.used", "--format=csv,noheader,nounits", "--id=0"]
-    return float(subprocess.run(query, stdout=subprocess.PIPE, text=True, check=True).stdout)
+def drop_from_cache(path: str) -> None:
+    with open(path, "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def resident_mib(process: int) -> float:
-    """Pages of the process that are resident now: its own, shared and mapped ones."""
+def read_s(path: str) -> float:
+    """Return the seconds of plain sequential reads, into an aligned buffer that fits a core's cache."""
+    buffer, began = mmap.mmap(-1, 256 << 10), time.perf_counter()
+    with open(path, "rb", buffering=0) as file:
+        while file.readinto(buffer):
+            pass
+    return time.perf_counter() - began
+
+
+def has_committed() -> bool:
     try:
-        pages = int(Path(f"/proc/{process}/statm").read_text().split()[1])
-    except (FileNotFoundError, IndexError):
-        return 0.0
-    return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+        job = status("window.h5")
+    except cqsa.CqsaError:  # not begun yet
+        return False
+    return KILL_AT_SHARE * job.pairs <= job.done_pairs < job.pairs
 
 
-def inputs(directory: Path, tokens: int) -> None:
-    if not (directory / "qkv.h5").exists():
-        shape = ("--tokens", str(tokens), "--head-dim", "8", "--dtype", "float16", "--layout", "nd", "--shared")
-        run("make", "qkv.h5", *shape)
-    if not (directory / "small.h5").exists():
-        run(
-            "make",
-            "small.h5",
-            "--tokens",
-            str(BASELINE_TOKENS),
-            "--head-dim",
-            "8",
-            "--dtype",
-            "float16",
-            "--layout",
-            "nd",
-        )
-
-
-def rate_between(first: JobStatus, second: JobStatus) -> float:
-    """Pairs a second of what was computed between two looks."""
-    return (second.done_pairs - first.done_pairs) / (second.computed_s - first.computed_s)
-
-
-def rows(device: str, memory: str, seconds: float) -> dict[str, object]:
-    where = ("--device", device)
-    planned_s = run("plan", "qkv.h5", "--memory", memory, *where)
-    small = ("attend", "small.h5", "-o", "small-out.h5", "--memory", memory, "--quiet", "--overwrite", *where)
-    baseline = watched(*small)
-    first = watched("attend", "qkv.h5", "-o", "out.h5", "--memory", memory, "--quiet", *where, kill_after=seconds)
-    killed = status("out.h5")
-    print(killed, flush=True)
-    second = watched("resume", "out.h5", "--quiet", "--max-time", f"{seconds}s")
-    stopped = status("out.h5")
-    print(stopped, flush=True)
-    verified_s = run("verify", "out.h5", "--partial", "--rows", "64")
-    left, measured = killed.left_s or 0.0, (stopped.pairs - killed.done_pairs) / rate_between(killed, stopped)
-    found = {
-        "device": device, "budget": memory, "plan s": round(planned_s, 2), "killed after s": round(first.elapsed_s, 1),
-        "exit codes": f"{first.code}, {second.code}", "computed s, committed": round(killed.computed_s, 1),
-        "resumed to s": round(stopped.computed_s, 1), "GFLOP/s": round(rate(stopped) / 1e9, 1),
-        "left, estimated": format_seconds(left), "left, measured": format_seconds(measured),
-        "ratio": round(left / measured, 3), "asked": "0.90 to 1.10",
-        "peak MiB": round(max(first.resident, second.resident)), "of them baseline MiB": round(baseline.resident),
-        "partial verify": f"passed, {verified_s:.0f} s",
-    }  # fmt: skip
-    if first.device:
-        found |= {"GPU MiB": round(max(first.device, second.device)), "of them context MiB": round(baseline.device)}
-    return found
-
-
-def rate(found: JobStatus) -> float:
-    """Floating-point operations a second over all of the job so far."""
-    return found.flops / found.pairs * found.done_pairs / found.computed_s
+def rows(tokens: int, memory: str) -> Iterator[dict[str, object]]:
+    shape = "--head-dim 8 --dtype float16 --layout nd --shared"
+    run(f"make q.h5 --tokens 16 --seed 1 {shape}")
+    run("attend q.h5 -o tiny.h5")  # compiles
+    yield run(f"make x.h5 --tokens {tokens} {shape}")
+    drop_from_cache("x.h5")
+    yield {"step": "plain reading of x.h5", "s": round(read_s("x.h5"), 2), "peak MiB": None}
+    drop_from_cache("x.h5")
+    yield run(f"attend x.h5 -o window.h5 --window 127,0 --device cpu --memory {memory}", has_committed)
+    yield run("resume window.h5")
+    yield run("verify window.h5")
+    os.remove("window.h5")
+    drop_from_cache("x.h5")
+    yield run(f"attend x.h5 -o few.h5 --q q.h5:/q --device cpu --memory {memory}")
+    yield run("verify few.h5")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tokens", type=int, default=1 << 30)
-    parser.add_argument("--device", default="cpu")
-    parser.add_argument("--memory", default="2GiB")
-    parser.add_argument("--seconds", type=float, default=60.0, help="of each of the two runs")
-    parser.add_argument("--directory", help="for the files; a qkv.h5 there is used (default: temporary)")
-    parser.add_argument("--results", default="benchmarks/results")
+    parser.add_argument("--tokens", type=int, default=1 << 30, help="enough for a job of some seconds")
+    parser.add_argument("--memory", default="1GiB")
+    parser.add_argument("--directory", type=Path, required=True)
+    parser.add_argument("--keep-input", action="store_true", help="as DIR/x.h5")
+    parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
     arguments = parser.parse_args()
-    results = Path(arguments.results).resolve()
-    with tempfile.TemporaryDirectory() as temporary:
-        directory = Path(arguments.directory or temporary)
-        os.environ["PYTHONPATH"] = os.pathsep.join(
-            [str(Path(__file__).resolve().parents[1]), os.environ.get("PYTHONPATH", "")]
-        )
-        os.chdir(directory)
-        inputs(directory, arguments.tokens)
-        found = [{"tokens": arguments.tokens, **rows(arguments.device, arguments.memory, arguments.seconds)}]
-    table(found)
-    store(str(results / f"billion_{arguments.device.partition(':')[0]}.json"), {"machine": machine(), "rows": found})
+    directory = arguments.directory.resolve()
+    directory.mkdir(parents=True, exist_ok=True)
+    if shutil.disk_usage(directory).free < TOKEN_BYTES * arguments.tokens:
+        parser.error(f"--directory needs {TOKEN_BYTES * arguments.tokens / 2**30:.1f} GiB")
+    if arguments.keep_input and (directory / "x.h5").exists():
+        parser.error(f"{directory / 'x.h5'} exists")
+    with tempfile.TemporaryDirectory(dir=directory) as folder:
+        os.chdir(folder)
+        try:
+            results = table(rows(arguments.tokens, arguments.memory))
+        finally:
+            if arguments.keep_input and os.path.exists("x.h5"):
+                os.rename("x.h5", directory / "x.h5")
+            os.chdir(directory)
+    if arguments.json:
+        store(arguments.json, {"machine": machine(), "tokens": arguments.tokens, "rows": results})
 
 
 if __name__ == "__main__":

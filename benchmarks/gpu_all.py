@@ -41,7 +41,7 @@ STEPS = {
         "benchmarks/durability.py --device cuda --tokens 4000000 --heads 2 --dtype float16 --results {out}",
         "--tokens 1000 --repeats 1",
     ),
-    "billion": ("benchmarks/billion.py --device cuda --results {out}", None),
+    "billion": ("benchmarks/billion_dense.py --device cuda --results {out}", None),
     "many": (
         "benchmarks/gpu_many.py --results {out}",
         "--only scaling sharing --tokens 512 --dims 64 --masks causal --rounds 1 --memory 1GiB",
