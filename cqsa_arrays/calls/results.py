@@ -85,7 +85,7 @@ def given_arrays(out: Any) -> tuple[Any, ...]:
 
 def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
     batch, heads, tokens, _ = rows.shape
-    shape = batch, reduction.mixed_heads or heads, tokens, field.shape[0] if field.shape else 1
+    shape = batch, reduction.mixed_heads or heads, reduction.row_count(tokens), field.shape[0] if field.shape else 1
     layout = reduction.result_layout(rows.layout) if field.shape else Layout(rows.layout.lse_name)
     return Output(field.name, shape, np.dtype(field.dtype), layout)
 

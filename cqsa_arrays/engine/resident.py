@@ -50,18 +50,19 @@ class Operands(Generic[AnyBlocks]):
 
     def load(self, work: Work, done: Callable[[Range], None]) -> Part:
         """Return the blocks of ``work``. Those that are not resident are read."""
+        factor = self.problem.tokens_per_row.__getitem__
 
         def load(name: str, tokens: Range) -> Any:
-            blocks = self.named[name]
+            blocks, own = self.named[name], tokens.scaled(factor(name))
             if isinstance(blocks, Pages):
-                return blocks.load(tokens, self._needed(work, name, tokens))
-            return blocks.load(tokens)
+                return blocks.load(own, self._needed(work, name, tokens))
+            return blocks.load(own)
 
         def block(axis: str, tokens: Range) -> Block:
             return Block(tokens, {name: load(name, tokens) for name in self.problem.along(axis)})
 
         assert work.step is not None
-        rows, whole = block(ROWS, work.step.queries).part(work.rows), block(WHOLE, work.rows).arrays
+        rows, whole = block(ROWS, work.step.queries).part(work.rows, factor), block(WHOLE, work.rows).arrays
         columns = sorted((block(COLUMNS, tokens) for tokens in work.step.keys), key=lambda one: one.tokens.start)
         return Part(work.group, rows, columns, whole, work.group.share(self.problem.attention), done)
 
@@ -74,10 +75,13 @@ class Operands(Generic[AnyBlocks]):
                     yield self.named[name], self._needed(work, name, tokens)
 
     def _needed(self, work: Work, name: str, tokens: Range) -> Range:
-        """A CPU reads only the visible part of a block of columns."""
+        """A CPU reads only the visible part of a block of columns, in whole tiles of the reduction."""
         problem = self.problem
         is_partial = isinstance(self.named[name], Pages) and problem.axes[name] == COLUMNS and not problem.keys_in_place
-        return work.visible(problem.attention, tokens) if is_partial else tokens
+        if is_partial:
+            visible, tile = work.visible(problem.attention, tokens), problem.reduction.tile_rows or 1
+            tokens &= Range(visible.start - visible.start % tile, visible.stop + -visible.stop % tile)
+        return tokens.scaled(problem.tokens_per_row[name])
 
 
 class Resident(Protocol):

@@ -100,7 +100,7 @@ def _chunks(problem: Problem, r: Residency, terms: Mapping[str, str], dtype: str
         for name, operand in problem.along(along).items():
             batch, own_heads, own_tokens, dim = operand.shape  # of a bias, an axis of length 1 is that of all
             held = heads // problem.query_heads * own_heads if problem.reduction.mixed_heads else heads
-            shape = min(held, batch * own_heads), min(tokens, own_tokens), dim
+            shape = min(held, batch * own_heads), min(math.ceil(tokens * problem.tokens_per_row[name]), own_tokens), dim
             term = terms.get(name, f"chunks of {name}")
             element = dtype if dtype and name not in MASKS else operand.dtype
             yield Buffer(name, term, MEMORY, (0 if operand.in_place else slots, *shape), element)

@@ -36,6 +36,8 @@ HOST_PART_S, DEVICE_PART_S = 0.9, 0.3
 # Parts are multiples of this many rows. Smaller ones would waste registers of a CPU, or leave multiprocessors of a GPU
 # idle. On a GPU they are whole row blocks of every kernel, which rescales 32 rows together.
 HOST_PART_ROWS, DEVICE_PART_ROWS = 48, 384
+# Likewise on a GPU for a reduction that has tiles of its own.
+DEVICE_PART_TILES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,9 +266,12 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
         unit = -(-machine.threads // heads) * HOST_PART_ROWS
     if block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu):
         unit = residency.block_tokens(block_rows) * (1 if machine.gpu else machine.threads)
+        keys = 1
     if not machine.gpu:  # under a causal mask, the last rows see twice the mean
         mean_keys = problem.pairs // (problem.batch * problem.query_heads * problem.query_tokens)
         keys = min(keys, 2 * mean_keys + TILE_TOKENS)
+    if tile := problem.reduction.tile_rows:
+        unit = tile * (DEVICE_PART_TILES if machine.gpu else -(-machine.threads // residency.key_heads))
     row_s = heads * keys * pair_s
     rows = min(max(unit, int(most_s / row_s) // unit * unit), residency.query_chunk)
     return rows, rows * row_s, unit

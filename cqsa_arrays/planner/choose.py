@@ -61,6 +61,7 @@ def choose(
         raise ArgumentError("chunks", chunks, expected, "Leave one of them out.")
     if chunks is not None:
         cover = "cqs"
+    machine = replace(machine, tile=problem.reduction.tile_rows or machine.tile)
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
     fitting_cqs, fitting_rectangular = ([c for c in each if _fits_host(c, budget)] for each in (cqs, rectangular))

@@ -177,6 +177,8 @@ def _min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> in
         return 1
     blocks = STREAMED_BLOCKS if machine.gpu else max(STREAMED_BLOCKS, machine.threads)
     tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
+    if problem.reduction.tile_rows:  # a block is a tile of one key head
+        tiles = -(-blocks * problem.heads_per_key // (group[0] * group[1]))
     return -(-machine.tiles(problem.query_tokens) // tiles)
 
 
@@ -204,6 +206,8 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
     tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
     longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
+    if problem.reduction.block_rows(problem, gpu=machine.gpu):
+        longest = min(longest, max(STREAMED_BLOCKS, machine.threads))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.

@@ -39,7 +39,7 @@ class Group:
         if along == WHOLE:
             return Range(0, shape[0]), Range(0, shape[1]), Range(0, shape[2])
         batch, heads, part = (
-            Range(0, 1) if length == 1 else wanted
+            Range(0, 1) if length == 1 else wanted & Range(0, length)
             for length, wanted in zip(shape, (self.batch, self.heads_of(along), tokens), strict=False)
         )
         return batch, Range(0, shape[1]) if self.all_heads else heads, part

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import asdict, dataclass, replace
+from fractions import Fraction
 from functools import lru_cache
 from itertools import product
 from typing import Any
@@ -103,6 +104,11 @@ class Problem:
         return {name: self.reduction.axis_of(name) for name in self.named}
 
     @lazy_attribute
+    def tokens_per_row(self) -> dict[str, int | Fraction]:
+        """How many tokens of each input belong to a row or column."""
+        return {name: self.reduction.tokens_per_row(name) for name in self.named}
+
+    @lazy_attribute
     def attention(self) -> Attention:
         """The attention of rows over columns."""
         return self.reduction.oriented(self)
@@ -141,7 +147,8 @@ class Problem:
     @lazy_attribute
     def column_dim(self) -> int:
         """Number of elements in all vectors of a column."""
-        return sum(operand.shape[3] for name, operand in self.along(COLUMNS).items() if name not in PAIRS)
+        names = self.along(COLUMNS).keys() - PAIRS
+        return int(sum(self.named[name].shape[3] * self.tokens_per_row[name] for name in names))
 
     @property
     def q(self) -> Operand:
@@ -224,9 +231,9 @@ class Problem:
         """Number of heads of columns that each head of rows sums: several if the rows are grouped keys."""
         return max(1, self.key_heads // self.query_heads)
 
-    @property
+    @lazy_attribute
     def query_tokens(self) -> int:
-        return self.rows.shape[2]
+        return self.reduction.row_count(self.rows.shape[2])
 
     @property
     def key_tokens(self) -> int:

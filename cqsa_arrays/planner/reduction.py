@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from fractions import Fraction
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
@@ -37,6 +38,9 @@ class Input:
     it has no last axis, like a log-sum-exp. If the caller does not give it, an earlier pass computes it: it is the
     output of the same name of ``made_by``. An input that is ``carried`` is also copied to the results; if it lies along
     None, kernels do not get it. With ``layouts`` it has the one of its rank, whatever layout the call names.
+
+    ``tokens_per_row`` of its tokens belong to each row or column: several if that stands for a chunk of them, a
+    fraction if it has one entry for a chunk of rows or columns.
     """
 
     name: str
@@ -46,6 +50,7 @@ class Input:
     made_by: Reduction | None = None
     carried: bool = False
     layouts: tuple[str, ...] = ()
+    tokens_per_row: int | Fraction = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,10 +68,13 @@ class Block:
         """The boolean arrays of the mask, if the queries lie along this axis."""
         return [array for name, array in self.arrays.items() if name in PAIRS[1:]]
 
-    def part(self, tokens: Range) -> Block:
+    def part(self, tokens: Range, tokens_per_row: Callable[[str], int | Fraction] = lambda name: 1) -> Block:
         """Return the block of some of its ``tokens``. An axis of length 1 is broadcast, and stays."""
-        at = tokens.within(self.tokens)
-        return Block(tokens, {name: a[:, :, at] if a.shape[2] > 1 else a for name, a in self.arrays.items()})
+        arrays = {}
+        for name, array in self.arrays.items():
+            at = tokens.scaled(factor := tokens_per_row(name)).within(self.tokens.scaled(factor))
+            arrays[name] = array[:, :, at] if array.shape[2] > 1 else array
+        return Block(tokens, arrays)
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,10 +229,15 @@ class Reduction(ABC):
         """Return the floating-point operations of a row and a column."""
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> int | None:
-        """Return how many rows, of all heads together, a reduction without columns computes at once.
+        """Return how many rows, of all heads together, a reduction of one column per row computes at once.
 
         Parts are then cut only between such blocks, and chunks are a few blocks long: longer ones would save nothing.
         """
+        return None
+
+    @property
+    def tile_rows(self) -> int | None:
+        """Chunks and parts begin at multiples of so many rows and columns. None leaves that to the device."""
         return None
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
@@ -282,6 +295,14 @@ class Reduction(ABC):
         """The fields as JSON has them, without those that ``repr`` omits."""
         values = {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
         return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
+
+    def tokens_per_row(self, name: str) -> int | Fraction:
+        """Return how many tokens of the input ``name`` belong to each row or column."""
+        return next((one.tokens_per_row for one in self.inputs if one.name == name), 1)
+
+    def row_count(self, tokens: int) -> int:
+        """Return the number of rows, if the first input has so many ``tokens``."""
+        return -(-tokens // self.inputs[0].tokens_per_row)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry of plans, records and outputs that names it. Those of attention have none."""

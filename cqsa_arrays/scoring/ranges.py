@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any, TypeVar
 
 import numpy as np
@@ -30,6 +31,10 @@ class Range:
     def within(self, outer: Range) -> slice:
         """Return the place of these tokens in an array of the tokens ``outer``."""
         return slice(self.start - outer.start, self.stop - outer.start)
+
+    def scaled(self, factor: int | Fraction) -> Range:
+        """Return the range that holds these tokens in a sequence that is ``factor`` times as long."""
+        return self if factor == 1 else Range(self.start * factor // 1, -(-self.stop * factor // 1))
 
     @property
     def slice(self) -> slice:
