@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
@@ -22,6 +23,10 @@ from ..system.devices import Gpu
 from ..system.forks import preload
 from ..system.workers import Workers
 from .scratch import ALIGNMENT, MAX_ARRAYS, Scratch
+
+# A task computes in a slot of scratch. Those of a part may run in any order.
+Task = Callable[[Any], None]
+Tasks = Callable[[Part, State], Iterator[Task]]
 
 
 @dataclass(frozen=True)
@@ -59,11 +64,19 @@ class BlockReduction(Reduction):
         return scratch, Buffer("constants", "tables, widened weights", MEMORY, (1, size_bytes), "uint8")
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        return HostBlocks(self, problem, sizes, slots_of)
+        constants, length = self.constants(problem), sizes.block_tokens(self.block_rows(problem, gpu=False))
+
+        def compute(part: Part, state: State, tokens: Range, slot: np.ndarray) -> None:
+            own, whole = rows_of_state(state, tokens.within(part.rows.tokens)), {**constants, **part.whole}
+            self.compute(part.rows.part(tokens), whole, own, Scratch(np, slot, problem.compute_dtype))
+
+        def tasks(part: Part, state: State) -> Iterator[Task]:
+            return (partial(compute, part, state, tokens) for tokens in part.rows.tokens.split(length))
+
+        return HostTasks(tasks, slots_of("scratch"))
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
-        similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
-        return GpuCode(self.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
+        return cupy_code(problem)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return preload(f"{__package__}.device_blocks").DeviceBlocks(self, problem, sizes, slots_of)
@@ -73,30 +86,32 @@ class BlockReduction(Reduction):
         return {name: np.add(array, other[name], out=array) for name, array in state.items()}
 
 
-class HostBlocks:
-    """Computes the blocks of a part on several threads, each of which calls BLAS on its own."""
+def cupy_code(problem: Problem) -> GpuCode:
+    """Describe a kernel that calls CuPy's functions."""
+    similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
+    return GpuCode(problem.reduction.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
 
-    def __init__(self, reduction: BlockReduction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
-        self._reduction, self._dtype, self._constants = reduction, problem.compute_dtype, reduction.constants(problem)
-        self._tokens = sizes.block_tokens(reduction.block_rows(problem, gpu=False))
-        self._slots, self._stack = SimpleQueue[np.ndarray](), ExitStack()
-        for slot in slots_of("scratch"):
+
+class HostTasks:
+    """Computes the ``tasks`` of a part on a thread for each of the ``slots``, which calls BLAS on its own."""
+
+    def __init__(self, tasks: Tasks, slots: Sequence[np.ndarray]) -> None:
+        self._tasks, self._slots, self._stack = tasks, SimpleQueue[np.ndarray](), ExitStack()
+        for slot in slots:
             self._slots.put(slot)
         self._limit_blas = self._stack.enter_context(single_threaded_blas())
-        self._workers = self._stack.enter_context(closing(Workers(self._slots.qsize(), "blocks")))
+        self._workers = self._stack.enter_context(closing(Workers(len(slots), "blocks")))
 
     def accumulate(self, part: Part, state: State) -> None:
-        whole = {**self._constants, **part.whole}
-
-        def compute(tokens: Range) -> None:
+        def compute(task: Task) -> None:
             self._limit_blas()
-            slot, own = self._slots.get_nowait(), rows_of_state(state, tokens.within(part.rows.tokens))
+            slot = self._slots.get_nowait()
             try:
-                self._reduction.compute(part.rows.part(tokens), whole, own, Scratch(np, slot, self._dtype))
+                task(slot)
             finally:
                 self._slots.put(slot)
 
-        self._workers.run(part.rows.tokens.split(self._tokens), compute)
+        self._workers.run(self._tasks(part, state), compute)
         for _ in range(len(part.group.batch) * len(part.group.query_heads)):
             part.done(part.rows.tokens)
 
