@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from .operations.backward.api import attention_backward
     from .operations.column_sums.api import column_sums
     from .operations.layers.api import feed_forward, layer_norm, linear, map_rows, rms_norm, rotary
+    from .operations.linear_attention.api import linear_attention
     from .operations.top_k import top_k
     from .planner import Plan
     from .proof.comparison import ErrorReport, Tolerance, compare
@@ -70,6 +71,7 @@ _PUBLIC = {
     "calls.options": ("Options",),
     "operations.top_k": ("top_k",),
     "operations.layers.api": ("feed_forward", "layer_norm", "linear", "map_rows", "rms_norm", "rotary"),
+    "operations.linear_attention.api": ("linear_attention",),
     "planner": ("Plan",),
     "scoring.block_statistics": ("BlockStatistics", "merge"),
     "scoring.masking.base": ("Mask",),
@@ -81,9 +83,9 @@ __all__ = [
     "ArgumentError", "BlockStatistics", "BudgetError", "CqsaError", "DeviceError", "ErrorReport", "JobBusyError",
     "JobStopped", "Mask", "Options", "Plan", "StorageError", "Tolerance", "__version__", "alibi", "attention",
     "attention_backward", "block_sparse", "causal", "column_sums", "compare", "feed_forward", "gaussian",
-    "global_tokens", "laplacian", "layer_norm", "lengths", "linear", "log_sum_exp", "map_rows", "merge", "open", "plan",
-    "relative_bias", "resume", "rms_norm", "rotary", "run_lane", "segments", "statistics", "status", "table", "top_k",
-    "verify", "visible", "window",
+    "global_tokens", "laplacian", "layer_norm", "lengths", "linear", "linear_attention", "log_sum_exp", "map_rows",
+    "merge", "open", "plan", "relative_bias", "resume", "rms_norm", "rotary", "run_lane", "segments", "statistics",
+    "status", "table", "top_k", "verify", "visible", "window",
 ]  # fmt: skip
 
 _moved.install()

@@ -1,0 +1,143 @@
+"""The public function."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from numbers import Real
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from ...calls.arguments import shown
+from ...calls.batches import merged_batches
+from ...calls.job import checked_request
+from ...calls.options import DEFAULTS, Options
+from ...calls.request import Request, open_inputs
+from ...storage.parameters import read_whole
+from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
+from ..entry import operation
+from .products import SUMMED_KEYS
+from .reduction import LinearAttention
+from .segments import segments_of
+
+FEATURE_MAPS = ("elu", "relu", "identity")
+# Elements of a chunk of one head: enough to repay the calls of NumPy. Up to four times as many are faster, and are
+# taken if there are still so many chunks.
+CHUNK_ELEMENTS, MANY_CHUNKS = 1 << 16, 128
+
+
+@operation
+def linear_attention(
+    q: Any,
+    k: Any,
+    v: Any,
+    *,
+    causal: bool = False,
+    feature_map: str = "elu",
+    decay: ArrayLike | None = None,
+    normalize: bool = True,
+    mask: Any = None,
+    layout: str | None = None,
+    memory: int | str | None = None,
+    device: str | Sequence[str] = "auto",
+    dtype: Any = None,
+    out: Any = None,
+    options: Options = DEFAULTS,
+) -> Request:
+    """Compute attention with the weights ``phi(q[i]) . phi(k[j])``, in a time that is linear in the tokens.
+
+    Parameters
+    ----------
+    q, k, v : array_like
+        Queries (batch, heads, Nq, D), keys (batch, key heads, Nk, D) and values (batch, key heads, Nk, Dv), in memory
+        or in files, as for `attention`. No scale is applied.
+    causal : bool, default False
+        Whether query i sees only the keys ``j <= i``.
+    feature_map : {"elu", "relu", "identity"}, default "elu"
+        The function ``phi`` of each element; "elu" is ``elu(x) + 1``.
+    decay : float or floats, optional
+        Multiplies the weights by ``decay ** (i - j)``: a number in (0, 1] for all heads, each head or each key head. It
+        needs ``causal`` or a causal mask, whose offset is added to i if it is positive.
+    normalize : bool, default True
+        Whether each row is divided by the sum of its weights. A row whose sum is 0 gives zeros.
+    mask : Mask, optional
+        `segments` whose keys are consecutive, `lengths`, `causal`, or their intersection.
+    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
+        Order of the axes, as for `attention`.
+    memory : int or str, optional
+        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
+    device : str, default "auto"
+        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    dtype : dtype, optional
+        Type of the result, by default that of the inputs. The arithmetic is float32, or float64 for float64 inputs.
+    out : array or path, optional
+        An array to fill, or a new file, which gets the result as /out; as for `attention`.
+    options : Options, optional
+        Less common settings, such as jobs that can be resumed.
+
+    Returns
+    -------
+    array, shape (batch, heads, Nq, Dv)
+        In the layout and library of ``q``. A feature or value that is not finite gives NaN in the rows that see it.
+
+    Raises
+    ------
+    ArgumentError
+        For a decay outside (0, 1] or without a causal mask, for another mask such as a window, and as for `attention`.
+    BudgetError, DeviceError, StorageError
+        As for `attention`.
+
+    Examples
+    --------
+    With equal features, a decay gives an exponential moving sum:
+
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> q = k = np.zeros((4, 1))
+    >>> v = np.array([[8.0], [0.0], [0.0], [2.0]])
+    >>> cqsa.linear_attention(q, k, v, causal=True, decay=0.5, normalize=False).ravel()
+    array([8., 4., 2., 3.])
+    """
+    if not isinstance(feature_map, str) or feature_map not in FEATURE_MAPS:
+        remedy = "For another function, apply it to q and k first and choose 'identity'."
+        raise ArgumentError("feature_map", shown(feature_map), f"one of {', '.join(FEATURE_MAPS)}", remedy)
+    if not isinstance(normalize, (bool, np.bool_)):
+        raise ArgumentError("normalize", shown(normalize), "True or False", "Leave it out for weighted means.")
+    request = Request(
+        q=q, k=k, v=v, causal=causal, mask=mask, layout=layout, memory=memory, device=device, dtype=dtype, out=out,
+        options=options,
+    )  # fmt: skip
+    with ExitStack() as stack:  # the passes depend on the shapes
+        _, inputs, attention = open_inputs(checked_request(merged_batches(request)[0]), stack)
+        (batch, heads, queries, dim), (_, key_heads, keys, width) = inputs.q.shape, inputs.v.shape
+    entries, decays = segments_of(attention.mask, batch, queries, keys), _decays(decay, heads, key_heads)
+    if decay is not None and any(entry.offset is None for entry in entries):
+        advice = Phrase.of("Pass ", Choice("causal", True), ", or leave the decay out.")
+        raise ArgumentError("decay", "a decay, but queries see later keys", "causal attention", advice)
+    chunk, shape = chunk_tokens(keys, dim, width), (queries, keys, dim, width)
+    return replace(request, reduction=LinearAttention(feature_map, decays, bool(normalize), chunk, shape))
+
+
+def chunk_tokens(keys: int, dim: int, width: int) -> int:
+    """Return a power of two for which the sums are small beside the keys, and pairs of chunks are linear in them."""
+    usual = CHUNK_ELEMENTS // max(8, dim, width)
+    tokens = max(SUMMED_KEYS, usual, min(4 * usual, keys // MANY_CHUNKS), 4 * min(dim, width), math.isqrt(keys) // 2)
+    return 1 << (tokens - 1).bit_length()
+
+
+def _decays(decay: Any, heads: int, key_heads: int) -> tuple[float, ...]:
+    """Return one decay for all heads, for each key head or for each head: the fewest, because each has its own sums."""
+    decays = np.asarray(1.0 if decay is None else decay if isinstance(decay, Real) else read_whole(decay, "decay"))
+    if decays.ndim > 1 or decays.size not in (1, heads, key_heads):
+        expected = f"a number, or one for each of the {heads} heads"
+        raise ArgumentError("decay", f"an array of shape {decays.shape}", expected, "Leave it out for none.")
+    for value in decays.ravel().tolist():
+        if type(value) not in (int, float) or not 0 < value <= 1:
+            remedy = "It is the factor from one token to the next, such as 0.99, not its logarithm."
+            raise ArgumentError("decay", shown(value), "a number above 0 and at most 1", remedy)
+    groupings = (decays.astype(np.float64).reshape(count, -1) for count in (1, key_heads, heads))
+    return next(tuple(groups[:, 0].tolist()) for groups in groupings if (groups == groups[:, :1]).all())

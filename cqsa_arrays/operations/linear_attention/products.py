@@ -1,0 +1,211 @@
+"""The arithmetic of linear attention within a chunk, for NumPy and CuPy alike.
+
+Runs of tokens, each (batch, heads, tokens, dim), are padded with zeros and stacked to blocks, (runs, batch, heads,
+blocks, tokens, dim). A *sum* is that of ``outer(phi(k), v)`` over some keys, decayed to the last of them. To normalize,
+the values get a column of ones, whose result is the sum of the weights.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from ...scoring.state_layout import Array
+
+# BLAS adds one key after the other, so the error of a product grows with its keys.
+SUMMED_KEYS = 128
+# Arrays in the scratch begin at multiples of so many elements.
+ALIGNMENT = 64
+_ones_below = cache(np.tri)
+
+
+def block_tokens(dim: int, width: int) -> int:
+    """Return the length of a block, whose pairs cost about as much as its sum."""
+    return min(256, max(32, 1 << min(dim, width).bit_length() - 1))
+
+
+def scratch_elements(tokens: int, dim: int, width: int, *, gpu: bool) -> tuple[int, int]:
+    """Return the elements of scratch for so many padded tokens, and a bound on those of temporary arrays."""
+    block = block_tokens(dim, width)
+    sums = tokens // block * dim * width
+    scratch = tokens * (2 * dim + width + max(dim, block + 3 * width)) + sums + 10 * ALIGNMENT
+    temporaries = 4 * sums + tokens * (width + block + 8)
+    return scratch, temporaries + 2 * scratch * gpu  # CuPy copies strided operands, and its pool has gaps
+
+
+@dataclass(slots=True)
+class Products:
+    """Computes in ``scratch`` with the module ``xp``. ``decays`` are those of the heads.
+
+    Methods take their arrays from the front of ``scratch``, and keep them. Call them on a copy to get them back.
+    """
+
+    xp: Any
+    scratch: Array
+    feature_map: str
+    normalize: bool
+    decays: np.ndarray
+
+    def sums(self, keys: Sequence[Array], values: Sequence[Array], prefixes: Sequence[Array], tokens: int) -> Array:
+        """Return the sum of each run of at most so many ``tokens``, with its prefix unless that is None."""
+        block = math.gcd(tokens, max(SUMMED_KEYS, block_tokens(keys[0].shape[3], values[0].shape[3] + self.normalize)))
+        k, v = self._features(keys, tokens, block, at_end=True), self._values(values, tokens, block, at_end=True)
+        self._decay(v, np.arange(block)[None, ::-1, None])
+        blocks = self.xp.matmul(k.swapaxes(4, 5), v, out=self._empty(*k.shape[:4], k.shape[5], v.shape[5]))
+        self._decay(blocks, np.arange(0, tokens, block)[::-1, None, None])
+        sums = blocks.sum(axis=3, dtype=np.float64)
+        for total, run, prefix in zip(sums, keys, prefixes, strict=False):
+            if prefix is not None:
+                total += prefix * self._powers(np.array([[run.shape[2]]]))
+        return sums.astype(k.dtype, copy=False)
+
+    def attend_to_sums(self, queries: Sequence[Array], sums: Array, outs: Sequence[Array]) -> None:
+        """Write the outputs of runs whose rows all see the same keys."""
+        tokens = max(run.shape[2] for run in queries)
+        q = self._features(queries, tokens, tokens)
+        result = self.xp.matmul(q, sums[:, :, :, None], out=self._empty(*q.shape[:5], sums.shape[4]))
+        if not self._is_finite(result):
+            result += self.xp.multiply(result, 0, out=self._empty(*result.shape))
+        self._finish(result, outs, [0] * len(outs))
+
+    def prepare(
+        self, keys: Sequence[Array], values: Sequence[Array], prefixes: Sequence[Array], tokens: int
+    ) -> tuple[Array, Array, Array]:
+        """Return the blocks of features and values of causal runs, and the sum of all keys before each block."""
+        block = block_tokens(keys[0].shape[3], values[0].shape[3] + self.normalize)
+        k, v = self._features(keys, tokens, block), self._values(values, tokens, block)
+        sums, free = self._empty(*k.shape[:4], k.shape[5], v.shape[5]), self.scratch
+        sums[:, :, :, 0] = 0
+        for first, prefix in zip(sums[:, :, :, 0], prefixes, strict=True):
+            if prefix is not None:
+                first[...] = prefix
+        if tokens > block:
+            decayed = self._decay(v, np.arange(block)[None, ::-1, None], self._empty(*v.shape))
+            self.xp.matmul(k[:, :, :, :-1].swapaxes(4, 5), decayed[:, :, :, :-1], out=sums[:, :, :, 1:])
+            self._scan(sums, block)
+        self.scratch = free
+        return k, v, sums
+
+    def attend_causally(
+        self, queries: Sequence[Array], prepared: Sequence[Array], outs: Sequence[Array], starts: Sequence[int]
+    ) -> None:
+        """Write the outputs of causal runs, whose first rows are level with the keys ``starts``."""
+        k, v, sums = prepared
+        xp, (blocks, block) = self.xp, k.shape[3:5]
+        q = self._features(queries, blocks * block, block, starts=starts)
+        weights = xp.matmul(q, k.swapaxes(4, 5), out=self._empty(*k.shape[:5], block))
+        weights *= self._triangle(block)
+        result = xp.matmul(weights, v, out=self._empty(*v.shape))
+        other = xp.matmul(q, sums, out=self._empty(*v.shape))
+        result += self._decay(other, np.arange(1, block + 1)[None, :, None])
+        if not self._is_finite(result):  # 0 * NaN may have reached earlier rows
+            xp.copyto(weights, 0, where=xp.asarray(~np.tri(block, dtype=bool)))
+            other += xp.cumsum(xp.multiply(v, 0, out=result), axis=4)
+            finite = self._empty(*v.shape)
+            finite[...] = 0
+            xp.copyto(finite, v, where=xp.isfinite(v))
+            xp.add(xp.matmul(weights, finite, out=result), other, out=result)
+            result += xp.multiply(result, 0, out=other)
+        self._finish(result, outs, starts)
+
+    def fade(self, out: Array, distance: int, step: int) -> None:
+        """Decay rows that lie behind their last key: the first by ``distance``, the next by ``step`` more."""
+        if not self.normalize and (distance or step) and self._has_decay:
+            self._decay(out, distance + step * np.arange(out.shape[2])[:, None])
+
+    def _scan(self, sums: Array, distance: int) -> None:
+        """Add to each sum all before it, in a tree. Neighbours are ``distance`` keys apart."""
+        if (count := sums.shape[3]) > 1:
+            even, odd = sums[:, :, :, ::2], sums[:, :, :, 1::2]
+            factor = self._powers(np.array([[[distance]]])) if self._has_decay else None
+            odd += even[:, :, :, : count // 2] if factor is None else even[:, :, :, : count // 2] * factor
+            self._scan(odd, 2 * distance)
+            before = odd[:, :, :, : (count - 1) // 2]
+            later = even[:, :, :, 1:]
+            later += before if factor is None else before * factor
+
+    def _finish(self, result: Array, outs: Sequence[Array], starts: Sequence[int]) -> None:
+        result = result.reshape(*result.shape[:3], -1, result.shape[5])
+        if self.normalize:
+            result, weights = result[..., :-1], result[..., -1:]
+            self.xp.copyto(weights, np.inf, where=weights == 0)
+        for number, (out, start) in enumerate(zip(outs, starts, strict=True)):
+            rows = number, ..., slice(start, start + out.shape[2]), slice(None)
+            if not self.normalize:
+                out[...] = result[rows]
+            else:
+                self.xp.divide(result[rows], weights[rows], out=out)
+
+    def _features(
+        self, runs: Sequence[Array], tokens: int, block: int, *, starts: Sequence[int] = (), at_end: bool = False
+    ) -> Array:
+        shape = len(runs), *runs[0].shape[:2], tokens // block, block, runs[0].shape[3]
+        xp, x, free = self.xp, self._empty(*shape), self.scratch
+        is_whole = len(runs) == 1 and runs[0].shape[2] == tokens and runs[0].dtype == x.dtype
+        if is_whole and self.feature_map != "identity":
+            given = runs[0].reshape(shape)
+        else:
+            _stack(runs, given := x, starts, at_end)
+        if self.feature_map == "elu":
+            below = xp.clip(given, -np.inf, 0, out=self._empty(*shape))
+            xp.add(xp.clip(given, 0, np.inf, out=x), xp.exp(below, out=below), out=x)
+        elif self.feature_map == "relu":
+            xp.clip(given, 0, np.inf, out=x)
+        self.scratch = free
+        return x
+
+    def _values(self, runs: Sequence[Array], tokens: int, block: int, *, at_end: bool = False) -> Array:
+        values = self._empty(len(runs), *runs[0].shape[:2], tokens // block, block, runs[0].shape[3] + self.normalize)
+        _stack(runs, values, (), at_end)
+        return values
+
+    @property
+    def _has_decay(self) -> bool:
+        return min(self.decays.tolist()) < 1
+
+    def _decay(self, array: Array, distances: np.ndarray, out: Array = None) -> Array:
+        """Return ``array`` decayed by the ``distances`` along its axes after the heads, by default in place."""
+        if not self._has_decay:
+            return array
+        return self.xp.multiply(array, self._powers(distances), out=array if out is None else out)
+
+    def _powers(self, distances: np.ndarray) -> Array:
+        """Distances are never negative, so no power overflows. Each is rounded once."""
+        return self.xp.asarray(np.power.outer(self.decays, distances).astype(self.scratch.dtype))
+
+    def _triangle(self, block: int) -> Array:
+        """Return the factors of the pairs of a block, (heads, 1, rows, keys)."""
+        if not self._has_decay:
+            return self.xp.asarray(_ones_below(block, dtype=self.scratch.dtype))
+        line = np.zeros((len(self.decays), 1, 2 * block - 1), self.scratch.dtype)
+        line[:, 0, :block] = np.power.outer(self.decays, np.arange(block)[::-1])
+        return self.xp.asarray(sliding_window_view(line, block, axis=2)[:, :, ::-1].copy())
+
+    def _is_finite(self, array: Array) -> bool:
+        """A GPU is not asked, because the host would have to wait."""
+        return self.xp is np and bool(np.isfinite(array).all())
+
+    def _empty(self, *shape: int) -> Array:
+        size = math.prod(shape)
+        array, self.scratch = self.scratch[:size], self.scratch[-(-size // ALIGNMENT) * ALIGNMENT :]
+        return array.reshape(shape)
+
+
+def _stack(runs: Sequence[Array], blocks: Array, starts: Sequence[int], at_end: bool) -> None:
+    """Copy each run to its blocks, from the token in ``starts`` on. A further column becomes ones."""
+    stacked = blocks.reshape(*blocks.shape[:3], -1, blocks.shape[5])
+    tokens, dim = stacked.shape[3], runs[0].shape[3]
+    if any(run.shape[2] < tokens for run in runs):
+        stacked[...] = 0
+    for number, run in enumerate(runs):
+        start = tokens - run.shape[2] if at_end else starts[number] if starts else 0
+        own = stacked[number, :, :, start : start + run.shape[2]]
+        own[..., :dim] = run
+        if own.shape[3] > dim:
+            own[..., dim] = 1

@@ -1,0 +1,131 @@
+"""Linear attention of sampled rows in float64. It reads the keys once, and shares no sums or code with the passes."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import closing
+from functools import cache
+from itertools import chain, product
+from threading import Lock, local
+
+import numpy as np
+from numpy.typing import DTypeLike
+
+from ...planner.reduction import Expected, Sample
+from ...scoring.ranges import Range
+from ...storage import TokenSource, copy_elements
+from ...system.blas import single_threaded_blas
+from ...system.limits import processors
+from ...system.workers import Pool
+from ..exact import read_tokens, unit_roundoff
+from .segments import segments_of
+
+SPAN_ELEMENTS, MAX_THREADS = 1 << 17, 8
+# The error of a sum, in unit roundoffs of the sum of its absolute terms, besides one for every four features.
+ROUNDINGS = 32
+_FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
+    "elu": lambda x: np.exp(np.minimum(x, 0)) + np.maximum(x, 0),
+    "relu": lambda x: np.maximum(x, 0),
+    "identity": lambda x: x,
+}
+
+
+@cache
+def _features_of_halves(feature_map: str, dtype: np.dtype) -> np.ndarray:
+    """Return the feature of every 16-bit float, by its bits: exponentials in float64 would take most of the time."""
+    return _FEATURE_MAPS[feature_map](np.arange(1 << 16, dtype=np.uint16).view(dtype).astype(np.float64))
+
+
+class _KeyHead:
+    """Sums the keys of one head with one decay. Sums are (2, D, Dv + 1): signed and absolute, with the weights last."""
+
+    def __init__(self, sample: Sample, batch: int, head: int, feature_map: str, decay: float) -> None:
+        self._k, self._v, self._feature_map, self._decay = sample.inputs.k, sample.inputs.v, feature_map, decay
+        self._place, self._lock = (Range(batch, batch + 1), Range(head, head + 1)), Lock()
+        self._span = min(self._k.shape[2], SPAN_ELEMENTS // max(self._k.shape[3], self._v.shape[3]))
+        self._powers = decay ** np.arange(self._span - 1.0, -1, -1)
+        self._buffers = local()
+
+    def sums(self, bounds: list[Range], pool: Pool) -> Iterator[tuple[Range, np.ndarray]]:
+        """Yield growing ranges of keys with their sums. The sorted ``bounds`` are among them."""
+        pending: deque[tuple[int, Range, Future[np.ndarray]]] = deque()
+        total = np.zeros(())
+        for following in chain(self._spans(bounds), [None]):
+            if following is not None:
+                pending.append((*following, pool.submit(self._sum, following[1])))
+            while len(pending) > (0 if following is None else 2 * MAX_THREADS):
+                low, keys, future = pending.popleft()
+                total = future.result() + (total * self._decay ** len(keys) if keys.start > low else 0)
+                yield Range(low, keys.stop), total
+
+    def _spans(self, bounds: list[Range]) -> Iterator[tuple[int, Range]]:
+        reached = 0
+        for keys in bounds:
+            for start in range(max(reached, keys.start), keys.stop, self._span):
+                yield keys.start, Range(start, reached := min(start + self._span, keys.stop))
+
+    def _buffer(self, name: str, shape: tuple[int, ...], dtype: DTypeLike) -> np.ndarray:
+        """Return an array of this thread. The page faults of a new one would cost more than the sums."""
+        if name not in (buffers := vars(self._buffers)):
+            buffers[name] = np.empty((self._span, shape[1]), dtype)
+        return buffers[name][: shape[0]]
+
+    def _read(self, source: TokenSource, keys: Range) -> np.ndarray:
+        block = self._buffer(f"stored {source.shape[3]}", (len(keys), source.shape[3]), source.dtype)
+        with self._lock:
+            source.read(*self._place, keys, block[None, None])
+        return block
+
+    @np.errstate(all="ignore")
+    def _sum(self, keys: Range) -> np.ndarray:
+        v = self._read(self._v, keys)
+        copy_elements(values := self._buffer("values", v.shape, np.float64), v)
+        k = self._read(self._k, keys)
+        features = self._buffer("features", k.shape, np.float64)
+        if k.itemsize == 2:
+            np.copyto(bits := self._buffer("bits", k.shape, np.intp), k.view(np.uint16))
+            _features_of_halves(self._feature_map, k.dtype).take(bits, out=features, mode="wrap")
+        else:
+            np.copyto(features, k)
+            features = _FEATURE_MAPS[self._feature_map](features)
+        powers = self._powers[-len(keys) :]
+        if self._decay < 1:
+            values *= powers[:, None]
+        products, weights = np.dot(features.T, values), np.dot(powers, features)
+        sizes = np.dot(powers, np.abs(features, out=features)) if self._feature_map == "identity" else weights
+        absolute = np.dot(features.T, np.abs(values, out=values))
+        return np.array([np.column_stack([products, weights]), np.column_stack([absolute, sizes])])
+
+
+@np.errstate(all="ignore")
+def exact_rows(sample: Sample, feature_map: str, decays: np.ndarray, normalize: bool) -> Expected:
+    """Return the output of the sampled queries. ``decays`` are (key heads, 1 or query heads of each)."""
+    (batch, heads, queries, dim), (_, _, tokens, width) = sample.inputs.q.shape, sample.inputs.v.shape
+    rows, mask, together = sample.rows(queries), sample.attention.mask, heads // decays.size
+    sums = np.zeros((2, batch, heads, len(rows), width + 1))
+    entries = segments_of(mask, batch, queries, tokens)
+    with single_threaded_blas(), closing(Pool(min(MAX_THREADS, processors()), "verify")) as pool:
+        for done, (b, (number, decay)) in enumerate(product(range(batch), enumerate(decays.ravel().tolist()))):
+            own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
+            for at, row in enumerate(rows.tolist()):
+                for keys in mask.of(b, 0).keys_of(row, tokens):
+                    seeing[keys].append(at)
+            q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[own.slice]])
+            features = np.array([q := _FEATURE_MAPS[feature_map](q), np.abs(q)])
+            head = _KeyHead(sample, b, number // decays.shape[1], feature_map, decay)
+            for keys, total in head.sums(sorted(seeing), pool):
+                if places := seeing.get(keys):
+                    gaps = 0 if normalize else rows[places, None] + (entries[b].offset or 0) + 1 - keys.stop
+                    sums[:, b][:, own.slice, places] = features[:, :, places] @ total[:, None] * decay**gaps
+                sample.progress((done + keys.stop / tokens) / (batch * decays.size))
+    arithmetic = "float64" if sample.arithmetic == "float64" else "float32"
+    errors = (ROUNDINGS + dim / 4) * unit_roundoff(arithmetic) * sums[1]
+    errors += np.sqrt(tokens) * unit_roundoff("float64") * sums[1] / 16  # of this reference
+    errors += float(np.finfo(arithmetic).tiny) * (sums[1] > 0)  # underflow
+    values, allowed = np.where(np.isfinite(sums[0]), sums[0], np.nan), errors
+    if normalize:
+        values = values / (weights := np.where(values[..., -1:] == 0, np.inf, values[..., -1:]))
+        allowed = (errors + np.abs(values) * errors[..., -1:]) / np.abs(weights)
+    return Expected(rows, values[..., :-1], np.hypot.reduce(np.nan_to_num(allowed[..., :-1], posinf=0), axis=-1))
