@@ -44,6 +44,8 @@ LEAST_BUSY_S, LEAST_ROWS, LEAST_CHANGE = 3.0, 1000, 0.1
 # A CUDA kernel is about equally efficient for vectors up to this length. Longer ones have much smaller tiles.
 MAX_SHORT_DIM = 128
 DISK_READ, DISK_WRITE = "disk read", "disk write"
+# Creating, syncing and publishing an output file of any size.
+FILE_S = 0.06
 
 
 def _file(name: str) -> CodeFile:
@@ -117,7 +119,8 @@ def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
     def measured_s(candidate: Candidate) -> float:
         share = speeds().get(speed_key(problem, candidate, gpu), 1.0)
         if gpu is None:
-            return expected_s(problem, candidate, replace(machine, rates=_with_disk(problem, machine).computing(share)))
+            measured = replace(machine, rates=_with_disk(problem, machine).computing(share))
+            return expected_s(problem, candidate, measured) + FILE_S * (problem.result.place == "file")
         return priced_on(gpu, problem, candidate, machine, share).estimated_s
 
     if gpu is not None:

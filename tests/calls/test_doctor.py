@@ -104,3 +104,12 @@ def test_a_short_run_says_nothing(home, monkeypatch, tmp_path, rows, busy_s) -> 
     x = np.ones((2, rows, 64), "f4")
     cqsa.attention(x, x, x, device="cpu", out=tmp_path / "out.h5")
     assert calibration.speeds() == {}
+
+
+def test_a_slow_disk_lengthens_the_expected_time_of_a_file(home, monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(doctor, "_rate", lambda gpu, dtype: (1e9, calibration.name_of(gpu, dtype), 1.0))
+    monkeypatch.setattr(doctor, "disk_rates", lambda folder: (1e5, 1e5))
+    doctor.examine()
+    x = np.zeros((100_000, 8), "f2")
+    plan = cqsa.plan(x, x, x, mask=cqsa.window(127, 0), out=tmp_path / "out.h5", device="cpu")
+    assert plan.expected_s == pytest.approx(len(x) * 20 / 1e5, rel=0.05)
