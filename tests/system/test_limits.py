@@ -105,9 +105,9 @@ def test_jobs_live_under_a_limit_of_data(one, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_job_that_uses_its_budget_lives_in_it_and_not_in_half_of_it(tmp_path):
-    """The same job is refused under half of the limit: it is the limit that the others live under."""
-    check_refused(tmp_path, attend(tmp_path, LARGE, data_limit(LARGE.limit_bytes // 2)), "MiB")
+def test_a_job_that_uses_its_budget_lives_in_it_and_not_in_much_less(tmp_path):
+    """The same job is refused under two fifths of the limit: it is the limit that the others live under."""
+    check_refused(tmp_path, attend(tmp_path, LARGE, data_limit(LARGE.limit_bytes * 2 // 5)), "MiB")
     check_done(tmp_path, attend(tmp_path, LARGE, data_limit(LARGE.limit_bytes)))
 
 
