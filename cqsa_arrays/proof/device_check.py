@@ -24,6 +24,8 @@ from ..jobs.resumable import resumed, run_job
 from ..operations.attention import SoftmaxAttention
 from ..operations.backward.reduction import KeyGradients
 from ..operations.column_sums.reduction import ColumnSums
+from ..operations.linear_attention import LinearAttention
+from ..operations.linear_attention.api import chunk_tokens
 from ..operations.top_k.reduction import TopK
 from ..planner.reduction import Reduction
 from ..scoring.scores.score import Distance
@@ -68,6 +70,9 @@ CASES = (
     Case("gradients", FLOATS, 64, reduction=KeyGradients()),
     Case("column sums", ("float16", "float32"), 64, reduction=ColumnSums()),
     Case("top-k", ("float16", "float32"), 64, reduction=TopK(10)),
+    Case(
+        "linear attention", ("float16", "float32"), 16, reduction=LinearAttention("elu", (0.99,), True, 0, (0, 0, 0, 0))
+    ),
 )
 
 
@@ -172,6 +177,11 @@ def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
 def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
     """Return the request of ``case``. Its arrays are on ``gpu``, unless they are to be written to a file."""
     rng, reduction = np.random.default_rng(0), case.reduction or SoftmaxAttention()
+    if isinstance(reduction, LinearAttention):  # three chunks or more, so that all passes run
+        shape = case.queries, case.keys, case.dim, case.dim
+        reduction = replace(
+            reduction, shape=shape, chunk=min(chunk_tokens(*shape[1:]), 1 << case.keys.bit_length() - 2)
+        )
     arrays: dict[str, Any] = {
         name: rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype)
         for name, tokens in {"q": case.queries, "k": case.keys, "v": case.keys, "grad_output": case.queries}.items()
