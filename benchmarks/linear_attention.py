@@ -7,8 +7,8 @@ The job reads one data set of 8 float16 numbers per token as q, k and v. It gets
 committed. Times and peaks are those of whole processes, with Python and its libraries.
 
 The peers compute float32 heads of D = 64: NumPy in memory on all threads of its BLAS, and dask.array from file to file.
-The library reads and writes files, in a tenth of the size of the inputs. Times are the best of three; peaks are the
-increase in the first of them, each in a process of its own.
+The library reads and writes files, in a tenth of the size of the inputs. Each has a process of its own, and they take
+turns. Times are the best of four; peaks are the increase in the first turn, with the code that it loads.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import h5py
 import numpy as np
@@ -115,31 +115,36 @@ def measure(peer: str, path: str, out: str) -> tuple[float, int, np.ndarray]:
             return target["out"][-BLOCK:]
 
     def by_library():
-        memory, options = os.path.getsize(path) // 10, cqsa.Options(overwrite=True)
-        return call(
-            *(f"{path}:/{x}" for x in "qkv"), causal=True, out=out, memory=memory, device="cpu", options=options
-        )
+        memory = os.path.getsize(path) // 10
+        return call(*(f"{path}:/{x}" for x in "qkv"), causal=True, out=out, memory=memory, device="cpu")
 
-    call, times, peaks = cqsa.linear_attention, [], []
+    call = cqsa.linear_attention
     with h5py.File(path) as file:
         peak = PeakMemory()
         arrays = [file[name][...] for name in "qkv" if peer == "NumPy"]
-        for _ in range(3):
-            began = time.perf_counter()
-            result = {"cqsa_arrays": by_library, "NumPy": lambda: by_numpy(*arrays), "dask.array": by_dask}[peer]()
-            times.append(time.perf_counter() - began)
-            peaks.append(peak.increase_bytes() >> 20)
-    return min(times), peaks[0], result[-BLOCK:]
+        began = time.perf_counter()
+        result = {"cqsa_arrays": by_library, "NumPy": lambda: by_numpy(*arrays), "dask.array": by_dask}[peer]()
+        return time.perf_counter() - began, peak.increase_bytes() >> 20, result[-BLOCK:]
 
 
 def peers(path: str, tokens: int) -> Iterator[dict[str, object]]:
-    results = []
-    for peer in ("NumPy", "cqsa_arrays", "dask.array"):
-        with multiprocessing.get_context("spawn").Pool(1) as pool:
-            results.append(pool.apply(measure, (peer, path, f"{path}.{peer}.h5")))
-        seconds, peak, rows = results[-1]
-        np.testing.assert_allclose(rows, results[0][2], atol=1e-6)
-        yield {"N": tokens, "D": 64, "by": peer, "s": seconds, "of NumPy": seconds / results[0][0], "added MiB": peak}
+    runs = {"NumPy": [], "cqsa_arrays": [], "dask.array": []}
+    with ExitStack() as stack:
+        pools = [(peer, stack.enter_context(multiprocessing.get_context("spawn").Pool(1))) for peer in runs]
+        for peer, pool in 4 * pools:
+            with tempfile.TemporaryDirectory(dir=os.path.dirname(path)) as folder:
+                runs[peer].append(pool.apply(measure, (peer, path, f"{folder}/out.h5")))
+    best = {peer: min(run[0] for run in own) for peer, own in runs.items()}
+    for peer, ((_, peak, rows), *_) in runs.items():
+        np.testing.assert_allclose(rows, runs["NumPy"][0][2], atol=1e-6)
+        yield {
+            "N": tokens,
+            "D": 64,
+            "by": peer,
+            "s": best[peer],
+            "of NumPy": best[peer] / best["NumPy"],
+            "added MiB": peak,
+        }
 
 
 def main() -> None:

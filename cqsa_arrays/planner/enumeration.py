@@ -186,12 +186,25 @@ def _streamed(
     problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int], lanes: int
 ) -> Candidate | None:
     """Return short query tiles and as many key blocks, if the mask is narrow, they fit and each lane gets some."""
+    if problem.reduction.tile_rows and not (machine.gpu or problem.keys_in_place) and lanes == 1:
+        return _equal_blocks(problem, machine, budget_bytes, group)
     parts = short_tiles(problem, machine, group[0] * group[1])
     if parts is None or (lanes > 1 and parts < MIN_SHORT_TILES_PER_LANE * lanes):
         return None
     key_block = -(-problem.key_tokens // (1 if problem.keys_in_place or has_few_keys(problem, parts) else parts))
     candidate = rectangular_candidate(problem, machine, group, key_block, parts)
     return candidate if candidate.memory_bytes <= budget_bytes else None
+
+
+def _equal_blocks(problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int]) -> Candidate | None:
+    """Return query tiles and key blocks of one length. Unequal ones meet in steps that leave threads idle."""
+    tiles = machine.tiles(problem.query_tokens)
+    longest = -(-tiles // _min_parts(problem, machine, group))
+    for length in (longest >> shift for shift in range(longest.bit_length())):
+        candidate = rectangular_candidate(problem, machine, group, length * machine.tile_tokens, -(-tiles // length))
+        if candidate.memory_bytes <= budget_bytes:
+            return candidate
+    return None
 
 
 def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[int]:

@@ -22,6 +22,7 @@ MASKS = {
     "full": (None, I + J >= 0, None),
     "causal": (cqsa.causal(), J <= I, 0),
     "ahead": (cqsa.causal(offset=150), J <= I + 150, 150),
+    "ahead in one entry": (cqsa.segments(IDS) & cqsa.causal(offset=350), SAME & (J <= I + 350), 350),
     "behind": (cqsa.causal(offset=-131), J <= I - 131, 0),
     "segments": (cqsa.segments(IDS), SAME, None),
     "causal segments": (cqsa.segments(IDS) & cqsa.causal(), SAME & (J <= I), 0),

@@ -120,7 +120,7 @@ class Passes:
                     products.fade(own, level + (entry.offset or 0) - run.keys.stop, int(not is_causal))
 
         cells = product(part.rows.tokens.split(self.capacity), part.columns)
-        live = [(block, rows) for rows, block in cells if part.attention.mask.live(rows, block.tokens)]
+        live = [(block, rows) for rows, block in cells if any(entry.runs(rows, block.tokens, self.chunk))]
         batches, heads = Range(0, len(out)).split(max(1, together // key_heads)), Range(0, key_heads).split(together)
         return (partial(attend, batch, some, *cell) for batch, some, cell in product(batches, heads, live))
 

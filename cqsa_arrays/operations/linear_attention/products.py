@@ -35,7 +35,7 @@ def scratch_elements(tokens: int, dim: int, width: int, *, gpu: bool) -> tuple[i
     block = block_tokens(dim, width)
     sums = tokens // block * dim * width
     scratch = tokens * (2 * dim + width + max(dim, block + 3 * width)) + sums + 10 * ALIGNMENT
-    temporaries = 4 * sums + tokens * (width + block + 8)
+    temporaries = 4 * sums + tokens * (max(width, block) + 8)
     return scratch, temporaries + 2 * scratch * gpu  # CuPy copies strided operands, and its pool has gaps
 
 

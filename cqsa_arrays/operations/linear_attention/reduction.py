@@ -183,7 +183,7 @@ class LinearAttention(_Pass):
 
     def oriented(self, problem: Problem) -> Attention:
         entries = segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
-        return replace(problem.definition, mask=last_keys(entries))
+        return replace(problem.definition, mask=last_keys(entries, self.shape[0]))
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 4 * math.prod(self._sum_shape) + 2 * block_tokens(*self._sum_shape) * sum(self._sum_shape)

@@ -37,6 +37,7 @@ class Segments:
     """
 
     table: tables.Table
+    pieces: np.ndarray  # (5, n): first and stop of some rows, of the keys that the last one sees, and 1 if causal
     starts: np.ndarray
     offset: int | None
 
@@ -46,7 +47,10 @@ class Segments:
 
     def runs(self, rows: Range, columns: Range, chunk: int) -> Iterator[Run]:
         """Yield the runs of ``rows`` that end in ``columns``, which are whole chunks."""
-        for first, stop, low, high, _, slope in np.concatenate(tables.rectangles([self.table], rows)).T.tolist():
+        inside = slice(self.pieces[1].searchsorted(rows.start, "right"), self.pieces[0].searchsorted(rows.stop))
+        for begin, end, low, reach, slope in map(np.ndarray.tolist, self.pieces.T[inside]):
+            first, stop = max(begin, rows.start), min(end, rows.stop)
+            high = reach - slope * (end - stop)
             ends = Range(high - (stop - first if slope else 1), high) & columns
             for start in range(ends.start // chunk * chunk, ends.stop, chunk) if len(ends) else ():
                 keys = Range(max(low, start), min(high, start + chunk))
@@ -56,34 +60,49 @@ class Segments:
 
 def segments_of(mask: Mask, batch: int, queries: int, keys: int) -> list[Segments]:
     """Return the segments of each batch entry. Raises ArgumentError for a mask that has none."""
-    if isinstance(mask, HeadMasks) and not mask.by_head:
-        return [_segments(mask.of(entry, 0), queries, keys) for entry in range(batch)]
-    return [_segments(mask, queries, keys)] * batch
+    masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
+    # The diagonal may pass by all segments of an entry, so the offset is that of any.
+    bounds = (one.table[list(tables.HIGH)] for one in masks if isinstance(one, PiecewiseMask))
+    offset = max((int(high[slope == 1].max(initial=1)) - 1 for high, slope in bounds), default=0)
+    return [_segments(one, queries, keys, offset) for one in masks] * (batch // len(masks))
 
 
-def _segments(mask: Mask, queries: int, keys: int) -> Segments:
+def _segments(mask: Mask, queries: int, keys: int, offset: int) -> Segments:
     if isinstance(mask, PiecewiseMask):
-        table = tables.common(mask.table, np.array([[-tables.END, 0, 0, keys, 0]]).T)
-        (first, stop), (low, high), (slides, _) = tables.rectangles([table], Range(0, queries))
+        table = _trimmed(tables.common(mask.table, np.array([[-tables.END, 0, 0, keys, 0]]).T), queries)
+        (first, stop), (low, high), (slides, slope) = tables.rectangles([table], Range(0, queries))
         starts = tables.distinct(np.array([0, keys]), low)
         if not (slides * (stop - first - 1)).any() and (high <= starts[starts.searchsorted(low, "right")]).all():
-            return Segments(table, starts, _causal_offset(mask.table, queries))
+            return Segments(
+                table, np.stack([first, stop, low, high, slope]), starts, _causal_offset(mask.table, queries, offset)
+            )
     expected = "causal(), lengths(), segments() of consecutive keys, or their intersection, for all heads alike"
     remedy = "Linear attention cannot remove keys from its sums: use a decay for a window, or softmax attention."
     raise ArgumentError("mask", f"another mask ({mask})", expected, remedy)
 
 
-def _causal_offset(table: tables.Table, queries: int) -> int | None:
-    diagonals, slopes = table[list(tables.HIGH)]
-    offset = int(diagonals[slopes == 1].max(initial=1)) - 1
+def _trimmed(table: tables.Table, queries: int) -> tables.Table:
+    """Return fewer pieces for the same queries. The last row of a causal segment often has one of its own."""
+    first, low, slides, high, slope = table = table[
+        :, table[0].searchsorted(0, "right") - 1 : table[0].searchsorted(queries)
+    ]
+    is_single = np.diff(first[1:], append=queries) == 1
+    is_in_line = (slope[:-1] > slope[1:]) & (high[:-1] + first[1:] == high[1:])
+    table = table[:, np.append(True, ~(is_single & is_in_line & (np.diff(low) == 0) & (np.diff(slides) == 0)))]
+    table[0, 0] = -tables.END
+    return table
+
+
+def _causal_offset(table: tables.Table, queries: int, offset: int) -> int | None:
     (first, stop), (_, high), (_, slope) = tables.rectangles([table], Range(0, queries))
     return offset if (high - np.where(slope, stop, first + 1) <= offset).all() else None
 
 
-def last_keys(entries: list[Segments]) -> Mask:
+def last_keys(entries: list[Segments], queries: int) -> Mask:
     """Return the mask that shows each query only the last of its keys."""
     masks = []
-    for table in (entry.table for entry in dict.fromkeys(entries)):
-        start, _, _, high, slope = table
-        masks.append([piecewise(tables.common(table, np.stack([start, high - 1, slope, high, slope])))])
+    for entry in dict.fromkeys(entries):
+        start, _, _, high, slope = entry.table
+        table = tables.common(entry.table, np.stack([start, high - 1, slope, high, slope]))
+        masks.append([piecewise(_trimmed(table, queries))])
     return head_masks(masks)
