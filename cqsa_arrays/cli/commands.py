@@ -25,6 +25,7 @@ from ..distributed import forecast
 from ..distributed.slurm import submit_script, task_array, write_script
 from ..durable import Ended, JobStatus, Share, Stop
 from ..durable.conversion import convert as copy_arrays
+from ..durable.setup import BEGIN
 from ..engine import RunReport
 from ..jobs.control import finished
 from ..jobs.control import status as job_status
@@ -86,7 +87,7 @@ def resume(arguments: Namespace) -> bool:
 
 def _prepare(arguments: Namespace) -> bool:
     """Begin the job, and compute nothing."""
-    ended, first = work_on(request_of(arguments, progress=False), Share(most_lanes=0), _stop(arguments), REASONS)
+    ended, first = work_on(request_of(arguments, progress=False), BEGIN, _stop(arguments), REASONS)
     if arguments.json:
         print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first.to_dict()}))
     elif not arguments.quiet:

@@ -32,7 +32,7 @@ def try_inputs(arguments: Namespace) -> None:
 def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yield the name of each input file, and the function by which the command reads it first."""
     from ..proof.verification import opened_inputs
-    from ..storage import dataset, describe
+    from ..storage import dataset, describe, split_reference
 
     named = {name: getattr(arguments, name, None) for name in INPUTS} | dict(getattr(arguments, "inputs", None) or ())
 
@@ -56,6 +56,8 @@ def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], objec
     elif hasattr(arguments, "arrays"):
         yield from map(first_read, input_references(arguments).values())
         yield from (first_read(one) for one in (arguments.mask, arguments.bias) if one is not None)
+        if forward := getattr(arguments, "forward", None):
+            yield forward, lambda: describe(split_reference(forward)[0], locking=arguments.locking)
 
 
 def run_in_child(place: str, read: Callable[[], object]) -> None:

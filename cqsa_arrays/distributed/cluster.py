@@ -19,6 +19,7 @@ from ..calls.request import Request
 from ..calls.results import stored_results
 from ..durable import SavedJob, Share, Stop
 from ..durable.passes import is_unfinished
+from ..durable.setup import BEGIN
 from ..engine import ProgressBar
 from ..jobs.control import finished, output_path, status
 from ..jobs.durable_passes import work_on
@@ -60,7 +61,7 @@ def attend_on(run: Run, request: Request, write: Write = lambda array, request: 
     left, parts = begun
     with closing(_Progress(path, shown=options.progress and finished(path) is None)) as progress:
         while finished(path) is None:
-            share = Share(1, finishes=not left)
+            share = Share(1, finishes=False) if left else Share(most_lanes=0)
             run(_take_lane, (path, share, request.memory, options.check_inputs), left or parts, progress.look)
             if finished(path) is None:  # else workers have finished it
                 left = sum(not lane.done for lane in status(path).lanes)
@@ -112,7 +113,7 @@ def _begin(request: Request) -> tuple[int, int] | CqsaError:
         for name, operand in plans[0].problem.named.items():
             if name in PAIRS and not operand.on_disk:  # other workers could not read it
                 raise _not_in_a_file(name.rstrip(digits), "an array in memory")
-        left = work_on(request, Share(most_lanes=0), Stop(None, time.monotonic()))[0].left
+        left = work_on(request, BEGIN, Stop(None, time.monotonic()))[0].left
         if len(plans) > 1:
             return left, max(1, *(plan.merge_parts for plan in plans))
         with prepared(request) as job:

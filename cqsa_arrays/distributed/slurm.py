@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..durable import stored_request
+from ..durable.passes import unfinished_passes
 from ..jobs.control import status
 from ..storage import target_of
 from ..system.codefiles import write_atomically
@@ -90,7 +91,10 @@ def task_array(
         raise ArgumentError(name, "a job without one", "the memory of each task", remedy)
     if tasks < 1:
         raise ArgumentError("tasks", tasks, "at least 1", "A few times less than the lanes of the job are good.")
-    lanes = sum(not lane.done for lane in status(path).lanes)
+    current = status(path).lanes
+    lanes = sum(not lane.done for lane in current)
+    if (call := unfinished_passes(path)) is not None:  # tasks stay for the passes that have not begun
+        lanes = max([lanes, *(size.lanes for size in call.sizes[call.current_pass + bool(current) :])])
     if time_s is not None and time_s < LEAST_S:
         found, remedy = format_seconds(time_s), "Tasks commit some minutes before it."
         raise ArgumentError("time_s", found, f"at least {format_seconds(LEAST_S)}", remedy)

@@ -8,14 +8,12 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from dataclasses import dataclass
-from string import digits
 from typing import Literal
 
-from ..planner import INPUTS, MASKS
 from ..storage import DiskArray, Layout, Locking, dataset_in, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
-from ..system.wording import Call, Choice
-from .inputs import KnownInput, describe_input, differences
+from ..system.wording import Call
+from .inputs import KnownInput, describe_input, differences, naming_argument
 from .watch import other_input_error, samples_only_error
 
 Depth = Literal["structure", "sampled", "full"]
@@ -103,8 +101,7 @@ class Finder:
         return self.command == "resume"
 
     def _naming(self, name: str) -> Call:
-        argument = name.rstrip(digits) if name in (*INPUTS, *MASKS) else "inputs"
-        return Call(self.command, self.out, (Choice(argument, ...),))
+        return Call(self.command, self.out, (naming_argument(name),))
 
     def _missing(self, name: str, stored: KnownInput) -> StorageError:
         places = " or ".join(self._candidates(stored))

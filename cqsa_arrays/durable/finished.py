@@ -34,11 +34,12 @@ def require_finished(out: str) -> None:
     raise ArgumentError("path", f"{out}, whose job is unfinished: {share:.2%} done", "a finished output", remedy)
 
 
-def is_result_of(setup: Setup) -> bool:
+def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     """Whether the file ``setup.out`` is the result of this job: the same package version, problem and inputs.
 
     A process that starts after the job has finished, or was killed just before its end, finds only the output. Sampled
     hashes can miss a change, so each input must also be in its recorded file, unmodified since the output was written.
+    One that has worked on the job may ``trust_samples``, and another version may have begun the output.
     """
     # The time of a folder changes with any file that is put in it.
     last_written = os.path.join(setup.out, zarr_output.METADATA) if os.path.isdir(setup.out) else setup.out
@@ -51,11 +52,16 @@ def is_result_of(setup: Setup) -> bool:
     named: Any = setup.output.attributes["inputs"]
     now = {name: setup.watch.known[name] for name in named}
     dtypes = {one.name.strip("/"): one.dtype for one in found.datasets}
-    return (
+    is_same = (
         _facts({**found.attributes, **mask}) == _facts(setup.output.attributes)
         and stored.keys() == now.keys()
-        and all(dtypes.get(one.name) == one.dtype.name for one in setup.output.outputs)
+        and all(dtypes.get(one.name) == one.dtype.name for one in setup.output.outputs if one.source is None)
         and not any(differences(stored[name], one) for name, one in now.items())
+    )
+    if trust_samples or not is_same:
+        return is_same
+    return (
+        found.attributes.get("creator") == setup.output.attributes["creator"]
         and not any(one.full is not None and stored[name].full is None for name, one in now.items())
         and all(_is_in_place(stored[name], one, setup.out) for name, one in now.items())
         and all(one.hints is not None and one.hints.ctime_ns < written.st_mtime_ns for one in now.values())
@@ -73,5 +79,5 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
 
 def _facts(attributes: Mapping[str, object]) -> list[object]:
     """The attributes of an output that describe its problem, without the inputs."""
-    facts = [attributes.get(name) for name in ("creator", "reduction", *Attention.facts)]
+    facts = [attributes.get(name) for name in ("reduction", *Attention.facts)]
     return [one if isinstance(one, (str, float)) else json.dumps(one) for one in facts]

@@ -123,9 +123,9 @@ class JobFolder:
             found = f"{self.path} contains {foreign[0]}, which is not a file of a job"
             raise StorageError(f"{found}. Move it, or name another output.")
 
-    def refuse_inputs(self, inputs: Iterable[str]) -> None:
+    def refuse_inputs(self, inputs: Iterable[str], suffix: str = JOB_SUFFIX) -> None:
         """Raise ArgumentError if an input lies in the folder, because files there may be removed with the job."""
-        own = os.path.realpath(self.path) + os.sep
+        own = os.path.realpath(self.out + suffix) + os.sep
         for path in inputs:
             if os.path.realpath(path).startswith(own):
                 remedy = "Move it, or name another output."

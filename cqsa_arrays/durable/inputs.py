@@ -10,10 +10,11 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
+from string import digits
 from typing import Any
 
 from ..engine import Inputs
-from ..planner import MASKS
+from ..planner import INPUTS, MASKS
 from ..storage import (
     INTEGERS,
     SUPPORTED,
@@ -26,7 +27,8 @@ from ..storage import (
     split_reference,
     unconverted,
 )
-from ..system.errors import START_OVER, StorageError
+from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..system.wording import Choice
 
 # Limit for sizes in HDF5, and for inodes and times of file systems.
 LARGEST = 2**64
@@ -205,8 +207,15 @@ def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
 def named_inputs(named: Mapping[str, Any], known: Mapping[str, KnownInput]) -> dict[str, Any]:
     """Return the places that arguments name, by input. ``mask`` may list several; releases named it by ``bias``."""
     places = {name: place for name, place in named.items() if place is not None}
+    for name in places.keys() - {*known, *INPUTS, "mask"}:
+        raise ArgumentError("inputs", ascii(name), f"one of {', '.join(known)}", "Name an input of the job.")
     masks = places.pop("mask", () if "bias" in known else places.get("bias", ()))
     return places | dict(zip(MASKS, masks if isinstance(masks, (list, tuple)) else [masks], strict=False))
+
+
+def naming_argument(name: str) -> Choice:
+    """Return the argument that says where the input ``name`` is."""
+    return Choice(name.rstrip(digits) if name in (*INPUTS, *MASKS) else "inputs", ...)
 
 
 def read_known(found: Mapping[str, object]) -> KnownInput:

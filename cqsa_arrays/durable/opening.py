@@ -91,6 +91,8 @@ def open_job(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop, stack:
                 continue
             dropped = os.path.exists(paths.dropped)
             finished = not dropped and was_finished(setup.out, job) and _is_same(setup, job)
+            if finished:
+                setup.mark_published()
             remove_job(folder, job)
             if finished:
                 raise JobEnded
@@ -196,7 +198,7 @@ def _begin(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop) -> None:
 
 def _create_job(setup: Setup, folder: JobFolder) -> None:
     """Create the job directory, then link its record into the folder, which begins the job. Clean up on an error."""
-    check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
+    _check_may_begin(setup)
     job = _new_job_record(setup)
     paths = job.paths(folder)
     with ExitStack() as undo:
@@ -217,12 +219,18 @@ def _create_job(setup: Setup, folder: JobFolder) -> None:
     sync_directory(os.path.dirname(folder.path))
     folder.refresh()
     try:
-        check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
+        _check_may_begin(setup)
     except ArgumentError:  # another job has finished meanwhile, and its output must not be overwritten
         with suppress(FileNotFoundError):
             os.rename(paths.output, paths.dropped)
         remove_job(folder, job)
         raise
+
+
+def _check_may_begin(setup: Setup) -> None:
+    check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
+    if setup.call:
+        setup.call.require_unpublished()
 
 
 def _create_job_directory(setup: Setup, folder: JobFolder, job: JobRecord) -> None:
@@ -282,15 +290,13 @@ def _is_same(setup: Setup, job: JobRecord) -> bool:
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
-    check_same_problem(problem_fields(setup.plan.problem, setup.output.layout), job.problem, setup.out)
-    setup.watch.require_same(read_known_inputs(job.inputs, setup.out), setup.out)
+    check_same_problem(problem_fields(setup.plan.problem, setup.output.layout), job.problem, setup.name)
+    setup.watch.require_same(read_known_inputs(job.inputs, setup.out), setup.name)
     if not job.uses_device_of(setup.plan) and not setup.moves:
         here, there = ((one.device, one.arithmetic) for one in (setup.plan, job))
-        move = Call("resume", setup.out, (Choice("device", setup.plan.device),))
-        remedy = Phrase.of("To move the job to this device: ", move, ". ", START_OVER)
         same_kind = here[0].partition(":")[0] == there[0].partition(":")[0]
         found, expected = (" with ".join(one) if same_kind else one[0] for one in (here, there))
-        raise ArgumentError("device", found, f"{expected}, as in the unfinished job", remedy)
+        raise other_device_error(setup.name, setup.plan.device, found, expected)
     # Fewer lanes than asked for, by another budget perhaps, are no other job.
     same_lanes = setup.lanes in (1, job.request.get("options", {}).get("lanes")) or setup.plan.lanes == job.lanes
     if not (same_lanes or setup.resumes):
@@ -298,9 +304,16 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
         raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)
 
 
+def other_device_error(out: str, device: str, found: str, expected: str) -> ArgumentError:
+    """Return the error that the job of ``out`` is not for ``device``."""
+    move = Call("resume", out, (Choice("device", device),))
+    remedy = Phrase.of("To move the job to this device: ", move, ". ", START_OVER)
+    return ArgumentError("device", found, f"{expected}, as in the unfinished job", remedy)
+
+
 def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) -> None:
     """Raise ArgumentError unless the ``problem_fields`` of a call are those of the unfinished job of ``out``."""
-    for name in {**asked, **stored}:
+    for name in {"reduction": None, **asked, **stored}:
         now, before = asked.get(name), stored.get(name)
         if now != before:
             argument = name.removeprefix("distance_")

@@ -1,25 +1,33 @@
-"""The record of a durable call with several passes.
+"""The record of a durable call with several passes; see ``docs/design/durability.md``.
 
-Each pass is an ordinary job. All but the last write to the folder ``out + ".passes"``, whose file "call" says what the
-whole call is. A pass is done once its output exists. The folder is removed when the last one is.
+Each pass is an ordinary job. All but the last write to a directory in ``out + ".passes"`` that belongs to one call.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import Any
+from glob import escape, glob
+from typing import Any, NamedTuple
 
-from ..system.errors import StorageError
-from .ending import drop, remove_remains
-from .folder import JobFolder
-from .record_file import read_record, sync_directory, write_record_once
+from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX
+from ..system.errors import START_OVER, ArgumentError, StorageError
+from .ending import drop, remove_job
+from .folder import KEY, MAX_RETRIES, NAME, JobFolder, remove_files
+from .job_record import read_job_record
+from .record_file import exists_now, read_record, sync_directory, write_record, write_record_once
 from .stop import Stop
 
-SUFFIX = ".passes"
-_PASS_FILE = re.compile(r"(pass-\d+\.h5)(\.job|\.part)?")
+
+class PassSize(NamedTuple):
+    """The work of a pass."""
+
+    pairs: int
+    flops: int
+    lanes: int
 
 
 def pass_path(folder: str, number: int) -> str:
@@ -27,84 +35,155 @@ def pass_path(folder: str, number: int) -> str:
     return os.path.join(folder, f"pass-{number + 1}.h5")
 
 
-def stamp_of(path: str) -> str:
-    """Return what tells a file from one that replaces it; "" if there is none."""
-    try:
-        return str(os.stat(path).st_mtime_ns)
-    except OSError:
-        return ""
+def record_path(out: str) -> str:
+    """Return the file that holds the record of the call."""
+    return os.path.join(out + PASSES_SUFFIX, "call")
+
+
+def _directory(out: str, key: str) -> str:
+    return f"{record_path(out)}-{key}"
 
 
 @dataclass(frozen=True, slots=True)
 class PassesRecord:
-    """A call that writes ``out``: as a ``JobRecord``, with the pairs and operations of each pass as ``work``.
-
-    ``replaces`` is the stamp of the file that it overwrites.
-    """
+    """A call that writes ``out``: as a ``JobRecord``, with the ``sizes`` of its passes. Methods raise OSError."""
 
     out: str
+    key: str
     request: dict[str, Any]
     problem: dict[str, Any]
     inputs: dict[str, Any]
     overwrite: bool
-    replaces: str
-    work: list[Any]
+    sizes: list[PassSize]
 
     @property
-    def is_finished(self) -> bool:
-        return stamp_of(self.out) not in ("", self.replaces) and not JobFolder(self.out).exists
+    def directory(self) -> str:
+        return _directory(self.out, self.key)
 
-    def write(self) -> None:
-        """Begin the call, unless another process has begun one. Raises StorageError."""
-        folder = self.out + SUFFIX
-        try:
-            os.makedirs(folder, exist_ok=True)
-            write_record_once(os.path.join(folder, "call"), asdict(self))
-            sync_directory(folder)
-            sync_directory(os.path.dirname(os.path.abspath(folder)))
-        except OSError as error:
-            raise StorageError(f"{folder}: {error.strerror}. The job keeps its files there.") from error
+    @property
+    def outputs(self) -> list[str]:
+        """The file of each pass."""
+        return [*(pass_path(self.directory, number) for number in range(len(self.sizes) - 1)), self.out]
+
+    @property
+    def current_pass(self) -> int:
+        """The number of the first pass without an output, or of the last."""
+        return [*map(os.path.exists, self.outputs[:-1]), False].index(False)
+
+    @property
+    def is_published(self) -> bool:
+        """Whether ``out`` is the output of this call. The file itself cannot tell: it may be one to overwrite."""
+        return os.path.exists(os.path.join(self.directory, "published"))
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the call was finished or dropped."""
+        record = unfinished_passes(self.out)
+        return record is None or record.key != self.key
+
+    def begin(self) -> None:
+        """Begin the call, unless another process has begun one."""
+        for _ in range(MAX_RETRIES):
+            with suppress(FileNotFoundError):  # another process has removed the empty folder
+                os.makedirs(self.out + PASSES_SUFFIX, exist_ok=True)
+                write_record_once(record_path(self.out), asdict(self))
+                return
+
+    def join(self) -> None:
+        """Make the directory. It follows the record, so one that no record names is never needed again."""
+        with suppress(FileNotFoundError):  # the call has ended
+            with suppress(FileExistsError):
+                os.mkdir(self.directory)
+            sync_directory(self.out + PASSES_SUFFIX)
+            sync_directory(os.path.dirname(self.out))
+
+    def move(self, request: dict[str, Any]) -> None:
+        """Replace the request by one for another device."""
+        self._note("moved", {"request": request})
+
+    def mark_published(self) -> None:
+        """Note that the last pass has published its output, before its job is removed."""
+        self._note("published", {})
+
+    def require_unpublished(self) -> None:
+        """Raise ArgumentError if it is too late to begin the last pass."""
+        if exists_now(os.path.join(self.directory, "published")) or self.has_ended:
+            raise ArgumentError("out", f"{self.out}, whose job has ended", "an unfinished job", "Repeat the call.")
+
+    def _note(self, name: str, facts: dict[str, Any]) -> None:
+        with suppress(FileNotFoundError):  # the call has ended
+            write_record(os.path.join(self.directory, name), facts)
+            sync_directory(self.directory)
 
 
 def read_passes(out: str) -> PassesRecord | None:
     """Return the record of the call that writes ``out``, if it has one. Raises StorageError if it is damaged."""
+    if not os.path.isdir(out + PASSES_SUFFIX):
+        return None
     try:
-        fields = read_record(os.path.join(out + SUFFIX, "call")) if os.path.isdir(out + SUFFIX) else None
+        fields = read_record(record_path(out))
     except FileNotFoundError:
         return None
-    if fields is None:
-        return None
-    return PassesRecord(
-        out, fields.mapping("request"), fields.mapping("problem"), fields.mapping("inputs"), fields.flag("overwrite"),
-        fields.text("replaces"), fields.wholes("work", 2),
-    )  # fmt: skip
+    key, request = fields.text("key", KEY), fields.mapping("request")
+    with suppress(FileNotFoundError):
+        request = read_record(os.path.join(_directory(out, key), "moved")).mapping("request")
+    if len(sizes := [PassSize(*row) for row in fields.wholes("sizes", 3)]) < 2:
+        raise fields.wrong("sizes")
+    problem, inputs = fields.mapping("problem"), fields.mapping("inputs")
+    return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes)
 
 
 def unfinished_passes(out: str) -> PassesRecord | None:
-    """Return the record, unless the call has published its output."""
+    """Return the record, unless the job of the last pass has published its output and ended."""
     record = read_passes(out)
-    return None if record is None or record.is_finished else record
+    return None if record is None or (record.is_published and not JobFolder(out).exists) else record
 
 
 def is_unfinished(out: str) -> bool:
     """Whether a durable call of one or several passes has begun ``out``, and has not cleaned up."""
-    return JobFolder(out).exists or os.path.exists(os.path.join(out + SUFFIX, "call"))
+    return JobFolder(out).exists or os.path.exists(record_path(out))
 
 
-def remove_passes(out: str, stop: Stop) -> None:
-    """Remove the earlier passes, and then the record: no later call may take them for its own. Other files stay.
+def other_job_error(out: str) -> ArgumentError:
+    """Return the error for a call with another number of passes than the unfinished one."""
+    return ArgumentError("out", f"{out}, which another job has not finished", "a new name", START_OVER)
 
-    Raises ArgumentError while a process works on one.
-    """
-    folder = out + SUFFIX
-    with suppress(FileNotFoundError, NotADirectoryError):
-        for name in {match[1] for match in map(_PASS_FILE.fullmatch, os.listdir(folder)) if match}:
-            if (job := JobFolder(path := os.path.join(folder, name))).exists:
-                drop(job, stop, overwrite=True)
-            remove_remains(job)
-            with suppress(FileNotFoundError):
-                os.remove(path)
-        sync_directory(folder)
-        os.remove(os.path.join(folder, "call"))
-    with suppress(OSError):
-        os.rmdir(folder)
+
+def drop_passes(out: str, stop: Stop) -> None:
+    """Remove the call, whose record may be damaged. Raises ArgumentError while a process works on an earlier pass."""
+    for directory in _directories(out):
+        for job in _jobs(directory):
+            drop(job, stop, overwrite=True)
+    if os.path.isfile(record_path(out)):
+        with suppress(FileNotFoundError):
+            os.remove(record_path(out))
+    remove_ended_passes(out)
+
+
+def remove_ended_passes(out: str) -> None:
+    """Remove what finished and dropped calls have left. Any process may do so at any time. Other files stay."""
+    if not os.path.isdir(folder := out + PASSES_SUFFIX):
+        return
+    with suppress(FileNotFoundError):  # another process was first
+        if (record := read_passes(out)) is not None and record.is_published and not JobFolder(out).exists:
+            # This cannot take the record of the next call, which removes the directory before it begins.
+            os.rename(record_path(out), os.path.join(record.directory, "ended"))
+            sync_directory(folder)
+    directories = _directories(out)
+    if exists_now(record_path(out)):
+        return
+    for directory in directories:
+        for job in _jobs(directory):
+            with suppress(StorageError):
+                if (leftover := read_job_record(job)) is not None:
+                    remove_job(job, leftover)  # with its states in a scratch directory
+        shutil.rmtree(directory, ignore_errors=True)
+    remove_files(folder, re.compile(rf"call\.new-{NAME}"))
+
+
+def _directories(out: str) -> list[str]:
+    return [path for path in glob(_directory(escape(out), "[0-9a-f]" * 16)) if not os.path.islink(path)]
+
+
+def _jobs(directory: str) -> list[JobFolder]:
+    return [JobFolder(path.removesuffix(JOB_SUFFIX)) for path in glob(f"{escape(directory)}/pass-*{JOB_SUFFIX}")]

@@ -27,6 +27,7 @@ from .lanes import NO_WORK, Ended, run_lanes
 from .merge import last_checkpoints, merge_rows, merged_records
 from .open_job import OpenJob
 from .opening import open_job
+from .passes import drop_passes, other_job_error, remove_ended_passes, unfinished_passes
 from .record_file import GONE, damaged
 from .setup import Setup, Share
 from .stop import Stop
@@ -93,6 +94,11 @@ def _prepare_output_path(setup: Setup, folder: JobFolder, stop: Stop) -> None:
     if setup.restart:
         check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
         drop(folder, stop, overwrite=setup.overwrite)
+        drop_passes(setup.out, stop)
+    if setup.call is None:
+        if unfinished_passes(setup.out):
+            raise other_job_error(setup.out)
+        remove_ended_passes(setup.out)
     if not folder.exists:
         if setup.resumes:
             raise_no_job(folder)
@@ -127,7 +133,7 @@ def _run_job(opened: OpenJob, stop: Stop) -> Ended:
         done = _done_pairs(opened, stop)
         with closing(opened.setup.progress(done)) as progress:
             ended = run_lanes(opened, stop, progress)
-    if ended.left or opened.setup.share.most_lanes == 0 or not opened.setup.share.finishes:
+    if ended.left or not opened.setup.share.finishes:
         return ended
     try:
         return replace(ended, others=_finish(opened, stop))
@@ -158,6 +164,7 @@ def _finish(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
             if zarr_output.is_zarr_name(opened.folder.out):
                 zarr_output.write_store(opened.paths.output, opened.paths.directory, stop.check)
     publish_output(opened.folder, opened.job, overwrite=opened.setup.overwrite or opened.job.overwrite)
+    opened.setup.mark_published()
     remove_job(opened.folder, opened.job)
     return ()
 

@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Protocol
 
 from ..engine import Inputs, Progress
 from ..planner import Plan, Problem
@@ -44,6 +45,19 @@ class Share:
     has_siblings: bool = False
 
 
+# Begin the job if necessary, and compute nothing.
+BEGIN = Share(most_lanes=0, finishes=False)
+
+
+class WholeCall(Protocol):
+    """What a job needs of the call of which it is a pass; see ``passes.PassesRecord``."""
+
+    @property
+    def out(self) -> str: ...
+    def require_unpublished(self) -> None: ...
+    def mark_published(self) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Setup:
     """A job to begin or resume.
@@ -53,7 +67,7 @@ class Setup:
     JSON, from which ``resume`` makes this setup again. ``moves``: the job may move to another device. ``resumes``: do
     not begin a new job. ``progress(pairs)`` returns a progress display. ``watch`` checks the inputs for changes.
     ``lanes`` is the number that the caller has named; with 1, an existing job may have any. ``share`` is what this
-    process computes.
+    process computes. The job may be a pass of a ``call``.
     """
 
     out: str
@@ -72,6 +86,17 @@ class Setup:
     progress: Callable[[int], Progress]
     lanes: int = 1
     share: Share = Share()
+    call: WholeCall | None = None
+
+    @property
+    def name(self) -> str:
+        """The output by which users know the job."""
+        return self.call.out if self.call else self.out
+
+    def mark_published(self) -> None:
+        """Tell the call that this job has published its output, if it is the last pass."""
+        if self.call and self.call.out == self.out:
+            self.call.mark_published()
 
     def check_inputs(self) -> None:
         """Raise StorageError if the content of an input has changed."""

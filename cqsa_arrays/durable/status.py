@@ -22,7 +22,7 @@ from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
 from .migration import Ledger, unmigrated
 from .opening import require_job
-from .passes import SUFFIX, PassesRecord, pass_path
+from .passes import PassesRecord
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
 MOST_LINES = 16
@@ -299,15 +299,18 @@ def _rate(moments: tuple[Moment, ...]) -> float | None:
 
 def passes_status(record: PassesRecord) -> JobStatus:
     """Return the progress of all passes, with the lanes and the rate of the current one."""
-    paths = [pass_path(record.out + SUFFIX, number) for number in range(len(record.work) - 1)]
-    number, path = next(((n, one) for n, one in enumerate(paths) if not os.path.exists(one)), (len(paths), record.out))
+    number = record.current_pass
+    path, size = record.outputs[number], record.sizes[number]
     current = JobStatus(path, "stopped", 0, 0, 0, None, None, 0.0, None, str(record.request.get("device")), ())
     try:
         current = status(path)
     except (ArgumentError, StorageError):  # not begun, or just finished
         if JobFolder(path).exists:
             raise
-    pairs, flops = map(sum, zip(*record.work, strict=True))
-    done = sum(one[0] for one in record.work[:number]) + current.done_pairs
-    left_s = (pairs - done) / current.rate if current.rate else None
+    if path != record.out and os.path.exists(path):
+        return passes_status(record)
+    pairs, flops, _ = map(sum, zip(*record.sizes, strict=True))
+    done, left_s = sum(one.pairs for one in record.sizes[:number]) + current.done_pairs, current.left_s
+    if left_s is not None and current.rate and size.flops:  # the pairs of later passes cost more or less
+        left_s += sum(one.flops for one in record.sizes[number + 1 :]) / size.flops * size.pairs / current.rate
     return replace(current, out=record.out, pairs=pairs, done_pairs=done, flops=flops, left_s=left_s)

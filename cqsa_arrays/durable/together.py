@@ -15,7 +15,7 @@ from ..system.errors import DeviceMemoryError, JobStopped
 from .folder import JobFolder
 from .lanes import Ended
 from .running import begin_smaller, run_durable
-from .setup import Setup, Share
+from .setup import BEGIN, Setup, Share
 from .stop import Stop
 
 logger = logging.getLogger("cqsa_arrays")
@@ -52,7 +52,7 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
     """
     first, start = setups[0], time.monotonic()
     # Once: begin the job, discard an old one, or move it to these devices.
-    begun = run_durable(replace(first, share=Share(most_lanes=0)), stop)
+    begun = run_durable(replace(first, share=BEGIN), stop)
     if not begun.left and not os.path.isdir(JobFolder(first.out).path):
         return begun
     if 0 < begun.left < len(setups):

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
-from string import digits
 
 from ..engine import Inputs
 from ..storage import (
@@ -24,7 +23,7 @@ from ..storage import (
 )
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Choice, Phrase
-from .inputs import Hints, KnownInput, differences
+from .inputs import Hints, KnownInput, differences, naming_argument
 
 
 class InputWatch:
@@ -117,7 +116,7 @@ class InputWatch:
 
 def other_input_error(name: str, place: str, out: str, different: list[str], *, of_file: bool) -> StorageError:
     """The error that ``place`` is not the input of the unfinished job of ``out``; ``of_file``: it was in a file."""
-    naming = Call("resume", out, (Choice(name.rstrip(digits), ...),))
+    naming = Call("resume", out, (naming_argument(name),))
     remedy = Phrase.of("If the original is elsewhere, name it: ", naming, ". If") if of_file else "Pass that again. If"
     return StorageError(
         f"{name}: {place} is not the input that the unfinished job of {out} was begun with (different:"

@@ -11,12 +11,13 @@ from typing import Any
 from ..calls.arguments import check_depth
 from ..calls.options import Options
 from ..calls.results import stored_results
-from ..durable import JobFolder, JobStatus, Stop, finished_status, remove_remains
+from ..durable import JobFolder, JobStatus, finished_status, remove_remains
 from ..durable import status as unfinished_status
-from ..durable.passes import read_passes, remove_passes, unfinished_passes
+from ..durable.passes import is_unfinished, remove_ended_passes, unfinished_passes
 from ..durable.status import passes_status
 from ..planner.reduction import Reduction
 from ..storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
+from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import ArgumentError, StorageError
 from ..system.units import parse_seconds
 from .passes import run_call
@@ -184,8 +185,7 @@ def finished(out: str | os.PathLike[str]) -> JobStatus | None:
         return None
     with suppress(OSError):  # read-only disk
         remove_remains(folder)
-        if read_passes(path) is not None:
-            remove_passes(path, Stop())
+        remove_ended_passes(path)
     return found
 
 
@@ -196,9 +196,9 @@ def output_path(out: str | os.PathLike[str]) -> str:
     except TypeError:
         found, remedy = f"type {type(out).__name__}", 'Name the file that the job writes, such as "out.h5".'
         raise ArgumentError("out", found, "a path", remedy) from None
-    for suffix in (JOB_SUFFIX, PART_SUFFIX):
+    for suffix in (JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX):
         named = path.rstrip(os.sep)
-        if named.endswith(suffix) and JobFolder(named.removesuffix(suffix)).exists:
+        if named.endswith(suffix) and is_unfinished(named.removesuffix(suffix)):
             expected = "the file that the job writes, not a temporary file of the job"
             raise ArgumentError("out", repr(path), expected, f"Name {named.removesuffix(suffix)!r}.")
     return target_of(path)

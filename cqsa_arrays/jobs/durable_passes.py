@@ -2,33 +2,45 @@
 
 from __future__ import annotations
 
-import os
+import secrets
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
 
 from ..calls.job import checked_request, prepared
+from ..calls.origins import input_paths
 from ..calls.passes import Pass, planned_passes, reductions_of
 from ..calls.request import Pending, Request
-from ..durable import Ended, InputWatch, JobFolder, Share, Stop, describe_inputs, stopped_by
-from ..durable.ending import drop, raise_no_job
+from ..durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
+from ..durable.ending import drop, remove_remains
 from ..durable.finished import is_result_of
 from ..durable.inputs import read_known_inputs
+from ..durable.job_record import read_job_record
 from ..durable.lanes import NO_WORK
-from ..durable.opening import check_same_problem
-from ..durable.passes import SUFFIX, PassesRecord, read_passes, remove_passes, stamp_of, unfinished_passes
-from ..durable.setup import problem_fields
+from ..durable.opening import check_same_problem, other_device_error
+from ..durable.passes import (
+    PassesRecord,
+    PassSize,
+    drop_passes,
+    other_job_error,
+    record_path,
+    remove_ended_passes,
+    unfinished_passes,
+)
+from ..durable.record_file import damaged, exists_now
+from ..durable.setup import BEGIN, problem_fields
 from ..engine import Inputs
 from ..planner import Plan
-from ..storage import check_target
-from ..system.errors import START_OVER, ArgumentError, JobStopped, StorageError
+from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
+from ..system.errors import ArgumentError, CqsaError, JobStopped, StorageError
 from ..system.trace import recorded
-from .resumable import NO_SIGNALS, run_share, setup_of, stopping
+from .resumable import JOB_OPTIONS, NO_SIGNALS, run_share, setup_of, stopping
 
-# How often a worker looks whether the others have finished a pass.
-POLL_S = 0.5
+# How often a waiting worker looks for the output of a pass. It looks ever more rarely for lanes that others have left,
+# because that opens and hashes the inputs.
+POLL_S, MAX_WAIT_S = 0.5, 60.0
+KEPT_OPTIONS = (*JOB_OPTIONS, "scratch")
 
 
 def work_on(
@@ -39,62 +51,124 @@ def work_on(
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:
             return run_share(job, share, stop, signals), job.plan
-    options = replace(request.options, restart=False, trace=None)
-    passes = planned_passes(request, request.out + SUFFIX)
-    with recorded(request.options.trace), stopping(request, began, stop, signals) as (stop, signals):
-        with stopped_by(signals, stop):
-            record = _join(passes, stop)
-        total, made = Ended(NO_WORK), dict[str, Any]()
-        for one in passes if record else ():
-            assert record is not None
-            overwrite = one is passes[-1] and (options.overwrite or record.overwrite)
-            own = replace(one.request, options=replace(options, overwrite=overwrite)).with_arrays(made)
-            while True:
-                own = replace(own, resumes=request.resumes and JobFolder(own.out).exists)
-                if _is_done(record, own.out):
-                    break
-                ended = _work_on_pass(record, own, share, stop, signals)
-                total = replace(ended, report=total.report + ended.report, lanes=(*total.lanes, *ended.lanes))
-                has_had_its_share = share != Share() and bool(total.lanes or share.lane is not None)
-                if _is_done(record, own.out):
-                    share = Share(most_lanes=0) if has_had_its_share else share  # it still begins the next pass
-                elif one is passes[-1] or has_had_its_share or share.most_lanes == 0 or not share.finishes:
-                    return total, one.plan
-                else:
-                    _wait(stop, signals)
-            made |= {output.name: f"{own.out}:/{output.name}" for output in one.outputs}
-        remove_passes(request.out, stop)
-    return replace(total, others=(), left=0), passes[-1].plan
-
-
-def _is_done(record: PassesRecord, path: str) -> bool:
-    return (path != record.out and os.path.exists(path)) or record.is_finished
-
-
-def _work_on_pass(
-    record: PassesRecord, request: Request, share: Share, stop: Stop, signals: Mapping[int, str]
-) -> Ended:
+    out, passes = request.out, planned_passes(request, request.out + PASSES_SUFFIX)
     try:
-        with prepared(request) as job:
-            return run_share(job, share, stop, signals)
-    except (ArgumentError, StorageError):
-        if not _is_done(record, request.out):  # otherwise another process has finished it
+        with recorded(request.options.trace), stopping(request, began, stop, signals) as (stop, signals):
+            with stopped_by(signals, stop):
+                record, last = _join(passes, stop)
+            ended = Ended(NO_WORK)
+            if record is not None:
+                ended, number = _Worker(record, passes, last, stop, signals).work(share)
+                if not record.has_ended:
+                    return ended, passes[number].plan
+        JobFolder(out).refresh()
+        if unfinished_passes(out) or not is_result_of(last, trust_samples=True):
+            raise StorageError(f"{out}: the job was dropped by another process.")
+        remove_remains(JobFolder(out))
+        remove_ended_passes(out)
+    except OSError as error:
+        if isinstance(error, CqsaError):
             raise
-        return Ended(NO_WORK)
+        raise StorageError(f"{error.filename or out}: {error.strerror}. The job keeps its files there.") from error
+    return replace(ended, others=(), left=0), passes[-1].plan
 
 
-def _wait(stop: Stop, signals: Mapping[int, str]) -> None:
-    stop.worked = True  # waiting counts against the time limit
-    with stopped_by(signals, stop):
-        time.sleep(POLL_S)
-    if reason := stop.reason_within(0.0):
-        raise JobStopped(reason)
+@dataclass(slots=True)
+class _Worker:
+    """This process in the call of ``record``. ``last`` describes the last pass, with closed inputs."""
+
+    record: PassesRecord
+    passes: list[Pass]
+    last: Setup
+    stop: Stop
+    signals: Mapping[int, str]
+
+    def work(self, share: Share) -> tuple[Ended, int]:
+        """Compute ``share``, and also return the number of the pass that the call has reached."""
+        total, wait_s = Ended(NO_WORK), POLL_S
+        while not self.record.has_ended:
+            number = self.record.current_pass
+            try:
+                ended = self._work_on_pass(number, share)
+            except (ArgumentError, StorageError):
+                if not self._is_over(number):  # otherwise another process has finished it
+                    raise
+                ended = Ended(NO_WORK)
+            total = replace(ended, report=total.report + ended.report, lanes=(*total.lanes, *ended.lanes))
+            if share.lane is not None or len(total.lanes) == share.most_lanes or not share.finishes:
+                share = BEGIN  # the next pass, so that others find its lanes
+            if self._is_over(number):
+                wait_s = POLL_S
+            elif share == BEGIN or number == len(self.passes) - 1:
+                return total, number
+            else:
+                self._wait(number, wait_s)
+                wait_s = min(2 * wait_s, MAX_WAIT_S)
+        return total, len(self.passes) - 1
+
+    def _is_over(self, number: int) -> bool:
+        path = self.record.outputs[number]
+        return (path != self.record.out and exists_now(path)) or self.record.has_ended
+
+    def _wait(self, number: int, seconds: float) -> None:
+        self.stop.worked = True  # waiting counts against the time limit
+        until = time.monotonic() + seconds
+        with stopped_by(self.signals, self.stop):
+            while time.monotonic() < until and not self._is_over(number):
+                time.sleep(POLL_S)
+                if reason := self.stop.reason_within(0.0):
+                    raise JobStopped(reason)
+
+    def _work_on_pass(self, number: int, share: Share) -> Ended:
+        request, stored, device = self._request(number), self.record.request, self.last.plan.device
+        folder = JobFolder(request.out)
+        if request.moves and device != stored["device"]:
+            self._run(request, BEGIN)
+            self.record = replace(self.record, request=dict(self.last.request))
+            self.record.move(self.record.request)
+        elif not folder.exists and (device == "cpu") != (stored["device"] == "cpu"):
+            if device != "cpu" or not stored["options"]["cpu_lanes"]:
+                raise other_device_error(self.record.out, device, device, stored["device"])
+            return Ended(NO_WORK, ("a GPU must begin the next pass",), left=self.record.sizes[number].lanes)
+        elif not folder.exists:
+            self._run(self._as_recorded(request), BEGIN)
+        most_lanes = max(stored["options"]["lanes"], *(size.lanes for size in self.record.sizes))
+        if share.lane is not None and (job := read_job_record(folder)) and share.lane in range(job.lanes, most_lanes):
+            share = BEGIN  # this pass has fewer lanes
+        ended = self._run(request, share)
+        if (
+            folder.out == self.record.out
+            and not (folder.exists or request.options.overwrite)
+            and is_result_of(self.last)
+        ):
+            self.record.mark_published()  # perhaps by an equal call, which ended as this one began
+        return ended
+
+    def _request(self, number: int) -> Request:
+        """Return the request of a pass, with the files of those before it."""
+        request, paths = self.passes[number].request, self.record.outputs
+        overwrite = paths[number] == self.record.out and (request.options.overwrite or self.record.overwrite)
+        options = replace(request.options, restart=False, trace=None, overwrite=overwrite)
+        made = {one.name: f"{paths[n]}:/{one.name}" for n in range(number) for one in self.passes[n].outputs}
+        return replace(request, out=paths[number], options=options).with_arrays(made)
+
+    def _as_recorded(self, request: Request) -> Request:
+        """Return ``request`` with the settings of the call: the plan of a pass must not depend on who begins it."""
+        stored, is_full = self.record.request, any("full" in one for one in self.record.inputs.values())
+        kept = {name: stored["options"][name] for name in KEPT_OPTIONS}
+        options = replace(request.options, **kept, check_inputs="full" if is_full else "sampled")
+        return replace(request, memory=stored["memory"], options=options)
+
+    def _run(self, request: Request, share: Share) -> Ended:
+        options = replace(request.options, progress=request.options.progress and share != BEGIN)
+        with prepared(replace(request, options=options)) as job:
+            return run_share(job, share, self.stop, self.signals, self.record)
 
 
-def _join(passes: list[Pass], stop: Stop) -> PassesRecord | None:
-    """Begin the call, or check that it is the unfinished one. Return its record; None if its output exists already."""
+def _join(passes: list[Pass], stop: Stop) -> tuple[PassesRecord | None, Setup]:
+    """Begin the call, or check that it is the unfinished one. Return its record, unless it has ended, and last pass."""
     request = passes[-1].request
-    out, options, folder = request.out, request.options, JobFolder(request.out)
+    out, options = request.out, request.options
     with ExitStack() as stack:
         jobs = [stack.enter_context(prepared(one.request)) for one in passes]
         given = {
@@ -104,27 +178,45 @@ def _join(passes: list[Pass], stop: Stop) -> PassesRecord | None:
             **{name: one for job in reversed(jobs) for name, one in job.inputs.named.items() if name in given}
         )
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
-        setup = setup_of(jobs[-1], stop)
-        problem = problem_fields(setup.plan.problem, setup.output.layout) | {"inputs": sorted(known)}
-        if options.restart or unfinished_passes(out) is None:
-            if not (options.restart or options.overwrite or folder.exists) and is_result_of(setup):
-                return None
-            if request.resumes:
-                raise_no_job(folder)
-            check_target(
-                out, [one.path for one in known.values() if one.path], overwrite=options.overwrite, of_job=True
-            )
-            if options.restart:
-                drop(folder, stop, overwrite=options.overwrite)
-            elif folder.exists and read_passes(out) is None:
-                raise ArgumentError("out", f"{out}, which another job has not finished", "a new name", START_OVER)
-            if options.restart or ((earlier := read_passes(out)) is not None and earlier.is_finished):
-                remove_passes(out, stop)
-            work = [[one.plan.problem.pairs, one.plan.problem.flops] for one in passes]
-            records = {name: one.record for name, one in known.items()}
-            PassesRecord(out, dict(setup.request), problem, records, options.overwrite, stamp_of(out), work).write()
-        if (record := read_passes(out)) is not None:
+        last = setup_of(jobs[-1], stop)
+        problem = problem_fields(last.plan.problem, last.output.layout) | {"inputs": sorted(known)}
+        if not request.resumes and _make_room(last, input_paths(inputs), stop):
+            sizes = [PassSize(one.plan.problem.pairs, one.plan.problem.flops, one.plan.lanes) for one in passes]
+            records, key = {name: one.record for name, one in known.items()}, secrets.token_hex(8)
+            PassesRecord(out, key, dict(last.request), problem, records, options.overwrite, sizes).begin()
+        if (record := unfinished_passes(out)) is not None:
             check_same_problem(problem, record.problem, out)
+            if len(record.sizes) != len(passes) or record.inputs.keys() != known.keys() or not _has_settings(record):
+                raise damaged(record_path(out), "it is incomplete")
             watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
             watch.require_same(read_known_inputs(record.inputs, out), out)
-        return record
+            record.join()
+        return record, last
+
+
+def _has_settings(record: PassesRecord) -> bool:
+    match record.request:
+        case {"memory": _, "device": str(), "options": {"lanes": int()} as options}:
+            return options.keys() >= set(KEPT_OPTIONS)
+    return False
+
+
+def _make_room(last: Setup, inputs: list[str], stop: Stop) -> bool:
+    """Remove what is in the way of a new call. Return False if a call is unfinished, or the result exists already."""
+    out, folder = last.out, JobFolder(last.out)
+    for suffix in (JOB_SUFFIX, PASSES_SUFFIX):
+        folder.refuse_inputs(inputs, suffix)
+    if last.restart:
+        check_target(out, inputs, overwrite=last.overwrite, of_job=True)
+        drop(folder, stop, overwrite=last.overwrite)
+        drop_passes(out, stop)
+    had_job = folder.exists  # before and after, because another process may begin or end the last pass
+    if unfinished_passes(out) is not None:
+        return False
+    if had_job and folder.exists:
+        raise other_job_error(out)
+    remove_ended_passes(out)
+    if not (last.restart or last.overwrite) and is_result_of(last):
+        return False
+    check_target(out, inputs, overwrite=last.overwrite, of_job=True)
+    return True

@@ -16,10 +16,10 @@ from ..calls.passes import Pass, fused, planned_passes, reductions_of
 from ..calls.request import Request
 from ..calls.results import check_arrays, dtype_of, given_arrays, stored_results
 from ..durable import Share
-from ..durable.passes import SUFFIX
 from ..planner import Plan
 from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in
 from ..storage.output import copy_output
+from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import BudgetError, StorageError
 from ..system.gpu_scope import is_cupy, scope_of
 from ..system.trace import recorded
@@ -58,7 +58,7 @@ def _passes(request: Request) -> list[Pass]:
             request, out=computed if len(outs) == len(names) else None, dtype=dtype_of(outs, request.dtype)
         )
     elif request.out is not None:
-        return planned_passes(request, f"{request.out}{SUFFIX}")
+        return planned_passes(request, f"{request.out}{PASSES_SUFFIX}")
     try:
         return planned_passes(request, None)
     except BudgetError:
@@ -95,7 +95,7 @@ def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
 def _temporary_folder(request: Request) -> tempfile.TemporaryDirectory[str]:
     scratch = resolve_budget(request.memory, request.options, request.out, ()).scratch
     try:
-        return tempfile.TemporaryDirectory(SUFFIX, "cqsa-", scratch)
+        return tempfile.TemporaryDirectory(PASSES_SUFFIX, "cqsa-", scratch)
     except OSError as error:
         raise StorageError(f"scratch: {error}. Choose a writable directory for the results of passes.") from error
 

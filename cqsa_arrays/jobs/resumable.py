@@ -22,7 +22,8 @@ from ..calls.plans import adopted_plan, smaller_plan, with_lanes
 from ..calls.request import Request
 from ..calls.results import file_outputs, stored_results
 from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
-from ..durable.passes import SUFFIX, remove_passes, unfinished_passes
+from ..durable.inputs import read_known_inputs
+from ..durable.passes import PassesRecord
 from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
 from ..planner import Plan
 from ..planner.reduction import Reduction
@@ -72,24 +73,23 @@ def require_ended(out: str, ended: Ended) -> None:
         raise JobBusyError(f"{out}: this process has finished its share; {others}; the last process finishes the file")
 
 
-def run_share(job: Job, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> Ended:
+def run_share(
+    job: Job,
+    share: Share,
+    stop: Stop | None = None,
+    signals: Mapping[int, str] = NO_SIGNALS,
+    call: PassesRecord | None = None,
+) -> Ended:
     """Compute a share of a durable job, and record its timeline if the options name a file for it.
 
     After an error, the job keeps its committed progress. It commits and raises JobStopped when ``stop`` asks for it, or
     when one of ``signals`` arrives; these map signal numbers to reasons. Without ``stop``, the time limit of the
-    request stops the job, and so does Ctrl-C, which then raises KeyboardInterrupt.
+    request stops the job, and so does Ctrl-C, which then raises KeyboardInterrupt. It may be a pass of a ``call``.
     """
-    if not any(one.made_by for one in job.request.reduction.inputs) and os.path.isdir(job.request.out + SUFFIX):
-        if job.request.options.restart:
-            remove_passes(job.request.out, Stop())
-        elif unfinished_passes(job.request.out):
-            raise ArgumentError(
-                "out", f"{job.request.out}, which another job has not finished", "a new name", START_OVER
-            )
     with recorded(job.request.options.trace):
         make_ready(job.plan)
         with stopping(job.request, job.began, stop, signals) as how:
-            return _run_durable(job, share, *how)
+            return _run_durable(job, share, *how, call)
 
 
 @contextmanager
@@ -114,12 +114,12 @@ def stopping(
         raise KeyboardInterrupt(text) from None
 
 
-def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str]) -> Ended:
+def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str], call: PassesRecord | None) -> Ended:
     if share != Share():  # a worker that takes one lane uses one GPU
         job = _on(job, job.gpus[:1])
     wait_for_inputs(job)
     with stopped_by(signals, stop):
-        setup = replace(setup_of(job, stop), share=share)
+        setup = replace(setup_of(job, stop, call), share=share)
         if len(job.gpus) < 2:
             ended = durable.run_durable(setup, stop)
         else:
@@ -151,11 +151,15 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     return OutputSpec(file_outputs(job), layout, attributes, tuple(input_paths(job.inputs)))
 
 
-def setup_of(job: Job, stop: Stop) -> Setup:
+def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     """Return the job as the durable engine expects it, with records of its inputs as they are now."""
     request, problem, inputs = job.request, job.plan.problem, job.inputs
     options = request.options
     watch = InputWatch(inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
+    at_start = {}
+    if call:  # every pass must read what the call was begun with, and names it as the call did
+        at_start = {name: one for name, one in read_known_inputs(call.inputs, call.out).items() if name in watch.known}
+        watch.require_same(at_start, call.out)
 
     def smaller(plan: Plan, error: DeviceMemoryError) -> Plan:
         return with_lanes(smaller_plan(plan, error, options, job.gpu), options, job.gpu, plan.lanes)
@@ -165,10 +169,10 @@ def setup_of(job: Job, stop: Stop) -> Setup:
 
     return Setup(
         out=os.fspath(request.out), inputs=inputs, watch=watch, plan=job.plan,
-        output=output_spec(job, output_attributes(job, watch.known)), request=_request_record(job),
-        overwrite=options.overwrite, restart=options.restart, moves=request.moves, resumes=request.resumes,
+        output=output_spec(job, output_attributes(job, watch.known | at_start)), request=_request_record(job),
+        overwrite=options.overwrite, restart=options.restart, moves=request.moves, resumes=request.resumes and not call,
         scratch=None if options.scratch is None else os.fspath(options.scratch), adopt_plan=partial(plan_of, job),
-        smaller=smaller, progress=progress, lanes=options.lanes,
+        smaller=smaller, progress=progress, lanes=options.lanes, call=call,
     )  # fmt: skip
 
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 PART_SUFFIX = ".part"
 # Suffix of the folder, beside an output, that holds what is needed to resume its job.
 JOB_SUFFIX = ".job"
+# Likewise for the earlier passes of a call that has several.
+PASSES_SUFFIX = ".passes"
 
 
 class PartFile:
@@ -243,7 +245,7 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
         found = f"{path}, a file in the Zarr store {store}"
         raise ArgumentError("out", found, "a place outside of it", "Choose another folder.")
     records = (os.path.join(path + JOB_SUFFIX, name) for name in ("job", "ledger.sqlite"))
-    if any(map(os.path.exists, records)) and not of_job:
+    if any(map(os.path.exists, (*records, os.path.join(path + PASSES_SUFFIX, "call")))) and not of_job:
         restart = Choice("restart", True, rare=True)
         remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
         raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy)
