@@ -16,7 +16,7 @@ from support.cases.durable_cases import AtCommit, die
 from support.command_line import environment
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.distributed import attend
+from cqsa_arrays.distributed import attend, run
 from cqsa_arrays.storage import InputSpec, make_inputs
 
 pytestmark = pytest.mark.slow
@@ -154,3 +154,36 @@ def test_a_lazy_vector_keeps_its_mask(here, client) -> None:
     x = lazy.arange(4, dtype="f4")
     out = attend(client, 0 * x, x, lazy.ma.masked_equal(x, 3), causal=True, out="out.h5", lanes=1, memory="1GiB")
     np.testing.assert_allclose(out.compute(), [[0], [0.5], [1], [np.nan]])
+
+
+@pytest.mark.parametrize(
+    ("name", "arrays", "keywords"),
+    [
+        ("attention_backward", "qkvq", {}),
+        ("column_sums", "qk", {}),
+        ("top_k", "qk", {"count": 3}),
+        ("log_sum_exp", "qk", {}),
+        ("linear_attention", "qkv", {}),
+    ],
+)
+def test_other_operations_give_the_bits_of_one_process(here, client, name, arrays, keywords) -> None:
+    make_inputs("qkv.h5", InputSpec(tokens=600, heads=2, head_dim=8), overwrite=True)
+    operation, files = getattr(cqsa, name), [INPUTS[one] for one in arrays]
+    call = HOW | keywords | {"options": cqsa.Options(threads=1, lanes=2, durable=True)}
+    alone = operation(*files, out="alone.h5", **call)
+    shared = run(client, operation, *files, out="out.h5", **call)
+    for one, other in zip(alone, shared, strict=True) if isinstance(alone, tuple) else [(alone, shared)]:
+        np.testing.assert_array_equal(one[...], other[...], strict=True)
+    assert sorted(os.listdir()) == ["alone.h5", "out.h5", "qkv.h5"]
+
+
+def test_another_operation_of_lazy_arrays(here, client) -> None:
+    x = np.random.default_rng(0).standard_normal((600, 8), "f4")
+    lazy = pytest.importorskip("dask.array").from_array(x, chunks=(300, 8))
+    call = {"out": "out.h5", "memory": "40MiB", "lanes": 2, "options": cqsa.Options(chunks=3)}
+    with pytest.raises(cqsa.ArgumentError, match="call attend"):
+        run(client, cqsa.attention, lazy, lazy, lazy, **call)
+    with pytest.raises(cqsa.ArgumentError, match="an array in a file"):
+        run(client, cqsa.column_sums, x, x, **call)
+    sums = run(client, cqsa.column_sums, lazy, lazy, **call)
+    np.testing.assert_allclose(sums.compute(), cqsa.column_sums(x, x), rtol=1e-5)
