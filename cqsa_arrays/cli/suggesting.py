@@ -9,6 +9,20 @@ from typing import Any, NoReturn
 
 from ..system.errors import one_line
 
+# The shortest abbreviations that a release has accepted, of options whose beginning a later one shares.
+RELEASED_ABBREVIATIONS = {
+    "cqsa attend": {
+        "--threads": "--t",
+        "--checkpoint": "--che",
+        "--restart": "--r",
+        "--max-time": "--ma",
+        "--window": "--w",
+    },
+    "cqsa resume": {"--max-time": "--ma"},
+    "cqsa plan": {"--memory": "--m", "--window": "--w"},
+    "cqsa make": {"--key-tokens": "--k", "--layout": "--l"},
+}
+
 
 class Parser(argparse.ArgumentParser):
     """An argparse parser that suggests corrections for typos, and keeps the line breaks of help texts.
@@ -52,6 +66,10 @@ class Parser(argparse.ArgumentParser):
             typed = word.partition("=")[0]
             if typed.startswith("--") and not any(name.startswith(typed) for name in known):
                 self.error(f"unknown option {typed}{_suggestion(typed, known)}")
+
+    def _get_option_tuples(self, option_string: str) -> Any:
+        matches, shortest = super()._get_option_tuples(option_string), RELEASED_ABBREVIATIONS.get(self.prog, {})
+        return [one for one in matches if one[1] in shortest and option_string.startswith(shortest[one[1]])] or matches
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is not None and value not in action.choices:

@@ -13,6 +13,7 @@ from store_release import INPUTS, JOBS, RELEASES, STORED, interface
 from support.command_line import environment
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.storage import describe
 from cqsa_arrays.system.moved import MOVED
 
@@ -39,6 +40,18 @@ def test_names_arguments_and_flags_are_still_offered(release):
             leading = positional(parameters)[: COMMON_POSITIONS.get((release, name))]
             assert positional(today[name])[: len(leading)] == leading, name
             assert required(today[name]) <= required(parameters), name
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_abbreviated_flags_keep_their_meaning(release):
+    released, parser = json.loads((STORED / f"{release}.json").read_text()), build_parser()
+    assert parser.parse_args(["resume", "out.h5", "--ma=9"]).max_time_s == 9
+    for name, command in parser.commands.items():
+        flags = [one for one in released.get(f"cqsa {name}", ()) if one.startswith("--")]
+        for prefix in {flag[:length] for flag in flags for length in range(3, len(flag))}:
+            meant = [flag for flag in flags if flag.startswith(prefix)]
+            if len(meant) == 1 and (name, prefix) != ("resume", "--q"):  # the releases disagree on that
+                assert [match[1] for match in command._get_option_tuples(prefix)] == meant, (name, prefix)
 
 
 @pytest.mark.slow
