@@ -14,8 +14,8 @@ from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
 from .masks import with_arrays
+from .out_arrays import given_arrays
 from .request import Request
-from .results import given_arrays
 
 
 def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:

@@ -38,6 +38,7 @@ from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .calibration import learn
 from .origins import input_paths, known_inputs, output_attributes
+from .out_arrays import given_arrays
 from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
 from .request import Job as Job
 from .request import Request, is_begun, open_inputs
@@ -45,7 +46,6 @@ from .results import (
     check_library,
     describe_result,
     file_outputs,
-    given_arrays,
     handed_back,
     result_arrays,
     stored_results,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
-from itertools import combinations
 from typing import Any
 
 import numpy as np
@@ -27,20 +26,16 @@ from ..storage import (
     file_dimensions,
     is_on_gpu,
     like,
-    overlaps_itself,
-    refuse_mask,
-    share_elements,
     unconverted,
     with_dimensions,
     zarr_output,
 )
 from ..storage.dimensions import with_row_labels
 from ..system.devices import Gpu
-from ..system.errors import ArgumentError
 from ..system.gpu_scope import gpu_scope, is_cupy
 from ..system.maps import allocate
-from ..system.units import counted
 from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
+from .out_arrays import check_arrays, dtype_of, given_arrays
 from .request import Job, Request
 
 
@@ -51,7 +46,7 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     dtype = dtype_of(given, request.dtype) if given else resolve_dtype(request.dtype, rows.dtype)
     fields = reduction.outputs(inputs, dtype.name, compute := compute_dtype(rows.dtype), in_file=in_file)
     columns = reduction.column_outputs(inputs, dtype.name)
-    outputs = [*(_output(field, rows, reduction) for field in fields), *_column_outputs(reduction, columns, inputs)]
+    outputs = _outputs(reduction, inputs, fields, columns, in_file=in_file)
     if fields[0].dtype in FLOATS:
         dtype = outputs[0].dtype
     if in_file:
@@ -77,12 +72,6 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     )  # fmt: skip
 
 
-def given_arrays(out: Any) -> tuple[Any, ...]:
-    """Return the arrays of the argument ``out``: one, a tuple with one for each output, or none."""
-    arrays = out if isinstance(out, tuple) else (out,)
-    return arrays if all(isinstance(one, np.ndarray) or is_on_gpu(one) for one in arrays) else ()
-
-
 def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
     batch, heads, tokens, _ = rows.shape
     shape = batch, reduction.mixed_heads or heads, reduction.row_count(tokens), field.shape[0] if field.shape else 1
@@ -90,24 +79,21 @@ def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
     return Output(field.name, shape, np.dtype(field.dtype), layout)
 
 
-def _column_outputs(reduction: Reduction, fields: tuple[Field, ...], inputs: Inputs) -> tuple[Output, ...]:
-    return tuple(_output(field, inputs[reduction.labelled_like(field.name)[0]], reduction) for field in fields)
+def _outputs(
+    reduction: Reduction, inputs: Inputs, of_rows: tuple[Field, ...], of_columns: tuple[Field, ...], *, in_file: bool
+) -> list[Output]:
+    rows = inputs[reduction.inputs[0].name]
+    outputs = [_output(field, rows, reduction) for field in of_rows]
+    if in_file:  # scalars have the axes of the vectors beside them
+        scalars = Layout(rows.layout.of_result.lse_name)
+        outputs = [one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs]
+    return outputs + [_output(field, inputs[reduction.labelled_like(field.name)[0]], reduction) for field in of_columns]
 
 
 def outputs_of(job: Job) -> tuple[Output, ...]:
     """Return the outputs that the job computes."""
-    columns = _column_outputs(job.request.reduction, job.plan.problem.result.column_outputs, job.inputs)
-    return *_row_outputs(job), *columns
-
-
-def _row_outputs(job: Job) -> tuple[Output, ...]:
     reduction, result = job.request.reduction, job.plan.problem.result
-    rows = job.inputs[reduction.inputs[0].name]
-    outputs = tuple(_output(field, rows, reduction) for field in result.outputs)
-    if result.place == "file":  # scalars have the axes of the vectors beside them
-        scalars = Layout(rows.layout.of_result.lse_name)
-        return tuple(one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs)
-    return outputs
+    return tuple(_outputs(reduction, job.inputs, result.outputs, result.column_outputs, in_file=result.place == "file"))
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
@@ -118,27 +104,29 @@ def file_outputs(job: Job) -> tuple[Output, ...]:
             source = unconverted(job.inputs[one.name])
             layout = Layout(source.layout.lse_name) if one.scalars else source.layout.of_result
             outputs.append(Output(one.name, source.shape, source.dtype, layout, source=source))
-    lengths: dict[str, int] = {}
-    named = []
-    for output in outputs:
-        tokens, features = request.reduction.labelled_like(output.name)
-        arrays = (
-            named_array(request.arrays.get(name), name, request.layout, request.options)
-            for name in (tokens, features or tokens)
-        )
-        source = job.inputs[tokens]
-        names = file_dimensions(next(arrays), next(arrays), source, job.inputs[features or tokens])
-        by_axis = dict(zip(source.layout.of_result.name, names, strict=False)) | (
-            {} if features else {"d": request.reduction.new_axis}
-        )
-        by_axis |= {"h": "head"} if request.reduction.mixed_heads else {}
-        dimensions = tuple(by_axis[axis] for axis in output.layout.name if names)
-        for name, length in zip(dimensions, output.physical_shape, strict=False):
-            # A dimension is a data set of its own, and has one length.
-            if lengths.setdefault(name, length) != length or any(name == other.name for other in outputs):
-                return tuple(outputs)
-        named.append(replace(output, dimensions=dimensions))
-    return tuple(named)
+    labelled = {name for one in outputs for name in request.reduction.labelled_like(one.name) if name}
+    arrays = {name: named_array(request.arrays.get(name), name, request.layout, request.options) for name in labelled}
+    named = tuple(replace(output, dimensions=_dimensions(job, output, arrays)) for output in outputs)
+    # A dimension is a data set of its own, so it needs a free name and a single length.
+    lengths = {pair for one in named for pair in zip(one.dimensions, one.physical_shape, strict=False)}
+    names = [*(name for name, _ in lengths), *(one.name for one in outputs)]
+    return named if len(set(names)) == len(names) else tuple(outputs)
+
+
+def _dimensions(job: Job, output: Output, arrays: dict[str, Any]) -> tuple[str, ...]:
+    """Return the names of the axes of ``output``; none if the input ``arrays`` have none."""
+    request, (tokens, features) = job.request, job.request.reduction.labelled_like(output.name)
+    last = features or tokens
+    if not (names := file_dimensions(arrays[tokens], arrays[last], job.inputs[tokens], job.inputs[last])):
+        return ()
+    by_axis = dict(zip(job.inputs[tokens].layout.of_result.name, names, strict=False))
+    by_axis |= _new_axes(request.reduction, features)
+    return tuple(by_axis[axis] for axis in output.layout.name)
+
+
+def _new_axes(reduction: Reduction, features: str) -> dict[str, str]:
+    """Return names for the axes that no input has."""
+    return ({} if features else {"d": reduction.new_axis}) | ({"h": "head"} if reduction.mixed_heads else {})
 
 
 def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str, DiskArray]:
@@ -171,8 +159,7 @@ def handed_back(job: Job, name: str, array: Any) -> Any:
     if features:
         return with_dimensions(array, given[tokens], given[features], *sources)
     [layout] = (output.layout for output in outputs_of(job) if output.name == name)
-    new_axes = {"d": reduction.new_axis} | ({"h": "head"} if reduction.mixed_heads else {})
-    return with_row_labels(array, layout, given[tokens], sources[0], new_axes)
+    return with_row_labels(array, layout, given[tokens], sources[0], _new_axes(reduction, features))
 
 
 def check_library(job: Job) -> None:
@@ -190,55 +177,3 @@ def _empty(job: Job, shape: tuple[int, ...], dtype: np.dtype) -> Any:
     if dlpack_importer(job.request.row_array) is not None:
         return allocate(shape, dtype)  # page-aligned: JAX copies arrays that are not aligned to 64 bytes
     return np.empty(shape, dtype)
-
-
-def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
-    """Return the float type of the caller's arrays, which is that of the first."""
-    for out in given:
-        if not isinstance(out, np.ndarray) and not is_cupy(out):
-            view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
-            remedy = f"Pass {view}, which shares its memory."
-            raise ArgumentError("out", f"type {type(out).__name__} on a GPU", "a CuPy array there", remedy)
-    if (own := given[0].dtype).name not in FLOATS or not own.isnative:
-        raise ArgumentError("out", f"dtype {own}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
-    if resolve_dtype(dtype, own) != own:
-        raise ArgumentError("dtype", repr(dtype), f"{own}, as out has", "Leave dtype out.")
-    return own
-
-
-def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
-    """Raise ArgumentError unless the arrays of ``out`` can take the ``outputs``."""
-    if len(given) != len(outputs):
-        expected = f"one for each of {', '.join(output.name for output in outputs)}"
-        raise ArgumentError("out", counted(len(given), "array"), expected, "Pass them as a tuple, or pass a path.")
-    for out, output in zip(given, outputs, strict=True):
-        _check_array(out, output, inputs)
-    if len({out.device.id if is_cupy(out) else None for out in given}) > 1:
-        raise ArgumentError("out", "arrays on several devices", "arrays on one", "Allocate them in the same place.")
-    if any(share_elements(*pair) for pair in combinations(given, 2)):
-        raise ArgumentError("out", "arrays that share memory", "separate arrays", "Pass np.empty(...) for each.")
-
-
-def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
-    """Raise ArgumentError unless ``out`` is a writable array for ``output``, separate from the ``inputs``."""
-    refuse_mask(out, "out")
-    shape, layout = output.physical_shape, output.layout
-    if out.shape != shape:
-        raise ArgumentError("out", f"shape {out.shape}", f"{shape}, layout {layout}", "Pass an array of that shape.")
-    if out.dtype != output.dtype:
-        expected = f"{output.dtype} for {output.name}"
-        raise ArgumentError("out", f"dtype {out.dtype}", expected, "Pass an array of that type.")
-    if overlaps_itself(out):
-        raise ArgumentError("out", "an array whose elements overlap", "separate elements", "Pass np.empty(...).")
-    if any(source.overlaps(out) for source in inputs.named.values()):
-        raise ArgumentError("out", "memory of an input", "an array of its own", "Inputs are never overwritten.")
-    if not isinstance(out, np.ndarray):
-        if out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
-            raise ArgumentError(
-                "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."
-            )
-        return
-    if not out.flags.writeable:
-        raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
-    if isinstance(out, np.memmap):
-        raise ArgumentError("out", "a memory map", "an array in memory or a path", "Pass the path of a new HDF5 file.")

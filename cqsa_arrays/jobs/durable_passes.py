@@ -131,7 +131,9 @@ class _Worker:
                 raise other_device_error(self.record.out, device, device, stored["device"])
             return Ended(NO_WORK, ("a GPU must begin the next pass",), left=self.record.sizes[number].lanes)
         elif not folder.exists:
-            self._run(self._as_recorded(request), BEGIN)
+            first = self._as_recorded(request)
+            if (first.memory, first.options) != (request.memory, request.options) or share.lane is not None:
+                self._run(first, BEGIN)
         most_lanes = max(stored["options"]["lanes"], *(size.lanes for size in self.record.sizes))
         if share.lane is not None and (job := read_job_record(folder)) and share.lane in range(job.lanes, most_lanes):
             share = BEGIN  # this pass has fewer lanes

@@ -12,9 +12,10 @@ from ..calls.arguments import resolve_budget
 from ..calls.batches import merged_batches
 from ..calls.job import checked_request, compute, prepared
 from ..calls.origins import input_paths
+from ..calls.out_arrays import check_arrays, dtype_of, given_arrays
 from ..calls.passes import Pass, fused, planned_passes, reductions_of
 from ..calls.request import Request
-from ..calls.results import check_arrays, dtype_of, given_arrays, stored_results
+from ..calls.results import stored_results
 from ..durable import Share
 from ..planner import Plan
 from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in

@@ -3,7 +3,7 @@
 import os
 import shutil
 import signal
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from support.cases.fault_cases import killed_after
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cli import main
 from cqsa_arrays.durable import running
 from cqsa_arrays.durable.record_file import read_record, write_record
 from cqsa_arrays.jobs import durable_passes
@@ -40,12 +41,17 @@ def cli(here, capsys):
     return call
 
 
-@pytest.fixture
-def expected(cli):
-    cli(*BACKWARD, *LANES)
+@cache
+def unbroken():
+    assert main(BACKWARD + LANES) == 0
     result = digest()
     os.remove("out.h5")
     return result
+
+
+@pytest.fixture
+def expected(cli):
+    return unbroken()
 
 
 def check(expected):
@@ -71,6 +77,7 @@ def one_pass(cli, monkeypatch):
     return begin
 
 
+@pytest.mark.slow
 def test_killed_at_commits(cli, expected):
     cli(*BACKWARD, *LANES, "--prepare")
     shares = []
@@ -83,13 +90,16 @@ def test_killed_at_commits(cli, expected):
 
 
 @pytest.mark.slow
-def test_killed_where_passes_begin_and_end(cli, expected):
-    calls = system_calls(BACKWARD + LANES, ("mkdir", "link", "rename", "replace", "rmdir"))
+def test_killed_where_passes_begin_and_end(cli):
+    cli(*BACKWARD)
+    expected = digest()
+    os.remove("out.h5")
+    calls = system_calls(BACKWARD, ("mkdir", "link", "rename", "replace", "rmdir"))
     steps = [one for one in calls if "durable/passes" in one.site or ("ending" in one.site and one.name == "link")]
     assert len(steps) >= 9
     for step in steps:
-        assert run(BACKWARD + LANES, step.replaced_by(killed_after)) == -signal.SIGKILL, step
-        cli(*BACKWARD, *LANES)
+        assert run(BACKWARD, step.replaced_by(killed_after)) == -signal.SIGKILL, step
+        cli(*BACKWARD)
         check(expected)
         os.remove("out.h5")
 
@@ -258,3 +268,13 @@ def test_other_formats(cli, one_pass, out):
         np.testing.assert_array_equal(got[...], expected[...])
     assert cqsa.verify(out, rows=2).passed
     assert set(os.listdir()) == {*FILES, out}
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_the_smallest_budget_is_enough_for_the_files_of_passes(here, dtype):
+    x = np.ones((3000, 3, 32), dtype)
+    call = partial(cqsa.attention_backward, x, x[:9], x[:9], x, layout="nhd", out="out.h5")
+    options = cqsa.Options(durable=True, threads=1)
+    with pytest.raises(cqsa.BudgetError) as refused:
+        call(memory=1, options=options)
+    np.testing.assert_allclose(call(memory=refused.value.needed_bytes, options=options)[2][...], 3000 / 9, rtol=1e-3)

@@ -1,0 +1,79 @@
+"""Check the arrays that a caller gives as ``out``."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from typing import Any
+
+import numpy as np
+
+from ..engine import Inputs
+from ..storage import (
+    Output,
+    is_on_gpu,
+    overlaps_itself,
+    refuse_mask,
+    share_elements,
+)
+from ..system.errors import ArgumentError
+from ..system.gpu_scope import is_cupy
+from ..system.units import counted
+from .arguments import FLOATS, resolve_dtype
+
+
+def given_arrays(out: Any) -> tuple[Any, ...]:
+    """Return the arrays of the argument ``out``: one, a tuple with one for each output, or none."""
+    arrays = out if isinstance(out, tuple) else (out,)
+    return arrays if all(isinstance(one, np.ndarray) or is_on_gpu(one) for one in arrays) else ()
+
+
+def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
+    """Return the float type of the caller's arrays, which is that of the first."""
+    for out in given:
+        if not isinstance(out, np.ndarray) and not is_cupy(out):
+            view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
+            remedy = f"Pass {view}, which shares its memory."
+            raise ArgumentError("out", f"type {type(out).__name__} on a GPU", "a CuPy array there", remedy)
+    if (own := given[0].dtype).name not in FLOATS or not own.isnative:
+        raise ArgumentError("out", f"dtype {own}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
+    if resolve_dtype(dtype, own) != own:
+        raise ArgumentError("dtype", repr(dtype), f"{own}, as out has", "Leave dtype out.")
+    return own
+
+
+def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
+    """Raise ArgumentError unless the arrays of ``out`` can take the ``outputs``."""
+    if len(given) != len(outputs):
+        expected = f"one for each of {', '.join(output.name for output in outputs)}"
+        raise ArgumentError("out", counted(len(given), "array"), expected, "Pass them as a tuple, or pass a path.")
+    for out, output in zip(given, outputs, strict=True):
+        _check_array(out, output, inputs)
+    if len({out.device.id if is_cupy(out) else None for out in given}) > 1:
+        raise ArgumentError("out", "arrays on several devices", "arrays on one", "Allocate them in the same place.")
+    if any(share_elements(*pair) for pair in combinations(given, 2)):
+        raise ArgumentError("out", "arrays that share memory", "separate arrays", "Pass np.empty(...) for each.")
+
+
+def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
+    """Raise ArgumentError unless ``out`` is a writable array for ``output``, separate from the ``inputs``."""
+    refuse_mask(out, "out")
+    shape, layout = output.physical_shape, output.layout
+    if out.shape != shape:
+        raise ArgumentError("out", f"shape {out.shape}", f"{shape}, layout {layout}", "Pass an array of that shape.")
+    if out.dtype != output.dtype:
+        expected = f"{output.dtype} for {output.name}"
+        raise ArgumentError("out", f"dtype {out.dtype}", expected, "Pass an array of that type.")
+    if overlaps_itself(out):
+        raise ArgumentError("out", "an array whose elements overlap", "separate elements", "Pass np.empty(...).")
+    if any(source.overlaps(out) for source in inputs.named.values()):
+        raise ArgumentError("out", "memory of an input", "an array of its own", "Inputs are never overwritten.")
+    if not isinstance(out, np.ndarray):
+        if out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
+            raise ArgumentError(
+                "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."
+            )
+        return
+    if not out.flags.writeable:
+        raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
+    if isinstance(out, np.memmap):
+        raise ArgumentError("out", "a memory map", "an array in memory or a path", "Pass the path of a new HDF5 file.")
