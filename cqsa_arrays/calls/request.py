@@ -55,11 +55,20 @@ class Pending:
     in_file: bool
 
     def source(self) -> TokenSource:
-        shape, dtype = self.output.physical_shape, self.output.dtype
-        zeros = np.broadcast_to(np.zeros(self.output.shape[3], dtype), shape)
-        source = ConvertedSource(as_source(zeros, self.output.name, self.output.layout), dtype)
-        source.description, source.in_place = "the result of an earlier pass", not self.in_file
-        return source
+        return _PendingSource(self.output, in_file=self.in_file)
+
+
+class _PendingSource(ConvertedSource):
+    """Zeros that need as much memory to be read as the output will."""
+
+    def __init__(self, output: Output, *, in_file: bool) -> None:
+        zeros = np.broadcast_to(np.zeros(output.shape[3], output.dtype), output.physical_shape)
+        super().__init__(as_source(zeros, output.name, output.layout), output.dtype)
+        self.description, self.in_place = "the result of an earlier pass", not in_file
+        self._file_staging_bytes = output.staging_bytes if in_file else 0
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        return super().staging_bytes(compute_dtype) + self._file_staging_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
 from ..calls.job import checked_request, prepared
@@ -33,7 +33,7 @@ from ..durable.setup import BEGIN, problem_fields
 from ..engine import Inputs
 from ..planner import Plan
 from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
-from ..system.errors import ArgumentError, CqsaError, JobStopped, StorageError
+from ..system.errors import ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..system.trace import recorded
 from .resumable import JOB_OPTIONS, NO_SIGNALS, run_share, setup_of, stopping
 
@@ -133,7 +133,8 @@ class _Worker:
         elif not folder.exists:
             first = self._as_recorded(request)
             if (first.memory, first.options) != (request.memory, request.options) or share.lane is not None:
-                self._run(first, BEGIN)
+                with suppress(BudgetError):  # too small on this machine: the worker's own budget counts
+                    self._run(first, BEGIN)
         most_lanes = max(stored["options"]["lanes"], *(size.lanes for size in self.record.sizes))
         if share.lane is not None and (job := read_job_record(folder)) and share.lane in range(job.lanes, most_lanes):
             share = BEGIN  # this pass has fewer lanes
