@@ -34,6 +34,7 @@ shared_parser = cache(build_parser)
 @pytest.fixture
 def cli(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cqsa_arrays.operations.linear_attention.api.CHUNK_ELEMENTS", 1)  # several chunks and passes
     monkeypatch.setattr(sys.modules["cqsa_arrays.cli.main"], "build_parser", shared_parser)
     with h5py.File("x.h5", "w") as file:
         file.update(ARRAYS, short=K[..., :5])

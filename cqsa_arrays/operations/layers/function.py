@@ -16,8 +16,8 @@ import numpy as np
 from ...calls.arguments import FLOATS, compute_dtype, computing_devices
 from ...calls.batches import merged_batches
 from ...calls.job import checked_request
+from ...calls.out_arrays import given_arrays
 from ...calls.request import Request, open_inputs
-from ...calls.results import given_arrays
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.reduction import Block, Expected, Input, Sample
