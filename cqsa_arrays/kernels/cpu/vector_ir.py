@@ -29,6 +29,8 @@ from .visible import parts, sees
 
 # Exponentials that are computed side by side.
 EXP_KEYS = 4
+# Columns of the accumulator that stay in the first-level cache while the parts of a block are added.
+STRIP_COLUMNS = 64
 
 
 def tile_scalars(e: Emitter, width: int) -> int:
@@ -125,10 +127,14 @@ def values(
     offset, stride, bits = block.offset, block.value_stride, block.bits
     scores, alpha, acc = (e.at(array, 0, vector) for array in (block.scores, alpha, acc))
     columns = e.tile.keys if masked else tile_scalars(e, width)
-    with parts(e, offset, block.count) as (first, keys):
+    ones = e.stack(e.vector, width)
+    for v in range(width):
+        e.store(e.splat(1), ones, 0, v)
+    with e.loop(value_dim, STRIP_COLUMNS) as strip, parts(e, offset, block.count) as (first, keys):
+        factors = e.where(first == 0, alpha, ones)
         row, panel = block.values + (offset + first) * stride, e.at(scores, first)
         visible = (lambda i: sees(e, bits, offset + first + i, vector)) if masked else None
-        with e.loop(value_dim, columns) as column:
+        with e.loop(e.minimum(strip + STRIP_COLUMNS, value_dim), columns, strip) as column:
             block.during_values.advance(e, columns // 2)
             pointers = e.following(row, column, value_dim, e.itemsize, columns)
             tile = multiply_tile(e, pointers, stride, panel, keys, width, visible)
@@ -136,12 +142,10 @@ def values(
                 with e.when(column + start < value_dim) if start else nullcontext():
                     out = e.at(acc, column + start)
                     for v in range(width):
-                        factor = e.load(alpha, 0, v)
+                        factor = e.load(factors, 0, v)
                         for j in range(e.tile.keys):
                             place = e.at(out, j, v)
                             place.store(e.fma(place.load(e.vector), factor, tile[start + j][v]))
-        for v in range(width):
-            e.store(e.splat(1), alpha, 0, v)
 
 
 @subroutine
