@@ -153,7 +153,7 @@ def compute(job: Job) -> tuple[dict[str, Any], RunReport]:
     if result.place == "file":
         with OutputFile.create(
             request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
-            overwrite=request.options.overwrite, inputs=input_paths(job.inputs),
+            overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
         ) as file:  # fmt: skip
             report = _run(job, file)
             file.finish()

@@ -28,6 +28,9 @@ class Options:
         depend on the plan, not on the threads; but under a tight budget more threads can lead to another plan.
     overwrite : bool, default False
         Whether an existing output file may be replaced.
+    sync : bool, default True
+        Whether an output file is flushed to disk before it gets its name. False is faster for temporary results: the
+        file survives a kill, but not always a crash of the system. Durable jobs and Zarr stores are always flushed.
     follow_links : bool, default False
         Whether to follow external links in input files to any file. By default they may lead only to files in the
         folder of the input file or below it.
@@ -86,6 +89,7 @@ class Options:
     restart: bool = False
     check_inputs: str = "sampled"
     trace: str | os.PathLike[str] | None = None
+    sync: bool = True
 
     def __repr__(self) -> str:
         changed = (f for f in fields(self) if getattr(self, f.name) != f.default)

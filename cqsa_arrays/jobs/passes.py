@@ -82,7 +82,9 @@ def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
     for one in passes:
         own = one.request.with_arrays({name: MatchedArray(a, outputs[name].layout, {}) for name, a in results.items()})
         if in_file := bool(folder) and one is not passes[-1]:
-            own = replace(own, out=os.path.join(folder, os.path.basename(own.out)))
+            own = replace(
+                own, out=os.path.join(folder, os.path.basename(own.out)), options=replace(own.options, sync=False)
+            )
         with prepared(own) as job:
             results |= compute(job)[0]
         for output in one.outputs if in_file else ():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from hashlib import sha256
 
 import numpy as np
@@ -50,6 +51,7 @@ class Block:
     tokens: Range
 
 
+@lru_cache(maxsize=16)
 def sample_blocks(shape: Shape4) -> list[Block]:
     """Choose the blocks to sample from an input of logical ``shape``, in the order of their tokens.
 
@@ -110,7 +112,7 @@ def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
     for block in blocks:
         first, last = block.tokens.start // token_step, (block.tokens.stop - 1) // token_step
         together.setdefault((block.batch // batch_step, block.head // head_step, first, last), []).append(block)
-    found: dict[Block, bytes] = {}
+    digest, waiting, found = sha256(), blocks[::-1], dict[Block, bytes]()
     for group in together.values():
         check()
         batch, heads = _covering_range([b.batch for b in group]), _covering_range([b.head for b in group])
@@ -119,7 +121,9 @@ def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
         for block in group:
             part = slice(block.tokens.start - tokens.start, block.tokens.stop - tokens.start)
             found[block] = read[block.batch - batch.start, block.head - heads.start, part].tobytes()
-    return sha256(b"".join(found[block] for block in blocks)).hexdigest()
+        while waiting and waiting[-1] in found:
+            digest.update(found.pop(waiting.pop()))
+    return digest.hexdigest()
 
 
 def _covering_range(numbers: list[int]) -> Range:
@@ -149,6 +153,8 @@ def full_hash(source: TokenSource, check: Check = never_stop) -> str:
 def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
     source = unconverted(source)
-    block = allocate((len(batch), len(heads), len(tokens), source.shape[3]), source.dtype)
+    shape = len(batch), len(heads), len(tokens), source.shape[3]
+    # A new map would cost more than reading a sampled block.
+    block = np.empty(shape, source.dtype) if math.prod(shape) <= BLOCK_ELEMENTS else allocate(shape, source.dtype)
     source.read(batch, heads, tokens, block)
     return block.view(np.uint8)

@@ -111,6 +111,7 @@ class OutputFile:
         overwrite: bool = False,
         inputs: Sequence[str] = (),
         part: str | None = None,
+        sync: bool = True,
     ) -> Self:
         """Allocate the file for ``outputs``, and copy those that have a source.
 
@@ -125,7 +126,10 @@ class OutputFile:
             if one.dtype not in (*SUPPORTED.values(), np.int64):
                 raise ArgumentError("dtype", one.dtype, NAMES, "Leave it out for that of the inputs.")
         new = [one.dataset for one in outputs]
-        made = cls(PartFile.create(path, new, attributes=attributes, links={}, overwrite=overwrite, part=part), outputs)
+        made = cls(
+            PartFile.create(path, new, attributes=attributes, links={}, overwrite=overwrite, part=part, sync=sync),
+            outputs,
+        )
         with ExitStack() as undo:
             undo.enter_context(made)
             if copied := [one for one in outputs if one.source is not None]:

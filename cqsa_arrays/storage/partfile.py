@@ -52,10 +52,11 @@ class PartFile:
         links: Mapping[str, str],
         overwrite: bool,
         part: str | None = None,
+        sync: bool = True,
     ) -> Self:
         """Allocate the file, replacing one that an earlier run left unfinished. Raises as create_contiguous does.
 
-        ``part`` is the name of the unfinished file, if it is not the usual one.
+        ``part`` is the name of the unfinished file, if it is not the usual one. Without ``sync`` it is never flushed.
         """
         preload("cqsa_arrays.storage.h5.create")
         part = part or path + PART_SUFFIX
@@ -66,12 +67,14 @@ class PartFile:
         if (extension := flat_extension(path)) is None:
             from .h5.create import create_contiguous
 
-            offsets = create_contiguous(part, datasets, attributes, links)
+            offsets = create_contiguous(part, datasets, attributes, links, sync=sync)
         else:
             from .flat import creation
 
-            offsets = creation.create_contiguous(part, extension, datasets, attributes)
-        return cls(path, part, offsets, overwrite=overwrite)
+            offsets = creation.create_contiguous(part, extension, datasets, attributes, sync=sync)
+        made = cls(path, part, offsets, overwrite=overwrite)
+        made.file.is_temporary = not sync
+        return made
 
     @classmethod
     def reopen(
@@ -120,7 +123,8 @@ class PartFile:
         except OSError as error:
             raise StorageError(f"{self.part} cannot be renamed to {self.path}: {error.strerror}.") from error
         self._close()
-        sync_directory(self.path)
+        if not self.file.is_temporary:
+            sync_directory(self.path)
 
     def _require_own_part(self) -> None:
         if not self.file.is_at(self.part):

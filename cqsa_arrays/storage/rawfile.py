@@ -27,8 +27,10 @@ CHECKSUM_BYTES = 64 << 10
 class RawFile:
     """An open file, accessed without HDF5. Thread-safe, without a shared file position if the system allows that.
 
-    ``label`` names the file and data set in errors.
+    ``label`` names the file and data set in errors. One that ``is_temporary`` is never flushed.
     """
+
+    is_temporary = False
 
     def __init__(self, path: str, label: str, *, write: bool = False) -> None:
         flags = (os.O_RDWR if write else os.O_RDONLY) | getattr(os, "O_BINARY", 0)
@@ -136,14 +138,15 @@ class RawFile:
 
         Linux does so when it is told that the pages are not needed. Pages that are still dirty stay in memory.
         """
-        if size_bytes >= WRITE_BACK_BYTES and hasattr(os, "posix_fadvise"):
+        if size_bytes >= WRITE_BACK_BYTES and not self.is_temporary and hasattr(os, "posix_fadvise"):
             with suppress(OSError):  # a file system may refuse the advice
                 os.posix_fadvise(self._fd, position, size_bytes, os.POSIX_FADV_DONTNEED)
 
     def sync(self) -> None:
         """Return once everything written is on the disk."""
         try:
-            os.fsync(self._fd)
+            if not self.is_temporary:
+                os.fsync(self._fd)
         except OSError as error:
             raise StorageError(f"{self.label}: writing to disk: {error.strerror}") from error
 

@@ -23,7 +23,7 @@ _NEW_FILE: dict[str, Callable[[Sequence[NewArray], str], NewFile]] = {
 
 
 def create_contiguous(
-    path: str, extension: str, datasets: Sequence[NewDataset], attributes: Mapping[str, object]
+    path: str, extension: str, datasets: Sequence[NewDataset], attributes: Mapping[str, object], *, sync: bool = True
 ) -> list[int]:
     """Create the file ``path`` of the format of ``extension``, and return the byte offsets of its ``datasets``.
 
@@ -39,9 +39,11 @@ def create_contiguous(
             undo.callback(os.remove, path)  # also after an interrupt; O_EXCL ensures that the file is ours
             try:
                 _write(descriptor, datasets, new_file)
+                if sync:
+                    os.fsync(descriptor)
+                    sync_directory(path)
             finally:
                 os.close(descriptor)
-            sync_directory(path)
             undo.pop_all()
     except OSError as error:
         raise no_room(path, sum(new.nbytes for new in datasets), error) from error
@@ -55,7 +57,6 @@ def _write(descriptor: int, datasets: Sequence[NewDataset], new_file: NewFile) -
         os.lseek(descriptor, position, os.SEEK_SET)
         while piece:
             piece = piece[os.write(descriptor, piece) :]
-    os.fsync(descriptor)
 
 
 def contiguous_offsets(path: str, datasets: Sequence[NewDataset], marks: Mapping[str, object]) -> list[int]:

@@ -85,7 +85,8 @@ def read_header(file: IO[bytes], path: str) -> FlatArray:
         raise damaged(path, "it does not begin as an .npy file")
     length = int.from_bytes(file.read(length_bytes), "little")
     header = file.read(min(length, _MAX_HEADER_BYTES)).decode("latin1")
-    facts = [pattern.findall(header) for pattern in (_DTYPE, _ORDER, _SHAPE)]
+    text = header[: header.rfind("}") + 1] or header  # the padding may fill a page
+    facts = [pattern.findall(text) for pattern in (_DTYPE, _ORDER, _SHAPE)]
     lengths = [_LENGTH.fullmatch(one) for one in "".join(facts[2]).strip().removesuffix(",").split(",") if one]
     if len(header) != length or any(len(found) != 1 for found in facts) or None in lengths:
         raise damaged(path, f"its header is {header.strip()!a:.80}")

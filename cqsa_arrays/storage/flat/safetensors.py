@@ -6,6 +6,7 @@ import json
 import os
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import ml_dtypes
@@ -15,7 +16,7 @@ from ..dtypes import BFLOAT16
 from .array import ALIGNMENT, MAX_AXES, MAX_HEADER_BYTES, FlatArray, FlatFile, NewArray, NewFile, damaged, read_record
 
 KIND = "safetensors"
-_LENGTH_BYTES = 8
+_LENGTH_BYTES, _MAX_CACHED_BYTES = 8, 256 << 10
 # The name of an output's record in the metadata.
 _RECORD = "cqsa_arrays"
 # Found before the header is parsed, which takes many times its size in memory.
@@ -39,10 +40,15 @@ def read(path: str) -> FlatFile:
     size = os.path.getsize(path)
     with open(path, "rb") as file:
         length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
-        data = _LENGTH_BYTES + length
         if length > min(MAX_HEADER_BYTES, size - _LENGTH_BYTES):
             raise damaged(path, f"its header has {length} bytes, the file {size}; the limit is {MAX_HEADER_BYTES}")
         text = file.read(length)
+    return (_parsed if length <= _MAX_CACHED_BYTES else _parsed.__wrapped__)(path, text, size)
+
+
+@lru_cache(maxsize=1)  # the weights of a model are opened one by one
+def _parsed(path: str, text: bytes, size: int) -> FlatFile:
+    data = _LENGTH_BYTES + len(text)
     if _TOO_MANY_AXES.search(text):
         raise damaged(path, f"an array has more than {MAX_AXES} axes")
     try:

@@ -27,19 +27,24 @@ DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
 
 
 def create_contiguous(
-    path: str, datasets: list[NewDataset], attributes: Mapping[str, object], links: Mapping[str, str]
+    path: str,
+    datasets: list[NewDataset],
+    attributes: Mapping[str, object],
+    links: Mapping[str, str],
+    *,
+    sync: bool = True,
 ) -> list[int]:
     """Create the file ``path`` with contiguous ``datasets``, allocate its disk space, and return their byte offsets.
 
     ``links`` are additional names for the data sets. On return, the structure, the attributes and the allocation are on
-    disk, and the elements are undefined. If the disk is full, raises StorageError with the size needed, and leaves no
-    file.
+    disk if ``sync``, and the elements are undefined. If the disk is full, raises StorageError with the size needed, and
+    leaves no file.
     """
     try:
         with ExitStack() as undo:
             os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o666))
             undo.callback(os.remove, path)  # also after an interrupt; O_EXCL ensures that the file is ours
-            offsets = _create(path, datasets, attributes, links)
+            offsets = _create(path, datasets, attributes, links, sync)
             undo.pop_all()
     except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
         raise no_room(path, sum(new.nbytes for new in datasets), error) from error
@@ -47,7 +52,7 @@ def create_contiguous(
 
 
 def _create(
-    path: str, datasets: list[NewDataset], attributes: Mapping[str, object], links: Mapping[str, str]
+    path: str, datasets: list[NewDataset], attributes: Mapping[str, object], links: Mapping[str, str], sync: bool
 ) -> list[int]:
     with _new_file(path) as file:
         offsets = [_create_dataset(file, new) for new in datasets]
@@ -57,8 +62,9 @@ def _create(
             file[name] = file[target]
         write_attributes(file, attributes)
     spans = [(offset, offset + new.nbytes) for offset, new in zip(offsets, datasets, strict=True)]
-    _reserve(path, spans)
-    sync_directory(path)
+    _reserve(path, spans, sync)
+    if sync:
+        sync_directory(path)
     return offsets
 
 
@@ -156,13 +162,14 @@ def _name_dimensions(file: h5py.File, new: NewDataset) -> None:
         made.dims[axis].attach_scale(file[place])
 
 
-def _reserve(path: str, spans: list[tuple[int, int]]) -> None:
+def _reserve(path: str, spans: list[tuple[int, int]], sync: bool) -> None:
     """Allocate disk space for the byte ranges ``spans``, so that writing in place cannot fail on a full disk."""
     descriptor = os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0))
     try:
         for start, stop in spans:
             reserve(descriptor, start, stop)
-        os.fsync(descriptor)
+        if sync:
+            os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
