@@ -34,8 +34,6 @@ TASK_TILES, DEVICE_TASK_TILES = 2, 8
 KEY_BLOCK_TOKENS = 1 << 20
 # Most key blocks of which all are resident on a GPU.
 MAX_RESIDENT_BLOCKS = 64
-# Blocks in a chunk of a reduction without columns, unless there are more threads.
-STREAMED_BLOCKS = 16
 # With fewer tiles, lanes that get one more would take much longer than the others.
 MIN_SHORT_TILES_PER_LANE = 16
 
@@ -175,7 +173,7 @@ def _min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> in
     """Return the fewest query tiles to try. Without columns short ones are faster, because they stay in the cache."""
     if (block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu)) is None:
         return 1
-    blocks = STREAMED_BLOCKS if machine.gpu else max(STREAMED_BLOCKS, machine.threads)
+    blocks = max(problem.reduction.chunk_blocks, 1 if machine.gpu else machine.threads)
     tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
     if problem.reduction.tile_rows:  # a block is a tile of one key head
         tiles = -(-blocks * problem.heads_per_key // (group[0] * group[1]))
@@ -220,7 +218,7 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
     longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
     if problem.reduction.block_rows(problem, gpu=machine.gpu):
-        longest = min(longest, max(STREAMED_BLOCKS, machine.threads))
+        longest = min(longest, max(problem.reduction.chunk_blocks, machine.threads))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.

@@ -167,6 +167,8 @@ class Reduction(ABC):
     needs_pairs: ClassVar[bool] = True
     # The name of a last axis that no input has.
     new_axis: ClassVar[str] = "rank"
+    # With ``block_rows``: the blocks in a chunk, unless there are more threads.
+    chunk_blocks: ClassVar[int] = 16
     # The rows that keep a thread of the CPU busy, for prices.
     item_rows: ClassVar[int] = 768
 

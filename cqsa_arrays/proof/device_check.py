@@ -24,6 +24,7 @@ from ..jobs.resumable import resumed, run_job
 from ..operations.attention import SoftmaxAttention
 from ..operations.backward.reduction import KeyGradients
 from ..operations.column_sums.reduction import ColumnSums
+from ..operations.layers import FeedForward
 from ..operations.linear_attention import LinearAttention
 from ..operations.linear_attention.api import chunk_tokens
 from ..operations.top_k.reduction import TopK
@@ -73,6 +74,7 @@ CASES = (
     Case(
         "linear attention", ("float16", "float32"), 16, reduction=LinearAttention("elu", (0.99,), True, 0, (0, 0, 0, 0))
     ),
+    Case("feed-forward", ("float16", "float32"), 64, reduction=FeedForward(given=("up", "down"), activation="gelu")),
 )
 
 
@@ -187,6 +189,9 @@ def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
         for name, tokens in {"q": case.queries, "k": case.keys, "v": case.keys, "grad_output": case.queries}.items()
         if any(one.name == name for one in reduction.inputs)
     }
+    if isinstance(reduction, FeedForward):
+        shapes = {"x": (2, case.queries, case.dim), "up": (4 * case.dim, case.dim), "down": (case.dim, 4 * case.dim)}
+        arrays = {name: rng.standard_normal(shape, "f4").astype(dtype) for name, shape in shapes.items()}
     if case.score == "bias":  # padding on the left, so that whole tiles are hidden before the first visible key
         arrays["bias"] = np.where(np.arange(case.keys) < case.keys // 2, -1e9, 0).astype("f4")[None]
     if gpu is not None and case.route == "memory":

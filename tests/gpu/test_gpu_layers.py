@@ -7,6 +7,7 @@ import pytest
 from support.cases.layer_cases import LAYERS, WIDTH, W, assert_close, in_files, rows, split
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.proof import device_check
 
 pytestmark = pytest.mark.usefixtures("gpu", "folder")
 X = rows(2, 300, WIDTH)
@@ -61,3 +62,8 @@ def test_a_function_gets_the_arrays_of_its_device():
         out = cqsa.map_rows(lambda a, kinds=kinds: kinds.add(type(a)) or a[:, 1], x, device=device)
         assert (kinds, type(out)) == ({kind.ndarray}, type(x))
         assert (cupy.asnumpy(out) == X[..., 1]).all()
+
+
+def test_the_doctor_checks_a_layer(monkeypatch):
+    monkeypatch.setattr(device_check, "CASES", [case for case in device_check.CASES if case.name == "feed-forward"])
+    assert [one.gpu.failure + one.cpu.failure for one in device_check.check_devices(measure=False).results] == ["", ""]

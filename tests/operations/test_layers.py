@@ -119,7 +119,7 @@ def test_wide_bfloat16_weights_in_the_smallest_budget(out):
 def test_a_stopped_job_computes_the_same_blocks_and_a_finished_one_none(monkeypatch):
     blocks, transform = [], Linear.transform
     monkeypatch.setattr(Linear, "transform", lambda *given: blocks.append(given[3]) or transform(*given))
-    call = partial(cqsa.linear, **in_files(x=rows(1, 3001, 300), weight=rows(20, 300), bias=C), split_heads=2)
+    call = partial(cqsa.linear, **in_files(x=rows(1, 5001, 300), weight=rows(20, 300), bias=C), split_heads=2)
     whole = call(out="whole.h5", options=cqsa.Options(threads=3))
     expected, stops = sorted(blocks), 0
     blocks.clear()
@@ -207,3 +207,12 @@ def peak_bytes(files, memory):
 def test_the_peak_is_within_a_budget_far_below_the_hidden_activations():
     files = in_files(x=rows(30_000, 256), up=rows(1024, 256), gate=rows(1024, 256), down=rows(256, 1024))
     assert 14 << 20 < in_fresh_process(peak_bytes, files, "28MiB") <= 28 << 20
+
+
+@pytest.mark.parametrize("out", ["out.h5", "out.npy"])
+@pytest.mark.parametrize("options", [{}, {"sync": False}, {"sync": False, "durable": True}], ids=str)
+def test_only_a_plain_call_without_sync_flushes_nothing(monkeypatch, out, options):
+    is_named = set()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: is_named.add(os.path.exists(out)))
+    assert_close(cqsa.linear(X, W, out=out, options=cqsa.Options(**options)), WIDE @ W.T)
+    assert is_named == (set() if options == {"sync": False} else {False, True})

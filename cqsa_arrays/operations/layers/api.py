@@ -307,7 +307,7 @@ def map_rows(
     *arrays : array_like, shape (..., tokens, features) or (tokens,)
         Any arrays or files that `attention` takes. Batch and heads of later ones are broadcast to the first.
     block_rows : int, optional
-        Most rows of a call. By default the widest argument or the result has 131,072 elements on the CPU.
+        Most rows of a call. By default the widest argument or the result has 262,144 elements on the CPU.
     layout, memory : optional
         As for `linear`.
     device : str, default "auto"

@@ -16,7 +16,7 @@ from .layer import BLOCK_ELEMENTS, Layer, Shaped
 # BLAS packs the weights again for each block, which takes as long as multiplying some tens of rows.
 PRODUCT_ROWS = 512
 # The hidden activations of a block are activated in this many slices, whose temporaries stay in the cache.
-SLICES = 6
+SLICES = 3
 # No activation is steeper.
 MAX_SLOPE = 1.13
 
@@ -37,7 +37,7 @@ def _exact_affine(x: np.ndarray, weight: np.ndarray, bias: Any) -> tuple[np.ndar
 class Linear(Layer):
     """``x @ weight.T + bias``."""
 
-    kind, matrices = "layers.linear", ("weight",)
+    kind, matrices, chunk_blocks = "layers.linear", ("weight",), 16
 
     def out_width(self, named: Shaped) -> int:
         return named["weight"].shape[2]
@@ -59,7 +59,7 @@ class Linear(Layer):
 class FeedForward(Layer):
     """``down(activation(up(x)))``, or with a gate ``down(activation(gate(x)) * up(x))``."""
 
-    kind, matrices = "layers.feed_forward", ("up", "gate", "down")
+    kind, matrices, chunk_blocks = "layers.feed_forward", ("up", "gate", "down"), 16
     activation: str
 
     def out_width(self, named: Shaped) -> int:

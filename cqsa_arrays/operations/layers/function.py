@@ -46,7 +46,7 @@ class RowFunction(BlockReduction):
     type and the shape of a row of each array, as the function gets it.
     """
 
-    kind, accumulates_in_output, new_axis = "layers.map_rows", True, "feature"
+    kind, accumulates_in_output, new_axis, chunk_blocks = "layers.map_rows", True, "feature", 4
     name: str
     count: int
     rows: int | None

@@ -22,7 +22,7 @@ from ..exact import read_tokens, unit_roundoff
 from ..scratch import Scratch
 
 # Elements of a block that is computed element by element: it stays in the cache, and its calls cost little.
-BLOCK_ELEMENTS = 1 << 17
+BLOCK_ELEMENTS = 1 << 18
 # Blocks of a GPU are this many times as large, because Python launches each of their steps.
 DEVICE_BLOCK_FACTOR = 16
 # The operands of a problem or the open inputs, by name: both have a logical ``shape``.
@@ -33,7 +33,7 @@ Shaped = Mapping[str, Any]
 class Layer(BlockReduction):
     """A function of the rows of "x". ``given`` names its other inputs. ``tokens_first`` is for split heads."""
 
-    accumulates_in_output, new_axis = True, "feature"
+    accumulates_in_output, new_axis, chunk_blocks = True, "feature", 4
     # The weights that have two axes. Others have one.
     matrices: ClassVar[tuple[str, ...]] = ()
 
