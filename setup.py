@@ -58,6 +58,7 @@ setup(
         "zarr": ZARR,
         "dask": [*DASK, *ZARR],  # lazy inputs are written as Zarr
         "ray": RAY,
+        "model": ["huggingface_hub>=0.26", "tokenizers>=0.20", *PLOT],  # for examples/language_model
         "test": TEST,
         "docs": DOCS,
         "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT, *ZARR, *DASK],

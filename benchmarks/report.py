@@ -83,3 +83,8 @@ def store(path: str, result: dict[str, object]) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     origin = {"date": datetime.date.today().isoformat(), "commit": commit(), "command": command()}
     target.write_text(json.dumps(origin | result, indent=1) + "\n")
+
+
+def peak_mib() -> int:
+    """Return the most resident memory that this process has had."""
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) >> 10
