@@ -31,8 +31,7 @@ class Model:
         kind = config["model_type"], config.get("hidden_act"), rope.get("rope_type")
         if kind != ("llama", "silu", "default") or config.get("attention_bias") or config.get("mlp_bias"):
             raise SystemExit(f"{folder}: expected a Llama model with SiLU, no biases and plain rotary embedding")
-        self.rotary = partial(cqsa.rotary, base=rope.get("rope_theta", 10000), angle_dtype="float32")
-        self.norm = partial(cqsa.rms_norm, eps=config["rms_norm_eps"])
+        self.rotary = {"base": rope.get("rope_theta", 10000), "angle_dtype": "float32"}
         self.file, self.ids, self.memory = next(Path(folder).glob("model.safetensors*")), np.asarray(ids), memory
         identity = repr((config, self.file.resolve(), self.file.stat().st_mtime_ns)).encode() + self.ids.tobytes()
         self.work = Path(work, hashlib.sha256(identity).hexdigest()[:12])
@@ -50,17 +49,19 @@ class Model:
     def layer(self, n, x, *, watched):
         """Compute the hidden states n + 1 from the states ``x``."""
         job, config, weight = self.job, self.config, lambda name: f"{self.file}:model.layers.{n}.{name}.weight"
-        heads = {"q": config["num_attention_heads"]} | dict.fromkeys("kv", config["num_key_value_heads"])
-        y = job(f"{n}/normed", self.norm, x, weight("input_layernorm"))
-        q, k, v = (job(f"{n}/{a}", cqsa.linear, y, weight(f"self_attn.{a}_proj"), split_heads=heads[a]) for a in "qkv")
-        q, k = job(f"{n}/turned_q", self.rotary, q), job(f"{n}/turned_k", self.rotary, k)
+        heads, key_heads = config["num_attention_heads"], config["num_key_value_heads"]
+        norm = {"norm": "rms", "eps": config["rms_norm_eps"]}
+        project = partial(cqsa.linear, x, **norm, norm_weight=weight("input_layernorm"))
+        q = job(f"{n}/q", project, weight("self_attn.q_proj"), split_heads=heads, rotary=self.rotary)
+        k = job(f"{n}/k", project, weight("self_attn.k_proj"), split_heads=key_heads, rotary=self.rotary)
+        v = job(f"{n}/v", project, weight("self_attn.v_proj"), split_heads=key_heads)
         if watched:
             job("received", cqsa.column_sums, q, k, causal=True)
         y = job(f"{n}/attended", cqsa.attention, q, k, v, causal=True)
         x = job(f"{n}/mixed", cqsa.linear, y, weight("self_attn.o_proj"), join_heads=True, residual=x)
-        y = job(f"{n}/normed_again", self.norm, x, weight("post_attention_layernorm"))
-        up, down, gate = (weight(f"mlp.{name}_proj") for name in ("up", "down", "gate"))
-        return job(f"{n + 1}/x", cqsa.feed_forward, y, up, down, gate=gate, activation="silu", residual=x)
+        mlp = {name: weight(f"mlp.{name}_proj") for name in ("up", "down", "gate")}
+        norm["norm_weight"] = weight("post_attention_layernorm")
+        return job(f"{n + 1}/x", cqsa.feed_forward, x, **mlp, **norm, activation="silu", residual=x)
 
     def hidden_states(self, watched_layer=None):
         """Return the file of the last hidden states. Only the files of one layer are on the disk at a time."""
@@ -70,7 +71,7 @@ class Model:
         for n in trange(done, layers + 1, initial=done, total=layers + 1, disable=None):
             shutil.rmtree(self.work / str(n - 1), ignore_errors=True)
             x = self.layer(n, x, watched=n == watched_layer) if n < layers else x
-        return self.job("hidden", self.norm, x, f"{self.file}:model.norm.weight")
+        return self.job("hidden", cqsa.rms_norm, x, f"{self.file}:model.norm.weight", eps=self.config["rms_norm_eps"])
 
     def surprise(self, hidden):
         """Return -log2 of the probability of each token after the first. The logits never exist whole."""

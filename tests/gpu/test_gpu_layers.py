@@ -4,7 +4,7 @@ from functools import partial
 
 import numpy as np
 import pytest
-from support.cases.layer_cases import LAYERS, WIDTH, W, assert_close, in_files, rows, split
+from support.cases.layer_cases import LAYERS, WIDTH, W, assert_close, in_files, rows, split, turned
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.proof import device_check
@@ -49,8 +49,8 @@ def test_heads_are_joined_and_split_in_a_streamed_job_that_is_resumed(dtype):
 
 
 def test_two_gpus_share_the_rows(two_gpus):
-    out = cqsa.linear(**in_files(x=X, weight=W), device="cuda:0,cuda:1", dtype="bfloat16")
-    assert_close(out, X.astype("f8") @ W.T, 4e-3)
+    out = cqsa.linear(**in_files(x=X, weight=W), split_heads=2, rotary={}, device="cuda:0,cuda:1", dtype="bfloat16")
+    assert_close(out, turned(split(X.astype("f8") @ W.T, 2)), 4e-3)
 
 
 @pytest.mark.mock_ci

@@ -92,6 +92,15 @@ def test_layer_norm_of_rows_with_a_large_mean():
     assert_close(cqsa.layer_norm(x), centered / np.sqrt(centered.var(axis=1, keepdims=True) + 1e-5))
 
 
+def test_a_linear_layer_between_a_norm_and_a_rotation():
+    call = partial(cqsa.linear, **in_files(x=X, weight=UP, bias=C, norm_weight=A), norm="rms", eps=1, split_heads=5)
+    call = partial(call, rotary={"frequencies": [1, 0.01], "offset": 3}, out="out.h5")
+    with pytest.raises(cqsa.JobStopped):
+        call(options=cqsa.Options(durable=True, max_time_s=1e-9, chunks=3))
+    assert_close(cqsa.resume("out.h5"), turned(split(LAYERS["rms_norm"][2](WIDE) @ UP.T + C, 5), 3))
+    assert cqsa.verify("out.h5").passed
+
+
 def test_variants_of_rotary():
     assert_close(cqsa.rotary(X, offset=10**9), turned(WIDE, 10**9))
     assert_close(cqsa.rotary(long := rows(70_000, 2)), turned(long))
@@ -164,6 +173,10 @@ BAD = {
     "split_heads.*divisor": partial(cqsa.linear, X, W, split_heads=5),
     "split_heads.*True": partial(cqsa.linear, X, W, split_heads=True),
     "join_heads": partial(cqsa.linear, X, W, join_heads=2),
+    "norm.*None": partial(cqsa.linear, X, W, norm_weight=A),
+    "norm_weight": partial(cqsa.linear, X, UP, norm="rms", norm_weight=C),
+    "rotary.*theta": partial(cqsa.linear, X, W, split_heads=2, rotary={"theta": 5}),
+    "split_heads.*rotary": partial(cqsa.linear, X, W, rotary={}),
     "eps": partial(cqsa.layer_norm, X, eps=-1),
     "x.*single row": partial(cqsa.layer_norm, A),
     "x.*empty": partial(cqsa.layer_norm, X[:, :0]),
@@ -206,7 +219,7 @@ def peak_bytes(files, memory):
 @pytest.mark.slow
 def test_the_peak_is_within_a_budget_far_below_the_hidden_activations():
     files = in_files(x=rows(30_000, 256), up=rows(1024, 256), gate=rows(1024, 256), down=rows(256, 1024))
-    assert 14 << 20 < in_fresh_process(peak_bytes, files, "28MiB") <= 28 << 20
+    assert 8 << 20 < in_fresh_process(peak_bytes, files, "28MiB") <= 28 << 20  # at least the weights and two blocks
 
 
 @pytest.mark.parametrize("out", ["out.h5", "out.npy"])

@@ -64,7 +64,7 @@ def test_a_tiny_model_that_is_interrupted_continues_and_agrees_with_float64(tiny
 
     def counted(resident, group):
         jobs.extend([group] * (group.index == 0))
-        if len(jobs) == 14:  # the keys of the second layer
+        if len(jobs) == 10:  # the values of the second layer
             raise KeyboardInterrupt
         begin(resident, group)
 
@@ -74,7 +74,7 @@ def test_a_tiny_model_that_is_interrupted_continues_and_agrees_with_float64(tiny
         Model(tiny, IDS, tiny).hidden_states(1)
     for _ in range(2):
         surprise = (model := Model(tiny, IDS, tiny)).surprise(hidden := model.hidden_states(1))
-    assert len(jobs) == 26 + 1 + repeated
+    assert len(jobs) == 18 + 1 + repeated
     received = np.load(model.work / "received.npy")
     for got, expected in zip((np.load(hidden), surprise, received), dense_model(), strict=True):
         assert_close(got, expected, 1e-5)

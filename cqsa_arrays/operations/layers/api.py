@@ -17,7 +17,7 @@ from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
 from ..entry import operation
 from .activations import ACTIVATIONS
-from .dense import FeedForward, Linear
+from .dense import Dense, FeedForward, Linear, RotatedLinear
 from .function import function_request
 from .layer import Layer
 from .norm import Norm
@@ -30,7 +30,8 @@ MAX_OFFSET = 1 << 52
 
 @operation
 def linear(
-    x: Any, weight: Any, bias: Any = None, *,
+    x: Any, weight: Any, bias: Any = None, *, rotary: Mapping[str, Any] | None = None,
+    norm: str | None = None, norm_weight: Any = None, norm_bias: Any = None, eps: float = 1e-5,
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
@@ -46,6 +47,12 @@ def linear(
         in float32 or float64.
     bias : array_like, shape (out,), optional
         Added to each row.
+    rotary : mapping, optional
+        Applies `rotary` to the split heads, with these of its keywords, such as ``{"base": 100000}``.
+    norm : {"layer", "rms"}, optional
+        Applies `layer_norm` or `rms_norm` to ``x`` first.
+    norm_weight, norm_bias, eps : optional
+        The arguments of that norm.
     residual : array_like, optional
         Added last. It has the shape of the result; batch and heads are broadcast.
     split_heads : int, optional
@@ -91,15 +98,17 @@ def linear(
     ((4, 100, 8), (100, 32))
     """
     arrays = {"x": x, "weight": weight, "bias": bias, "residual": residual}
-    return _request(
-        Linear(given=("weight",)), arrays, split_heads, join_heads, layout, memory, device, dtype, out, options
-    )
+    arrays |= {"norm_weight": norm_weight, "norm_bias": norm_bias}
+    product = Linear() if rotary is None else RotatedLinear(**_rotation(rotary, split_heads))
+    layer = _with_norm(replace(product, given=("weight",)), norm, eps, arrays)
+    return _request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
 @operation
 def feed_forward(
     x: Any, up: Any, down: Any, *, gate: Any = None, activation: str = "gelu",
     up_bias: Any = None, down_bias: Any = None, gate_bias: Any = None,
+    norm: str | None = None, norm_weight: Any = None, norm_bias: Any = None, eps: float = 1e-5,
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
@@ -120,6 +129,8 @@ def feed_forward(
         "gelu" is the exact one, and "gelu_tanh" the approximation that GPT-2 uses.
     up_bias, down_bias, gate_bias : array_like, optional
         Vectors that are added to the three products.
+    norm, norm_weight, norm_bias, eps : optional
+        A norm of ``x``, as for `linear`.
     residual, split_heads, join_heads, layout, memory, device, dtype, out, options : optional
         As for `linear`.
 
@@ -141,9 +152,11 @@ def feed_forward(
     """
     if gate is None and gate_bias is not None:
         raise ArgumentError("gate_bias", "a bias without a gate", "None", "Pass gate, too.")
-    layer = FeedForward(given=("up", "down"), activation=_one_of(activation, "activation", tuple(ACTIVATIONS)))
+    products = FeedForward(given=("up", "down"), activation=_one_of(activation, "activation", tuple(ACTIVATIONS)))
     arrays = {"x": x, "up": up, "down": down, "gate": gate, "residual": residual}
     arrays |= {"up_bias": up_bias, "down_bias": down_bias, "gate_bias": gate_bias}
+    arrays |= {"norm_weight": norm_weight, "norm_bias": norm_bias}
+    layer = _with_norm(products, norm, eps, arrays)
     return _request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
@@ -345,6 +358,23 @@ def map_rows(
     return function_request(
         function, arrays, rows, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options
     )
+
+
+def _with_norm(layer: Dense, norm: str | None, eps: float, arrays: Mapping[str, Any]) -> Dense:
+    if norm is None and arrays["norm_weight"] is None and arrays["norm_bias"] is None:
+        return layer
+    return replace(layer, norm=_one_of(norm, "norm", ("layer", "rms")), eps=_number(eps, "eps", 0))
+
+
+def _rotation(keywords: Any, split_heads: int | None) -> dict[str, Any]:
+    """Return the checked parameters of ``rotary(x, **keywords)``."""
+    names = "base", "frequencies", "offset", "interleaved", "angle_dtype"
+    if not isinstance(keywords, Mapping) or keywords.keys() - names:
+        expected = f"a dict with any of {', '.join(names)}"
+        raise ArgumentError("rotary", f"{keywords!a:.80}", expected, "Pass {} for the defaults.")
+    if split_heads is None:
+        raise ArgumentError("split_heads", "None", "the number of heads that rotary turns", "Pass it, too.")
+    return rotary.request(None, **keywords).reduction.parameters
 
 
 def _request(

@@ -8,10 +8,13 @@ from typing import Any
 
 import numpy as np
 
+from ...planner import Problem
 from ...scoring.ranges import Range
 from ..scratch import Scratch
 from .activations import ACTIVATIONS, TEMPORARIES
 from .layer import BLOCK_ELEMENTS, Layer, Shaped
+from .norm import Norm
+from .rotation import Rotary
 
 # BLAS packs the weights again for each block, which takes as long as multiplying some tens of rows.
 PRODUCT_ROWS = 512
@@ -26,40 +29,102 @@ def _affine(xp: Any, x: Any, weight: Any, bias: Any, out: Any) -> Any:
     return out if bias is None else xp.add(out, bias, out=out)
 
 
-def _exact_affine(x: np.ndarray, weight: np.ndarray, bias: Any) -> tuple[np.ndarray, np.ndarray]:
+def _exact_affine(x: np.ndarray, x_errors: np.ndarray, weight: np.ndarray, bias: Any) -> tuple[np.ndarray, np.ndarray]:
     """Return ``x @ weight.T + bias`` and its errors. The rounding errors of n terms add up like a random walk."""
     product = x @ weight.T
     errors = 4 * np.abs(x) @ np.abs(weight).T + np.sqrt(x.shape[1]) * np.abs(product)
-    return product + bias, errors + np.abs(bias)
+    return product + bias, errors + np.abs(bias) + np.sqrt(x_errors**2 @ (weight**2).T)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Linear(Layer):
+class Dense(Layer):
+    """A layer of products, whose input may first pass a ``norm``: "layer" or "rms"."""
+
+    chunk_blocks = 16
+    norm: str | None = None
+    eps: float | None = None
+
+    @property
+    def _norm(self) -> Norm:
+        heads: dict[str, Any] = {"split_heads": self.split_heads, "join_heads": self.join_heads}
+        return Norm(centered=self.norm == "layer", eps=self.eps or 0.0, **heads)
+
+    def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
+        return _for_norm(self._norm.weight_shapes(named))
+
+    def scratch_width(self, named: Shaped) -> int:
+        return super().scratch_width(named) + bool(self.norm) * (self.in_width(named) + self._norm.scratch_width(named))
+
+    def constants(self, problem: Problem) -> dict[str, np.ndarray]:
+        return super().constants(problem) | _for_norm(self._norm.constants(problem))
+
+    def normed(self, x: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> Any:
+        """Return the matrix that is multiplied."""
+        if self.norm is None:
+            return self.as_matrix(x)
+        self._norm.transform(x, out := scratch.empty(*x.shape), tokens, _of_norm(weights), scratch)
+        return self.as_matrix(out)
+
+    def exact_normed(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[Any, Any]:
+        """Return that matrix and its errors."""
+        if self.norm is None:
+            return self.as_matrix(x), self.as_matrix(np.zeros_like(x))
+        return self._norm.exact(x, tokens, _of_norm(weights))
+
+
+def _for_norm(named: Mapping[str, Any]) -> dict[str, Any]:
+    return {f"norm_{name}": value for name, value in named.items()}
+
+
+def _of_norm(named: Mapping[str, Any]) -> dict[str, Any]:
+    return {name.removeprefix("norm_"): value for name, value in named.items() if name.startswith("norm_")}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Linear(Dense):
     """``x @ weight.T + bias``."""
 
-    kind, matrices, chunk_blocks = "layers.linear", ("weight",), 16
+    kind, matrices = "layers.linear", ("weight",)
 
     def out_width(self, named: Shaped) -> int:
         return named["weight"].shape[2]
 
     def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
-        return {"weight": (self.out_width(named), self.in_width(named)), "bias": (self.out_width(named),)}
+        shape = self.out_width(named), self.in_width(named)
+        return {"weight": shape, "bias": shape[:1], **super().weight_shapes(named)}
 
     def matrix_rows(self, named: Shaped) -> int:
         return max(PRODUCT_ROWS, super().matrix_rows(named))
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
-        _affine(scratch.xp, self.as_matrix(x), weights["weight"], weights.get("bias"), self.as_matrix(out))
+        x = self.normed(x, tokens, weights, scratch)
+        _affine(scratch.xp, x, weights["weight"], weights.get("bias"), self.as_matrix(out))
 
     def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
-        return _exact_affine(self.as_matrix(x), weights["weight"], weights.get("bias", 0.0))
+        return _exact_affine(*self.exact_normed(x, tokens, weights), weights["weight"], weights.get("bias", 0.0))
 
 
 @dataclass(frozen=True, kw_only=True)
-class FeedForward(Layer):
+class RotatedLinear(Linear, Rotary):
+    """A linear layer whose heads get rotary embedding."""
+
+    kind = "layers.rotated_linear"
+
+    def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
+        Linear.transform(self, x, out, tokens, weights, scratch)
+        Rotary.transform(self, out, out, tokens, weights, scratch)
+
+    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
+        product, errors = Linear.exact(self, x, tokens, weights)
+        values, own_errors = Rotary.exact(self, product.reshape(*x.shape[:2], -1), tokens, weights)
+        return values, own_errors + errors.reshape(values.shape)  # a rotation keeps their norm
+
+
+@dataclass(frozen=True, kw_only=True)
+class FeedForward(Dense):
     """``down(activation(up(x)))``, or with a gate ``down(activation(gate(x)) * up(x))``."""
 
-    kind, matrices, chunk_blocks = "layers.feed_forward", ("up", "gate", "down"), 16
+    kind, matrices = "layers.feed_forward", ("up", "gate", "down")
     activation: str
 
     def out_width(self, named: Shaped) -> int:
@@ -68,20 +133,25 @@ class FeedForward(Layer):
     def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
         hidden, width = named["up"].shape[2], self.in_width(named)
         shapes = {"up": (hidden, width), "gate": (hidden, width), "down": (self.out_width(named), hidden)}
-        return {**shapes, **{f"{name}_bias": shape[:1] for name, shape in shapes.items()}}
+        return {
+            **shapes,
+            **{f"{name}_bias": shape[:1] for name, shape in shapes.items()},
+            **super().weight_shapes(named),
+        }
 
     def matrix_rows(self, named: Shaped) -> int:
         return max(PRODUCT_ROWS, min(SLICES * BLOCK_ELEMENTS // named["up"].shape[2], super().matrix_rows(named)))
 
     def scratch_width(self, named: Shaped) -> int:
         hidden = named["up"].shape[2]
-        return hidden + max(hidden * ("gate" in self.given), TEMPORARIES * -(-hidden // SLICES))
+        shared = max(hidden * ("gate" in self.given), TEMPORARIES * -(-hidden // SLICES))
+        return super().scratch_width(named) + hidden + shared
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         def project(name: str, rows: Any, to: Any) -> Any:
             return _affine(scratch.xp, rows, weights[name], weights.get(f"{name}_bias"), to)
 
-        x, out = self.as_matrix(x), self.as_matrix(out)
+        x, out = self.normed(x, tokens, weights, scratch), self.as_matrix(out)
         hidden = project("gate" if "gate" in weights else "up", x, scratch.empty(len(x), len(weights["up"])))
         step, used_bytes = -(-hidden.size // SLICES), scratch.used_bytes
         flat, temporaries = hidden.reshape(-1), scratch.empty(TEMPORARIES, step)
@@ -93,14 +163,13 @@ class FeedForward(Layer):
         project("down", hidden, out)
 
     def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
-        def project(name: str, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            return _exact_affine(rows, weights[name], weights.get(f"{name}_bias", 0.0))
+        def project(name: str, rows: np.ndarray, errors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+            return _exact_affine(rows, errors, weights[name], weights.get(f"{name}_bias", 0.0))
 
-        x = self.as_matrix(x)
-        hidden, errors = project("gate" if "gate" in weights else "up", x)
+        normed = self.exact_normed(x, tokens, weights)
+        hidden, errors = project("gate" if "gate" in weights else "up", *normed)
         hidden, errors = ACTIVATIONS[self.activation].exact(hidden), MAX_SLOPE * errors + 16 * np.abs(hidden)
         if "gate" in weights:
-            up, up_errors = project("up", x)
+            up, up_errors = project("up", *normed)
             hidden, errors = hidden * up, errors * np.abs(up) + up_errors * np.abs(hidden)
-        values, own_errors = project("down", hidden)
-        return values, own_errors + np.sqrt(errors**2 @ (weights["down"] ** 2).T)
+        return project("down", hidden, errors)

@@ -42,7 +42,7 @@ class Rotary(Layer):
         return slice(0, count), slice(count, 2 * count)
 
     def _head_dim(self, named: Shaped) -> int:
-        return self.in_width(named) // (self.split_heads or (named["x"].shape[1] if self.join_heads else 1))
+        return self.out_width(named) // (self.split_heads or (named["x"].shape[1] if self.join_heads else 1))
 
     def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
         return {}
@@ -55,7 +55,7 @@ class Rotary(Layer):
         return inputs
 
     def scratch_width(self, named: Shaped) -> int:
-        return self.in_width(named)
+        return self.out_width(named)
 
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
         tables = 8 + self._head_dim(problem.named) * (12 + 3 * problem.compute_itemsize)

@@ -49,6 +49,10 @@ LAYERS = {
         cqsa.feed_forward, {"up": UP, "down": DOWN, "gate": GATE, "gate_bias": C, "activation": "silu"},
         lambda x: (silu(x @ GATE.T + C) * (x @ UP.T)) @ DOWN.T,
     ),
+    "normed": (
+        cqsa.feed_forward, {"up": UP, "down": DOWN, "norm": "layer", "norm_weight": A, "norm_bias": B},
+        lambda x: gelu(LAYERS["layer_norm"][2](x) @ UP.T) @ DOWN.T,
+    ),
     "rotary": (cqsa.rotary, {"offset": 5}, lambda x: turned(x, 5)),
 }  # fmt: skip
 
