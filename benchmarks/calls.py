@@ -1,9 +1,9 @@
-"""Small calls and few rows on the CPU: the time of a call beside NumPy's formula, and PyTorch's where it is installed.
+"""Loops of small calls, and few rows against many keys, on the CPU beside PyTorch.
 
-    python benchmarks/calls.py [--json results/calls_cpu.json]
+    python benchmarks/calls.py [--only loops] [--json results/calls_cpu.json]
 
-Every figure is the median of calls in five rounds. For few rows against many keys, the rate is that of reading keys
-and values, and NumPy's sum over both arrays says how fast that can be.
+The loops of both libraries take turns. A ratio is the median of PyTorch's time over ours in neighbouring loops. For few
+rows, the rate is that of reading keys and values, and NumPy's sum over both arrays says how fast that can be.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import argparse
 import importlib.util
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -21,11 +22,8 @@ from report import machine, store, table
 import cqsa_arrays as cqsa
 
 HEADS, DIM = 8, 64
-# Heads, tokens, head dimension.
-SHAPES = (
-    *((HEADS, tokens, DIM) for tokens in (1, 8, 16, 32, 64, 128, 256, 1024, 4096)),
-    (HEADS, 1024, 128), (HEADS, 4096, 128), (1, 32768, DIM),
-)  # fmt: skip
+TOKENS, CACHE, CALLS, ROUNDS = 64, 512, 50, 9
+Loop = tuple[str, Callable[[int], Any], Callable[[int], Any]]
 
 
 def formula(q: np.ndarray, k: np.ndarray, v: np.ndarray) -> np.ndarray:
@@ -64,17 +62,60 @@ def in_turn(calls: dict[str, Callable[[], Any]], repeats: int) -> dict[str, floa
     return {name: median(seconds) for name, seconds in taken.items()}
 
 
-def small() -> Iterator[dict[str, object]]:
-    for dtype in ("float32", "float64"):
-        for heads, tokens, dim in SHAPES:
-            arrays = [np.random.default_rng(i).standard_normal((heads, tokens, dim)).astype(dtype) for i in range(3)]
-            calls = {"ours": lambda arrays=arrays: cqsa.attention(*arrays, device="cpu"), **theirs(arrays)}
-            taken = in_turn(calls, 1 if tokens > 5000 else 3 if tokens > 2000 else 10 if tokens > 200 else 200)
-            row: dict[str, object] = {"heads": heads, "tokens": tokens, "D": dim, "dtype": dtype}
-            for name in ("ours", "numpy", "torch"):
-                row[f"{name}, ms"] = float(f"{1e3 * taken[name]:.3g}") if name in taken else "-"
-            row["torch / ours"] = round(taken["torch"] / taken["ours"], 2) if "torch" in taken else "-"
-            yield row
+def loop_cases() -> Iterator[Loop]:
+    """Yield a name, and call number i of both libraries. Inputs are NumPy arrays, which PyTorch wraps in each call."""
+    import torch
+
+    rng, tensor, ours = np.random.default_rng(0), torch.from_numpy, partial(cqsa.attention, device="cpu")
+
+    def peer(*arrays: np.ndarray) -> Any:
+        return torch.nn.functional.scaled_dot_product_attention(*map(tensor, arrays))
+
+    for tokens, dtype in (
+        (1, "float32"),
+        (16, "float32"),
+        (TOKENS, "float64"),
+        (TOKENS, "float16"),
+        (TOKENS, "float32"),
+    ):
+        x = list(rng.standard_normal((3, 1, HEADS, tokens, DIM)).astype(dtype))
+        yield f"N = {tokens}, {dtype}", lambda _, x=x: ours(*x), lambda _, x=x: peer(*x)
+    bias, seen = rng.standard_normal((TOKENS, TOKENS), "float32"), rng.random((TOKENS, TOKENS)) < 0.8
+    yield "the same with `Options()`", lambda _: ours(*x, options=cqsa.Options()), lambda _: peer(*x)
+    yield "the same with tensors", lambda _: ours(*map(tensor, x)), lambda _: peer(*x)
+    yield "the same with a bias", lambda _: ours(*x, bias=bias), lambda _: peer(*x, bias)
+    yield "the same with a boolean mask", lambda _: ours(*x, mask=seen), lambda _: peer(*x, seen)
+    q, k, v = rng.standard_normal((3, 1, HEADS, CACHE + CALLS * ROUNDS, DIM), "float32")
+
+    def grown(i: int) -> list[np.ndarray]:
+        return [q[:, :, :1], k[:, :, : CACHE + i], v[:, :, : CACHE + i]]
+
+    def ragged(i: int) -> list[np.ndarray]:
+        return [array[:, :, : 20 + i * 37 % 211] for array in (q, k, v)]
+
+    yield f"decoding: one more key each call, from {CACHE}", lambda i: ours(*grown(i)), lambda i: peer(*grown(i))
+    yield "another length each call, 20 to 230", lambda i: ours(*ragged(i)), lambda i: peer(*ragged(i))
+    (a, b), weights = rng.standard_normal((2, 512, 3), "float32"), rng.standard_normal(512, "float32")
+    yield (
+        "Sinkhorn step: `log_sum_exp` of 512 points, D = 3",
+        lambda _: cqsa.log_sum_exp(a, b, score=cqsa.gaussian(1.0), bias=weights, device="cpu"),
+        lambda _: torch.logsumexp(tensor(weights) - torch.cdist(tensor(a), tensor(b)) ** 2 / 2, 1),
+    )
+
+
+def loop_ms(call: Callable[[int], Any], turn: int) -> float:
+    time.sleep(0.03)  # until the threads of the other library have stopped spinning
+    start = time.perf_counter()
+    for number in range(turn * CALLS, (turn + 1) * CALLS):
+        call(number)
+    return 1e3 * (time.perf_counter() - start) / CALLS
+
+
+def loops() -> Iterator[dict[str, object]]:
+    for name, *calls in loop_cases():
+        ours, peer = np.transpose([[loop_ms(call, turn) for call in calls] for turn in range(ROUNDS)])
+        figures = {"ours, ms": ours, "torch, ms": peer, "torch / ours": peer / ours}
+        yield {"call": name} | {heading: float(f"{median(values):.3g}") for heading, values in figures.items()}
 
 
 def few_rows() -> Iterator[dict[str, object]]:
@@ -96,8 +137,10 @@ def few_rows() -> Iterator[dict[str, object]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", metavar="PATH", help="two files: this one, and one that ends with _rows")
+    parser.add_argument("--only", choices=["loops", "rows"])
     arguments = parser.parse_args()
-    found = {"": table(small()), "_rows": table(few_rows())}
+    parts = {"loops": ("", loops), "rows": ("_rows", few_rows)}
+    found = {end: table(rows()) for name, (end, rows) in parts.items() if arguments.only in (None, name)}
     for end, rows in found.items() if arguments.json else ():
         store(arguments.json.replace(".json", f"{end}.json"), {"machine": machine(), "rows": rows})
 

@@ -25,7 +25,6 @@ import numpy as np
 from report import machine, store, table
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import repeated
 from cqsa_arrays.kernels.cuda import kernel
 from cqsa_arrays.kernels.cuda.variants import choose_variant
 
@@ -96,12 +95,10 @@ def plain_float32() -> Iterator[None]:
     """float32 without tensor cores meanwhile, which no argument asks for."""
     usual = kernel.variant_for
     kernel.variant_for = lambda *problem, **_: choose_variant(*problem[:4], split=False)
-    repeated._KEPT.clear()  # a repeated call would launch the kernel of the earlier one
     try:
         yield
     finally:
         kernel.variant_for = usual
-        repeated._KEPT.clear()
 
 
 def peer_seconds(operands: tuple, backend: str, causal: bool, repeats: int) -> float | None:

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .calls.batches import merged_batches
+from .calls.direct import run_directly
 from .calls.job import prepared
 from .calls.options import DEFAULTS, Options
-from .calls.repeated import kind_of, known, remember
 from .calls.request import Request
 from .jobs.passes import run_call
 from .jobs.resumable import run_job
@@ -127,20 +127,20 @@ def attention(
     >>> cqsa.attention(q, k, v, causal=True, memory="64MiB").shape
     (2, 100, 16)
     """
-    kind = None
-    if options is DEFAULTS and score is None and bias is None:
-        kind = kind_of((q, k, v), out, mask, (causal, scale, softcap, layout, memory, device, dtype))
-        if (compute := known(kind)) is not None:
-            return compute(q, k, v, out)
+    results = run_directly(  # even a Request would add a tenth to the time of a small call
+        "attention", q, k, v, causal, mask, scale, softcap, score, bias, layout, memory, device, dtype, out, options
+    )
+    if results is not None:
+        return results[0]
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
-    request, restored = merged_batches(request)
+    merged, restored = merged_batches(request)
+    if merged is not request:
+        return restored(run_call(merged))["out"]
     with prepared(request) as job:
-        found = restored(run_job(job)[0])["out"]
-        remember(kind, job, found)
-        return found
+        return run_job(job)[0]["out"]
 
 
 def plan(

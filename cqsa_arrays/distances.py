@@ -88,6 +88,8 @@ def laplacian(bandwidth: Any) -> Distance:
 
 
 def _bandwidths(given: Any) -> tuple[float, ...]:
+    if type(given) is float and _LEAST <= given <= _LARGEST:  # loops make a score for each call
+        return (given,)
     found = as_floats(given, "bandwidth", np.inf)
     expected = "positive numbers from 2^-400 to 2^400: one, or one for each coordinate"
     if found.ndim > 1 or not found.size:

@@ -287,6 +287,8 @@ def global_tokens(count: int, *, offset: Any = 0) -> Mask:
 
 def _of_each(build: Callable[..., Mask], **values: Any) -> Mask:
     """Return the mask that ``build`` makes of ``values``, or of those of each batch entry if some are arrays."""
+    if set(map(type, values.values())) <= {int, type(None)}:
+        return build(*values.values())
     arrays = {name: as_integers(value, name) for name, value in values.items() if _is_array(value)}
     for name, array in arrays.items():
         if array.ndim != 1 or not len(array):

@@ -68,7 +68,7 @@ def prepared(request: Request) -> Iterator[Job]:
     with ExitStack() as stack:
         request, inputs, attention = open_inputs(request, stack)
         if request.layout is None and "q" in inputs.named:
-            _warn_of_many_heads(*inputs.q.shape[1:3])
+            warn_of_many_heads(*inputs.q.shape[1:3])
         if request.options.durable:
             arguments.check_durable_inputs(inputs)
         gpus = _devices(request, inputs)
@@ -134,7 +134,7 @@ def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu
     return Job(request, inputs, gpus, plan, began)
 
 
-def _warn_of_many_heads(heads: int, tokens: int) -> None:
+def warn_of_many_heads(heads: int, tokens: int) -> None:
     """Log a warning if the axes of heads and tokens were probably mistaken for each other: no check can notice it."""
     if heads >= MANY_HEADS and heads > 8 * tokens:
         logger.warning(

@@ -24,6 +24,7 @@ from .arguments import compute_dtype, shown
 MODERATE_SCORE = 2.0**32
 # Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float32.
 MAX_FLOAT32_BANDWIDTH = 2.0**40
+_MAX_FLOATS = {name: float(np.finfo(name).max) for name in ("float32", "float64")}
 _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 
 
@@ -113,7 +114,7 @@ def resolve_scale(scale: ArrayLike | None, head_dim: int, compute: str) -> float
         found = math.inf
     if not math.isfinite(found):
         raise ArgumentError("scale", shown(scale), "a finite number", _DEFAULT_SCALE)
-    largest = float(np.finfo(compute).max) / MODERATE_SCORE / math.log2(math.e)  # kernels take powers of 2
+    largest = _MAX_FLOATS[compute] / MODERATE_SCORE / math.log2(math.e)  # kernels take powers of 2
     if abs(found) > largest:
         expected = f"a finite number of at most {largest:.2g} in size: larger ones make scores infinite in {compute}"
         raise ArgumentError("scale", shown(scale), expected, _DEFAULT_SCALE)

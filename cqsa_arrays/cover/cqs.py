@@ -67,6 +67,9 @@ class QuorumTask:
     y: NDArray[np.intp]
 
     def steps(self) -> Iterator[Step]:
+        if len(self.queries) == len(self.x) == 1:
+            yield Step(self.queries[0], (self.keys[0],))
+            return
         ends = np.flatnonzero(self.x != np.append(self.x[1:], -1)) + 1
         keys = np.fromiter(_ranges(self.keys, self.chunks), object)
         queries = keys if self.queries == self.keys else np.fromiter(_ranges(self.queries, self.chunks), object)
@@ -172,6 +175,10 @@ class CqsCover:
 
     def tasks(self, among: Sequence[int] | None = None) -> Iterator[QuorumTask]:
         among = range(self.task_count) if among is None else among
+        if self.task_count == len(among) == 1:  # the tables would take longer than a small problem
+            pairs = np.zeros(int(len(self.queries[0]) > 0 and self.mask.live(self.queries[0], self.keys[0])), np.intp)
+            yield QuorumTask(0, self.queries, self.keys, np.zeros(len(pairs), np.int32), pairs, pairs)
+            return
         _, x, _ = self.pattern
         at_once = max(1, PAIRS_AT_ONCE // max(1, len(x)))
         for first in range(0, len(among), at_once):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import Future
+from contextvars import Context
 from itertools import product
 from typing import Protocol
 
@@ -58,7 +59,11 @@ class OutputResults:
                 if not stays:
                     self.sink.write(output.name, batch, group.query_heads, tokens, block)
 
-        self._workers.run(product(batches, pieces), write)
+        if len(group.batch) * self._problem.query_tokens > self._block_rows:
+            self._workers.run(product(batches, pieces), write)
+            return
+        for item in product(batches, pieces):  # sooner done than a thread has started
+            Context().run(write, item)  # as in a thread, without the caller's np.errstate
 
     def close(self) -> None:
         self._workers.close()

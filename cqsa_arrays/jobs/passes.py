@@ -10,6 +10,7 @@ from typing import Any
 
 from ..calls.arguments import resolve_budget
 from ..calls.batches import merged_batches
+from ..calls.direct import run_request_directly
 from ..calls.job import checked_request, compute, prepared
 from ..calls.origins import input_paths
 from ..calls.out_arrays import check_arrays, dtype_of, given_arrays
@@ -31,6 +32,8 @@ from .resumable import require_ended, run_job
 def run_call(request: Request) -> dict[str, Any]:
     """Check, plan and run ``request``, and return by name what its reduction ``returns``."""
     request, restored = merged_batches(fused(request))
+    if (results := run_request_directly(request)) is not None:
+        return restored(results)
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:
             results = run_job(job)[0]

@@ -20,6 +20,7 @@ from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
 from .problem import Problem
 from .sizes import DISK, HOST, MEMORY
+from .whole import whole_candidate
 
 COVERS = ("auto", "cqs", "rectangular")
 # What distinguishes the candidates of a problem.
@@ -36,7 +37,7 @@ MAX_INTERVAL_S = 300.0
 MAX_SLOWDOWN_OF_LANES = 1.01
 
 
-@lru_cache(maxsize=64)  # repeated calls with arrays of one shape are planned once, which takes 4 ms
+@lru_cache(maxsize=64)  # the search takes 4 ms, and a call of several passes plans each twice
 def choose(
     problem: Problem,
     budget: Budget,
@@ -62,6 +63,11 @@ def choose(
     if chunks is not None:
         cover = "cqs"
     machine = replace(machine, tile=problem.reduction.tile_rows or machine.tile)
+    whole = whole_candidate(problem, machine) if cover == "auto" and lanes == 1 else None
+    if whole is not None and whole.memory_bytes <= budget.memory_bytes and _fits_host(whole, budget):
+        # ``plan`` shows the price of the other cover, and scripts read it.
+        others = () if problem.reduction.to_dict() else rectangular_candidates(problem, machine, budget.memory_bytes)
+        return Plan(problem, device, budget, whole, next(iter(others), None), "the whole problem fits the budget")
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
     fitting_cqs, fitting_rectangular = ([c for c in each if _fits_host(c, budget)] for each in (cqs, rectangular))

@@ -137,7 +137,7 @@ def rectangular_candidates(
     """
     groups = head_groups(problem)
     for group in groups:
-        parts = range(_min_parts(problem, machine, group), machine.tiles(problem.query_tokens) + 1)
+        parts = range(min_parts(problem, machine, group), machine.tiles(problem.query_tokens) + 1)
         if streamed := _streamed(problem, machine, budget_bytes, group, lanes):
             yield streamed
             continue
@@ -169,7 +169,7 @@ def rectangular_candidates(
         yield from staying
 
 
-def _min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:
+def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:
     """Return the fewest query tiles to try. Without columns short ones are faster, because they stay in the cache."""
     if (block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu)) is None:
         return 1

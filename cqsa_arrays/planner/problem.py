@@ -274,7 +274,7 @@ class Problem:
     @property
     def pairs(self) -> int:
         """Number of visible (query, key) pairs of all query heads."""
-        return _visible_pairs(self.attention.mask, self.batch, self.query_heads, self.query_tokens, self.key_tokens)
+        return visible_pairs(self.attention.mask, self.batch, self.query_heads, self.query_tokens, self.key_tokens)
 
     @property
     def flops_per_pair(self) -> int:
@@ -322,7 +322,8 @@ class Problem:
 
 
 @lru_cache(maxsize=64)  # needed by every price estimate of a problem
-def _visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
+def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
+    """Return the number of pairs in the intervals of ``mask``, of all heads."""
     masks = batch if mask.by_batch else 1, heads if mask.by_head else 1
     distinct = Counter(intervals_of(mask).of(*each) for each in product(*map(range, masks)))
     visible = sum(count * one.work(Range(0, queries), Range(0, keys)) for one, count in distinct.items())

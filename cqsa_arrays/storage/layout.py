@@ -64,6 +64,8 @@ class Layout:
         (1, 2, 10, 64)
         """
         view = array.transpose([self.name.index(axis) for axis in LOGICAL_AXES if axis in self.name])
+        if view.ndim == len(LOGICAL_AXES):
+            return view
         return np.expand_dims(view, tuple(i for i, axis in enumerate(LOGICAL_AXES) if axis not in self.name))
 
     def physical(self, block: np.ndarray) -> np.ndarray:

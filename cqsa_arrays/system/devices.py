@@ -59,6 +59,8 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
         return _usable(here)
     if match and match[1]:
         return _usable(int(match[1]))
+    if not match and cupy_obstacle() is NO_CUPY:
+        return None
     if usable := usable_gpus():
         return usable[0]
     if match:

@@ -12,6 +12,9 @@ from pathlib import Path, PurePosixPath
 
 from .workers import stack_bytes
 
+if sys.platform == "linux":
+    import resource
+
 PROCESS = Path("/proc/self")
 MOUNTS = Path("/sys/fs/cgroup")
 
@@ -87,10 +90,10 @@ def own_limits() -> dict[str, int]:
     """The limits of this process (``ulimit -v`` and ``-d``), by the field of /proc/self/status that each applies to."""
     if sys.platform != "linux":  # elsewhere they are not enforced, or usage is not reported
         return {}
-    import resource
-
-    found = {"VmSize": resource.getrlimit(resource.RLIMIT_AS)[0], "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0]}
-    return {field: limit for field, limit in found.items() if limit != resource.RLIM_INFINITY}
+    size, data = resource.getrlimit(resource.RLIMIT_AS)[0], resource.getrlimit(resource.RLIMIT_DATA)[0]
+    if size == data == resource.RLIM_INFINITY:
+        return {}
+    return {field: limit for field, limit in (("VmSize", size), ("VmData", data)) if limit != resource.RLIM_INFINITY}
 
 
 def room_bytes() -> int | None:
@@ -98,9 +101,11 @@ def room_bytes() -> int | None:
 
     Rounded down to sixteenths of a limit: the size of libraries varies, but the same call must give the same plan.
     """
+    if not (limits := own_limits()):
+        return None
     used = dict(line.partition(":")[::2] for line in _lines(PROCESS / "status"))
     left = []
-    for field, limit in own_limits().items():
+    for field, limit in limits.items():
         step = max(1, limit // 16)
         kilobytes = used.get(field, "0 kB").split()[0]
         left.append(max(0, limit - (int(kilobytes) << 10)) // step * step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import mmap
 import os
 from typing import Any
@@ -25,7 +26,7 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     >>> allocate((2, 3), "float32").sum()
     np.float32(0.0)
     """
-    count = int(np.prod(shape))
+    count = int(math.prod(shape) if isinstance(shape, (tuple, list)) else shape)
     size_bytes = max(1, count * np.dtype(dtype).itemsize)
     if os.name != "posix":
         return np.frombuffer(mmap.mmap(-1, size_bytes), dtype, count).reshape(shape)

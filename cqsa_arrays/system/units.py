@@ -41,7 +41,7 @@ def parse_bytes(value: int | str, argument: str) -> int:
     elif isinstance(value, str):
         match = _PATTERN.fullmatch(value)
         factor = _FACTORS.get(match[2].upper()) if match else None
-        if match and factor is not None and (size := int(Fraction(match[1]) * factor)) >= 1:
+        if match and factor is not None and (size := int(_exact(match[1]) * factor)) >= 1:
             return size
     raise ArgumentError(
         argument,
@@ -50,6 +50,10 @@ def parse_bytes(value: int | str, argument: str) -> int:
         ' ("512MiB")',
         Phrase.of("For example, pass ", Choice(argument, "2GiB"), "."),
     )
+
+
+def _exact(number: str) -> int | Fraction:
+    return int(number) if number.isdecimal() else Fraction(number)  # which takes microseconds
 
 
 def parse_count(text: str) -> int:

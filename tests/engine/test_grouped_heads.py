@@ -139,7 +139,7 @@ def test_arrays_on_the_device_are_used_in_place(gpu, layout, heads) -> None:
     physical = [np.ascontiguousarray(Layout(layout).physical(x)).view(simulated_cuda.Array) for x in arrays]
     out = cqsa.attention(*physical, layout=layout)
     assert isinstance(out, simulated_cuda.Array)
-    close(out, Layout(layout).physical(exact(*arrays)))
+    close(out.get(), Layout(layout).physical(exact(*arrays)))
     assert gpu.launches == (3 if layout == "bnhd" and heads[1] > 1 else 1)
 
 

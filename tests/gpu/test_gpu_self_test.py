@@ -12,7 +12,6 @@ from support.cases.gpu_cases import assert_close, exact, qkv
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import repeated
 from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.variants import simple_variant
 from cqsa_arrays.proof import device_check
@@ -27,7 +26,7 @@ ARRAYS = qkv(1, 2, 70, 64, dtype="f2")
 
 def as_in_a_new_process():
     cubin.load.cache_clear()
-    for remembered in (self_test._CLEARED, self_test._MISMATCHES, repeated._KEPT):
+    for remembered in (self_test._CLEARED, self_test._MISMATCHES):
         remembered.clear()
 
 

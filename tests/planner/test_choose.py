@@ -54,6 +54,8 @@ def test_every_plan_fits_its_budget_and_follows_the_rule(one, cover, exponent) -
     assert plan.alternative is None or plan.alternative.cover != plan.cover_name
     if cover != "auto":
         assert (plan.cover_name, plan.reason) == (cover, "asked for")
+    elif plan.reason == "the whole problem fits the budget":
+        assert (plan.chosen.query_parts, plan.chosen.key_parts, len(plan.groups), one.on_disk_bytes) == (1, 1, 1, 0)
     elif len(priced) == 2:
         assert plan.cover_name == expected_cover(priced["cqs"], priced["rectangular"])
     else:
@@ -110,7 +112,7 @@ def test_a_refusal_names_the_smallest_plan_and_its_largest_term() -> None:
     ("one", "limit", "machine", "cover", "reason"),
     [
         (problem(heads=4, queries=8192), 1 << 30, MACHINE, "cqs", "the default"),
-        (problem(heads=4, queries=8192, in_place=True, place="array"), 1 << 30, MACHINE, "cqs", "the default"),
+        (problem(heads=4, queries=8192, in_place=True, place="array"), 1 << 30, MACHINE, "cqs", "whole problem"),
         (problem(queries=1 << 24, dtype="float16"), 1 << 28, MACHINE, "rectangular", "cqs would write"),
         (problem(queries=99_840, result_dtype="float64"), 23_000_000, MACHINE, "rectangular", "cqs would write"),
         (

@@ -17,7 +17,7 @@ from ...system.cupy_internals import pool_error, runtime_error
 from ...system.errors import DeviceMemoryError
 from ...system.units import format_bytes
 
-_OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
+OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
 # The driver allocates, too: the code of kernels, and the local memory of their threads.
 _DRIVER_BYTES = 1 << 30
 
@@ -45,7 +45,7 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
     try:
         return cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)
     except runtime_error() as error:
-        if error.status != _OUT_OF_MEMORY:
+        if error.status != OUT_OF_MEMORY:
             raise
     pool = max(_pools(), key=lambda pool: pool.free_bytes())
     if (idle := pool.free_bytes()) >= size_bytes:

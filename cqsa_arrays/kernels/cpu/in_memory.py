@@ -14,6 +14,7 @@ from .code import host_tile
 from .descriptor import DTYPE_NAMES, Descriptor
 from .driver import compute
 from .rows import suits
+from .segments import LEAST_KEYS
 from .tiles import GROUP_PANELS, room_panels
 
 # An interrupt waits for the work items that have begun. One of this many multiply-adds takes about half a second.
@@ -77,12 +78,14 @@ def _attend_each_mask(
 ) -> None:
     """Make a call for each batch entry, or head, that has a mask of its own."""
     (batches, heads), mask = arrays["q"].shape[:2], attention.mask
+    # Plans take a head of one batch entry at a time, and segments of keys depend on how many heads a call has.
+    by_batch = mask.by_batch or arrays["k"].shape[2] >= LEAST_KEYS
 
     def part(array: np.ndarray, b: int, h: int) -> Any:
         b, h = b * array.shape[0] // batches, h * array.shape[1] // heads
-        return array[slice(b, b + 1 if mask.by_batch else None), slice(h, h + 1 if mask.by_head else None)]
+        return array[slice(b, b + 1 if by_batch else None), slice(h, h + 1 if mask.by_head else None)]
 
-    for b, h in np.ndindex(batches if mask.by_batch else 1, heads if mask.by_head else 1):
+    for b, h in np.ndindex(batches if by_batch else 1, heads if mask.by_head else 1):
         own = attention.of(b, Range(h, h + 1 if mask.by_head else heads))
         parts = {name: part(array, b, h) for name, array in arrays.items() if array is not None}
         attend(**parts, attention=own, threads=threads, done=done)

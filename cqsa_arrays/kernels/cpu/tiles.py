@@ -89,6 +89,7 @@ _TILES = {
 }
 
 
+@lru_cache
 def instruction_set(triple: str, features: str) -> str:
     """The tile family for an LLVM target triple and its comma-separated feature list ("+avx2,-avx512f,...")."""
     enabled = set(features.split(","))

@@ -220,6 +220,9 @@ def joined(ranges: Iterable[Range]) -> tuple[Range, ...]:
 
 def common_sizes(one: Mask, other: Mask) -> Sizes:
     """Return the sizes that both masks can be used for. Raise ArgumentError if there are none."""
+    for free, rest in ((one, other), (other, one)):
+        if free.sizes == (ANY, ANY, ANY, ANY) and all(sizes := rest.sizes):
+            return sizes
     batch, heads, queries, keys = (a & b for a, b in zip(one.sizes, other.sizes, strict=True))
     for name, common, a, b in zip(AXES, (batch, heads, queries, keys), one.sizes, other.sizes, strict=True):
         if not len(common):

@@ -44,7 +44,8 @@ class BandMask(Band, PiecewiseMask):
     @lazy_attribute
     def table(self) -> Table:
         low, high = ((min(max(line.at, -END), END), line.slope) for line in (self.low, self.high))
-        return tables.simplified(np.array([[-END, *low, *high]], np.int64).T)
+        table = np.array([[-END, *low, *high]], np.int64).T
+        return table if low[0] < high[0] else tables.simplified(table)
 
 
 @dataclass(frozen=True, slots=True)

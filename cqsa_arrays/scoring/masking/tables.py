@@ -144,6 +144,8 @@ def distinct(*values: NDArray[np.int64]) -> NDArray[np.int64]:
 
 def common(one: Table, other: Table) -> Table:
     """Return the table of the pairs that both show."""
+    if one.shape[1] == other.shape[1] == 1:
+        return _common_of_pieces(one[:, 0].tolist(), other[:, 0].tolist())
     starts = distinct(one[START], other[START])
     ends = np.append(starts[1:], MAX_TOKENS)
     crossings = [starts]
@@ -161,6 +163,20 @@ def common(one: Table, other: Table) -> Table:
         first = choose(*ranks) == ranks[0]
         found += [np.where(first, pieces[0][line], pieces[1][line]) for line in (at, slope)]
     return simplified(np.stack(found))
+
+
+def _common_of_pieces(one: list[int], other: list[int]) -> Table:
+    """Return ``common`` of two single pieces, with Python's integers: loops combine such masks for each call."""
+    crossings = {(other[at] - one[at]) * (one[m] - other[m]) for at, m in (LOW, HIGH) if one[m] != other[m]}
+    starts, pieces, all_show_keys = [-END, *sorted(row for row in crossings if abs(row) < MAX_TOKENS)], [], True
+    for start, end in zip(starts, [*starts[1:], MAX_TOKENS], strict=True):
+        row, sample = max(start, -MAX_TOKENS), min(max(start, 0), end - 1)
+        _, low_slope, low = max((piece[1] + piece[2] * row, piece[2], piece[1]) for piece in (one, other))
+        _, high_slope, high = min((piece[3] + piece[4] * row, piece[4], piece[3]) for piece in (one, other))
+        pieces.append((start, low, low_slope, high, high_slope))
+        all_show_keys &= low + low_slope * sample < high + high_slope * sample
+    table = np.array(pieces, np.int64).T
+    return table if all_show_keys else simplified(table)
 
 
 def _at(table: Table, rows: Table) -> Table:

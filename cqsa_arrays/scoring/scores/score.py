@@ -126,7 +126,7 @@ class Distance(Score):
     def factors(self, head_dim: int) -> np.ndarray:
         """Return what the difference of each coordinate is multiplied by. They include the Gaussian's half."""
         unit = math.sqrt(0.5) if self.kind == "gaussian" else 1.0
-        return np.broadcast_to(unit / np.array(self.bandwidth), head_dim)
+        return np.full(head_dim, [unit / width for width in self.bandwidth])
 
     def of_vectors(self, queries: Array, keys: Array) -> Array:
         factors = self.factors(queries.shape[-1]).astype(queries.dtype)

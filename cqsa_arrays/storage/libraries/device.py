@@ -25,7 +25,7 @@ class DeviceSource:
 
     def __init__(self, array: Any, layout: Layout, label: str) -> None:
         self.layout = layout
-        self._array = _with_usual_strides(layout.logical(array))
+        self._array = with_usual_strides(layout.logical(array))
         if self._array.shape[3] > 1 and self._array.strides[3] != array.itemsize:
             found = "a GPU array whose vectors are not contiguous"
             remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
@@ -85,12 +85,14 @@ class DeviceSource:
         """Nothing to do: the caller owns the array."""
 
 
-def _with_usual_strides(array: Any) -> Any:
+def with_usual_strides(array: Any) -> Any:
     """Return ``array`` with the strides of C order on its axes of length 1.
 
     Libraries give these any stride; PyTorch's DLPack gives one element. The fast kernels need multiples of 16 bytes.
     """
     strides = list(array.strides)
+    if not (strides[0] | strides[1] | strides[2]) % 16:
+        return array
     for axis in (2, 1, 0):
         if array.shape[axis] == 1 and strides[axis] % 16:
             strides[axis] = array.shape[axis + 1] * strides[axis + 1]

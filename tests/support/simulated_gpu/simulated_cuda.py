@@ -482,7 +482,6 @@ def simulated_gpu(seed: int):
     before = {name: sys.modules.pop(name) for name in concerned()}
     begin(seed)
     sys.modules.update(modules())
-    from cqsa_arrays.calls import repeated
     from cqsa_arrays.engine.cuda import self_test, transfer
 
     self_test._self_test = lambda *_: True  # there is no kernel to test, and tests count launches and memory
@@ -492,7 +491,6 @@ def simulated_gpu(seed: int):
         with (
             TemporaryDirectory() as cache,
             patch.dict(os.environ, CUPY_CACHE_DIR=cache),
-            patch.dict(repeated._KEPT, clear=True),  # prepared calls hold kernels and memory of their device
         ):
             yield simulator()
     finally:

@@ -1,4 +1,4 @@
-"""Repeated calls with arrays on a GPU are launches alone: the same bits, on the caller's stream, without growing."""
+"""Direct calls with arrays on a GPU are launches alone: the same bits, on the caller's stream, without growing."""
 
 from __future__ import annotations
 
@@ -6,35 +6,23 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from support import mock_cuda
 from support.cases.gpu_cases import DTYPES, device_free, host, qkv, sized
+from support.direct import assert_same_both_ways, directly
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import repeated
 
 cupy = pytest.importorskip("cupy", reason="CuPy is not installed")
 pytestmark = pytest.mark.usefixtures("gpu")
-
-
-@pytest.fixture(autouse=True)
-def nothing_kept(monkeypatch):
-    monkeypatch.setattr(repeated, "_KEPT", {})
 
 
 def bits(array) -> bytes:
     return host(array).tobytes()
 
 
-def again(*arrays, **options):
-    """The result of a call that is certainly a repeated one."""
-    cqsa.attention(*arrays, **options)
-    ((compute, _),) = repeated._KEPT.values()
-    assert compute is not None, "not prepared"
-    return cqsa.attention(*arrays, **options)
-
-
 CASES = [
     {}, {"causal": True}, {"mask": cqsa.window(20, 5)}, {"scale": 0.3, "softcap": 5.0}, {"layout": "bnhd"},
-    {"mask": cqsa.causal(1) & cqsa.lengths(40)},
+    {"mask": cqsa.causal(1) & cqsa.lengths(40)}, {"mask": cqsa.window(4, 0) | cqsa.global_tokens(2)},
 ]  # fmt: skip
 
 
@@ -42,28 +30,37 @@ CASES = [
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("shape", [(2, sized(4, 2), 70, 64, 70), (1, sized(8, 2), 3, 32, sized(5000, 1700))], ids=str)
 @pytest.mark.mock_ci(cases=".*-float16-{('causal': True)?}")
-def test_the_same_bits_as_the_first_call(dtype, shape, options) -> None:
+def test_the_same_bits_as_the_engine(dtype, shape, options) -> None:
     batch, heads, rows, dim, keys = shape
-    first, second = (
-        [cupy.asarray(x) for x in qkv(batch, heads, rows, dim, keys=keys, dtype=dtype, seed=s)] for s in (1, 5)
-    )
+    arrays = [cupy.asarray(x) for x in qkv(batch, heads, rows, dim, keys=keys, dtype=dtype)]
     if "layout" in options:
-        first, second = ([x.swapaxes(1, 2) for x in every] for every in (first, second))
-    expected = cqsa.attention(*second, **options)
-    repeated._KEPT.clear()
-    again(*first, **options)
-    found = cqsa.attention(*second, **options)
-    assert found.shape == expected.shape
-    assert bits(found) == bits(expected)
-    out = cupy.full(found.shape, np.nan, "f4").astype(found.dtype)
-    assert again_into(out, first, second, options) is out
-    assert bits(out) == bits(expected)
+        arrays = [x.swapaxes(1, 2) for x in arrays]
+    assert_same_both_ways(cqsa.attention, *arrays, **options)
+    out = cupy.empty_like(arrays[0])
+    assert cqsa.attention(*arrays, out=out, **options) is out
+    assert bits(out) == bits(cqsa.attention(*arrays, **options))
 
 
-def again_into(out, first, second, options):
-    for arrays in (first, second):
-        cqsa.attention(*arrays, out=out, **options)
-    return cqsa.attention(*second, out=out, **options)
+@pytest.mark.mock_ci
+def test_statistics_and_lse_of_entries_that_see_some_keys_or_none() -> None:
+    q, k, v = map(cupy.asarray, qkv(2, 2, 3, 32, keys=40, dtype=np.dtype("f2")))
+    assert_same_both_ways(cqsa.statistics, q, k[:, :1], v[:, :1], mask=cqsa.lengths([30, 0]))
+    assert_same_both_ways(cqsa.log_sum_exp, q, k, mask=cqsa.lengths([30, 0]))
+
+
+@pytest.mark.mock_ci
+@pytest.mark.skipif(not mock_cuda.enabled(), reason="only the mock counts calls")
+@pytest.mark.parametrize(("cached", "launches"), [(40, 1), (1600, 2)])
+@pytest.mark.parametrize("mask", [cqsa.causal, cqsa.lengths])
+def test_a_growing_cache_neither_plans_nor_waits(cached, launches, mask) -> None:
+    q, k, v = map(cupy.asarray, qkv(1, 1, 1, 32, keys=cached + 3, dtype=np.dtype("f2")))
+    with directly():
+        for keys in range(cached, cached + 4):
+            cqsa.attention(q, k[:, :, :keys], v[:, :, :keys], mask=mask(keys - 1))
+            if keys == cached:  # the first call loads and tests the kernel
+                mock_cuda.calls.clear()
+    assert mock_cuda.calls["cuLaunchKernel"] == 3 * launches
+    assert not [name for name in mock_cuda.calls if name.endswith(("Synchronize", "Malloc", "Free", "Memcpy"))]
 
 
 @pytest.mark.mock_ci
@@ -79,7 +76,7 @@ def test_an_output_that_is_an_input_is_still_refused() -> None:
 @pytest.mark.mock_ci
 def test_work_is_on_the_current_stream() -> None:
     q, k, v = map(cupy.asarray, qkv(1, 2, 400, 64))
-    expected = bits(again(q, k, v))
+    expected = bits(cqsa.attention(q, k, v))
     stream = cupy.cuda.Stream(non_blocking=True)
     with stream:
         late = cupy.zeros(sized((4096, 4096), (1, 1)), "f4")

@@ -1,0 +1,116 @@
+"""Run a direct call on the CPU."""
+
+from __future__ import annotations
+
+import sys
+from contextvars import Context
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+
+from ...engine.allocation import HEAP_BYTES
+from ...kernels.cpu.addresses import strided
+from ...planner.whole import MAX_COPIED_ELEMENTS, overhead_bytes
+from ...storage.dtypes import SLICE_BYTES, copy_elements
+from ...storage.halves import load_conversions
+from ...storage.libraries.plain import empty_for
+from ...system.devices import resolve_device
+from ...system.forks import preload
+from ...system.limits import machine_bytes, processors, room_bytes
+from ...system.workers import stack_bytes
+from ..arguments import DEFAULT_SHARE
+from .call import (
+    ATTENTION,
+    FLOAT32,
+    FLOAT64,
+    FLOAT_NAMES,
+    STATISTICS,
+    Call,
+    DeclinedError,
+    logical,
+    with_axes,
+)
+
+_BOOL = np.dtype(bool)
+
+
+def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int | None) -> tuple[np.ndarray, ...]:
+    """Return the results. Raises DeclinedError before anything is written."""
+    if device != "cpu" and not (device == "auto" and _lacks_gpu(sys.modules.get("cupy"))):
+        raise DeclinedError
+    real, threads = FLOAT64 if call.dtype == FLOAT64 else FLOAT32, threads or processors()
+    q, k, v, bias, booleans, out = call.q, call.k, call.v, call.bias, call.booleans, call.out
+    copied = _copied_elements(q, real) + _copied_elements(k, real) + _copied_elements(v, real)
+    for pairs, dtype in ((bias, real), (booleans, _BOOL)):
+        if pairs is not None:  # plans count a single column once for each key
+            copied += _copied_elements(pairs, dtype) if pairs.shape[3] > 1 else pairs.size * k.shape[2]
+    in_place = call.result_dtype == real and (out is None or not _copied_elements(out, real))
+    if copied > MAX_COPIED_ELEMENTS or not (out is None or out.flags.writeable):
+        raise DeclinedError
+    _check_budget(call, real, copied, in_place, budget_bytes, threads)
+    attend = preload("cqsa_arrays.kernels.cpu.in_memory").attend
+    if copied:
+        load_conversions()
+        q, k, v, bias = _converted((q, k, v, bias), real)
+    if out is None:
+        out = empty_for(call.model, call.shape, call.result_dtype)
+    if call.kind == STATISTICS:
+        out.fill(0)
+        m, normalizer = np.full(out.shape[:-1], -np.inf, real), np.zeros(out.shape[:-1], real)
+        attend(
+            q, k, v, call.attention, with_axes(out, 4), with_axes(m, 3), normalizer=with_axes(normalizer, 3),
+            threads=threads, bias=bias, booleans=booleans,
+        )  # fmt: skip
+        return out, m, normalizer
+    result = out if in_place else np.empty(out.shape, real)
+    acc, lse = (logical(result, call.layout), None) if call.kind == ATTENTION else (None, with_axes(result, 3))
+    attend(q, k, v, call.attention, acc, lse, threads=threads, bias=bias, booleans=booleans)
+    if not in_place:
+        Context().run(copy_elements, out, result)  # as in the engine, without the caller's np.errstate
+    return (out,)
+
+
+@lru_cache(maxsize=1)
+def _lacks_gpu(cupy: object) -> bool:
+    """Whether "auto" is the CPU. The search for CuPy takes longer than a small call; importing it starts another."""
+    return resolve_device("auto", None) is None
+
+
+def _copied_elements(array: np.ndarray, dtype: np.dtype) -> int:
+    """Return 0 if the kernel can use ``array`` as it is, or else its size."""
+    is_contiguous = array.strides[-1] == array.itemsize or array.shape[-1] == 1
+    return 0 if is_contiguous and array.dtype == dtype and array.flags.aligned else array.size
+
+
+def _converted(arrays: tuple[Any, ...], real: np.dtype) -> list[Any]:
+    """Return ``arrays`` as the kernel reads them. Copies share one block, which the C heap reuses for the next call."""
+    keys = [x is not None and _copied_elements(x, real) and (strided(x), x.shape, x.dtype) for x in arrays]
+    copies = {key: array for key, array in zip(keys, arrays, strict=True) if key}  # equal inputs share a copy
+    block = np.empty(sum(array.size for array in copies.values()), real)
+    try:
+        with np.errstate(over="raise", under="ignore"):
+            for key, array in copies.items():
+                copies[key], block = block[: array.size].reshape(array.shape), block[array.size :]
+                copy_elements(copies[key], array)
+    except FloatingPointError:  # a bias beyond float32
+        raise DeclinedError from None
+    return [copies[key] if key else array for key, array in zip(keys, arrays, strict=True)]
+
+
+def _check_budget(call: Call, real: np.dtype, copied: int, in_place: bool, budget: int | None, threads: int) -> None:
+    """Decline unless the whole plan is certain to fit."""
+    shape, value_dim = call.q.shape, call.v.shape[3]
+    elements = shape[0] * shape[1] * shape[2] * (value_dim if call.kind == ATTENTION else value_dim + 2)
+    needed = overhead_bytes(FLOAT_NAMES[real], shape, value_dim, threads)
+    if call.out is None:
+        needed += elements * call.result_dtype.itemsize
+    if not in_place:
+        needed += elements * real.itemsize
+    if copied:  # and the staging of a conversion: a slice, or a row of the bias
+        needed += copied * real.itemsize + 2 * SLICE_BYTES + 16 * call.k.shape[2]
+    if needed > (budget or machine_bytes() * DEFAULT_SHARE):
+        raise DeclinedError
+    room = room_bytes()
+    if room is not None and needed + threads * stack_bytes() + HEAP_BYTES > room * DEFAULT_SHARE:
+        raise DeclinedError

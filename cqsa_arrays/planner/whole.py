@@ -1,0 +1,42 @@
+"""The plan of a problem that is in memory and fits its budget: one chunk, with all heads that see the same keys."""
+
+from __future__ import annotations
+
+import math
+
+from ..kernels.cpu.tiles import largest_scratch_bytes
+from .candidates import CHUNK_TABLE_BYTES, Candidate, cqs_candidate
+from .enumeration import head_groups, min_parts
+from .machine import Machine
+from .memory_table import OUTPUT_PIECE_BYTES, THREAD_BYTES
+from .problem import Problem
+from .sizes import MEMORY
+
+# Larger inputs that need a conversion are left to the search, which reuses one small buffer for all heads.
+MAX_COPIED_ELEMENTS = 1 << 24
+
+
+def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
+    """Return that candidate, whatever its memory; None if data has to be streamed, or is faster so."""
+    copied = sum(math.prod(operand.shape) for operand in problem.operands if not operand.in_place)
+    if machine.gpu:
+        is_streamed = copied > 0 or not problem.result.on_device
+    else:
+        is_streamed = copied > MAX_COPIED_ELEMENTS or problem.on_disk_bytes > 0 or problem.result.place == "file"
+    group = head_groups(problem)[0]
+    if is_streamed or ((copied or not problem.result.holds_states) and min_parts(problem, machine, group) > 1):
+        return None
+    return cqs_candidate(problem, machine, group, MEMORY, 1)
+
+
+def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: int) -> int:
+    """Return a bound on its memory for attention on the CPU, without copies of inputs, accumulator and result.
+
+    ``shape`` is that of the queries. The exact memory table takes longer than a small call.
+    """
+    (batch, heads, rows, head_dim), itemsize = shape, 8 if dtype == "float64" else 4
+    token_bytes = heads * (value_dim + 2) * itemsize
+    piece_bytes = min(rows * token_bytes, 3 * OUTPUT_PIECE_BYTES + token_bytes)
+    scratch_bytes = largest_scratch_bytes(dtype, 1 << rows.bit_length(), head_dim, value_dim)
+    shared_bytes = 2 * batch * heads * rows * itemsize + THREAD_BYTES + CHUNK_TABLE_BYTES
+    return threads * (scratch_bytes + piece_bytes + 2 * THREAD_BYTES) + shared_bytes

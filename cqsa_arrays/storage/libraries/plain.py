@@ -1,0 +1,60 @@
+"""Plain arrays of any library as NumPy or CuPy arrays, and back: those in memory, without labels or missing values."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import numpy as np
+
+from ...system.gpu_scope import is_cupy
+from ...system.maps import allocate
+from ..adapters import as_array
+from ..dtypes import BFLOAT16
+from .dlpack import DLPACK_ERRORS
+from .host import base_memmap
+from .results import like
+
+
+class _Exported:
+    """A DLPack capsule, for ``np.from_dlpack``."""
+
+    def __init__(self, capsule: Any) -> None:
+        self._capsule = capsule
+
+    def __dlpack__(self, **_: Any) -> Any:
+        return self._capsule
+
+
+def _torch_of(array: Any) -> Any:
+    """Return PyTorch if ``array`` is one of its tensors on the CPU, whose DLPack methods are slow Python code."""
+    torch = sys.modules.get("torch")
+    return torch if type(array) is getattr(torch, "Tensor", None) and array.is_cpu else None
+
+
+def plain_array(array: Any) -> Any:
+    """Return a NumPy or CuPy array over the memory of ``array``; None if it is not plain. Raises ArgumentError."""
+    if type(array) is np.ndarray:
+        base = array.base
+        in_memory = base is None or (type(base) is np.ndarray and base.base is None) or base_memmap(array) is None
+        return array if in_memory else None
+    if is_cupy(array):
+        return array
+    if (torch := _torch_of(array)) and not array.requires_grad and array.dtype is not torch.bfloat16:
+        try:  # Tensor.numpy would forbid to resize the tensor from then on
+            return np.from_dlpack(_Exported(torch.to_dlpack(array)))
+        except DLPACK_ERRORS:
+            return None
+    is_plain = hasattr(array, "__dlpack__") and not isinstance(array, np.ndarray) and not hasattr(array, "dims")
+    return as_array(array, "array") if is_plain else None
+
+
+def empty_for(model: Any, shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+    """Return a new array that the library of ``model`` takes without a copy. JAX needs an alignment of 64 bytes."""
+    return np.empty(shape, dtype) if type(model) is np.ndarray or _torch_of(model) else allocate(shape, dtype)
+
+
+def plain_like(array: Any, model: Any) -> Any:
+    """Return ``like(array, model)``."""
+    torch = _torch_of(model)
+    return torch.from_numpy(array) if torch and array.dtype != BFLOAT16 else like(array, model)

@@ -1,0 +1,72 @@
+"""Direct calls on the simulated GPU, which carries out work late: launches alone, with the bits of the engine."""
+
+import numpy as np
+import pytest
+from support.direct import PlannedError, assert_same_both_ways, assert_whole_plan_fits, directly, drawn_call
+from support.simulated_gpu.simulated_cuda import simulated_gpu
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls.direct import gpu
+
+
+@pytest.fixture
+def simulator():
+    with simulated_gpu(1) as simulator:
+        yield simulator
+
+
+@pytest.fixture
+def cupy(simulator):
+    import cupy
+
+    return cupy
+
+
+@pytest.fixture
+def arrays(cupy):
+    return list(cupy.asarray(np.random.default_rng(0).standard_normal((3, 2, 40, 32), "f4")))
+
+
+@pytest.mark.slow
+def test_any_call_has_the_bits_of_the_engine(cupy) -> None:
+    for seed in range(100):
+        function, arrays, keywords = drawn_call(seed, 2000, cupy.asarray)
+        assert_same_both_ways(function, *arrays, **keywords)
+        if seed < 12:
+            assert_whole_plan_fits(function, arrays, keywords)
+
+
+def test_the_engine_computes_if_the_pool_has_no_workspace(arrays, monkeypatch) -> None:
+    from cqsa_arrays.engine.cuda.whole import WholeLaunches
+    from cqsa_arrays.system.cupy_internals import pool_error
+
+    def refuse(*_):
+        raise pool_error()()
+
+    expected = cqsa.attention(*arrays).get()
+    monkeypatch.setattr(WholeLaunches, "start", refuse)
+    assert np.array_equal(cqsa.attention(*arrays).get(), expected)
+
+
+def test_a_failed_launch_names_the_device(arrays, simulator) -> None:
+    simulator.fail_at = 0
+    with directly(), pytest.raises(cqsa.DeviceError, match="cuda:0"):
+        cqsa.attention(*arrays)
+
+
+def test_the_result_may_not_be_an_input(arrays) -> None:
+    q, k, v = arrays
+    for out in (q[:, :9], k[:, 31:], v[::-1, 5:14]):
+        with pytest.raises(cqsa.ArgumentError, match="memory of an input"):
+            cqsa.attention(q[:, :9], k, v, out=out)
+
+
+def test_host_arrays_and_long_calls_are_left_to_the_engine(arrays, monkeypatch) -> None:
+    for keywords in ({"bias": np.zeros(40, "f4")}, {"mask": np.eye(40, dtype=bool)}, {"device": "cpu"}):
+        with directly(), pytest.raises(PlannedError):
+            cqsa.attention(*arrays, **keywords)
+    with directly(), pytest.raises(PlannedError):
+        cqsa.attention(*(array.get() for array in arrays))  # "auto" is the GPU
+    monkeypatch.setattr(gpu, "DEVICE_PART_S", 1e-12)
+    with directly(), pytest.raises(PlannedError):
+        cqsa.attention(*arrays)
