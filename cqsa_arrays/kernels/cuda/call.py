@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
@@ -22,6 +24,7 @@ PIECE_TOKENS = (1 << 29) // PART_UNIT * PART_UNIT
 # Heads that share keys share the tiles of a block, too, if together they have at most this many rows.
 MOST_FOLDED_ROWS = 128
 ELEMENT_KINDS = {"float16": 0, "bfloat16": 1, "float32": 2, "float64": 3}
+_KIND_OF_DTYPE = {np.dtype(getattr(ml_dtypes, name, name)): kind for name, kind in ELEMENT_KINDS.items()}
 _ALIGNMENT_BYTES = 16
 
 _PIECE = np.dtype([("keys", "u8"), ("values", "u8"), ("start", "i8"), ("tokens", "i8")])
@@ -41,6 +44,26 @@ CALL = np.dtype(
     + [("mask", "u8"), ("mask_strides", _STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
     + [("constants", "f8", CONSTANTS), ("pair_step", "i8"), ("mask_step", "i8")]
 )
+
+
+def _c_type(dtype: np.dtype) -> Any:
+    if dtype.names:
+        return type("Record", (ctypes.Structure,), {"_fields_": [(name, _c_type(dtype[name])) for name in dtype.names]})
+    return _c_type(dtype.base) * dtype.shape[0] if dtype.shape else np.ctypeslib.as_ctypes_type(dtype)
+
+
+# NumPy takes microseconds to set one field of a record, and copies a record field by field.
+_Fields = _c_type(CALL)
+
+
+def fields_of(call: np.ndarray) -> Any:
+    """Return an array of one ``CALL`` as a structure of ctypes, over the same memory."""
+    return call.base if type(call.base) is _Fields else _Fields.from_buffer(call.view(np.uint8))
+
+
+def copy_call(call: np.ndarray) -> np.ndarray:
+    """Return a copy of an array of one ``CALL``."""
+    return np.ndarray(1, CALL, _Fields.from_buffer_copy(fields_of(call)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,58 +117,59 @@ def pack_call(
     when blocks may have fewer heads. Without ``queries`` and ``blocks``, it only finishes the rows of ``state``.
     Without ``regroup``, the kernel finds the key head of each query head itself.
     """
-    call = np.zeros(1, CALL)
-    entry = call[0]
+    entry, aligned = _Fields(), queries is None or is_aligned(queries)
     arrays: dict[str, Any] = {}
     if queries is not None:
-        entry["queries"], entry["head_dim"], arrays["query"] = queries.data.ptr, queries.shape[3], queries
-    if len({(block.keys.strides, block.values.shape[3] and block.values.strides) for block in blocks}) > 1:
+        entry.queries, entry.head_dim, arrays["query"] = queries.data.ptr, queries.shape[3], queries
+    if (
+        len(blocks) > 1
+        and len({(block.keys.strides, block.values.shape[3] and block.values.strides) for block in blocks}) > 1
+    ):
         raise ValueError("the key blocks of one launch must have equal strides")
-    for piece, block in zip(entry["pieces"], blocks, strict=False):
-        piece["keys"], piece["values"] = block.keys.data.ptr, block.values.data.ptr
-        piece["start"], piece["tokens"] = block.start, block.keys.shape[2]
-        arrays |= {"key": block.keys, "value": block.values}
+    for block, piece in zip(blocks, entry.pieces, strict=False):
+        piece.keys, piece.values = block.keys.data.ptr, block.values.data.ptr
+        piece.start, piece.tokens = block.start, block.keys.shape[2]
+        arrays["key"], arrays["value"] = block.keys, block.values
+        aligned = aligned and is_aligned(block.keys) and is_aligned(block.values)
     if state is not None:
-        entry["acc"], entry["m"], entry["l"] = (part.data.ptr for part in (state.acc, state.m, state.l))
+        entry.acc, entry.m, entry.l = (part.data.ptr for part in (state.acc, state.m, state.l))
         arrays |= {"acc": state.acc, "stat": state.m}
     if finish is not None:
-        entry["out"], entry["out_kind"] = finish.out.data.ptr, ELEMENT_KINDS[finish.out.dtype.name]
+        entry.out, entry.out_kind = finish.out.data.ptr, _KIND_OF_DTYPE[finish.out.dtype]
         arrays["out"] = finish.out
         if finish.lse is not None:
-            entry["lse"], arrays["lse"] = finish.lse.data.ptr, finish.lse
+            entry.lse, arrays["lse"] = finish.lse.data.ptr, finish.lse
     if numbers is not None:
         _set_numbers(entry, numbers)
         arrays["number"] = numbers.heads
     if pairs is not None:
-        entry["pairs"], entry["pair_keys"], arrays["pair"] = pairs.data.ptr, pairs.shape[3], pairs
+        entry.pairs, entry.pair_keys, arrays["pair"] = pairs.data.ptr, pairs.shape[3], pairs
     if mask is not None:
-        entry["mask"], entry["mask_start"], entry["mask_keys"] = mask.data.ptr, mask_start, mask.shape[3]
+        entry.mask, entry.mask_start, entry.mask_keys = mask.data.ptr, mask_start, mask.shape[3]
         arrays["mask"] = mask
     rows = arrays.get("query", arrays.get("acc"))
     assert rows is not None, "pass queries or a state"
-    entry["query_tokens"] = rows.shape[2]
+    entry.query_tokens = rows.shape[2]
     _lay_out(entry, rows.shape, arrays, regroup)
-    entry["value_dim"] = next(arrays[name].shape[3] for name in ("value", "acc") if name in arrays)
-    entry["query_start"] = query_start
+    entry.value_dim = arrays["value" if blocks else "acc"].shape[3]
+    entry.query_start = query_start
     if isinstance(seen, Diagonals):
-        entry["low_diagonal"], entry["high_diagonal"] = seen.low, seen.high
+        entry.low_diagonal, entry.high_diagonal = seen.low, seen.high
     else:
-        entry["row_low"], entry["row_high"] = seen[0].data.ptr, seen[1].data.ptr
-    entry["span_keys"], entry["scale"], entry["fresh"] = span_keys, scale, fresh
-    entry["piece_count"] = len(blocks)
-    given = [] if queries is None else [queries]
-    entry["aligned"] = all(map(is_aligned, [*given, *(a for block in blocks for a in (block.keys, block.values))]))
-    return call
+        entry.row_low, entry.row_high = seen[0].data.ptr, seen[1].data.ptr
+    entry.span_keys, entry.scale, entry.fresh = span_keys, scale, fresh
+    entry.piece_count, entry.aligned = len(blocks), aligned
+    return np.ndarray(1, CALL, entry)
 
 
 def _set_numbers(entry: Any, numbers: ScoreNumbers) -> None:
     """Set the fields of ``entry`` that score.cuh reads, but for the strides."""
     for name in ("heads", "factors", "tables"):
-        entry["numbers" if name == "heads" else name] = getattr(numbers, name).data.ptr
-    entry["table_length"] = numbers.tables.shape[1]
-    entry["bias_first"], entry["bias_last"] = numbers.bias_first, numbers.bias_last
+        setattr(entry, "numbers" if name == "heads" else name, getattr(numbers, name).data.ptr)
+    entry.table_length = numbers.tables.shape[1]
+    entry.bias_first, entry.bias_last = numbers.bias_first, numbers.bias_last
     constants = numbers.constants
-    entry["constants"].view(constants.dtype)[: len(constants)] = constants
+    np.frombuffer(entry.constants, constants.dtype)[: len(constants)] = constants
 
 
 def _lay_out(entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], regroup: bool) -> None:
@@ -155,34 +179,38 @@ def _lay_out(entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], regroup
     """
     key_heads = arrays["key"].shape[1] if "key" in arrays else rows[1]
     grouped = regroup and key_heads < rows[1]
-    entry["batches"], entry["heads"] = (rows[0] * key_heads, rows[1] // key_heads) if grouped else rows[:2]
+    entry.batches, entry.heads = (rows[0] * key_heads, rows[1] // key_heads) if grouped else rows[:2]
     for name, array in arrays.items():
-        batch, head, token = (stride // array.itemsize for stride in array.strides[:3])
+        strides, size = array.strides, array.itemsize
+        batch, head, token = strides[0] // size, strides[1] // size, strides[2] // size
         if grouped:
             heads_per_key = array.shape[1] // key_heads  # 1 for keys and values, which have a head stride of 0
             batch, head = heads_per_key * head if key_heads > 1 else batch, head if heads_per_key > 1 else 0
-        entry[f"{name}_strides"] = batch, head, token
-    entry["tokens"] = rows[2]
+        step = getattr(entry, f"{name}_strides")
+        step.batch, step.head, step.token = batch, head, token
+    entry.tokens = rows[2]
+    if max(rows[0] * rows[1], rows[2]) >> 31:  # ctypes would cut the numbers silently
+        raise OverflowError(f"too many rows for one launch: {rows[:3]}")
     if grouped:
         _fold_heads(entry, arrays)
 
 
 def _fold_heads(entry: Any, arrays: Mapping[str, Any]) -> None:
     """Let the few rows of all heads of ``entry`` follow each other as if they were of one head, if strides allow it."""
-    heads, tokens = int(entry["heads"]), int(entry["query_tokens"])
-    steps = [entry[f"{name}_strides"] for name in ("query", "acc", "stat", "out", "lse") if name in arrays]
-    even = tokens == 1 or all(step["head"] == tokens * step["token"] for step in steps)
+    heads, tokens = entry.heads, entry.query_tokens
+    steps = [getattr(entry, f"{name}_strides") for name in ("query", "acc", "stat", "out", "lse") if name in arrays]
+    even = tokens == 1 or all(step.head == tokens * step.token for step in steps)
     if heads * tokens > MOST_FOLDED_ROWS or not even or "number" in arrays or "pair" in arrays:
         return
     if tokens == 1:
         for step in steps:
-            step["token"] = step["head"]
-    entry["heads"], entry["query_tokens"] = 1, heads * tokens
+            step.token = step.head
+    entry.heads, entry.query_tokens = 1, heads * tokens
 
 
 def is_aligned(array: Any) -> bool:
     """Whether every vector of ``array`` starts at a multiple of 16 bytes and is a multiple of 16 bytes long."""
     if not array.shape[3]:
         return True
-    steps = (array.data.ptr, array.shape[3] * array.itemsize, *array.strides[:3])
-    return all(step % _ALIGNMENT_BYTES == 0 for step in steps)
+    batch, head, token, _ = array.strides
+    return not (array.data.ptr | array.shape[3] * array.itemsize | batch | head | token) % _ALIGNMENT_BYTES

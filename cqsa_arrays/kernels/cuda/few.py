@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from .variant import FEW, FEW_PLAIN, MERGE, Variant
 
 # At most this many rows of the heads that share keys. With more, the kernels for many rows are as fast.
@@ -12,6 +14,7 @@ LONGEST_PLAIN = {"float32": 256, "float64": 128}
 _WARPS = 4
 
 
+@lru_cache
 def few_variant(dtype: str, head_dim: int, value_dim: int, rows: int | None) -> Variant | None:
     """Return the kernel for ``rows`` rows for each key head; None if they are many, or none fits the vectors."""
     size = {"float32": 4, "float64": 8}.get(dtype, 2)
@@ -44,6 +47,7 @@ def _plain(dtype: str, dim: int, rows: int) -> Variant | None:
     return Variant(FEW_PLAIN, dtype, width, width, block_rows, 256 * word // width, _WARPS, shared, blocks)
 
 
+@lru_cache
 def merge_variant(dtype: str) -> Variant:
     """Return the kernel that merges the states of parts of the keys."""
     return Variant(MERGE, dtype, head_dim=0, value_dim=0, block_rows=1, block_keys=1, warps=8, shared_bytes=0)

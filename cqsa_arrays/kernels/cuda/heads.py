@@ -11,7 +11,7 @@ from ..base import KeyBlock
 from .call import Finish, ScoreNumbers
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class LaunchArrays:
     """The arrays of a call of ``CudaKernel.accumulate``, or of one of its launches."""
 
@@ -29,8 +29,10 @@ class LaunchArrays:
         ``pack_call`` makes every shared key head a batch entry of the launch. Therefore one stride must lead from each
         key head to the next, also from the last of a batch entry to the first of the next.
         """
-        together = self.blocks[0].keys.shape[1] in (1, self.queries.shape[1]) or all(
-            map(_evenly_strided, self._arrays())
+        together = (
+            len(self.queries) == 1
+            or self.blocks[0].keys.shape[1] in (1, self.queries.shape[1])
+            or all(map(_evenly_strided, self._arrays()))
         )
         if together:
             yield self

@@ -27,11 +27,11 @@ from ...system.trace import add_span, now
 from ..base import KeyBlock, in_token_order, live_layers
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from .bounds import BOUND_SLOTS, Diagonals, diagonals_of
-from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, pack_call
+from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call
 from .cubin import load
 from .few import merge_variant
 from .heads import LaunchArrays
-from .parts import in_parts, is_one_run, sliced
+from .parts import in_parts, is_one_run, key_count, sliced
 from .score import code_of, layout_of, numbers_of
 from .variant import Variant
 from .variants import variant_for
@@ -42,7 +42,7 @@ _LAUNCHES_AHEAD = BOUND_SLOTS - 1
 _OPAQUE = np.dtype((np.void, CALL.itemsize))
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Launch:
     """A kernel with its grid and its argument, an array of one ``CALL``."""
 
@@ -55,14 +55,14 @@ class Launch:
     @classmethod
     def of(cls, variant: Variant, device_index: int, call: np.ndarray) -> Launch:
         """Return the launch of ``variant`` on the current device, whose number is ``device_index``."""
-        entry = call[0]
-        rows = -(-int(entry["query_tokens"]) // variant.block_rows)
-        blocks = rows * int(entry["heads"]) * int(entry["batches"]) * max(1, int(entry["parts"]))
+        entry = fields_of(call)
+        rows = -(-entry.query_tokens // variant.block_rows)
+        blocks = rows * entry.heads * entry.batches * max(1, entry.parts)
         return cls(load(variant, device_index).function, blocks, variant.threads, variant.shared_bytes, call)
 
-    def start(self, call: np.ndarray | None = None) -> None:
-        """Put the launch on the current stream, with another argument if there is one."""
-        argument = (self.call if call is None else call).view(_OPAQUE)
+    def start(self) -> None:
+        """Put the launch on the current stream."""
+        argument = self.call.view(_OPAQUE)
         self.function((self.blocks,), (self.threads,), (argument,), shared_mem=self.shared_bytes)
 
 
@@ -111,7 +111,7 @@ class CudaKernel:
         problem = dtype, head_dim, value_dim, describe_gpu(device.id).capability, attention
         self.variant = variant or variant_for(*problem, pairs=pairs, rows=rows)
         load(self.variant, device.id)  # before anything is computed
-        self._unaligned_variant = variant_for(*problem, pairs=pairs, aligned=False)
+        self._unaligned_variant: Callable[[], Variant] = lambda: variant_for(*problem, pairs=pairs, aligned=False)
         self._device, self._check = device.id, check
         self._launches: deque[_InFlight] = deque()
         self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
@@ -198,7 +198,9 @@ class CudaKernel:
         finish: Finish | None = None,
     ) -> tuple[list[np.ndarray], tuple[np.ndarray | None, ...]]:
         """Return the arguments of the launches for ``accumulate``, and host arrays that are being copied for them."""
-        pieces = [block.part(keys) for block in in_token_order(blocks) for keys in block.tokens.split(PIECE_TOKENS)]
+        pieces = blocks
+        if len(blocks) > 1 or blocks[0].keys.shape[2] > PIECE_TOKENS:
+            pieces = [one.part(keys) for one in in_token_order(blocks) for keys in one.tokens.split(PIECE_TOKENS)]
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         pairs = (None if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
@@ -245,13 +247,13 @@ class CudaKernel:
 
     def launches(self, call: np.ndarray) -> list[Launch]:
         """Return the launches for ``call``: one, unless its keys are divided or its values are long."""
-        variant = self.variant
-        if variant.needs_alignment and not call[0]["aligned"]:
-            variant = self._unaligned_variant
-        keys, part = int(call[0]["pieces"]["tokens"].sum()), self._part_keys
+        variant, entry = self.variant, fields_of(call)
+        if variant.needs_alignment and not entry.aligned:
+            variant = self._unaligned_variant()
+        keys, part = key_count(call), self._part_keys
         divided = part is not None and keys > part and is_one_run(call)
         # Of several slices that change a state, the second would find that m and l are changed already.
-        merged = divided or (0 < variant.value_dim < call[0]["value_dim"] and not call[0]["out"])
+        merged = divided or (0 < variant.value_dim < entry.value_dim and not entry.out)
         self._check(variant, bool(merged))
         if not merged:
             return self._slices(variant, call)
@@ -261,8 +263,10 @@ class CudaKernel:
 
     def _slices(self, variant: Variant, call: np.ndarray) -> list[Launch]:
         """Return a launch for each slice of the values that ``variant`` can compute at once."""
+        if not 0 < variant.value_dim < (entry := fields_of(call)).value_dim:
+            return [Launch.of(variant, self._device, call)]
         real, element = (8, 8) if variant.element == "float64" else (4, 4 if variant.element == "float32" else 2)
-        sizes = {"values": element, "acc": real, "out": (2, 2, 4, 8)[int(call[0]["out_kind"])]}
+        sizes = {"values": element, "acc": real, "out": (2, 2, 4, 8)[entry.out_kind]}
         return [Launch.of(variant, self._device, each) for each in sliced(call, variant.value_dim, sizes)]
 
     def _partial_of_stream(self) -> Any:

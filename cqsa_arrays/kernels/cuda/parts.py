@@ -7,10 +7,11 @@ Source: Dao et al., "Flash-Decoding for long-context inference" (2023).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 
 import numpy as np
 
-from .call import PART_UNIT
+from .call import PART_UNIT, copy_call, fields_of
 
 # Blocks that keep a GPU busy: four for each of 132 multiprocessors. A constant, so that results do not depend on the
 # model of the GPU.
@@ -44,18 +45,19 @@ def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[n
 
     ``sizes`` are the bytes of an element of the ``values``, of ``acc`` and of ``out``.
     """
-    columns = int(call[0]["value_dim"])
+    columns = fields_of(call).value_dim
     if not 0 < width < columns:
         yield call
         return
     for first in range(0, columns, width):
-        part = call.copy()
-        entry = part[0]
-        entry["value_dim"] = min(width, columns - first)
-        entry["pieces"]["values"][: entry["piece_count"]] += np.uint64(first * sizes["values"])
+        part = copy_call(call)
+        entry = fields_of(part)
+        entry.value_dim = min(width, columns - first)
+        for piece in entry.pieces[: entry.piece_count]:
+            piece.values += first * sizes["values"]
         for name in ("acc", "out"):
-            if entry[name]:
-                entry[name] += np.uint64(first * sizes[name])
+            if address := getattr(entry, name):
+                setattr(entry, name, address + first * sizes[name])
         yield part
 
 
@@ -64,19 +66,17 @@ def in_parts(call: np.ndarray, part: int, room: int, itemsize: int) -> tuple[np.
 
     ``room`` is the address of memory for the states of all parts, whose numbers have ``itemsize`` bytes.
     """
-    first, second = call.copy(), call
-    entry, merging = first[0], second[0]
-    keys = int(entry["pieces"]["tokens"][: entry["piece_count"]].sum())
-    parts = -(-keys // part)
-    batches, heads, rows, dim = (int(entry[name]) for name in ("batches", "heads", "query_tokens", "value_dim"))
+    first, second = copy_call(call), call
+    entry, merging, parts = fields_of(first), fields_of(second), -(-key_count(call) // part)
+    batches, heads, rows, dim = entry.batches, entry.heads, entry.query_tokens, entry.value_dim
     states = parts * batches * heads * rows
-    entry["parts"], entry["part_keys"], entry["fresh"] = parts, part, 1
-    entry["acc"], entry["m"] = room, room + states * dim * itemsize
-    entry["l"] = room + states * (dim + 1) * itemsize
-    entry["acc_strides"] = heads * rows * dim, rows * dim, dim
-    entry["stat_strides"] = heads * rows, rows, 1
-    entry["out"] = entry["lse"] = 0
-    merging["partial"], merging["merged"], merging["piece_count"] = room, parts, 0
+    entry.parts, entry.part_keys, entry.fresh = parts, part, 1
+    entry.acc, entry.m = room, room + states * dim * itemsize
+    entry.l = room + states * (dim + 1) * itemsize
+    entry.acc_strides = heads * rows * dim, rows * dim, dim
+    entry.stat_strides = heads * rows, rows, 1
+    entry.out = entry.lse = 0
+    merging.partial, merging.merged, merging.piece_count = room, parts, 0
     return first, second
 
 
@@ -85,6 +85,12 @@ def is_one_run(call: np.ndarray) -> bool:
 
     Tiles begin at the start of their piece. A part that ended within a tile would leave all of it to both neighbours.
     """
-    pieces = call[0]["pieces"][: call[0]["piece_count"]]
-    follow = pieces["start"][1:] == (pieces["start"] + pieces["tokens"])[:-1]
-    return bool(follow.all() and not (pieces["tokens"][:-1] % PART_UNIT).any())
+    entry = fields_of(call)
+    neighbours = pairwise(entry.pieces[: entry.piece_count])
+    return all(a.start + a.tokens == b.start and not a.tokens % PART_UNIT for a, b in neighbours)
+
+
+def key_count(call: np.ndarray) -> int:
+    """Return the number of keys of ``call``."""
+    entry = fields_of(call)
+    return sum(piece.tokens for piece in entry.pieces[: entry.piece_count])

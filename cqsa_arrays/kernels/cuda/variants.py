@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from ...scoring.attention import Attention
 from ...scoring.scores.score import Distance, DotProduct
@@ -199,7 +200,7 @@ def variant_for(
         variant = few
     else:
         variant = choose_variant(dtype, head_dim, value_dim, capability, split=True, aligned=aligned, scored=bool(hook))
-    return replace(variant, hook=hook)
+    return replace(variant, hook=hook) if hook else variant
 
 
 def _variant_of_distances(dtype: str, head_dim: int, value_dim: int, capability: tuple[int, int]) -> Variant:
@@ -223,6 +224,7 @@ def rows_variant(dtype: str, head_dim: int, value_dim: int) -> Variant:
     return Variant(ROWS, dtype, head_dim, value_dim, 64 if few and itemsize == 4 else 32, keys, 8, shared, 1 + few)
 
 
+@lru_cache
 def choose_variant(
     dtype: str,
     head_dim: int,
