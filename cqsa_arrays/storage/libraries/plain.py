@@ -16,20 +16,21 @@ from .host import base_memmap
 from .results import like
 
 
-class _Exported:
+class _Exported(tuple[Any]):
     """A DLPack capsule, for ``np.from_dlpack``."""
 
-    def __init__(self, capsule: Any) -> None:
-        self._capsule = capsule
+    __slots__ = ()
 
-    def __dlpack__(self, **_: Any) -> Any:
-        return self._capsule
+    def __dlpack__(
+        self, *, stream: Any = None, max_version: Any = None, dl_device: Any = None, copy: Any = None
+    ) -> Any:
+        return self[0]
 
 
 def _torch_of(array: Any) -> Any:
     """Return PyTorch if ``array`` is one of its tensors on the CPU, whose DLPack methods are slow Python code."""
     torch = sys.modules.get("torch")
-    return torch if type(array) is getattr(torch, "Tensor", None) and array.is_cpu else None
+    return torch if torch and type(array) is getattr(torch, "Tensor", None) and array.is_cpu else None
 
 
 def plain_array(array: Any) -> Any:
@@ -38,13 +39,13 @@ def plain_array(array: Any) -> Any:
         base = array.base
         in_memory = base is None or (type(base) is np.ndarray and base.base is None) or base_memmap(array) is None
         return array if in_memory else None
-    if is_cupy(array):
-        return array
     if (torch := _torch_of(array)) and not array.requires_grad and array.dtype is not torch.bfloat16:
         try:  # Tensor.numpy would forbid to resize the tensor from then on
-            return np.from_dlpack(_Exported(torch.to_dlpack(array)))
+            return np.from_dlpack(_Exported((torch.to_dlpack(array),)))
         except DLPACK_ERRORS:
             return None
+    if is_cupy(array):
+        return array
     is_plain = hasattr(array, "__dlpack__") and not isinstance(array, np.ndarray) and not hasattr(array, "dims")
     return as_array(array, "array") if is_plain else None
 
