@@ -197,7 +197,7 @@ def _streamed(
 def _equal_blocks(problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int]) -> Candidate | None:
     """Return query tiles and key blocks of one length. Unequal ones meet in steps that leave threads idle."""
     tiles = machine.tiles(problem.query_tokens)
-    longest = -(-tiles // _min_parts(problem, machine, group))
+    longest = -(-tiles // min_parts(problem, machine, group))
     for length in (longest >> shift for shift in range(longest.bit_length())):
         candidate = rectangular_candidate(problem, machine, group, length * machine.tile_tokens, -(-tiles // length))
         if candidate.memory_bytes <= budget_bytes:
