@@ -10,6 +10,7 @@ import argparse
 import hashlib
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +26,7 @@ LONG_TEXT = 16_384  # tokens; a layer of a shorter text takes seconds, and is si
 class Model:
     """The model in ``folder``, applied to the token ``ids``. Its activations are files below ``work``."""
 
-    def __init__(self, folder, ids, work, memory="64MiB"):
+    def __init__(self, folder, ids, work, memory="96MiB"):
         self.config = config = json.loads(Path(folder, "config.json").read_text())
         rope = config.get("rope_scaling") or config.get("rope_parameters") or {"rope_type": "default", **config}
         kind = config["model_type"], config.get("hidden_act"), rope.get("rope_type")
@@ -64,13 +65,14 @@ class Model:
         return job(f"{n + 1}/x", cqsa.feed_forward, x, **mlp, **norm, activation="silu", residual=x)
 
     def hidden_states(self, watched_layer=None):
-        """Return the file of the last hidden states. Only the files of one layer are on the disk at a time."""
+        """Return the file of the last hidden states. The files of a layer are removed after it."""
         done = max((int(path.parent.name) for path in self.work.glob("*/x.npy")), default=0)
         table, layers = f"{self.file}:model.embed_tokens.weight", self.config["num_hidden_layers"]
         x = self.job(f"{done}/x", cqsa.map_rows, lambda ids: cqsa.open(table)[ids], self.ids, dtype="float32")
         for n in trange(done, layers + 1, initial=done, total=layers + 1, disable=None):
-            shutil.rmtree(self.work / str(n - 1), ignore_errors=True)
-            x = self.layer(n, x, watched=n == watched_layer) if n < layers else x
+            with ThreadPoolExecutor(1) as background:  # removing files waits for the disk
+                background.submit(shutil.rmtree, self.work / str(n - 1), ignore_errors=True)
+                x = self.layer(n, x, watched=n == watched_layer) if n < layers else x
         return self.job("hidden", cqsa.rms_norm, x, f"{self.file}:model.norm.weight", eps=self.config["rms_norm_eps"])
 
     def surprise(self, hidden):
@@ -106,7 +108,7 @@ if __name__ == "__main__":
     add("text", type=Path, help="a file in UTF-8")
     add("--model", default=MODEL, help="a folder, or a name on the hub (default: %(default)s)")
     add("--tokens", type=int, default=8192, help="read at most so many (default: %(default)s)")
-    add("--memory", default="64MiB", help="budget of each job (default: %(default)s)")
+    add("--memory", default="96MiB", help="budget of each job (default: %(default)s)")
     add("--work", default="activations", help="folder for the activations (default: %(default)s)")
     add("--plot", default="surprise.png", help="picture to write (default: %(default)s)")
     args, files = parser.parse_args(), ["config.json", "tokenizer.json", "model*.safetensors*"]
