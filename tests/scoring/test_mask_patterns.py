@@ -180,3 +180,9 @@ def test_a_million_segments_of_a_billion_tokens() -> None:
     row = np.arange(1024)  # of each segment
     assert mask.pairs(tokens, tokens) == (1 << 20) * (np.minimum(row + 1, 1000) - np.maximum(row - 99, 0)).sum()
     assert mask.runs(Range(5000, 6000)) == (Range(4901, 5096), Range(5120, 6000))
+
+
+def test_the_transpose_of_a_window_is_a_window():
+    """GPU kernels then need no bounds for each row."""
+    assert cqsa.window(5, 2).transposed() == cqsa.window(2, 5)
+    assert cqsa.causal().transposed() == cqsa.window(0, None)

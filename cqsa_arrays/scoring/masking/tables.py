@@ -114,6 +114,10 @@ def outside(table: Table) -> tuple[Table, Table]:
 
 def transposed(table: Table) -> Table:
     """Return the table in which key j sees the rows that see it. Raises ValueError if a bound of ``table`` falls."""
+    start, first, first_slope, stop, stop_slope = table[:, 0].tolist()
+    if table.shape[1] == 1 and (first_slope or first == -END) and (stop_slope or stop == END):  # a window stays one
+        piece = start, 1 - stop if stop_slope else -END, stop_slope, 1 - first if first_slope else END, first_slope
+        return np.array([piece]).T
     table, empty = table.copy(), table[LOW[0]] == END
     reached = np.minimum(table[3] + table[4] * (np.append(table[START, 1:], MAX_TOKENS) - 1), END)
     # Rows without keys lie between the keys of the rows before and after them.
