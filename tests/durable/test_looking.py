@@ -86,7 +86,7 @@ def test_a_wrong_state_fails(here, monkeypatch) -> None:
 
     def other(self, place, rows):
         state = usual(self, place, rows)
-        state.acc[...] *= 1.0001
+        state["acc"][...] *= 1.0001
         return state
 
     monkeypatch.setattr(saved.SavedLane, "state_of", other)
