@@ -182,6 +182,29 @@ def test_labels_are_kept():
     np.testing.assert_allclose(cqsa.linear_attention(*labelled, out="out.h5")[...], out)
 
 
+@pytest.mark.parametrize("offset", [[3, 40], N + 5, [N, -2]], ids=str)
+@pytest.mark.parametrize("packed", [False, True])
+def test_a_decay_counts_from_the_offset_of_each_entry_even_if_that_hides_no_key(offset, packed):
+    (q, k, v), ids = arrays(queries=6, keys=50), ([0, 0, 1, 1, 9, 9], np.repeat([0, 1, 2], [1, 2, 47]))
+    mask, offsets = cqsa.causal(offset), np.reshape(offset, (-1, 1, 1, 1))
+    visible = J[:, :50] <= I[:6] + offsets
+    if packed:
+        mask, visible = mask & cqsa.segments(*ids) & cqsa.lengths(45), visible & np.equal.outer(*ids)
+    out = cqsa.linear_attention(*files([q, k, v]), mask=mask, decay=0.999, normalize=False, out="out.h5")
+    weights = PHI["elu"](q) @ PHI["elu"](k).repeat(2, 1).swapaxes(2, 3) * visible
+    np.testing.assert_allclose(out[...], weights * 0.999 ** (I[:6] + offsets.clip(0) - J[:, :50]) @ v.repeat(2, 1))
+    assert cqsa.verify("out.h5").passed
+
+
+def test_a_decay_takes_its_offset_from_any_diagonal_and_never_guesses_it():
+    inputs, call = arrays(queries=6, keys=50), {"decay": 0.9, "normalize": False}
+    mask = cqsa.visible(lambda query, key: key <= query + 7)
+    expected = cqsa.linear_attention(*inputs, mask=cqsa.causal(7), **call)
+    np.testing.assert_array_equal(cqsa.linear_attention(*inputs, mask=mask, **call), expected)
+    with pytest.raises(cqsa.ArgumentError, match="causal=True"):
+        cqsa.linear_attention(*inputs, mask=cqsa.lengths(1), **call)
+
+
 def test_bad_input_is_refused_before_any_work():
     inputs = arrays()
     for argument, values in {

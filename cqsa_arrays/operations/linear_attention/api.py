@@ -15,15 +15,18 @@ from numpy.typing import ArrayLike
 from ...calls.arguments import shown
 from ...calls.batches import merged_batches
 from ...calls.job import checked_request
+from ...calls.masks import checked_mask
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request, open_inputs
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import causal_offsets
 from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..entry import operation
 from .products import SUMMED_KEYS
 from .reduction import LinearAttention
-from .segments import segments_of
+from .segments import diagonal_offset, segments_of
 
 FEATURE_MAPS = ("elu", "relu", "identity")
 # Elements of a chunk of one head: enough to repay the calls of NumPy. Up to four times as many are faster, and are
@@ -112,14 +115,13 @@ def linear_attention(
         options=options,
     )  # fmt: skip
     with ExitStack() as stack:  # the passes depend on the shapes
-        _, inputs, attention = open_inputs(checked_request(merged_batches(request)[0]), stack)
+        opened, inputs, attention = open_inputs(checked_request(merged_batches(request)[0]), stack)
         (batch, heads, queries, dim), (_, key_heads, keys, width) = inputs.q.shape, inputs.v.shape
-    entries, decays = segments_of(attention.mask, batch, queries, keys), _decays(decay, heads, key_heads)
-    if decay is not None and any(entry.offset is None for entry in entries):
-        advice = Phrase.of("Pass ", Choice("causal", True), ", or leave the decay out.")
-        raise ArgumentError("decay", "a decay, but queries see later keys", "causal attention", advice)
+    segments_of(attention.mask, batch, queries, keys)  # refuses other masks
+    decays, stated = _decays(decay, heads, key_heads), (0,) if causal else causal_offsets(checked_mask(opened.mask))
+    offsets = (0,) if decay is None else _offsets(stated, attention.mask, batch, queries)
     chunk, shape = chunk_tokens(keys, dim, width), (queries, keys, dim, width)
-    return replace(request, reduction=LinearAttention(feature_map, decays, bool(normalize), chunk, shape))
+    return replace(request, reduction=LinearAttention(feature_map, decays, bool(normalize), chunk, shape, offsets))
 
 
 def chunk_tokens(keys: int, dim: int, width: int) -> int:
@@ -127,6 +129,17 @@ def chunk_tokens(keys: int, dim: int, width: int) -> int:
     usual = CHUNK_ELEMENTS // max(8, dim, width)
     tokens = max(SUMMED_KEYS, usual, min(4 * usual, keys // MANY_CHUNKS), 4 * min(dim, width), math.isqrt(keys) // 2)
     return 1 << (tokens - 1).bit_length()
+
+
+def _offsets(stated: tuple[int, ...], mask: Mask, batch: int, queries: int) -> tuple[int, ...]:
+    """Return the token of the first query, for all batch entries or each. Raises ArgumentError if that is unknown."""
+    offsets = stated or [diagonal_offset(mask.of(b, 0), queries) for b in range(batch if mask.by_batch else 1)]
+    if None in offsets:
+        advice = Phrase.of(
+            "Pass ", Choice("causal", True), ", intersect the mask with causal(offset), or omit the decay."
+        )
+        raise ArgumentError("decay", "a decay without a causal mask", "causal attention", advice)
+    return tuple(max(0, offset or 0) for offset in offsets)
 
 
 def _decays(decay: Any, heads: int, key_heads: int) -> tuple[float, ...]:

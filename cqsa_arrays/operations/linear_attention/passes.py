@@ -37,6 +37,7 @@ class Passes:
     tokens: int  # of the queries or the keys, whichever are more
     dim: int
     width: int
+    offsets: tuple[int, ...]
 
     def chunk_sums(self, part: Part, sums: Array) -> Iterator[Task]:
         """Sum those keys of each chunk whose segment continues in the next."""
@@ -84,6 +85,7 @@ class Passes:
         """Compute each row from the chunk of its last key. Heads of short sequences share a task."""
         together, key_heads = max(1, self.capacity // self._padded(self.tokens)), len(part.group.key_heads)
         entry, grouped = self.entries[part.group.batch.start], out.shape[1] // key_heads
+        offset = self.offsets[part.group.batch.start % len(self.offsets)]
         last_sums: dict[int, tuple[object, Array]] = {}  # by scratch: rows that see the same keys span many tasks
 
         def attend(batch: Range, heads: Range, block: Block, rows: Range, scratch: Array) -> None:
@@ -117,7 +119,7 @@ class Passes:
                     replace(products).attend_to_sums(queries, last_sums[id(scratch)][1], outs)
                 for run, own in zip(runs, outs, strict=True):
                     level = run.rows.stop if is_causal else run.rows.start + 1
-                    products.fade(own, level + (entry.offset or 0) - run.keys.stop, int(not is_causal))
+                    products.fade(own, level + offset - run.keys.stop, int(not is_causal))
 
         cells = product(part.rows.tokens.split(self.capacity), part.columns)
         live = [(block, rows) for rows, block in cells if any(entry.runs(rows, block.tokens, self.chunk))]

@@ -30,16 +30,20 @@ from .segments import last_keys, segments_of
 
 @dataclass(frozen=True)
 class _Pass(Reduction):
-    """``shape`` is (queries, keys, D, Dv). ``decay`` has one number, or one for each key head or query head."""
+    """``shape`` is (queries, keys, D, Dv). ``decay`` has one number, or one for each key head or query head.
+
+    It counts query i as token ``i + offset``, with one of the ``offsets`` for all batch entries or for each.
+    """
 
     feature_map: str
     decay: tuple[float, ...]
     normalize: bool
     chunk: int
     shape: tuple[int, int, int, int]
+    offsets: tuple[int, ...] = (0,)
 
     def __post_init__(self) -> None:
-        for name in ("decay", "shape"):  # records have lists
+        for name in ("decay", "shape", "offsets"):  # records have lists
             object.__setattr__(self, name, tuple(getattr(self, name)))
 
     @property
@@ -85,7 +89,7 @@ class _Pass(Reduction):
         entries = segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
         passes = Passes(
             xp, self.feature_map, self.normalize, self._decays(problem.key_heads), entries, self.chunk,
-            self._division(sizes, xp is not np)[1], max(self.shape[:2]), *self._sum_shape,
+            self._division(sizes, xp is not np)[1], max(self.shape[:2]), *self._sum_shape, self.offsets,
         )  # fmt: skip
         [name] = self.returns
         tasks = {"sums": passes.chunk_sums, "prefixes": passes.prefix_sums, "out": passes.outputs}[name]
@@ -193,4 +197,5 @@ class LinearAttention(_Pass):
         return self.chunk
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
-        return {"out": exact_rows(sample, self.feature_map, self._decays(sample.inputs.k.shape[1]), self.normalize)}
+        decays = self._decays(sample.inputs.k.shape[1])
+        return {"out": exact_rows(sample, self.feature_map, decays, self.offsets, self.normalize)}

@@ -20,7 +20,6 @@ from ...system.blas import single_threaded_blas
 from ...system.limits import processors
 from ...system.workers import Pool
 from ..exact import read_tokens, unit_roundoff
-from .segments import segments_of
 
 SPAN_ELEMENTS, MAX_THREADS = 1 << 17, 8
 # The error of a sum, in unit roundoffs of the sum of its absolute terms, besides one for every four features.
@@ -100,12 +99,13 @@ class _KeyHead:
 
 
 @np.errstate(all="ignore")
-def exact_rows(sample: Sample, feature_map: str, decays: np.ndarray, normalize: bool) -> Expected:
+def exact_rows(
+    sample: Sample, feature_map: str, decays: np.ndarray, offsets: tuple[int, ...], normalize: bool
+) -> Expected:
     """Return the output of the sampled queries. ``decays`` are (key heads, 1 or query heads of each)."""
     (batch, heads, queries, dim), (_, _, tokens, width) = sample.inputs.q.shape, sample.inputs.v.shape
     rows, mask, together = sample.rows(queries), sample.attention.mask, heads // decays.size
     sums = np.zeros((2, batch, heads, len(rows), width + 1))
-    entries = segments_of(mask, batch, queries, tokens)
     with single_threaded_blas(), closing(Pool(min(MAX_THREADS, processors()), "verify")) as pool:
         for done, (b, (number, decay)) in enumerate(product(range(batch), enumerate(decays.ravel().tolist()))):
             own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
@@ -117,7 +117,7 @@ def exact_rows(sample: Sample, feature_map: str, decays: np.ndarray, normalize: 
             head = _KeyHead(sample, b, number // decays.shape[1], feature_map, decay)
             for keys, total in head.sums(sorted(seeing), pool):
                 if places := seeing.get(keys):
-                    gaps = 0 if normalize else rows[places, None] + (entries[b].offset or 0) + 1 - keys.stop
+                    gaps = 0 if normalize else rows[places, None] + offsets[b % len(offsets)] + 1 - keys.stop
                     sums[:, b][:, own.slice, places] = features[:, :, places] @ total[:, None] * decay**gaps
                 sample.progress((done + keys.stop / tokens) / (batch * decays.size))
     arithmetic = "float64" if sample.arithmetic == "float64" else "float32"

@@ -31,15 +31,11 @@ class Run(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Segments:
-    """The mask of one batch entry: its ``table`` within the keys, and the sorted first keys of its segments.
-
-    No query i sees a key beyond ``i + offset``. The offset is None if the mask is not causal.
-    """
+    """The mask of one batch entry: its ``table`` within the keys, and the sorted first keys of its segments."""
 
     table: tables.Table
     pieces: np.ndarray  # (5, n): first and stop of some rows, of the keys that the last one sees, and 1 if causal
     starts: np.ndarray
-    offset: int | None
 
     def start_of(self, key: int) -> int:
         """Return the first key of the segment that holds ``key``."""
@@ -61,21 +57,16 @@ class Segments:
 def segments_of(mask: Mask, batch: int, queries: int, keys: int) -> list[Segments]:
     """Return the segments of each batch entry. Raises ArgumentError for a mask that has none."""
     masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
-    # The diagonal may pass by all segments of an entry, so the offset is that of any.
-    bounds = (one.table[list(tables.HIGH)] for one in masks if isinstance(one, PiecewiseMask))
-    offset = max((int(high[slope == 1].max(initial=1)) - 1 for high, slope in bounds), default=0)
-    return [_segments(one, queries, keys, offset) for one in masks] * (batch // len(masks))
+    return [_segments(one, queries, keys) for one in masks] * (batch // len(masks))
 
 
-def _segments(mask: Mask, queries: int, keys: int, offset: int) -> Segments:
+def _segments(mask: Mask, queries: int, keys: int) -> Segments:
     if isinstance(mask, PiecewiseMask):
         table = _trimmed(tables.common(mask.table, np.array([[-tables.END, 0, 0, keys, 0]]).T), queries)
         (first, stop), (low, high), (slides, slope) = tables.rectangles([table], Range(0, queries))
         starts = tables.distinct(np.array([0, keys]), low)
         if not (slides * (stop - first - 1)).any() and (high <= starts[starts.searchsorted(low, "right")]).all():
-            return Segments(
-                table, np.stack([first, stop, low, high, slope]), starts, _causal_offset(mask.table, queries, offset)
-            )
+            return Segments(table, np.stack([first, stop, low, high, slope]), starts)
     expected = "causal(), lengths(), segments() of consecutive keys, or their intersection, for all heads alike"
     remedy = "Linear attention cannot remove keys from its sums: use a decay for a window, or softmax attention."
     raise ArgumentError("mask", f"another mask ({mask})", expected, remedy)
@@ -93,9 +84,13 @@ def _trimmed(table: tables.Table, queries: int) -> tables.Table:
     return table
 
 
-def _causal_offset(table: tables.Table, queries: int, offset: int) -> int | None:
-    (first, stop), (_, high), (_, slope) = tables.rectangles([table], Range(0, queries))
-    return offset if (high - np.where(slope, stop, first + 1) <= offset).all() else None
+def diagonal_offset(mask: Mask, queries: int) -> int | None:
+    """Return the offset of the diagonal that bounds the keys of one batch entry; None if there is none."""
+    assert isinstance(mask, PiecewiseMask)
+    (first, stop), (_, high), (_, slope) = tables.rectangles([mask.table], Range(0, queries))
+    ahead = high - np.where(slope, stop, first + 1)
+    offset = int(ahead[slope == 1].max(initial=0))
+    return offset if (slope.any() or not slope.size) and (ahead <= offset).all() else None
 
 
 def last_keys(entries: list[Segments], queries: int) -> Mask:

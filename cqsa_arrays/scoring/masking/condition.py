@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -20,7 +21,8 @@ from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, node
 from ..ranges import Range
 from . import algebra
 from .base import IntervalMask, Mask, Sizes, joined
-from .intervals import Full
+from .head_masks import HeadMasks
+from .intervals import Causal, Full
 
 MAX_ARRAYS = 8
 FIRST_ARRAY = ("array", 0)
@@ -204,7 +206,22 @@ def combined(operation: str, one: Mask, other: Any) -> Mask:
     nodes = [mask.node for mask in (one, other) if isinstance(mask, Condition)]
     if not is_exact or (nodes and operation == "or"):
         nodes = [tree_of(one), tree_of(other)]
-    return Condition(joined_by(operation, nodes), intervals) if nodes else intervals
+    mask = Condition(joined_by(operation, nodes), intervals) if nodes else intervals
+    if operation == "and" and not isinstance(mask, Causal):
+        first, second = causal_offsets(one), causal_offsets(other)
+        if offsets := tuple(np.minimum(first, second).tolist()) if first and second else first or second:
+            vars(mask := copy.copy(mask))["_causal_offsets"] = offsets
+    return mask
+
+
+def causal_offsets(mask: Mask) -> tuple[int, ...]:
+    """Return the offset, or that of each batch entry, of ``causal`` or an intersection with it; else none.
+
+    An offset says where the queries are, also if its diagonal hides no key. Records of masks keep only their pairs.
+    """
+    masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
+    offsets = tuple(one.offset for one in masks if isinstance(one, Causal))
+    return offsets if len(offsets) == len(masks) else vars(mask).get("_causal_offsets", ())
 
 
 def transposed(mask: Mask) -> Mask:
