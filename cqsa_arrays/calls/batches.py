@@ -29,7 +29,11 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
         return request, lambda results: results
     given, outs, merged = request.arrays, given_arrays(request.out), {}
     for one in sorted(request.reduction.all_inputs, key=lambda one: one.name):
-        if one.along != WHOLE and (one.made_by is None or hasattr(given.get(one.name), "reshape")):
+        if one.along != WHOLE and request.q is None and one != request.reduction.inputs[0]:  # such as a residual
+            array = given.get(one.name)
+            is_joined = "bnd" in one.layouts and _batch_axes(array, 2)
+            merged[one.name] = _merged(array, one.name, axes, 2) if is_joined else _broadcast(array, one.name, axes)
+        elif one.along != WHOLE and (one.made_by is None or hasattr(given.get(one.name), "reshape")):
             merged[one.name] = _merged(given.get(one.name), one.name, axes, 2 if one.scalars else 3)
     mask = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))
     out = tuple(_merged(one, "out", axes, 2 if one.ndim == len(axes) + 2 else 3) for one in outs) or request.out
@@ -67,7 +71,7 @@ def _merged(array: Any, name: str, axes: tuple[int, ...], inner: int = 3) -> Any
 
 
 def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
-    """Return a mask or bias array with a single axis of batch entries, to which its own batch axes are broadcast."""
+    """Return a mask, bias or residual with a single axis of batch entries, to which its own are broadcast."""
     if not (own := _batch_axes(array)):
         return array
     found = as_array(array, name)

@@ -71,3 +71,13 @@ def test_conventions_of_hidden_keys():
     assert np.isfinite(cqsa.attention(q, k, spoilt, mask=cqsa.lengths(7))).all()
     own = cqsa.statistics(q, k, v, mask=seen)
     assert np.flatnonzero(np.isneginf(own.lse())).tolist() == [3]
+
+
+@pytest.mark.parametrize("shape", [(5, 4), (3, 2, 5, 4), (2, 1, 1, 5, 4), (2, 3, 2, 5, 4)])
+def test_later_arrays_of_a_layer_are_broadcast_to_several_batch_axes(shape):
+    rng = np.random.default_rng(0)
+    x, residual = rng.standard_normal((2, 3, 2, 5, 4)), rng.standard_normal(shape)
+    np.testing.assert_array_equal(cqsa.linear(x, np.eye(4), residual=residual), x + residual)
+    np.testing.assert_array_equal(cqsa.map_rows(np.add, x, residual), x + residual)
+    joined = x.swapaxes(2, 3).reshape(2, 3, 5, 8)
+    np.testing.assert_array_equal(cqsa.linear(x, np.eye(8), join_heads=True, residual=joined), 2 * joined)
