@@ -99,6 +99,8 @@ class Request:
     moves: bool = False  # an unfinished job may continue on another device
     resumes: bool = False  # continue an existing job; never start a new one
     earlier_bytes: int = 0  # of the budget, which the results of earlier passes take
+    # By output and axis, where each computed element belongs: its input is read in the order of other labels.
+    result_positions: Mapping[tuple[str, str], np.ndarray] = field(default_factory=dict)
     dry_run: bool = False  # only the plan is wanted
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
 
@@ -206,7 +208,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     given["grad_output"] = request.others.get("grad_output")
     arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
-    _check_order(request.reduction, arrays)
+    if positions := _result_positions(request, arrays):
+        request = replace(request, result_positions=positions)
     inputs = _open_sources(request, arrays, stack)
     arguments.check_shapes(inputs)
     unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
@@ -239,13 +242,17 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     return replace(request, mask_arrays=tuple(one.array for one in mask_arrays)), inputs, attention
 
 
-def _check_order(reduction: Reduction, matched: Mapping[str, Any]) -> None:
-    """Raise ArgumentError if a result would have the labels of an input, but not their order."""
-    for output in reduction.returns:
-        for name, axes in zip(reduction.labelled_like(output), ("bhn", "d"), strict=True):
-            if isinstance(array := matched.get(name), MatchedArray) and array.positions.keys() & set(axes):
+def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tuple[str, str], np.ndarray]:
+    """Return ``Request.result_positions``. Raises ArgumentError if a file would need them: it is written in order."""
+    positions: dict[tuple[str, str], np.ndarray] = {}
+    for output in request.reduction.returns:
+        for name, axes in zip(request.reduction.labelled_like(output), ("bhn", "d"), strict=True):
+            if isinstance(array := matched.get(name), MatchedArray):
+                positions |= {(output, axis): order for axis, order in array.positions.items() if axis in axes}
+            if positions and isinstance(request.out, (str, os.PathLike)):
                 found, remedy = "labels in another order than the other inputs", "Reorder it first, with reindex."
-                raise ArgumentError(name, found, f"the same order, which {output} will have", remedy)
+                raise ArgumentError(name, found, f"the same order, which {output} will have in the file", remedy)
+    return positions
 
 
 def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[Request, Inputs]:

@@ -32,11 +32,13 @@ from ..storage import (
 )
 from ..storage.dimensions import with_row_labels
 from ..system.devices import Gpu
-from ..system.gpu_scope import gpu_scope, is_cupy
+from ..system.gpu_scope import gpu_scope, is_cupy, scope_of
 from ..system.maps import allocate
 from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
 from .out_arrays import check_arrays, dtype_of, given_arrays
 from .request import Job, Request
+
+MOVED_ELEMENTS = 1 << 13
 
 
 def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result:
@@ -151,6 +153,10 @@ def result_arrays(job: Job) -> tuple[dict[str, Any], ArraySink]:
 def handed_back(job: Job, name: str, array: Any) -> Any:
     """Return the new ``array`` of the output ``name`` in the caller's library, with any labels."""
     request, (tokens, features) = job.request, job.request.reduction.labelled_like(name)
+    for output in outputs_of(job) if request.result_positions else ():
+        for axis, letter in enumerate(output.layout.name if output.name == name else ""):
+            if (positions := request.result_positions.get((name, letter))) is not None:
+                _move(array, axis, positions)
     if request.out is not None or not request.reduction.keeps_library:
         return array
     given = {key: one.array if isinstance(one, MatchedArray) else one for key, one in request.arrays.items()}
@@ -160,6 +166,17 @@ def handed_back(job: Job, name: str, array: Any) -> Any:
         return with_dimensions(array, given[tokens], given[features], *sources)
     [layout] = (output.layout for output in outputs_of(job) if output.name == name)
     return with_row_labels(array, layout, given[tokens], sources[0], _new_axes(reduction, features))
+
+
+def _move(array: Any, axis: int, positions: np.ndarray) -> None:
+    """Move the elements along ``axis`` to ``positions``, in place: the budget has no room for a copy."""
+    lines = (array if is_cupy(array) else array.view(np.ndarray))[None].swapaxes(axis + 1, -1)
+    lines, step = lines.swapaxes(int(np.argmax(lines.shape[:-1])), -2), max(1, MOVED_ELEMENTS // len(positions))
+    with scope_of(array):
+        for at in np.ndindex(lines.shape[:-2]):
+            for start in range(0, lines.shape[-2], step):
+                block = lines[at][start : start + step]
+                block[:, positions] = block.copy()
 
 
 def check_library(job: Job) -> None:

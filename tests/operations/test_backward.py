@@ -347,8 +347,13 @@ def test_labels(route):
     ):
         xarray.testing.assert_allclose(got, given.copy(data=expected))
     assert cqsa.column_sums(q, k).sel(key=7).shape == (4,)
+    rolled = q, k.roll(x=1, roll_coords=True), v.roll(key=3, group=1, roll_coords=True).T
+    for got, given, expected in zip(backward((*rolled, grad), route), rolled, backward((q, k, v, grad)), strict=True):
+        xarray.testing.assert_allclose(got, expected.reindex_like(given))
+    sums = cqsa.column_sums(q, q.roll(head=1, roll_coords=True))
+    xarray.testing.assert_allclose(sums, cqsa.column_sums(q, q).reindex_like(sums))
     with pytest.raises(cqsa.ArgumentError, match="reindex"):
-        backward((q, k, v[:, ::-1], grad), route)
+        cqsa.attention_backward(*rolled, grad, out="out.h5")
 
 
 def test_pieces_of_the_keys_take_the_merged_statistics():
