@@ -41,6 +41,8 @@ from ..version import __version__
 FOLDER = "~/.cache/cqsa_arrays"
 # Shorter runs say little about a machine; what changes less is not written again.
 LEAST_BUSY_S, LEAST_ROWS, LEAST_CHANGE = 3.0, 1000, 0.1
+# Threads that ran for less of the time have waited for other programs.
+MIN_CPU_SHARE = 0.7
 # A CUDA kernel is about equally efficient for vectors up to this length. Longer ones have much smaller tiles.
 MAX_SHORT_DIM = 128
 DISK_READ, DISK_WRITE = "disk read", "disk write"
@@ -77,12 +79,13 @@ def remember(measured: Mapping[str, float]) -> bool:
     return kept
 
 
-def learn(plan: Plan, gpu: Gpu | None, report: RunReport) -> None:
+def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.inf) -> None:
     """Remember how fast the device has computed a long run, unless it waited for a disk or shared the machine."""
     problem = plan.problem
     alone = plan.lanes == 1 and (gpu is None or not problem.on_disk_bytes)
     if gpu is None and problem.reduction.to_dict():  # the speed of a processor is that of attention
         return
+    alone &= gpu is not None or cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
     if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
         return
     name, share = speed_key(problem, plan.chosen, gpu), speed_of(plan, gpu, report)

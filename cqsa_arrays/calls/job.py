@@ -190,5 +190,5 @@ def _run(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
             except DeviceMemoryError as error:  # raised before anything is computed
                 plan = smaller_plan(plan, error, job.request.options, job.gpu)
             else:
-                learn(plan, job.gpu, report)
+                learn(plan, job.gpu, report, job.cpu_s)
                 return report

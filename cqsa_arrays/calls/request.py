@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
@@ -274,6 +275,12 @@ class Job:
     gpus: tuple[Gpu, ...]
     plan: Plan
     began: float  # time.monotonic() at the start of the call
+    began_cpu_s: float = field(default_factory=time.process_time)
+
+    @property
+    def cpu_s(self) -> float:
+        """The processor time of this process since the job was planned."""
+        return time.process_time() - self.began_cpu_s
 
     @property
     def gpu(self) -> Gpu | None:

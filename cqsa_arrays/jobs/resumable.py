@@ -126,7 +126,7 @@ def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str],
             each = (_on(job, (gpu,)) for gpu in job.gpus)
             setups = [replace(setup, plan=one.plan, adopt_plan=partial(plan_of, one)) for one in each]
             ended = durable.run_together(setups, stop)
-    learn(job.plan, job.gpu, ended.report)
+    learn(job.plan, job.gpu, ended.report, job.cpu_s)
     return ended
 
 

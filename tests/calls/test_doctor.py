@@ -11,6 +11,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments, calibration
+from cqsa_arrays.calls.request import Job
 from cqsa_arrays.diagnostics import doctor
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.system.gpu_health import NO_CUPY
@@ -26,8 +27,9 @@ def home(tmp_path, monkeypatch):
     calibration.speeds.cache_clear()
 
 
-def runs_take(monkeypatch, busy_s: float) -> None:
+def runs_take(monkeypatch, busy_s: float, processors: float = 2) -> None:
     """Let every run report that it has computed for ``busy_s`` seconds."""
+    monkeypatch.setattr(Job, "cpu_s", processors * busy_s)
     whole = Pace.whole.fget
     monkeypatch.setattr(Pace, "whole", property(lambda pace: (whole(pace)[0], busy_s)))
 
@@ -103,6 +105,14 @@ def test_a_short_run_says_nothing(home, monkeypatch, tmp_path, rows, busy_s) -> 
     runs_take(monkeypatch, busy_s)
     x = np.ones((2, rows, 64), "f4")
     cqsa.attention(x, x, x, device="cpu", out=tmp_path / "out.h5")
+    assert calibration.speeds() == {}
+
+
+@pytest.mark.parametrize("durable", [False, True], ids=["call", "job"])
+def test_a_run_on_a_busy_machine_says_nothing(home, monkeypatch, tmp_path, durable) -> None:
+    runs_take(monkeypatch, 100.0, processors=0.5)
+    x = np.ones((2, 1000, 64), "f4")
+    cqsa.attention(x, x, x, device="cpu", out=tmp_path / "out.h5", options=cqsa.Options(durable=durable))
     assert calibration.speeds() == {}
 
 
