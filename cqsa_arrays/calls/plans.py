@@ -44,6 +44,8 @@ def plan_for(
         # The result could go to a file instead, but statistics cannot.
         if problem.result.place != "new array" or problem.reduction.returns_state:
             raise
+        if gpu and (error.needed_bytes or problem.result.on_device):  # only the host's budget counts a result
+            raise
         size = format_bytes(problem.output_bytes)
         place = Choice("out", "out.h5")
         advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")

@@ -6,7 +6,7 @@ from typing import Any
 
 import cupy
 
-from ..engine.cuda.kernel import QueuedKernel
+from ..engine.cuda.kernel import CupyKernel
 from ..planner import Problem
 from ..planner.reduction import Part, Slots
 from ..planner.sizes import Residency
@@ -15,8 +15,8 @@ from .blocks import BlockReduction
 from .scratch import Scratch
 
 
-class DeviceBlocks(QueuedKernel):
-    """Computes one block after the other, also if their parts are on different streams: they share the scratch."""
+class DeviceBlocks(CupyKernel):
+    """Computes one block after the other."""
 
     def __init__(self, reduction: BlockReduction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
@@ -26,13 +26,10 @@ class DeviceBlocks(QueuedKernel):
             Scratch(cupy, slots_of("constants")[0], problem.compute_dtype),
         )
         self._whole: dict[str, Any] = {}
-        self._previous: cupy.cuda.Event | None = None
 
     def launch(self, part: Part, state: State) -> None:
-        stream, dtype = cupy.cuda.get_current_stream(), self.problem.compute_dtype
-        if self._previous is not None:
-            stream.wait_event(self._previous)
-        else:
+        dtype = self.problem.compute_dtype
+        if not self._whole:
             self._whole = {name: a if a.dtype == dtype else self._kept.contiguous(a) for name, a in part.whole.items()}
             for name, table in self._reduction.constants(self.problem).items():
                 self._whole[name] = self._kept.empty(*table.shape, dtype=table.dtype.name)
@@ -40,4 +37,3 @@ class DeviceBlocks(QueuedKernel):
         for tokens in part.rows.tokens.split(self._tokens):
             own = rows_of_state(state, tokens.within(part.rows.tokens))
             self._reduction.compute(part.rows.part(tokens), self._whole, own, Scratch(cupy, self._memory, dtype))
-        self._previous = stream.record()

@@ -134,7 +134,8 @@ def keys_of_block(problem: Problem, r: Residency) -> int | None:
 
     Keys that are copied in are not divided, because copying takes longer.
     """
-    return part_keys(r.key_heads, r.rows_per_key_head, problem.key_tokens) if problem.keys_in_place else None
+    divides = problem.keys_in_place and not r.lean_scratch
+    return part_keys(r.key_heads, r.rows_per_key_head, problem.key_tokens) if divides else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +157,7 @@ def output_slot(problem: Problem, residency: Residency) -> OutputSlot:
 
 def _output(problem: Problem, r: Residency) -> Iterator[Buffer]:
     """Yield the device buffer for finished rows to be copied: whole chunks if launches finish rows, else pieces."""
-    if not _needs_output_slots(problem):
+    if not needs_output_slots(problem):
         return
     if r.state is None:  # one slot for each query slot: one is written while others are copied out
         tile_bytes = aligned(r.query_heads * r.query_chunk * problem.result.row_bytes)
@@ -168,11 +169,13 @@ def _output(problem: Problem, r: Residency) -> Iterator[Buffer]:
 
 def _host_output(problem: Problem, r: Residency) -> Iterator[Buffer]:
     """Yield the host buffer that receives finished rows: pieces as for the inputs, or larger if a single row is."""
-    if _needs_output_slots(problem):
+    if needs_output_slots(problem):
         piece_bytes = max(STAGING_BYTES, output_slot(problem, r).size_bytes)
         yield Buffer("locked output", "page-locked output", HOST, (OUTPUT_SLOTS, piece_bytes), "uint8")
 
 
-def _needs_output_slots(problem: Problem) -> bool:
-    """Whether finished rows are copied off the device through slots; statistics are copied as they are."""
-    return not problem.result.on_device and not problem.reduction.returns_state
+def needs_output_slots(problem: Problem) -> bool:
+    """Whether finished rows are copied off the device through slots, and not from their states."""
+    reduction, result = problem.reduction, problem.result
+    from_state = reduction.returns_state or (reduction.finishes_in_field and result.place == "new array")
+    return not (result.on_device or from_state)

@@ -8,6 +8,7 @@ from functools import lru_cache, partial
 from itertools import product
 from typing import Any, NamedTuple
 
+from ..scoring.masking.condition import is_computed
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
@@ -15,7 +16,7 @@ from .candidates import Candidate, cqs_candidate, rectangular_candidate
 from .durability import min_interval_s
 from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
 from .lanes import lanes_of, shared_rows, shared_s
-from .machine import Machine
+from .machine import DEVICE_TILE_TOKENS, Machine
 from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
 from .problem import Problem
@@ -95,14 +96,23 @@ def choose(
         too_large = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
         if too_large:
             raise _host_budget_error(too_large, budget)
-        if not (machine.gpu or machine.lean_scratch):
-            lean = replace(machine, lean_scratch=True)
+        if (lean := _lean(problem, machine)) != machine:
             return choose(
                 problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes
             )
         raise _budget_error(problem, budget, machine, cover, chunks)
     alternative = found["rectangular" if chosen.cover == "cqs" else "cqs"]
     return Plan(problem, device, budget, chosen, alternative, reason)
+
+
+def _lean(problem: Problem, machine: Machine) -> Machine:
+    """Return ``machine`` as it computes in the least memory."""
+    if not machine.gpu:
+        return replace(machine, lean_scratch=True)
+    if is_computed(problem.attention.mask):  # shorter chunks make room for its tile
+        machine = replace(machine, tile=machine.tile or DEVICE_TILE_TOKENS // 2)
+    # On a GPU it changes the bits, and a job does not record it.
+    return replace(machine, lean_scratch=problem.keys_in_place and problem.result.place != "file")
 
 
 class Price(NamedTuple):

@@ -78,7 +78,7 @@ class Machine:
     """The computing machine. ``gpu``: a GPU computes and the host supplies its data.
 
     ``cache_bytes`` is the size of the page cache; ``tile`` replaces the usual ``tile_tokens``. With
-    ``lean_scratch`` the CPU kernel gets the least memory that it works with; it is then slower for few rows.
+    ``lean_scratch`` the kernel gets the least memory that it works with; it is then slower for few rows.
     """
 
     threads: int

@@ -161,6 +161,8 @@ class Reduction(ABC):
     accumulates_in_output: ClassVar[bool] = False
     # The outputs are the fields of the state as they are. Such a reduction has no output file.
     returns_state: ClassVar[bool] = False
+    # A field of the state that the kernel of a GPU may overwrite with the only output.
+    finishes_in_field: ClassVar[str | None] = None
     # New results are arrays of the library of the first input, not always of NumPy or CuPy.
     keeps_library: ClassVar[bool] = True
     # A mask that hides all pairs is taken for a mistake.

@@ -1,4 +1,4 @@
-"""Every use of an interface that CuPy does not document: its binding of NVRTC, and its exception classes.
+"""Every use of an interface that CuPy does not document: its binding of NVRTC, compute types and exception classes.
 
 setup.py bounds CuPy's major version for the sake of this file. If the binding is missing all the same, ``devices``
 reports the GPU as unusable, and the CPU computes.
@@ -9,10 +9,16 @@ reports the GPU as unusable, and the CPU computes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from .errors import DeviceError
+
+_COMPUTE_DEFAULT = 1  # CuPy's COMPUTE_TYPE_DEFAULT
+# CuPy has one compute type for the process, so the last of several threads restores it.
+_lock, _users, _restore = threading.Lock(), set[object](), ExitStack()
 
 
 def nvrtc_version() -> str:
@@ -38,6 +44,26 @@ def compile_cubin(text: str, options: Sequence[str]) -> bytes:
         raise DeviceError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
     finally:
         nvrtc.destroyProgram(program)
+
+
+@contextmanager
+def without_tf32() -> Iterator[None]:
+    """Multiply float32 in full precision. With ``CUPY_TF32=1``, cuBLAS would keep 11 bits of each factor."""
+    import cupy
+
+    core, user = cupy._core, object()
+    try:
+        with _lock:
+            if not _users:
+                _restore.callback(core.set_compute_type, "f4", core.get_compute_type("f4"))
+                core.set_compute_type("f4", _COMPUTE_DEFAULT)
+            _users.add(user)
+        yield
+    finally:
+        with _lock:
+            _users.discard(user)
+            if not _users:
+                _restore.close()
 
 
 def runtime_error() -> Any:

@@ -67,3 +67,17 @@ def test_a_function_gets_the_arrays_of_its_device():
 def test_the_doctor_checks_a_layer(monkeypatch):
     monkeypatch.setattr(device_check, "CASES", [case for case in device_check.CASES if case.name == "feed-forward"])
     assert [one.gpu.failure + one.cpu.failure for one in device_check.check_devices(measure=False).results] == ["", ""]
+
+
+@pytest.mark.mock_ci
+def test_the_callers_tf32_is_neither_used_nor_changed():
+    from cupy._core import get_compute_type, set_compute_type
+
+    tf32, before, heads = 7, get_compute_type("f4"), X[..., :4]
+    set_compute_type("f4", tf32)  # as CUPY_TF32=1 does
+    try:
+        assert_close(cqsa.linear(X, W, device="cuda:0"), X.astype("f8") @ W.T)
+        assert_close(*(cqsa.linear_attention(heads, heads, heads, device=one) for one in ("cuda:0", "cpu")))
+        assert get_compute_type("f4") == tf32
+    finally:
+        set_compute_type("f4", before)

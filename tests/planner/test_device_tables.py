@@ -6,11 +6,13 @@ import re
 import tracemalloc
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.planner_cases import BRIEF, budget, problem, problems
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.cover import check_cover
 from cqsa_arrays.planner import Budget, Machine, Plan, Rates, adopt_plan, choose
 from cqsa_arrays.planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES, output_slot
@@ -370,3 +372,11 @@ def test_parts_of_a_step_begin_at_whole_warps_of_rows() -> None:
                 parts.add(plan.part_rows)
     assert len(parts) > 1
     assert all(rows % 32 == 0 for rows in parts)
+
+
+def test_a_file_is_advised_only_if_the_budget_counts_the_result():
+    x = np.empty((4000, 8), "f4")
+    with pytest.raises(cqsa.BudgetError, match=r"or more\.$"):
+        cqsa.plan(x, x, x, device="cuda:a100", memory=1)
+    with pytest.raises(cqsa.BudgetError, match="Or pass out="):
+        cqsa.plan(x, x, x, device="cuda:a100", options=cqsa.Options(host_memory=1))

@@ -13,6 +13,7 @@ from ...kernels.cuda.bounds import BOUND_SLOTS
 from ...planner import Problem
 from ...planner.reduction import Part
 from ...scoring.state_layout import State
+from ...system.cupy_internals import without_tf32
 from .states import DeviceState
 
 
@@ -73,3 +74,13 @@ class QueuedKernel(ABC):
         if state.fresh:
             self.problem.state.clear(state.fields, whole=True)
         return state.fields
+
+
+class CupyKernel(QueuedKernel):
+    """A kernel of CuPy's functions. It gets one stream: its parts share a scratch, and cuBLAS guarantees the same bits
+    only on a single stream.
+    """
+
+    def accumulate(self, part: Part, state: DeviceState, out: Any, loaded: Callable[[], None]) -> cupy.cuda.Event:
+        with without_tf32():
+            return super().accumulate(part, state, out, loaded)

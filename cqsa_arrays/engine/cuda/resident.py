@@ -10,7 +10,7 @@ from typing import Any
 import cupy
 
 from ...planner import Group, Plan, Problem
-from ...planner.buffers import OUTPUT_SLOTS, output_slot
+from ...planner.buffers import OUTPUT_SLOTS, needs_output_slots, output_slot
 from ...planner.memory_table import READER_THREADS
 from ...planner.reduction import Part
 from ...planner.sizes import DISK, HOST
@@ -25,10 +25,18 @@ from ..statefile import StateFile
 from ..states import scratch_file
 from .arena import Arena, StagingPool, allocate_pinned
 from .copy_threads import CopyThreads, started
-from .kernel import DeviceKernel
+from .kernel import CupyKernel, DeviceKernel
 from .output_writer import OutputWriter
 from .pages import Access, DevicePages, access_to
-from .results import DeviceArrayOutput, DeviceOutput, DeviceResults, DeviceStatistics, DeviceTiles, FinishedRows
+from .results import (
+    DeviceArrayOutput,
+    DeviceOutput,
+    DeviceResults,
+    DeviceStatistics,
+    DeviceTiles,
+    FinishedInState,
+    FinishedRows,
+)
 from .states import DeviceStates, NoStates, PinnedStates, SavedStates, SpillStore, StatesOnDisk
 from .streams import ComputeStreams
 from .transfer import Transfers, open_transfers
@@ -130,7 +138,6 @@ def allocate_on_device(
     stack.callback(device.synchronize)
     upload = _upload_pipeline(accesses.values(), device, staging, transfers, stack)
     arena.allocate(plan.memory_bytes)  # takes about as long as the copy threads take to start
-    compute = _compute_streams(plan)
     blocks = {
         name: DevicePages(source, accesses[name], upload, arena, plan.chosen.buffer(name), problem.axes[name])
         for name, source in named.items()
@@ -140,6 +147,7 @@ def allocate_on_device(
     kernel = problem.reduction.device_kernel(
         problem, plan.chosen.residency, lambda name: arena.take(plan.chosen.buffer(name))
     )
+    compute = _compute_streams(plan, 1 if isinstance(kernel, CupyKernel) else STREAMS)
     workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
     device_results = stack.enter_context(closing(_device_results(plan, results, kernel, arena, transfers, workers)))
     saved_states = None if saved is None else SavedStates(saved, staging)
@@ -148,9 +156,9 @@ def allocate_on_device(
     return DeviceResident(kernel, operands, states, device_results, compute, upload, ahead)
 
 
-def _compute_streams(plan: Plan) -> ComputeStreams:
+def _compute_streams(plan: Plan, count: int) -> ComputeStreams:
     ranges = plan.chosen.query_parts * len(plan.groups)
-    return ComputeStreams(tuple(cupy.cuda.Stream(non_blocking=True) for _ in range(min(STREAMS, ranges))))
+    return ComputeStreams(tuple(cupy.cuda.Stream(non_blocking=True) for _ in range(min(count, ranges))))
 
 
 def _upload_pipeline(
@@ -221,6 +229,9 @@ def _device_results(
     if problem.result.on_device:
         assert isinstance(results.sink, ArraySink)
         return DeviceArrayOutput(results.sink, kernel, holds_states=holds_states)
+    if (field := problem.reduction.finishes_in_field) and not needs_output_slots(problem):
+        assert isinstance(results.sink, ArraySink)
+        return FinishedInState(results.sink, kernel, field)
     slots = arena.take(plan.chosen.buffer("output"))
     layout = output_slot(problem, plan.chosen.residency)
     writer = OutputWriter(

@@ -262,6 +262,22 @@ class DeviceStatistics:
         """Nothing to release."""
 
 
+class FinishedInState(DeviceArrayOutput):
+    """Finishes the only output in a ``field`` of the state, and copies it from there to a new host array."""
+
+    def __init__(self, sink: ArraySink, kernel: DeviceKernel, field: str) -> None:
+        super().__init__(sink, kernel, holds_states=False)
+        self._field = field
+
+    def take(self, finished: FinishedRows) -> None:
+        [name], fields = self._sink.arrays, finished.state.fields
+        assert fields is not None, "these rows need a state"
+        with finished.stream:
+            self._kernel.finalize(finished.state, {name: fields[self._field]})
+            _copy(fields[self._field], self._sink.first[_index(finished.group, finished.rows)])
+        finished.release(finished.stream.record())
+
+
 def _index(group: Group, rows: Range) -> tuple[slice, slice, slice]:
     return group.batch.slice, group.query_heads.slice, rows.slice
 

@@ -275,6 +275,7 @@ class DeviceStates:
     def _free_slot(self) -> StateSlot:
         if self._spill is not None and self._resident and self._free.empty():
             return self._evict(self._spill)
+        assert len(self._resident) < self._slot_count, "no finished rows will release a slot"
         return self._free.get()
 
     def _evict(self, spill: SpillStore) -> StateSlot:

@@ -124,7 +124,7 @@ class LogSumExp(SoftmaxAttention):
     """Attention without values."""
 
     kind = "attention.log_sum_exp"
-    returns = ("lse",)
+    returns, finishes_in_field = ("lse",), "m"
     accumulates_in_output = keeps_library = needs_pairs = False
 
     @property

@@ -4,29 +4,24 @@ from __future__ import annotations
 
 import cupy
 
-from ...engine.cuda.kernel import QueuedKernel
+from ...engine.cuda.kernel import CupyKernel
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
 from ...scoring.state_layout import State
 from ..blocks import Tasks
 
 
-class DeviceTasks(QueuedKernel):
-    """Computes one task after the other, also if their parts are on different streams: they share the scratch."""
+class DeviceTasks(CupyKernel):
+    """Computes one task after the other."""
 
     def __init__(self, problem: Problem, tasks: Tasks, slots_of: Slots) -> None:
         super().__init__(problem)
         self._tasks, self._scratch, self._temporaries = tasks, slots_of("scratch")[0], slots_of("temporaries")[0]
-        self._previous: cupy.cuda.Event | None = None
 
     def launch(self, part: Part, state: State) -> None:
-        stream = cupy.cuda.get_current_stream()
-        if self._previous is not None:
-            stream.wait_event(self._previous)
         with cupy.cuda.using_allocator(_pool_in(self._temporaries).malloc):
             for task in self._tasks(part, state):
                 task(self._scratch)
-        self._previous = stream.record()
 
 
 def _pool_in(buffer: cupy.ndarray) -> cupy.cuda.MemoryPool:

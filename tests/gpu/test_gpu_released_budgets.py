@@ -1,0 +1,29 @@
+"""The smallest budgets of commit 2f2028e are still enough on a GPU."""
+
+import numpy as np
+import pytest
+from support.cases.dense import assert_close, dense
+from support.cases.gpu_cases import host, normal
+
+import cqsa_arrays as cqsa
+
+cupy = pytest.importorskip("cupy")
+pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
+
+
+@pytest.mark.parametrize(("xp", "memory"), [(np, 12288), (cupy, 2048)], ids=["host", "device"])
+def test_log_sum_exp(xp, memory):
+    q, k = normal(400, 8, dtype="f2", seed=0), normal(1600, 8, dtype="f2", seed=1)
+    call = {"mask": cqsa.causal(offset=-130), "options": cqsa.Options(host_memory=36_470_016), "device": "cuda:0"}
+    scores = np.where(np.tri(400, 1600, -130), q.astype("f8") @ k.T / 8**0.5, -np.inf)
+    lse = cqsa.log_sum_exp(xp.asarray(q), xp.asarray(k), memory=memory, **call)
+    np.testing.assert_allclose(host(lse), np.logaddexp.reduce(scores, 1), atol=1e-3)
+
+
+def test_a_computed_mask():
+    def strided(query, key):
+        return ((query - key) % 4 == 0) & (abs(query - key) < 30)
+
+    x = normal(400, 8, dtype="f2", seed=0)
+    out = cqsa.attention(x, x, x, mask=cqsa.visible(strided), memory=34816, device="cuda:0")
+    assert_close(out, dense(*[x.astype("f8")] * 3, strided(*np.ogrid[:400, :400])), 3e-3)
