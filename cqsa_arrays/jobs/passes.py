@@ -19,11 +19,13 @@ from ..calls.request import Request
 from ..calls.results import stored_results
 from ..durable import Share
 from ..planner import Plan
+from ..planner.buffers import STAGING_BYTES
+from ..scoring.ranges import Range
 from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in
 from ..storage.output import copy_output
 from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import BudgetError, StorageError
-from ..system.gpu_scope import is_cupy, scope_of
+from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.trace import recorded
 from .durable_passes import work_on
 from .resumable import require_ended, run_job
@@ -109,10 +111,21 @@ def _temporary_folder(request: Request) -> tempfile.TemporaryDirectory[str]:
 def _copy(result: Any, output: Output, out: Any) -> None:
     """Copy the ``result`` of an earlier pass to the caller's array."""
     if is_cupy(out):
-        import cupy
-
         with scope_of(out):
-            out[...] = cupy.asarray(as_array(result, output.name))
+            _copy_to_gpu(as_array(result, output.name), out)
         return
     with closing(as_source(result, output.name, output.layout)) as source:
         copy_output(replace(output, source=source), ArraySink({output.name: output.layout.logical(out)}))
+
+
+def _copy_to_gpu(array: Any, out: Any) -> None:
+    """Copy in slices: ``asarray`` takes device memory and page-locked memory, which CuPy's pools then keep."""
+    import cupy
+
+    if array.nbytes <= STAGING_BYTES or (is_cupy(array) and array.device == out.device):
+        out[...] = cupy.asarray(array)
+        synchronize(out)  # for the next slice to reuse the memory, and for callers on other streams
+        return
+    for part in Range(0, len(out)).split(max(1, len(out) * STAGING_BYTES // array.nbytes)):
+        at = part.slice if len(part) > 1 else (part.start, ...)
+        _copy_to_gpu(array[at], out[at])

@@ -322,3 +322,15 @@ def test_log_sum_exp_by_every_kernel(folder, dtype, dim, queries, name):
     for xp, out in ((np, None), (cupy, None), (np, "out.h5")):
         call = {**case.keywords, "mask": lambda query: query > 0, "device": "cuda:0", "out": out}
         assert_lse_close(cqsa.log_sum_exp(*map(xp.asarray, arrays[:2]), **call)[...], expected)
+
+
+@pytest.mark.mock_ci
+def test_out_arrays_are_filled_in_slices_and_complete_for_every_stream(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.jobs.passes.STAGING_BYTES", 1024)
+    arrays, pool = inputs("f2", heads=(2, 1), tokens=(50, 40)), cupy.cuda.MemoryPool()
+    with cupy.cuda.Stream(non_blocking=True) as stream:
+        out = tuple(cupy.zeros(x.shape, x.dtype) for x in arrays[:3])
+    with stream, cupy.cuda.using_allocator(pool.malloc):
+        cqsa.attention_backward(*arrays, out=out, device="cuda:0")
+    assert_right("backward", [x.get() for x in out], arrays, Case())
+    assert pool.total_bytes() <= 1024
