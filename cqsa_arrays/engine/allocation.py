@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 
 from ..planner import Plan
+from ..planner.reduction import StreamingKernel
 from ..storage.halves import load_conversions
 from ..system import maps
 from ..system.gpu_scope import gpu_scope
@@ -25,6 +26,8 @@ from .states import open_states, scratch_file
 HEAP_BYTES = 8 << 20
 # Inputs are read this far ahead, so that the disk stays busy during short steps.
 READ_AHEAD_BYTES = 64 << 20
+# Up to this many rows share one pass over the keys, so the kernel reads them itself. It then copies the state.
+MAX_STREAMING_ROWS, MAX_STREAMING_STATE_BYTES = 48, 1 << 20
 
 
 @span("load the kernel")
@@ -75,7 +78,10 @@ def allocate(
     if saved is None and plan.chosen.states_on_disk:
         saved = stack.enter_context(closing(scratch_file(plan.budget.scratch, plan.chosen.buffer("state file"))))
     states = stack.enter_context(closing(open_states(plan, accumulator, saved)))
-    operands = Operands(open_pages(plan, inputs), problem)
+    state_bytes = plan.chosen.residency.query_heads * problem.query_tokens * problem.state.row_bytes
+    has_few_rows = problem.query_tokens <= MAX_STREAMING_ROWS and state_bytes <= MAX_STREAMING_STATE_BYTES
+    streams = has_few_rows and not problem.keys_in_place and isinstance(kernel, StreamingKernel)
+    operands = Operands(open_pages(plan, inputs), problem, streams)
     # The page cache counts against a control group's limit, which may be little more than the budget.
     ahead_bytes = max(0, min(READ_AHEAD_BYTES, (plan.budget.memory_bytes - plan.memory_bytes) // 2))
     columns = None

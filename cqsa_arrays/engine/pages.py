@@ -9,13 +9,14 @@ from dataclasses import replace
 
 import numpy as np
 
+from ..kernels.base import StoredBlock
 from ..planner import Buffer, Group, Plan
 from ..planner.groups import WHOLE
 from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..storage.inputs import Inputs
 from ..system.maps import allocate
-from .reads import read_compiled
+from .reads import locate, read_compiled
 
 
 def block_bytes(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> int:
@@ -72,6 +73,17 @@ class Pages:
             raise
         self._filled[slot] = hull
         return block
+
+    def unread(self, tokens: Range) -> tuple[np.ndarray, StoredBlock] | None:
+        """Return an array like the block, and where that is stored; None unless each query head has a run of it."""
+        where = self._part(self._current, tokens)
+        if self.holds(self._current, tokens) or tuple(map(len, where)) != self._current.rows_shape(tokens):
+            return None
+        block = self._block(0, *where)
+        if not block.flags.c_contiguous or (located := locate(self._source, where, block)) is None:
+            return None
+        heads = range(block.ctypes.data, block.ctypes.data + block.nbytes, block[0, 0].nbytes)
+        return (block, located[0]) if [target.ctypes.data for target in located[1]] == list(heads) else None
 
     def _read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         if not read_compiled(self._source, (batch, heads, tokens), out, self._threads):

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
+from functools import partial
+from typing import Any
+
 import numpy as np
 
+from ..kernels.base import StoredBlock
 from ..planner import Plan
 from ..scoring.ranges import Range
 from ..storage import TokenSource
@@ -22,17 +27,27 @@ def load_reader(plan: Plan) -> None:
         preload(_READER).load()
 
 
+def locate(
+    source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray
+) -> tuple[StoredBlock, list[np.ndarray]] | None:
+    """Return where a block is stored, and the part of ``out`` for each run; None if compiled code cannot read it."""
+    if out.nbytes < MIN_BLOCK_BYTES or not hasattr(source, "plain_runs") or source.dtype.itemsize > out.itemsize:
+        return None
+    plain: PlainRuns | None = source.plain_runs(*where, out)
+    widen: Any = load_conversions().get((source.dtype, out.dtype))
+    if plain is None or (widen is None and (source.dtype != out.dtype or plain.descriptor < 0)):
+        return None
+    positions, targets = zip(*plain.runs, strict=True)
+    if not all(target.flags.c_contiguous and target.nbytes >= MIN_RUN_BYTES for target in targets):
+        return None
+    itemsize, address = source.dtype.itemsize, ctypes.cast(widen, ctypes.c_void_p).value or 0
+    count_read = partial(plain.count_read, out.size * itemsize)
+    return StoredBlock(plain.descriptor, itemsize, address, np.array(positions, np.int64), count_read), list(targets)
+
+
 def read_compiled(source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray, threads: int) -> bool:
     """Do what ``source.read`` does, or return False; also after any failure, which ``read`` then explains."""
-    if out.nbytes < MIN_BLOCK_BYTES or not hasattr(source, "plain_runs") or source.dtype.itemsize > out.itemsize:
+    if (located := locate(source, where, out)) is None or not preload(_READER).read_runs(*located, threads):
         return False
-    plain: PlainRuns | None = source.plain_runs(*where, out)
-    widen = load_conversions().get((source.dtype, out.dtype))
-    if plain is None or (widen is None and (source.dtype != out.dtype or plain.descriptor < 0)):
-        return False
-    if not all(target.flags.c_contiguous and target.nbytes >= MIN_RUN_BYTES for _, target in plain.runs):
-        return False
-    if not preload(_READER).read_runs(plain.descriptor, plain.runs, source.dtype.itemsize, widen, threads):
-        return False
-    plain.count_read(out.size * source.dtype.itemsize)
+    located[0].count_read()
     return True

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 from ..planner import Group, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
-from ..planner.reduction import Block, HostKernel, Part
+from ..planner.reduction import Block, HostKernel, Part, StreamingKernel
 from ..scoring.ranges import Range
-from ..scoring.state_layout import rows_of_state
+from ..scoring.state_layout import State, rows_of_state
 from ..storage.inputs import Inputs as Inputs
 from . import ahead
 from .column_states import ColumnStates
@@ -39,6 +39,7 @@ class Operands(Generic[AnyBlocks]):
 
     named: Mapping[str, AnyBlocks]
     problem: Problem
+    streams: bool = False  # whether the kernel may read the columns itself
 
     def __iter__(self) -> Iterator[AnyBlocks]:
         return iter(self.named.values())
@@ -49,7 +50,7 @@ class Operands(Generic[AnyBlocks]):
             blocks.begin(group)
 
     def load(self, work: Work, done: Callable[[Range], None]) -> Part:
-        """Return the blocks of ``work``. Those that are not resident are read."""
+        """Return the blocks of ``work``. Those that are not resident are read; with ``streams``, no columns."""
         factor = self.problem.tokens_per_row.__getitem__
 
         def load(name: str, tokens: Range) -> Any:
@@ -63,7 +64,8 @@ class Operands(Generic[AnyBlocks]):
 
         assert work.step is not None
         rows, whole = block(ROWS, work.step.queries).part(work.rows, factor), block(WHOLE, work.rows).arrays
-        columns = sorted((block(COLUMNS, tokens) for tokens in work.step.keys), key=lambda one: one.tokens.start)
+        keys = () if self.streams else work.step.keys
+        columns = sorted((block(COLUMNS, tokens) for tokens in keys), key=lambda one: one.tokens.start)
         return Part(work.group, rows, columns, whole, work.group.share(self.problem.attention), done)
 
     def of(self, work: Work) -> Iterator[tuple[AnyBlocks, Range]]:
@@ -154,9 +156,32 @@ class HostResident:
         assert step is not None
         state = self.states.load(step.queries)
         part = part if self.columns is None else self.columns.added_to(part)
-        self.kernel.accumulate(part, rows_of_state(state, work.rows.within(step.queries)))
+        own = rows_of_state(state, work.rows.within(step.queries))
+        if not self.operands.streams:
+            self.kernel.accumulate(part, own)
+        elif not self._stream(work, part, own):
+            self.kernel.accumulate(replace(self.operands, streams=False).load(work, part.done), own)
         if work.ends_step:
             self.states.store(step.queries, state)
+
+    def _stream(self, work: Work, part: Part, state: State) -> bool:
+        """Have the kernel read the columns. Return False if it cannot, or would read hidden keys or read twice."""
+        assert work.step is not None
+        (tokens, *others), problem = work.step.keys, self.operands.problem
+        if others or work.rows != work.step.queries or work.visible(problem.attention, tokens) != tokens:
+            return False
+        pages = {name: self.operands.named[name] for name in problem.along(COLUMNS)}
+        unread, arrays, stored = {one: one.unread(tokens) for one in set(pages.values())}, {}, {}
+        for name, one in pages.items():
+            if (block := unread[one]) is None:
+                return False
+            arrays[name], stored[name] = block
+        part = replace(part, columns=[Block(tokens, arrays)])
+        if not cast("StreamingKernel", self.kernel).accumulate_stored(part, stored, state):
+            return False
+        for source in set(stored.values()):
+            source.count_read()
+        return True
 
     def catch_up(self) -> bool:
         return False

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+import numpy as np
+
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.masking.base import IntervalMask, Mask
@@ -28,6 +30,25 @@ class KeyBlock:
         """Return the block of some of its ``tokens``."""
         at = tokens.within(self.tokens)
         return KeyBlock(tokens.start, self.keys[:, :, at], self.values[:, :, at])
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class StoredBlock:
+    """Runs of elements that compiled code can read: at ``positions`` in a file, or in memory if ``descriptor`` is -1.
+
+    ``widen`` is the address of a loop of ``storage.half_loops``, or 0. Call ``count_read`` once they were read.
+    """
+
+    descriptor: int
+    itemsize: int
+    widen: int
+    positions: np.ndarray
+    count_read: Callable[[], None]
+
+    @property
+    def fields(self) -> tuple[int, ...]:
+        """Those of ``cpu.stream.Source``."""
+        return self.descriptor, self.itemsize, self.widen, self.positions.ctypes.data
 
 
 def in_token_order(blocks: Sequence[KeyBlock]) -> list[KeyBlock]:

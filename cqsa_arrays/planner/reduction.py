@@ -7,10 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from fractions import Fraction
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
 import numpy as np
 
+from ..kernels.base import StoredBlock
 from ..kernels.cuda.variant import Variant
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
@@ -101,6 +102,17 @@ class HostKernel(Protocol):
 
     def close(self) -> None:
         """Stop the threads."""
+
+
+@runtime_checkable
+class StreamingKernel(Protocol):
+    """A ``HostKernel`` that can read the columns of few rows itself."""
+
+    def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
+        """Do what ``accumulate`` does, with the same bits, or change nothing and return False.
+
+        The only block of columns was not read. ``stored`` has a run for each of its heads, which are those of the rows.
+        """
 
 
 @dataclass(frozen=True, slots=True)

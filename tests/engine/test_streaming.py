@@ -18,6 +18,7 @@ from cqsa_arrays.engine import pages, results
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.engine.reads import read_compiled
 from cqsa_arrays.engine.schedule import Schedule
+from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.planner import choose, streaming
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import InputSpec, as_source, make_inputs
@@ -77,6 +78,33 @@ def test_keys_that_are_not_read_change_no_bit(short_tiles, monkeypatch, operatio
     assert max(unread) > 7000
 
 
+@pytest.mark.parametrize(
+    ("operation", "inputs", "mask"),
+    [
+        ("column_sums", 2, WINDOW),
+        ("attention", 3, WINDOW | cqsa.global_tokens(3)),
+        ("linear_attention", 3, cqsa.causal(offset=-3001)),
+        ("linear_attention", 3, cqsa.lengths(5003)),
+    ],
+)
+def test_what_a_slot_held_before_changes_no_bit(short_tiles, monkeypatch, operation, inputs, mask) -> None:
+    x, load = np.random.default_rng(0).standard_normal((17_000, 8)).astype("f2"), pages.Pages.load
+
+    def poisoned(self, tokens, needed):
+        block = load(self, tokens, needed)
+        if needed == tokens:
+            return block
+        unread.append(copy := np.full_like(block, np.inf))
+        copy[:, :, needed.within(tokens)] = block[:, :, needed.within(tokens)]
+        return copy
+
+    unread, call = [], {"mask": mask, "device": "cpu", "options": cqsa.Options(cover="rectangular")}
+    expected = getattr(cqsa, operation)(*[x] * inputs, **call)
+    monkeypatch.setattr(pages.Pages, "load", poisoned)
+    assert np.array_equal(getattr(cqsa, operation)(*[x] * inputs, **call), expected)
+    assert unread
+
+
 def test_only_equal_elements_are_shared(tmp_path) -> None:
     x = np.zeros((2, 6, 6), "f2")
     np.savez_compressed(tmp_path / "two.npz", q=x, k=x + 1, v=x + 2)
@@ -103,6 +131,64 @@ def test_compiled_reads(tmp_path, layout, dtype, in_file, tokens) -> None:
         assert read_compiled(source, (Range(0, 2), Range(0, 2), Range(5, tokens + 5)), out, 3)
         assert source.bytes_read == logical[:, :, 5:].nbytes
     assert np.array_equal(out, logical[:, :, 5:].astype("f4"))
+
+
+@pytest.fixture
+def streamed(monkeypatch):
+    """Check that a call has the same bits if the kernel reads no keys; return whether it read those of each step."""
+    outcomes, accumulate = [], HostAttention.accumulate_stored
+
+    def recorded(*arguments):
+        outcomes.append(accumulate(*arguments))
+        return outcomes[-1]
+
+    def compare(function, *arrays, **keywords):
+        keywords |= {"device": "cpu", "options": cqsa.Options(cover="rectangular", threads=3)}
+        monkeypatch.setattr(HostAttention, "accumulate_stored", lambda *_: False)
+        expected = function(*arrays, **keywords)
+        monkeypatch.setattr(HostAttention, "accumulate_stored", recorded)
+        np.testing.assert_array_equal(function(*arrays, **keywords), expected)
+        return outcomes
+
+    return compare
+
+
+@pytest.mark.parametrize(
+    ("rows", "shared", "spec"),
+    [
+        (16, True, {"tokens": 6144 * 6 + 1}),
+        (1, False, {"tokens": 70_001}),
+        (2, False, {"batch": 2, "heads": 3, "dtype": "bfloat16"}),
+        (47, False, {"head_dim": 11, "dtype": "float32"}),
+        (9, False, {"head_dim": 136, "tokens": 3000}),
+    ],
+)
+def test_keys_that_the_kernel_reads_give_the_same_bits(streamed, tmp_path, rows, shared, spec) -> None:
+    q, k, v = stored(tmp_path, shared, **spec)
+    q = np.array(q[..., :rows, :])
+    streamed(cqsa.attention, q, k, v, dtype="f4", mask=cqsa.causal(offset=k.shape[2] - rows))
+    assert set(streamed(cqsa.log_sum_exp, q, k)) == {True}
+
+
+def test_a_step_that_the_kernel_cannot_read_is_added_once(streamed, monkeypatch) -> None:
+    """As after a signalling NaN, which the conversion with F16C flags."""
+    from cqsa_arrays.kernels.cpu.stream import KeyStream
+
+    def flagged(self, *arguments, fields=KeyStream.fields):
+        self.failed[0] = flags.pop()
+        return fields(self, *arguments)
+
+    x, flags = np.random.default_rng(0).standard_normal((120_003, 17)).astype("f2"), [0, 1, 0]
+    monkeypatch.setattr(KeyStream, "fields", flagged)
+    monkeypatch.setattr("cqsa_arrays.planner.enumeration.KEY_BLOCK_TOKENS", 45_000)
+    assert streamed(cqsa.attention, x[:5, :8], x[:, :8].copy(), x[:, 8:].copy(), dtype="f4") == [True, False, True]
+
+
+@pytest.mark.parametrize("spec", [{"layout": "bnhd", "heads": 2}, {"head_dim": 7}, {"heads": 1}])
+def test_the_kernel_reads_no_interleaved_short_or_grouped_heads(streamed, tmp_path, spec) -> None:
+    _, k, v = stored(tmp_path, False, **{"heads": 2} | spec)
+    q = np.random.default_rng(0).standard_normal((1, 2, 2, k.shape[3])).astype("f2")
+    assert not any(streamed(cqsa.attention, q, k, v, layout=spec.get("layout")))
 
 
 def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path) -> None:

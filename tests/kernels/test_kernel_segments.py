@@ -7,6 +7,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu import driver, segments
+from cqsa_arrays.kernels.cpu.join import join
 
 KEYS = 5 * segments.LEAST_KEYS + 77
 
@@ -120,3 +121,23 @@ def test_few_of_both_take_the_same_kernel_with_any_dimension(dims, dtype, error)
     )
     found = cqsa.attention(q, k, v)
     assert np.linalg.norm(found - expected(q, k, v)) <= error * np.linalg.norm(found)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_joining_has_the_bits_of_merging_and_finalizing(dtype) -> None:
+    rng, shape = np.random.default_rng(0), (4, 2, 3, 37)
+    acc, m, weights = (
+        x.astype(dtype) for x in (rng.normal(size=(*shape, 5)), rng.normal(0, 9, shape), rng.random(shape))
+    )
+    is_empty = rng.random(shape) < 0.4
+    acc[0, ..., 0], acc[1, ..., 3, 1], weights[2, ..., 4], m[3, ..., 5] = -0.0, np.inf, np.nan, np.inf
+    acc[is_empty], m[is_empty], weights[is_empty] = 0, -np.inf, 0
+    state, parts, a, b, c = (cqsa.BlockStatistics(acc[at], m[at], weights[at]) for at in (0, np.s_[1:], 1, 2, 3))
+    total, out, lse = cqsa.BlockStatistics.empty(shape[1:], 5, dtype), np.empty_like(state.acc), np.empty_like(state.m)
+    join(parts, total.acc, total.m, total.l)
+    merged = state.merge(total)
+    join(parts, state.acc, state.m, state.l, threads=2)
+    join(parts, out, lse, None)
+    np.testing.assert_equal([state.acc, state.m, state.l], [merged.acc, merged.m, merged.l])
+    np.testing.assert_equal([out, lse], [total.output(), total.lse()])
+    np.testing.assert_allclose(out[:, :, 6:], a.merge(b).merge(c).output()[:, :, 6:], atol=20 * np.finfo(dtype).eps)

@@ -20,6 +20,7 @@ from cqsa_arrays.kernels.cpu.builder import I64, POINTER
 from cqsa_arrays.kernels.cpu.code import module_of
 from cqsa_arrays.kernels.cpu.emitter import Emitter
 from cqsa_arrays.kernels.cpu.finalize import finalize_rows
+from cqsa_arrays.kernels.cpu.join import join_rows
 from cqsa_arrays.kernels.cpu.records import Block
 from cqsa_arrays.kernels.cpu.rows import attend_rows
 from cqsa_arrays.kernels.cpu.scores import Variant, score_block
@@ -93,9 +94,9 @@ def test_every_function_compiles_to_code_without_library_calls(dtype, processor)
     """A fused multiply-add that the processor lacked would become a call."""
     family, triple = PROCESSORS[processor]
     everything = Variant(CAPPED, (), False, True, True, True)
-    for body, *constants in ([attend_panels], [attend_rows], [finalize_rows], [score_block, everything]):
+    for body, *constants in ([attend_panels], [attend_rows], [finalize_rows], [join_rows], [score_block, everything]):
         assembly = assembly_of(module_of(body, tile_for(family, dtype), *constants), triple, processor)
-        assert not library_functions(assembly), body
+        assert library_functions(assembly) <= {"pread"}, body
 
 
 def test_the_search_for_library_calls_finds_them():

@@ -26,3 +26,11 @@ def strided(array: np.ndarray) -> tuple[int, ...]:
     (batches, heads, rows, columns), (a, b, c, d) = array.shape, array.strides
     address = _integer_at(id(array) + _ARRAY_DATA).value
     return address, a if batches > 1 else 0, b if heads > 1 else 0, c if rows > 1 else 0, d if columns > 1 else 0
+
+
+def state_fields(acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None) -> tuple[int, ...]:
+    """The same for the three arrays of a state, of which some may be missing."""
+    return (
+        *strided(acc), *(NO_ARRAY if m is None else strided(m[..., None])),
+        *(NO_ARRAY if normalizer is None else strided(normalizer[..., None])),
+    )  # fmt: skip

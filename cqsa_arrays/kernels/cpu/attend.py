@@ -17,7 +17,7 @@ from .board import Work
 from .builder import F64, I64, Value, Variable, subroutine
 from .emitter import Emitter
 from .panels import groups, scored_blocks
-from .records import AttentionCall, Block, Item, Panel, item_of
+from .records import AttentionCall, Block, Item, Panel, attention_item
 from .tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Tile
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
@@ -49,7 +49,7 @@ def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
     Rows with a sum that is not finite are computed again with a margin, because the sum may have overflowed. If that
     does not help, their inputs are not finite, and they are computed a third time without it.
     """
-    item, layout = item_of(e, call, work.item), Layout(e.tile, call.head_dim, call.value_dim)
+    item, layout = attention_item(e, call, work), Layout(e.tile, call.head_dim, call.value_dim)
     alpha = work.scratch + call.max_panels * layout.size
     scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)  # as ``Tile.panel_bytes`` counts
     with groups(e, call, item, work.workspace, work.scratch, layout.size) as group:

@@ -9,14 +9,16 @@ import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
-from .addresses import NO_ARRAY, strided
+from .addresses import state_fields
 from .attend import attend_panels
 from .code import address_of, host_tile
 from .descriptor import Descriptor
+from .join import join
 from .panels import LAYER_BYTES
 from .records import AttentionCall
 from .rows import attend_rows
-from .segments import LEAST_KEYS, join, segment_keys
+from .segments import LEAST_KEYS, segment_keys
+from .stream import NO_STREAM, KeyStream
 from .team import run_items
 from .tiles import SHARING_PANELS, room_panels
 
@@ -49,11 +51,13 @@ def compute(
     done: Callable[[Range], None] | None = None,
     max_panels: int = 0,
     scratches: np.ndarray | None = None,
+    stream: KeyStream | None = None,
 ) -> None:
     """Compute the attention of ``inputs``, and call ``done`` with rows, from 0, that one head has finished.
 
     ``whole`` is the number of rows of a whole step and of keys of the problem, by which keys are divided into segments.
     ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; by default the team's is used.
+    With a ``stream``, the only key block of ``inputs`` gives no more than shapes and strides.
     """
     batches, heads, rows, head_dim, value_dim = shape = inputs.shape
     (acc, m, normalizer), keys, segments = targets, inputs.key_tokens or 1, 1
@@ -65,22 +69,23 @@ def compute(
         shape = segments * batches, *shape[1:]
         acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in (parts.acc, parts.m, parts.l))
     item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
-    call = AttentionCall.layout.pack(
-        item_rows, max_panels, keys, *inputs.fields, *strided(acc), *(NO_ARRAY if m is None else strided(m[..., None])),
-        *(NO_ARRAY if normalizer is None else strided(normalizer[..., None])),
-    )  # fmt: skip
     all_heads = segments * batches * heads
     items = all_heads * -(-rows // item_rows)
+    layer_bytes = LAYER_BYTES * inputs.layer_count
+    call = AttentionCall.layout.pack(
+        item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer),
+        *(stream.fields(layer_bytes, items) if stream else NO_STREAM),
+    )  # fmt: skip
     progress = None if done is None else ItemProgress(done, batches * heads, rows, item_rows)
     run_items(
         address_of(attend_rows if inputs.by_rows else attend_panels, inputs.dtype), call, items, threads,
         all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS),
-        LAYER_BYTES * inputs.layer_count, scratch_bytes if scratches is None else scratches,
-        all_heads % threads == 0 or items >= MANY_ITEMS * threads,
+        layer_bytes + (stream.size_bytes if stream else 0), scratch_bytes if scratches is None else scratches,
+        not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads),
         progress.report if progress and segments == 1 else None,
     )  # fmt: skip
     if segments > 1:
-        join(parts, *targets)
+        join(parts, *targets, threads)
     if progress:
         progress.finish()
 

@@ -27,8 +27,10 @@ from .code import address_of, host_tile
 from .descriptor import Descriptor
 from .driver import Targets, compute
 from .finalize import finalize_rows
+from .join import join
 from .rows import attend_rows
-from .segments import divided, join, segment_keys
+from .segments import divided, segment_keys
+from .stream import KeyStream
 from .team import load_board
 from .tiles import group_panels, room_panels
 
@@ -82,8 +84,9 @@ class CpuKernel:
         done: Callable[[Range], None],
         bias: np.ndarray | None = None,
         masks: Sequence[np.ndarray] = (),
+        stream: KeyStream | None = None,
     ) -> None:
-        """See ``Kernel.accumulate``."""
+        """See ``Kernel.accumulate``, and ``driver.compute`` for ``stream``, which takes no computed condition."""
         batches, heads, rows, head_dim = queries.shape
         self._check(rows, head_dim, state.acc.shape[3])
         blocks, all_rows = in_token_order(blocks), Range(query_start, query_start + rows)
@@ -117,7 +120,7 @@ class CpuKernel:
             inputs = describe(tokens, blocks, part_of(masks[0], part) if masks else None, 0)
             compute(
                 inputs, _targets(state, np.s_[:, :, part]), len(scratches), (self._max_rows, self._key_tokens),
-                partial(_report, done, tokens.start), self._max_panels, scratches,
+                partial(_report, done, tokens.start), self._max_panels, scratches, stream,
             )  # fmt: skip
 
     def _accumulate_tiles(

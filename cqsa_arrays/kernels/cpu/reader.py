@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
+from ..base import StoredBlock
 from .board import Work
-from .builder import I8, I32, I64, POINTER, Field, Record
+from .builder import POINTER, Field, Record
 from .code import address_of
 from .emitter import Emitter
+from .stream import Source, read_elements
 from .team import load_board, run_items
 
 # Stored bytes of a work item. They fit in the memory that plans count for each thread.
@@ -23,10 +23,10 @@ ELEMENT_FLOPS = 32
 
 
 class ReadCall(Record):
-    """``runs`` has the source and the target of each run of ``length`` elements, which is ``pieces`` work items."""
+    """``targets`` has an address for each run of ``length`` elements, which is ``pieces`` work items."""
 
-    descriptor, items, pieces, length, itemsize, out_itemsize = (Field() for _ in range(6))
-    runs, widen, failed = (Field(POINTER) for _ in range(3))
+    items, pieces, length, out_itemsize = (Field() for _ in range(4))
+    targets, failed, source = Field(POINTER), Field(POINTER), Field(Source)
 
 
 def load() -> int:
@@ -35,34 +35,23 @@ def load() -> int:
     return address_of(read_piece, "float32")
 
 
-def read_runs(descriptor: int, runs: Sequence[tuple[int, np.ndarray]], itemsize: int, widen: Any, threads: int) -> bool:
-    """Fill contiguous arrays of one size from positions in a file, or from addresses if ``descriptor`` is -1.
-
-    ``widen`` is a loop of ``storage.half_loops``, or None. Returns False if it raised its flag, or a read was short.
-    """
-    table, out = np.array([(position, target.ctypes.data) for position, target in runs], np.int64), runs[0][1]
-    pieces, failed = -(-(out.size - MIN_ELEMENTS) * itemsize // ITEM_BYTES), np.zeros(1, np.int64)
+def read_runs(stored: StoredBlock, targets: Sequence[np.ndarray], threads: int) -> bool:
+    """Fill a contiguous array for each run, all of one size. Returns False if a conversion or a read failed."""
+    table, out = np.array([target.ctypes.data for target in targets], np.int64), targets[0]
+    pieces, failed = -(-(out.size - MIN_ELEMENTS) * stored.itemsize // ITEM_BYTES), np.zeros(1, np.int64)
     call = ReadCall.layout.pack(
-        descriptor, len(runs) * pieces, pieces, out.size, itemsize, out.itemsize, table.ctypes.data,
-        ctypes.cast(widen, ctypes.c_void_p).value or 0, failed.ctypes.data,
-    )  # fmt: skip
-    flops, stage_bytes = ELEMENT_FLOPS * len(runs) * out.size, ITEM_BYTES + MIN_ELEMENTS * itemsize
+        len(targets) * pieces, pieces, out.size, out.itemsize, table.ctypes.data, failed.ctypes.data, *stored.fields
+    )
+    flops, stage_bytes = ELEMENT_FLOPS * len(targets) * out.size, ITEM_BYTES + MIN_ELEMENTS * stored.itemsize
     # One after the other, not in parts: a disk then sees a single sequential reader.
-    run_items(load(), call, len(runs) * pieces, threads, flops, scratch=stage_bytes, in_parts=False)
+    run_items(load(), call, len(targets) * pieces, threads, flops, scratch=stage_bytes, in_parts=False)
     return not failed[0]
 
 
 def read_piece(e: Emitter, call: ReadCall, work: Work) -> None:
     """Read one work item. They are taken from the last to the first."""
-    item, step = call.items - 1 - work.item, e.value(ITEM_BYTES) // call.itemsize
-    run, piece = call.runs + item // call.pieces * 16, item % call.pieces
+    item, step = call.items - 1 - work.item, e.value(ITEM_BYTES) // call.source.itemsize
+    run, piece = item // call.pieces, item % call.pieces
     count = e.where(piece == call.pieces - 1, call.length - piece * step, step)
-    source = e.variable(run.load(I64) + piece * ITEM_BYTES)
-    target = (run + 8).load(I64) + piece * step * call.out_itemsize
-    with e.when(call.descriptor >= 0):
-        stage, size = e.where(call.widen.is_set, work.scratch.astype(I64), target), count * call.itemsize
-        with e.when(e.call("pread", call.descriptor.astype(I32), stage, size, source.value, returns=I64) != size):
-            call.failed.store(e.value(1))
-        source.value = stage
-    with e.when(call.widen.is_set), e.when(e.call(call.widen, source.value, target, 1, count, 0, 0, returns=I8) != 0):
-        call.failed.store(e.value(1))
+    target = (call.targets + run * 8).load(POINTER) + piece * step * call.out_itemsize
+    read_elements(e, call.source, run, piece * step, count, target, work.scratch, call.failed)

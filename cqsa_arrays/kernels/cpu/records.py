@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from .board import Work
 from .builder import F64, I64, POINTER, Builder, Field, Record, Value
 from .prefetch import Prefetch
+from .stream import Stream, read_elements
 
 
 class Strided(Record):
@@ -60,13 +62,14 @@ class AttentionCall(Call):
     The states of segments follow each other along the batch axis.
     """
 
-    acc, m, normalizer = Field(Strided), Field(Strided), Field(Strided)
+    acc, m, normalizer, stream = Field(Strided), Field(Strided), Field(Strided), Field(Stream)
 
 
 class Item(Record):
     """A work item: some rows of one head against one segment of the keys."""
 
     segment, batch, head, first_row, stop_row, state_batch = Field(), Field(), Field(), Field(), Field(), Field()
+    workspace = Field(POINTER)  # for a ``Stream``
 
 
 class Panel(Record):
@@ -106,6 +109,13 @@ def item_of(e: Builder, call: Call, number: Value) -> Item:
     return item
 
 
+def attention_item(e: Builder, call: AttentionCall, work: Work) -> Item:
+    """Return the item of ``work``. Threads take the last first, but a stream should go forwards through its file."""
+    item = item_of(e, call, e.where(call.stream.piece_keys > 0, call.stream.items - 1 - work.item, work.item))
+    item.workspace = work.workspace
+    return item
+
+
 @contextmanager
 def key_blocks(e: Builder, call: Call, item: Item, block: Block) -> Iterator[tuple[Value, Value, Value, Value]]:
     """Loop over the key blocks of an item: yield first token, tokens, keys and values. ``block`` gets the strides."""
@@ -117,7 +127,27 @@ def key_blocks(e: Builder, call: Call, item: Item, block: Block) -> Iterator[tup
             e.minimum(segment_start.value + call.segment_keys, given.tokens),
         )
         segment_start.value -= given.tokens
-        with e.when(first < stop):
+        at = e.variable(first)
+        with e.repeat(lambda: at.value < stop):
             block.key_stride, block.value_stride = given.keys.row_stride, given.values.row_stride
-            keys, values = (array.row(item.batch, head, first) for array in (given.keys, given.values))
-            yield given.start + first, stop - first, keys, values
+            block.keys, block.values = (array.row(item.batch, head, at.value) for array in (given.keys, given.values))
+            block.tokens = stop - at.value
+            if isinstance(call, AttentionCall):
+                with e.when(call.stream.piece_keys > 0):
+                    _read_piece(e, call, item, block, at.value)
+            yield given.start + at.value, (tokens := block.tokens), block.keys, block.values
+            at.value += tokens
+
+
+def _read_piece(e: Builder, call: AttentionCall, item: Item, block: Block, first: Value) -> None:
+    """Point ``block`` to the next piece of a stream. It ends between two cache blocks, so no sum changes."""
+    stream, run = call.stream, item.batch * call.heads + item.head
+    block.tokens, stage = e.minimum(block.tokens, stream.piece_keys), item.workspace + stream.stage_offset
+    block.keys, block.values = item.workspace + stream.keys_offset, item.workspace + stream.values_offset
+
+    def read(source: Record, dim: Value, target: Value) -> None:
+        read_elements(e, source, run, first * dim, block.tokens * dim, target, stage, stream.failed)
+
+    read(stream.keys, call.head_dim, block.keys)
+    with e.when(stream.values_offset != stream.keys_offset):
+        read(stream.values, call.value_dim, block.values)

@@ -14,7 +14,7 @@ from .board import Work
 from .builder import F64, Field, Record, Value, subroutine
 from .code import host_tile
 from .emitter import Emitter
-from .records import AttentionCall, Block, Item, Layer, item_of, key_blocks
+from .records import AttentionCall, Block, Item, Layer, attention_item, key_blocks
 from .row_ir import STEP_KEYS, Step, add_step, sum_bytes
 from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
@@ -47,7 +47,7 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work) -> None:
     The sums of ``STEP_KEYS`` keys are added up in float64, with what rounding leaves of them. Keys that a row does not
     see are not touched.
     """
-    item, step, tops = item_of(e, call, work.item), Step.on_stack(e), e.stack(e.vector, e.tile.vectors)
+    item, step, tops = attention_item(e, call, work), Step.on_stack(e), e.stack(e.vector, e.tile.vectors)
     step.head_dim, step.value_dim = call.head_dim, call.value_dim
     # With this factor no sum of weighted values overflows; in float32 arithmetic those of a step.
     step.unit = wide.inverse_power((call.segment_keys if e.itemsize == 8 else e.value(STEP_KEYS)).astype(F64))

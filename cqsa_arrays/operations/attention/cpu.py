@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 
-from ...kernels.base import KeyBlock
+from ...kernels.base import KeyBlock, StoredBlock
+from ...kernels.cpu.segments import LEAST_KEYS
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import Condition
+from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...system.forks import preload
 
@@ -24,6 +28,8 @@ def load_kernel(problem: Problem) -> None:
     preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, _by_rows(problem))
     if not _by_rows(problem):
         load_scores(problem)
+    if problem.key_tokens >= 2 * LEAST_KEYS:
+        preload("cqsa_arrays.kernels.cpu.join").load(problem.compute_dtype)
 
 
 def load_scores(problem: Problem) -> None:
@@ -52,7 +58,7 @@ def _by_rows(problem: Problem) -> bool:
 
 
 class HostAttention:
-    """The HostKernel of attention."""
+    """The HostKernel of attention, which is also a ``StreamingKernel``."""
 
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         from ...kernels.cpu.kernel import CpuKernel
@@ -68,6 +74,26 @@ class HostAttention:
             rows["q"], rows.tokens.start, key_blocks(part), BlockStatistics(**state), attention=part.attention,
             done=part.done, bias=rows.arrays.get("bias"), masks=rows.masks,
         )  # fmt: skip
+
+    def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
+        from ...kernels.cpu.stream import KeyStream
+
+        rows, q, finished = part.rows, part.rows["q"], list[Range]()
+        stream = KeyStream(stored["k"], stored.get("v", stored["k"]), q.shape[3], state["acc"].shape[3], q.itemsize)
+        if not stream.is_possible or isinstance(part.attention.mask, Condition):
+            return False
+        updated = {name: array.copy() for name, array in state.items()}
+        self._kernel.accumulate(
+            q, rows.tokens.start, key_blocks(part), BlockStatistics(**updated), attention=part.attention,
+            done=finished.append, bias=rows.arrays.get("bias"), stream=stream,
+        )  # fmt: skip
+        if stream.failed[0]:
+            return False
+        for name, array in updated.items():
+            state[name][...] = array
+        for tokens in finished:
+            part.done(tokens)
+        return True
 
     def close(self) -> None:
         self._kernel.close()
