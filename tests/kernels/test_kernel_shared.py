@@ -84,6 +84,16 @@ def test_calls_at_the_same_time(own_team) -> None:
     assert [free for free in team._IDLE if free.helpers] == [own_team]
 
 
+def test_a_call_of_one_thread_leaves_the_helpers_to_others(own_team, monkeypatch) -> None:
+    """Many threads finalize rows behind the kernel, which would otherwise start its helpers in each team."""
+    monkeypatch.setattr(team, "SLICE_NS", 0)
+    inputs, is_idle = inputs_of(4, 1), []
+    attend(
+        *inputs, ATTENTION, np.empty_like(inputs[0]), threads=1, done=lambda _: is_idle.append(own_team in team._IDLE)
+    )
+    assert set(is_idle) == {True}
+
+
 def test_without_new_threads_the_caller_computes_alone(monkeypatch) -> None:
     """As in an exit handler, from Python 3.12 on."""
 

@@ -115,13 +115,15 @@ class Team:
                 thread.join()
 
 
-# The teams that no call uses.
+# The teams that no call uses. Calls of one thread have their own, and leave those with helpers to others.
 _IDLE: deque[Team] = deque()
+_SOLO: deque[Team] = deque(maxlen=MAX_TEAMS)
 
 
 def _start_again() -> None:
     """A child process has none of the threads."""
     _IDLE.clear()
+    _SOLO.clear()
     _IDLE.append(Team())
 
 
@@ -160,7 +162,7 @@ def run_items(
     thread_bytes = workspace_bytes + scratch_bytes + -scratch_bytes % LINE_BYTES
     finished = None if report is None else np.zeros(items, bool)
     try:
-        team = _IDLE.popleft()
+        team = _SOLO.pop() if threads == 1 else _IDLE.popleft()
     except IndexError:
         team = Team(CONCURRENT_WAKING_FLOPS)
     try:
@@ -184,12 +186,14 @@ def run_items(
         use(team.board_address, _STOP)  # first: Python handles no second signal before this call
         raise
     finally:
-        give_back(team)
+        give_back(team, threads)
 
 
-def give_back(team: Team) -> None:
+def give_back(team: Team, threads: int) -> None:
     """Keep the ``team`` for later calls."""
-    if team.waking_flops == WAKING_FLOPS:
+    if threads == 1:
+        _SOLO.append(team)
+    elif team.waking_flops == WAKING_FLOPS:
         _IDLE.appendleft(team)
     elif len(_IDLE) < MAX_TEAMS - 1:
         _IDLE.append(team)
