@@ -4,7 +4,7 @@
 >>> q, k, v = np.random.default_rng(0).standard_normal((3, 8, 1024, 64)).astype("float32")
 >>> out = cqsa.attention(q, k, v, causal=True)
 
-Public names are imported when they are first used: ``import cqsa_arrays`` loads neither Numba nor h5py nor CuPy.
+Public names are imported when they are first used: ``import cqsa_arrays`` loads neither LLVM nor h5py nor CuPy.
 """
 
 from __future__ import annotations

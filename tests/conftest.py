@@ -50,7 +50,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if not config.getoption("numprocesses"):
         cores, worker = sorted(os.sched_getaffinity(0)), int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
         os.sched_setaffinity(0, {cores[(2 * worker + i) % len(cores)] for i in range(2)})
-    # Tiles, plans and bits depend on the instruction set. Numba reads these variables when it is imported.
+    # Tiles, plans and bits depend on the instruction set. These variables are read once.
     if not (config.getoption("--native") or "NUMBA_CPU_NAME" in os.environ) and get_host_cpu_features().get("avx2"):
         os.environ.update(NUMBA_CPU_NAME="haswell", NUMBA_CPU_FEATURES="+avx,+avx2,+fma")
     if architectures := config.getoption("--mock-gpus"):
