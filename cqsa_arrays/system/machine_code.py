@@ -7,6 +7,7 @@ import hashlib
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -16,6 +17,7 @@ import llvmlite
 import numpy as np
 from llvmlite import binding, ir
 
+from . import IMPORTED_NS
 from .codefiles import CodeFile, home_folder
 from .llvm_target import Target, target
 from .maps import allocate, check_address_space
@@ -30,8 +32,14 @@ LOADING_BYTES, COMPILING_BYTES = 36 << 20, 128 << 20
 LOADING_ADDRESSES = 256 << 20
 # Stack size that a compiler needs.
 COMPILER_STACK_BYTES = 8 << 20
-# Modules of this folder that compiled code depends on.
-_SHARED_SOURCES = ("atomics.py", "compiled.py", "exponentials.py", "machine_code.py")
+_PACKAGE = Path(__file__).parents[1]
+# Modules whose functions or constants are part of compiled code.
+_SHARED_SOURCES = (
+    "system/atomics.py", "system/compiled.py", "system/exponentials.py", "system/machine_code.py",
+    "scoring/masking/base.py", "scoring/masking/tables.py",
+)  # fmt: skip
+# A file from further in the future shows a wrong clock, not a change.
+MAX_CLOCK_SKEW_NS = 60 * 10**9
 
 
 def load_function(build: Callable[[], ir.Module], name: str, file: CodeFile) -> int:
@@ -104,16 +112,28 @@ def in_compiler_thread(load: Callable[[], T]) -> T:
 def code_file(function: Any, variant: object, versions: object = (), folders: Sequence[Path] = ()) -> CodeFile:
     """Return the cache file for one ``variant`` of the code of ``function``.
 
-    The code is out of date if ``versions`` differ, or any source beside ``function`` or in ``folders``.
+    The code is out of date if ``versions`` differ, or any source beside ``function`` or in ``folders``. Nothing is
+    cached if the sources are missing, or were upgraded under this process: they do not describe its code.
     """
     source = Path(function.__code__.co_filename)
     digest = hashlib.sha256(repr((str(source), variant, tuple(target()))).encode()).hexdigest()
     sources = sorted(file for folder in {source.parent, *folders} for file in folder.glob("*.py"))
-    sources += map(Path(__file__).with_name, _SHARED_SOURCES)
+    sources += map(_PACKAGE.joinpath, _SHARED_SOURCES)
     texts = [file.read_bytes() for file in sources if os.access(file, os.R_OK)]
     made_from = b"\0".join([repr((versions, llvmlite.__version__, np.__version__)).encode(), *texts])
     name = f"{source.stem}.{function.__name__}-{digest[:24]}.nbc"
+    if not os.access(source, os.R_OK) or any(map(_changed_since_import, sources)):
+        return CodeFile([], name, made_from, "")
     return CodeFile(_cache_folders(source.parent), name, made_from, "NUMBA_CACHE_DIR")
+
+
+def _changed_since_import(file: Path) -> bool:
+    try:
+        return (
+            file.is_relative_to(_PACKAGE) and IMPORTED_NS < file.stat().st_ctime_ns < time.time_ns() + MAX_CLOCK_SKEW_NS
+        )
+    except OSError:  # such as an editor's lock, a link to nothing
+        return False
 
 
 def _cache_folders(package: Path) -> list[Path]:

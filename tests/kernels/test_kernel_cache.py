@@ -13,13 +13,14 @@ import pytest
 
 import cqsa_arrays
 from cqsa_arrays.kernels.cpu import code
-from cqsa_arrays.kernels.cpu.builder import Value
+from cqsa_arrays.kernels.cpu.builder import F64, I64, Value, subroutine
 from cqsa_arrays.kernels.cpu.emitter import Emitter
 from cqsa_arrays.kernels.cpu.in_memory import attend
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.expressions.tree import Table
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
+from cqsa_arrays.system import machine_code
 
 CHILD = """
 import json, logging, sys
@@ -106,6 +107,42 @@ def test_code_of_another_folder_depends_on_the_sources_of_the_kernel(tmp_path, m
         (tmp_path / "tiles.py").write_text(text)
         code.address_of.__wrapped__(empty, "float32")
     assert builds == ["old", "new"]
+
+
+def test_a_process_that_outlives_an_upgrade_shares_no_code(tmp_path, monkeypatch):
+    """It would save its old kernel as that of the new sources, or call the new kernel with its old records."""
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path))
+    upgraded = machine_code.code_file(attend, None)
+    upgraded.save(b"new")
+    monkeypatch.setattr(machine_code, "IMPORTED_NS", 0, raising=False)
+    outdated = machine_code.code_file(attend, None)
+    assert outdated.load() is None
+    outdated.save(b"old")
+    assert upgraded.load() == b"new"
+
+
+def test_code_without_readable_sources_is_not_shared(tmp_path, monkeypatch):
+    """As in a zip archive, where all versions would look alike."""
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    assert not machine_code.code_file(attend, None).save(b"code")
+
+
+def test_subroutines_with_equal_names_stay_apart(tmp_path, monkeypatch):
+    def times(factor):
+        @subroutine
+        def scaled(e, x, *, plus=0, minus=0) -> "Value":
+            return x * factor + plus - minus
+
+        return scaled
+
+    def digits(e: Emitter) -> Value:
+        twice = times(2)
+        calls = twice(e, 1), times(3)(e, 1), twice(e, 2, plus=1), twice(e, 2, minus=1), twice(e, e.value(3.5, F64))
+        return sum(x.astype(I64) * 10**place for place, x in enumerate(reversed(calls)))
+
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path))
+    assert ctypes.CFUNCTYPE(ctypes.c_int64)(code.address_of(digits, "float32"))() == 23537
 
 
 def test_new_numbers_and_tables_of_a_formula_need_no_new_code(monkeypatch):

@@ -176,6 +176,7 @@ class Builder:
 
     def __init__(self) -> None:
         self.module, self.build = ir.Module(), ir.IRBuilder()
+        self.subroutines: dict[object, str] = {}
 
     def define(self, name: str, body: Callable[..., Any], kinds: list[Any], returns: ir.Type = VOID) -> ir.Function:
         """Add the function that ``body(builder, *arguments)`` writes. ``kinds`` are types or classes of records."""
@@ -305,8 +306,10 @@ def subroutine(body: Callable[..., Any]) -> Callable[..., Value]:
 
     @wraps(body)
     def call(e: Builder, *values: Any, **constants: Any) -> Value:
-        name = "_".join([body.__module__.replace(".", "_"), body.__name__, *map(str, constants.values())])
         kinds = [type(x) if isinstance(x, Record) else e.value(x).type for x in values]
+        types = tuple(POINTER if isinstance(kind, type) else kind for kind in kinds)
+        variant = body, types, repr(sorted(constants.items()))
+        name = e.subroutines.setdefault(variant, f"{body.__name__}_{len(e.subroutines)}")
         if name not in e.module.globals:
             returns = kinds[-1] if body.__annotations__["return"] == "Value" else VOID
             e.define(name, lambda *arguments: body(*arguments, **constants), kinds, returns).linkage = "internal"
