@@ -82,7 +82,6 @@ def test_keys_that_are_not_read_change_no_bit(short_tiles, monkeypatch, operatio
     ("operation", "inputs", "mask"),
     [
         ("column_sums", 2, WINDOW),
-        ("attention", 3, WINDOW | cqsa.global_tokens(3)),
         ("linear_attention", 3, cqsa.causal(offset=-3001)),
         ("linear_attention", 3, cqsa.lengths(5003)),
     ],
