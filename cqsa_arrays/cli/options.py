@@ -212,7 +212,7 @@ def demo(parser: Parser) -> None:
     )  # fmt: skip
     parser.add_argument(
         "--samples", type=values.rows, default=43_200, metavar="N",
-        help='use the first N samples, or "all" 108,000 (default: 43,200, which are two minutes)',
+        help='use the first N samples, 360 a second, or "all" 108000 (default: 43200)',
     )  # fmt: skip
     parser.add_argument("--memory", default="64MiB", metavar="SIZE", help="memory budget (default: 64MiB)")
     parser.add_argument("--keep", action="store_true", help="keep the HDF5 files")

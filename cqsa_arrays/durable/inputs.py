@@ -15,6 +15,7 @@ from typing import Any
 
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS
+from ..planner.reduction import Reduction
 from ..storage import (
     INTEGERS,
     SUPPORTED,
@@ -167,10 +168,16 @@ def _relative(path: str, folder: str) -> str | None:
 # ---- reading back
 
 
-def read_known_inputs(found: object, out: str) -> dict[str, KnownInput]:
-    """Read the inputs in the record of the job of ``out``. Raises StorageError if they are invalid."""
+def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None = None) -> dict[str, KnownInput]:
+    """Read the inputs in the record of the job of ``out``, which has that ``request``; by default of attention.
+
+    Raises StorageError if they are invalid.
+    """
     try:
         known = read_inputs(found)
+        needed = [one.name for one in Reduction.from_dict(request or {}).inputs if not one.made_by]
+        if not known.keys() >= set(needed):
+            raise ValueError(f"it does not name {', '.join(needed)}")
         if missing := [name for name, one in known.items() if one.sample is None]:
             raise ValueError(f"{missing[0]}: sample is None")
         return known

@@ -51,12 +51,12 @@ class DirectoryRemoved(Exception):
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
     """The stored request and inputs of the unfinished job of ``out``, and whether it may overwrite a file."""
     if (passes := unfinished_passes(out)) is not None:
-        return passes.request, read_known_inputs(passes.inputs, out), passes.overwrite
+        return passes.request, read_known_inputs(passes.inputs, out, passes.request), passes.overwrite
     folder = JobFolder(out)
     ledger = unmigrated(folder)
     job = ledger.job if ledger else require_job(folder)
     job.require_scratch(folder)
-    return job.request, ledger.inputs() if ledger else read_known_inputs(job.inputs, out), job.overwrite
+    return job.request, ledger.inputs() if ledger else read_known_inputs(job.inputs, out, job.request), job.overwrite
 
 
 def require_job(folder: JobFolder) -> JobRecord:
@@ -291,7 +291,7 @@ def _is_same(setup: Setup, job: JobRecord) -> bool:
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
     check_same_problem(problem_fields(setup.plan.problem, setup.output.layout), job.problem, setup.name)
-    setup.watch.require_same(read_known_inputs(job.inputs, setup.out), setup.name)
+    setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
     if not job.uses_device_of(setup.plan) and not setup.moves:
         here, there = ((one.device, one.arithmetic) for one in (setup.plan, job))
         same_kind = here[0].partition(":")[0] == there[0].partition(":")[0]

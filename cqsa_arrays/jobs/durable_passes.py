@@ -192,7 +192,7 @@ def _join(passes: list[Pass], stop: Stop) -> tuple[PassesRecord | None, Setup]:
             if len(record.sizes) != len(passes) or record.inputs.keys() != known.keys() or not _has_settings(record):
                 raise damaged(record_path(out), "it is incomplete")
             watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
-            watch.require_same(read_known_inputs(record.inputs, out), out)
+            watch.require_same(read_known_inputs(record.inputs, out, record.request), out)
             record.join()
         return record, last
 

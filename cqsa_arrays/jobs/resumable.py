@@ -158,7 +158,11 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     watch = InputWatch(inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
     at_start = {}
     if call:  # every pass must read what the call was begun with, and names it as the call did
-        at_start = {name: one for name, one in read_known_inputs(call.inputs, call.out).items() if name in watch.known}
+        at_start = {
+            name: one
+            for name, one in read_known_inputs(call.inputs, call.out, call.request).items()
+            if name in watch.known
+        }
         watch.require_same(at_start, call.out)
 
     def smaller(plan: Plan, error: DeviceMemoryError) -> Plan:

@@ -79,7 +79,7 @@ class BlockReduction(Reduction):
         return cupy_code(problem)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        return preload(f"{__package__}.device_blocks").DeviceBlocks(self, problem, sizes, slots_of)
+        return preload(f"{__package__}.cuda_blocks").DeviceBlocks(self, problem, sizes, slots_of)
 
     def merge(self, state: State, other: State) -> State:
         """One lane computes a row, and it is zero in the others."""

@@ -118,10 +118,10 @@ def test_asked_while_finished_rows_are_checked(here) -> None:
     stop, looked = Stop(), []
     usual = RawFile.checksum
 
-    def checksum(self, *arguments):
+    def checksum(self, *arguments, **named):
         looked.append(arguments)
         stop.ask("terminated")
-        return usual(self, *arguments)
+        return usual(self, *arguments, **named)
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(RawFile, "checksum", checksum)

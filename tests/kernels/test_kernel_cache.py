@@ -64,13 +64,7 @@ def test_the_first_process_compiles_and_says_so_the_second_loads(tmp_path):
     [(level, message)] = run_child(tmp_path, "float32")
     assert level == "INFO"
     assert "compiling the kernel" in message
-    assert sorted(path.name.split(".")[0] for path in tmp_path.rglob("*.nbc")) == [
-        "attend",
-        "board",
-        "finalize",
-        "half_loops",
-        "scores",
-    ]
+    assert sorted(path.name.split(".")[0] for path in tmp_path.rglob("*.nbc")) == ["attend", "board", "scores"]
     assert run_child(tmp_path, "float32", "float32") == []
 
 

@@ -35,6 +35,8 @@ def named_budget(one, cover, chunks=None) -> int:
 
 
 def expected_cover(cqs, rectangular) -> str:
+    if rectangular.residency.writes_behind:  # a narrow mask
+        return "rectangular"
     moved = cqs.traffic
     writes_too_much = cqs.states_on_disk and moved.state_written_bytes > 2 * moved.output_written_bytes
     return "rectangular" if writes_too_much or cqs.estimated_s > 1.05 * rectangular.estimated_s else "cqs"

@@ -147,7 +147,7 @@ def test_children_read_write_verify_and_compare_files(tmp_path) -> None:
 
 
 IN_FILES = """
-for function in ("Batch.wait", "RawFile.read_into", "opened_inputs"):
+for function in ("give_back", "RawFile.read_into", "opened_inputs"):
     paused(right, function)
 print(in_child(right))
 """
@@ -165,6 +165,7 @@ from numba.core.compiler_lock import global_compiler_lock
 from tqdm import tqdm
 
 durable, progress = cqsa.Options(durable=True, cover="cqs", chunks=3), cqsa.Options(progress=True)
+cqsa.attention(x, x, x, options=cqsa.Options(cover="cqs"))  # a direct call loads only a part of the code
 with_held(ffi.lib._lock, global_compiler_lock._lock, tqdm.get_lock())
 
 def everything():
@@ -295,7 +296,7 @@ def test_a_process_forks_when_what_another_thread_loads_is_loaded(tmp_path) -> N
 POOL = """
 import concurrent.futures, multiprocessing
 expected = cqsa.attention(x, x, x)
-paused(lambda: cqsa.attention(x, x, x), "Batch.wait")  # a planned call
+paused(lambda: cqsa.attention(x, x, x), "give_back")  # a planned call
 cqsa.attention(x, x, x)
 paused(lambda: cqsa.attention(x, x, x), "give_back")  # a prepared one, which has the helping threads
 

@@ -49,7 +49,6 @@ class CpuKernel:
     """``Kernel`` on NumPy arrays, with one thread for each array in ``scratch``, for at most ``rows`` rows per call.
 
     Each scratch array has at least ``Tile.scratch_bytes`` bytes and is aligned to ``tiles.ALIGNMENT`` bytes.
-    ``enough_items`` is ignored: the driver sizes work items by the number of threads.
     ``key_tokens`` is the number of keys of the whole problem, by which ``segments`` divides them between threads.
     ``by_rows``: single rows are computed, not panels of them. ``rows.suits`` says whether that is possible.
     """
@@ -62,7 +61,6 @@ class CpuKernel:
         head_dim: int,
         value_dim: int,
         scratch: Iterable[np.ndarray],
-        enough_items: int = 0,
         key_tokens: int = 0,
         by_rows: bool = False,
     ) -> None:
