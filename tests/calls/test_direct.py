@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from unittest import mock
 
 import numpy as np
@@ -20,6 +21,9 @@ from support.peak import resident_bytes
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
 from cqsa_arrays.calls.direct import cpu
+from cqsa_arrays.kernels.cpu.tiles import largest_scratch_bytes
+from cqsa_arrays.planner.memory_table import THREAD_BYTES
+from cqsa_arrays.planner.whole import MAX_THREAD_BYTES
 
 
 @pytest.fixture(autouse=True)
@@ -194,3 +198,9 @@ def test_a_row_that_is_not_a_number_changes_no_other(dtype, large) -> None:
     assert np.isnan(found[5]).all()
     assert np.array_equal(np.delete(found, 5, 0), np.delete(expected, 5, 0))
     assert np.isfinite(expected).all()
+
+
+def test_no_thread_needs_more_than_the_rough_bound():
+    dims = 1, 8, 64, 100, 256, 512, 1024
+    for dtype, head_dim, value_dim in product(("float32", "float64"), dims, (0, *dims)):
+        assert largest_scratch_bytes(dtype, 1 << 30, head_dim, value_dim) + 2 * THREAD_BYTES < MAX_THREAD_BYTES

@@ -11,13 +11,13 @@ import numpy as np
 
 from ...engine.allocation import HEAP_BYTES
 from ...kernels.cpu.addresses import strided
-from ...planner.whole import MAX_COPIED_ELEMENTS, overhead_bytes
+from ...planner.whole import MAX_COPIED_ELEMENTS, MAX_THREAD_BYTES, overhead_bytes
 from ...storage.dtypes import SLICE_BYTES, copy_elements
 from ...storage.halves import load_conversions
 from ...storage.libraries.plain import empty_for
 from ...system.devices import resolve_device
 from ...system.forks import preload
-from ...system.limits import machine_bytes, processors, room_bytes
+from ...system.limits import machine_bytes, own_limits, processors, room_bytes
 from ...system.workers import stack_bytes
 from ..arguments import DEFAULT_SHARE
 from .call import (
@@ -48,7 +48,12 @@ def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int |
     in_place = call.result_dtype == real and (out is None or not _copied_elements(out, real))
     if copied > MAX_COPIED_ELEMENTS or not (out is None or out.flags.writeable):
         raise DeclinedError
-    _check_budget(call, real, copied, in_place, budget_bytes, threads)
+    # The exact bound takes a tenth of a small call, which is usually far below its budget.
+    rough_bytes = (threads + 4) * (
+        MAX_THREAD_BYTES + 8 * (q.size // q.shape[3] * (v.shape[3] + 2) + copied + k.shape[2])
+    )
+    if rough_bytes > (budget_bytes or machine_bytes() * DEFAULT_SHARE) or own_limits():
+        _check_budget(call, real, copied, in_place, budget_bytes, threads)
     attend = preload("cqsa_arrays.kernels.cpu.in_memory").attend
     if copied:
         load_conversions()

@@ -10,6 +10,7 @@ import numpy as np
 _ARRAY_DATA, _BYTES_DATA = object.__basicsize__, bytes.__basicsize__ - 1
 _integer_at = ctypes.c_int64.from_address
 NO_ARRAY = (0, 0, 0, 0, 0)
+_NO_SCALARS = 2 * NO_ARRAY
 
 
 def bytes_address(data: bytes) -> int:
@@ -30,6 +31,8 @@ def strided(array: np.ndarray) -> tuple[int, ...]:
 
 def state_fields(acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None) -> tuple[int, ...]:
     """The same for the three arrays of a state, of which some may be missing."""
+    if m is normalizer is None:
+        return strided(acc) + _NO_SCALARS
     return (
         *strided(acc), *(NO_ARRAY if m is None else strided(m[..., None])),
         *(NO_ARRAY if normalizer is None else strided(normalizer[..., None])),

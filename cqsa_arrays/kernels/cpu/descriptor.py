@@ -11,7 +11,7 @@ import numpy as np
 from ...scoring.attention import Attention
 from ...scoring.masking.band import Band
 from ...scoring.masking.base import IntervalMask
-from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from .addresses import NO_ARRAY, bytes_address, strided
@@ -23,6 +23,15 @@ from .tiles import CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 
 DTYPE_NAMES = {np.dtype(name): name for name in ("float32", "float64")}
 _PIECE, _NO_DISTANCES = struct.Struct("5q"), (*NO_ARRAY, 0, 0)
+
+
+def _piece_of(band: Band) -> bytes:
+    low, high = band.low, band.high
+    return _PIECE.pack(0, low.at, low.slope, high.at, high.slope)
+
+
+_FULL_PIECE = _piece_of(Full())
+_ALL_KEYS = Layer.layout.pack(bytes_address(_FULL_PIECE), 1, 8, 0)
 
 
 class Descriptor:
@@ -56,7 +65,7 @@ class Descriptor:
             key_records += Keys.layout.pack(start, tokens, *strided(keys), *strided(values))
             self.key_tokens += tokens
         for layer in layers:
-            layer_records += self._layer(layer, query_start, rows)
+            layer_records += _ALL_KEYS if type(layer) is Full else self._layer(layer, query_start, rows)
         self._owners += key_records, layer_records
         self.shape = batches, heads, rows, head_dim, value_dim
         added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
@@ -75,8 +84,7 @@ class Descriptor:
 
     def _layer(self, layer: IntervalMask, start: int, rows: int) -> bytes:
         if isinstance(layer, Band):
-            low, high = layer.low, layer.high
-            return Layer.layout.pack(self._keep(_PIECE.pack(0, low.at, low.slope, high.at, high.slope)), 1, 8, 0)
+            return Layer.layout.pack(self._keep(_piece_of(layer)), 1, 8, 0)
         if isinstance(layer, PiecewiseMask):
             table = np.asarray(layer.table, np.int64)
         else:  # a piece for each row
