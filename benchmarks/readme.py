@@ -137,7 +137,7 @@ def headline() -> str:
     """Return the figures of the README."""
     gpu = select("gpu_peers", N=131072, D=64, mask="causal")[0]
     host = select("gpu_host", budget="1GiB")[0]
-    cpu = select("peers", dtype="float32", D=64, N=32768, mask="causal")[0]
+    cpu = select("large_calls_cpu", call="4096 tokens, causal, float32")[0]
     durable = select("durability_cpu")[0]
     rows = [
         (
@@ -152,9 +152,9 @@ def headline() -> str:
             f"all arrays on the GPU: {host['kernel s']:.2f} s",
         ),
         (
-            f"Two CPU cores, {cpu['N']:,} tokens, {cpu['dtype']}",
-            f"{cpu['ours GFLOP/s']:.0f} GFLOP/s",
-            f"PyTorch: {cpu['torch GFLOP/s']:.0f}",
+            "Two CPU cores, 4 heads of 4096 tokens, float32",
+            f"{cpu['ours, ms']} ms",
+            f"PyTorch: {cpu['peer, ms']} ms",
         ),
         (
             f"Two CPU cores, a durable job with {durable['commits']} commits",
@@ -162,7 +162,24 @@ def headline() -> str:
             f"without commits: {durable['not durable s']:.1f} s",
         ),
     ]
-    return grid(("causal, head dimension 64", "cqsa_arrays", "for comparison"), rows)
+    return grid(("causal, head dimension 64", "cqsa_arrays", "for comparison"), rows) + "\n\n" + billion_headline()
+
+
+def billion_headline() -> str:
+    """Return the table of the finished jobs of a billion tokens."""
+    _, _, killed, resumed, _, few, _ = select("billion_finished")
+    [linear] = select("linear_attention_job")
+    jobs = (
+        (
+            "`cqsa attend --window 127,0`, killed once",
+            killed["s"] + resumed["s"],
+            max(killed["peak MiB"], resumed["peak MiB"]),
+        ),
+        ("`cqsa attend`, 16 queries against all keys", few["s"], few["peak MiB"]),
+        ("causal linear attention, killed once", linear["until the kill s"] + linear["resumed s"], linear["peak MiB"]),
+    )
+    heading = f"{load('billion_finished')['tokens']:,} tokens in a file, head dimension 8, two CPU cores, verified"
+    return grid((heading, "time", "peak memory"), [(job, f"{s:.0f} s", f"{peak} MiB") for job, s, peak in jobs])
 
 
 def many_gpus() -> str:
