@@ -11,7 +11,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.fresh_process import in_fresh_process
-from support.peak import resident_bytes
+from support.peak import cache_kernels, resident_bytes
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine.pace import Pace
@@ -395,6 +395,7 @@ def peak_bytes(memory):
 @pytest.mark.slow
 def test_peaks_stay_within_the_budget():
     np.save("x.npy", np.ones((70_000, 64), "f4"))
+    cache_kernels()
     assert max(in_fresh_process(peak_bytes, 12 << 20)) <= 12 << 20
 
 

@@ -10,7 +10,7 @@ import pytest
 import threadpoolctl
 from support.cases.layer_cases import DOWN, LAYERS, UP, WIDTH, A, B, C, W, assert_close, in_files, rows, split, turned
 from support.fresh_process import in_fresh_process
-from support.peak import resident_bytes
+from support.peak import cache_kernels, resident_bytes
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine import pace
@@ -219,6 +219,7 @@ def peak_bytes(files, memory):
 @pytest.mark.slow
 def test_the_peak_is_within_a_budget_far_below_the_hidden_activations():
     files = in_files(x=rows(30_000, 256), up=rows(1024, 256), gate=rows(1024, 256), down=rows(256, 1024))
+    cache_kernels()
     assert 8 << 20 < in_fresh_process(peak_bytes, files, "28MiB") <= 28 << 20  # at least the weights and two blocks
 
 

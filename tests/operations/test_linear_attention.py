@@ -8,6 +8,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.fresh_process import in_fresh_process
+from support.peak import cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.demo.peak import PeakMemory
@@ -235,6 +236,7 @@ def added_bytes(paths, memory):
 def test_the_peak_stays_within_the_budget():
     x = np.ones((1 << 16, 64), "f4")
     x[::500, 0] = np.nan  # which needs the most temporaries
+    cache_kernels()
     assert in_fresh_process(added_bytes, files([x] * 3), 16 << 20) <= 16 << 20
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import xarray as xr
 from support.fresh_process import in_fresh_process
-from support.peak import resident_bytes
+from support.peak import cache_kernels, resident_bytes
 
 import cqsa_arrays as cqsa
 
@@ -260,6 +260,7 @@ def test_the_peak_stays_within_the_budget(folder, rows, count, lanes, mebibytes)
     k, memory = np.random.default_rng(6).random((50_000, 64), "f4"), mebibytes << 20
     np.save("q.npy", k[:rows])
     np.save("k.npy", k)
+    cache_kernels()
     assert memory / 4 < in_fresh_process(peak_bytes, count, memory, cqsa.Options(lanes=lanes)) <= memory
     assert cqsa.verify("out.h5", rows=3).passed
 

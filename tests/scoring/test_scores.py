@@ -13,6 +13,7 @@ from support.cases.storage_files import peak_bytes, reset_peak, resident_bytes
 from support.command_line import run_command
 from support.effort import examples
 from support.fresh_process import in_fresh_process
+from support.peak import cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.base import KeyBlock
@@ -223,6 +224,7 @@ def _peak_of_many_sums() -> int:
 
 @pytest.mark.slow
 def test_sums_of_many_rows_take_little_memory() -> None:
+    cache_kernels()
     assert in_fresh_process(_peak_of_many_sums) < 60 << 20
 
 

@@ -19,9 +19,13 @@ def resident_bytes(field: str) -> int:
 
 def cache_kernels() -> None:
     """Compile the common kernels unless they are on disk, so that the compiler's memory counts in no child process."""
+    from cqsa_arrays.kernels.cpu import join, reader  # which only large blocks need
+
+    reader.load()
     for dtype in ("float32", "float64"):
+        join.load(dtype)
         tiny = np.ones((200, 8), dtype)
-        cqsa.statistics(tiny, tiny, tiny, device="cpu")
+        cqsa.statistics(tiny, tiny, tiny, device="cpu", options=cqsa.Options(cover="cqs"))  # by the engine
 
 
 def measure(source: str, out: str, memory: str | int, cover: str = "auto", threads: int | None = None) -> dict:
