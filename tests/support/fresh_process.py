@@ -21,7 +21,7 @@ def in_fresh_process(function, *arguments):
     with TemporaryDirectory() as folder:
         result = Path(folder, "result")
         child = subprocess.run(
-            [sys.executable, "-m", __name__, result],
+            [sys.executable, "-P", "-m", __name__, result],  # -P: the package of this process, with its cached code
             input=pickle.dumps((function, arguments)),
             env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             capture_output=True,
