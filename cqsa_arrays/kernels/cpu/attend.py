@@ -76,7 +76,7 @@ def _add_block(e: Emitter, call: AttentionCall, panel: Panel, block: Block, alph
     layout, value_dim, is_new = Layout(e.tile, call.head_dim, call.value_dim), call.value_dim, panel.span != block.span
     with e.when(is_new):
         with e.when(panel.span >= 0):
-            _merge_span(e, call, panel, panel.queries, alpha)
+            _merge_span(e, call, panel, panel.queries, alpha, value_dim + 1)
         _begin_span(e, call, panel, block.span)
     acc, copied = e.at(panel.queries + layout.sums, 1), e.at(block.scores, BLOCK_KEYS)
     weights(e, block, panel.vectors, panel.queries + layout.m, panel.queries + layout.sums, alpha)
@@ -111,11 +111,12 @@ def _begin_span(e: Emitter, call: AttentionCall, panel: Panel, span: Value) -> N
 
 
 @subroutine
-def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, checks: Value) -> None:
+def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, checks: Value, widened: Value) -> None:
     """Merge the span of a panel into the totals of the panel scratch at ``totals``.
 
     The sum of the weights stays at most 1: if it would be larger, all sums and the unit are multiplied by a power of 2,
-    which is exact. ``checks`` become NaN for rows with a total that is not finite, and 0 for others.
+    which is exact. ``checks`` become NaN for rows with a total that is not finite, and 0 for others. Of a first
+    span, only the first ``widened`` sums become totals.
     """
     layout, columns = Layout(e.tile, call.head_dim, call.value_dim), call.value_dim + 1
     with e.loop(panel.vectors) as v:
@@ -127,13 +128,11 @@ def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, ch
         with e.either(panel.has_totals == 0) as (first, later):
             with first:
                 top.store(m)
-                unit.store(less := e.where(weight > 1, wide.inverse_power(weight), 1))
+                unit.store(e.where(weight > 1, wide.inverse_power(weight), 1))
+                _begin_totals(e, sums, unit, high, low, widened)
                 check = e.variable(e.splat(0).view(e.integer))
                 with e.loop(columns) as column:
                     term = e.load(sums, column, 0)
-                    e.store(term.astype(F64) * less + 0, high, column, 0)  # adding to 0 drops the sign of -0
-                    if e.itemsize == 8:
-                        e.store(e.splat(0), low, column, 0)
                     check.value |= (term - term).view(e.integer)
                 e.store(check.value.view(e.scalar), checks, 0, v)
             with later:
@@ -154,10 +153,20 @@ def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, ch
 
 
 @subroutine
+def _begin_totals(e: Emitter, sums: Value, unit: Value, high: Value, low: Value, columns: Value) -> None:
+    factor = unit.load(e.wide)
+    with e.loop(columns) as column:
+        e.store(e.load(sums, column, 0).astype(F64) * factor + 0, high, column, 0)  # adding to 0 drops the sign of -0
+        if e.itemsize == 8:
+            e.store(e.splat(0), low, column, 0)
+
+
+@subroutine
 def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Value, attempt: Value) -> None:
     """Write the results of a panel, or leave it pending with margins for the next attempt.
 
-    A panel of one span uses the totals of the ``spare`` panel scratch, which are still in the cache.
+    A panel of one span uses the totals of the ``spare`` panel scratch, which are still in the cache. In float32
+    its results come straight from the sums, of which the totals would be exact multiples.
     """
     layout, panel.is_pending = Layout(e.tile, call.head_dim, call.value_dim), e.value(0)
     with e.when(panel.span < 0):
@@ -165,7 +174,8 @@ def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Va
             e.leave()
         _begin_span(e, call, panel, 0)
     totals, checks = e.where(panel.has_totals != 0, panel.queries, spare), e.stack(e.vector, e.tile.vectors)
-    _merge_span(e, call, panel, totals, checks)
+    from_sums = (panel.has_totals == 0) & (e.itemsize < 8)
+    _merge_span(e, call, panel, totals, checks, e.where(from_sums, 1, call.value_dim + 1))
     panel.span, panel.has_totals = -1, 0
     with e.when(attempt < 2), e.loop(panel.vectors) as v:
         failed = (e.load(checks, 0, v) != 0) & e.below(panel.rows - v * e.lanes)
@@ -174,11 +184,11 @@ def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Va
         margins.store(e.where(attempt == 0, first, second))
         panel.is_pending |= e.reduce("or", failed).astype(I64)
     with e.when(panel.is_pending == 0), e.loop(panel.vectors) as v:
-        _write_vector(e, call, item, panel, layout, totals, v)
+        _write_vector(e, call, item, panel, layout, totals, v, from_sums)
 
 
 def _write_vector(
-    e: Emitter, call: AttentionCall, item: Item, panel: Panel, layout: Layout, totals: Value, v: Value
+    e: Emitter, call: AttentionCall, item: Item, panel: Panel, layout: Layout, totals: Value, v: Value, from_sums: Value
 ) -> None:
     top, unit, high, low = (e.at(totals + x, 0, v, e.wide) for x in (layout.top, layout.unit, layout.high, layout.low))
     row, count, value_dim = panel.first_row + v * e.lanes, panel.rows - v * e.lanes, call.value_dim
@@ -193,13 +203,23 @@ def _write_vector(
     with e.when(value_dim != 0):
         with e.either(has_state & needs_acc) as (merged, fresh):
             with merged:
+                with e.when(from_sums):
+                    _begin_totals(e, e.at(acc, -1), unit, high, low, value_dim + 1)
                 to_lanes(e, acc, out, call.acc.row_stride, count, e.itemsize, value_dim)
                 with e.loop(value_dim) as column:
                     e.store(merged_acc(e, e.load(acc, column, 0), total(column), factors), acc, column, 0)
             with fresh:
                 divisor = e.where(has_state, 1, factors.normalizer)
                 kept = e.where(saw_no_key, 0, e.splat(e.value(-1, e.integer)))
-                with e.loop(value_dim) as column:
-                    result = (total(column) * factors.new).astype(e.scalar) / divisor
+                factor = unit.load(e.wide) * factors.new
+
+                def write(scaled: Value, column: Value) -> None:
+                    result = scaled.astype(e.scalar) / divisor
                     e.store((result.view(e.integer) & kept).view(e.scalar), acc, column, 0)
+
+                with e.either(from_sums) as (narrow, widened):
+                    with narrow, e.loop(value_dim) as column:
+                        write(e.fma(e.load(acc, column, 0).astype(F64), factor, 0), column)
+                    with widened, e.loop(value_dim) as column:
+                        write(total(column) * factors.new, column)
         to_rows(e, acc, out, call.acc.row_stride, count, value_dim)

@@ -110,11 +110,13 @@ def _span_at(e: Emitter, span_keys: Value, tokens: Value) -> tuple[Value, Value]
 def _pack(e: Emitter, call: Call, item: Item, panel: Panel, prefetch: Prefetch) -> None:
     """Fill a panel with its queries, transposed and scaled in float64."""
     queries, scale, panel.is_packed = call.queries, e.splat(call.scale), 1
+    is_exact = call.scale.astype(e.scalar).astype(F64) == call.scale  # then a narrow product has the same bits
+    factor = e.where(is_exact, call.scale.astype(e.scalar), 1)
     with e.when(prefetch.rows <= 0):
         following = queries.row(item.batch, item.head, panel.first_row + panel.rows)
         prefetch.request(e, following, queries.row_stride, 2 * e.tile.rows, call.head_dim)
     with e.loop(panel.vectors) as v:
         packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
-        to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
-        with e.loop(call.head_dim) as d:
+        to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim, factor)
+        with e.when(~is_exact), e.loop(call.head_dim) as d:
             e.store((e.load(packed, d, 0).astype(F64) * scale).astype(e.scalar), packed, d, 0)

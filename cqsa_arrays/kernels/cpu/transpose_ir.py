@@ -15,14 +15,19 @@ def to_lanes(
     count: Value,
     step: Value,
     columns: Value,
+    factor: Value | None = None,
     *,
     add: bool = False,
 ) -> None:
-    """Copy or ``add`` ``count`` rows, whose columns are ``step`` bytes apart. Further lanes repeat the last row."""
+    """Copy or ``add`` ``count`` rows, whose columns are ``step`` bytes apart, times any ``factor``.
+
+    Further lanes repeat the last row.
+    """
     pointers = e.following(rows, e.value(0), count, stride, e.lanes)
     whole = e.where(step == e.itemsize, columns & -e.lanes, 0)
 
     def put(vector: Value, place: Value) -> None:
+        vector = vector if factor is None else vector * factor
         place.store(place.load(e.vector) + vector if add else vector)
 
     with e.range(0, whole, e.lanes) as column:
