@@ -17,7 +17,7 @@ from .disk_array import DiskArray
 from .dtypes import element_dtype
 from .layout import Layout, parse_layout
 from .libraries.device import DeviceSource
-from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack
+from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack, refuse_negated
 from .libraries.gpu_import import as_cupy, is_on_gpu
 from .libraries.host import HostSource, MemmapSource, base_memmap
 from .libraries.sliced import SlicedSource, element_type, is_sliced
@@ -109,6 +109,7 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     if isinstance(array, (list, tuple, range)):
         return _list_array(array, argument)
     if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
+        refuse_negated(array, argument)
         try:
             found = import_dlpack(array, np.from_dlpack) if array.__dlpack_device__()[0] in HOST_DEVICES else None
         except DLPACK_ERRORS as error:

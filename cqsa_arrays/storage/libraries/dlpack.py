@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from ...system.errors import ArgumentError
 from ..dtypes import BFLOAT16
 
 HOST_DEVICES, CUDA_DEVICES = (1, 3), (2, 13)
@@ -78,3 +79,11 @@ def import_dlpack(array: Any, from_dlpack: Callable[[Any], Any]) -> Any:
             return from_dlpack(WithTypeCode(array, BFLOAT, UINT)).view(BFLOAT16)
         except DLPACK_ERRORS:
             raise error from None
+
+
+def refuse_negated(array: Any, argument: str) -> None:
+    """Raise ArgumentError for a view such as PyTorch's ``z.conj().imag``, which is exported without its sign."""
+    if callable(is_neg := getattr(array, "is_neg", None)) and is_neg():
+        raise ArgumentError(
+            argument, "a negated view of a tensor", "stored elements", f"Pass {argument}.resolve_neg()."
+        )

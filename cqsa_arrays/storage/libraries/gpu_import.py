@@ -10,7 +10,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.gpu_health import cupy_obstacle
 from ...system.gpu_scope import gpu_scope, is_cupy, to_host
-from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, import_dlpack
+from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, import_dlpack, refuse_negated
 
 
 def is_on_gpu(array: Any) -> bool:
@@ -43,6 +43,7 @@ def as_cupy(array: Any, argument: str) -> Any:
     """
     if is_cupy(array):
         return array
+    refuse_negated(array, argument)
     kind = f"{type(array).__module__}.{type(array).__qualname__} on a GPU"
     copy_it = f"copy the array with {argument}.get() or {argument}.cpu() first."
     if (obstacle := cupy_obstacle()) is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -27,10 +28,11 @@ class _Exported(tuple[Any]):
         return self[0]
 
 
-def _torch_of(array: Any) -> Any:
-    """Return PyTorch if ``array`` is one of its tensors on the CPU, whose DLPack methods are slow Python code."""
+@lru_cache
+def _torch_of(kind: type) -> Any:
+    """Return PyTorch if ``kind`` is its class of tensors, whose DLPack methods are slow Python code."""
     torch = sys.modules.get("torch")
-    return torch if torch and type(array) is getattr(torch, "Tensor", None) and array.is_cpu else None
+    return torch if kind is getattr(torch, "Tensor", None) else None
 
 
 def plain_array(array: Any) -> Any:
@@ -39,11 +41,11 @@ def plain_array(array: Any) -> Any:
         base = array.base
         in_memory = base is None or (type(base) is np.ndarray and base.base is None) or base_memmap(array) is None
         return array if in_memory else None
-    if (torch := _torch_of(array)) and not array.requires_grad and array.dtype is not torch.bfloat16:
+    if (torch := _torch_of(type(array))) and array.is_cpu and not (array.requires_grad or array.is_neg()):
         try:  # Tensor.numpy would forbid to resize the tensor from then on
             return np.from_dlpack(_Exported((torch.to_dlpack(array),)))
-        except DLPACK_ERRORS:
-            return None
+        except DLPACK_ERRORS:  # bfloat16, or a tensor that is refused
+            return as_array(array, "array")
     if is_cupy(array):
         return array
     is_plain = hasattr(array, "__dlpack__") and not isinstance(array, np.ndarray) and not hasattr(array, "dims")
@@ -52,10 +54,14 @@ def plain_array(array: Any) -> Any:
 
 def empty_for(model: Any, shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
     """Return a new array that the library of ``model`` takes without a copy. JAX needs an alignment of 64 bytes."""
-    return np.empty(shape, dtype) if type(model) is np.ndarray or _torch_of(model) else allocate(shape, dtype)
+    return np.empty(shape, dtype) if type(model) is np.ndarray or _torch_of(type(model)) else allocate(shape, dtype)
 
 
 def plain_like(array: Any, model: Any) -> Any:
     """Return ``like(array, model)``."""
-    torch = _torch_of(model)
-    return torch.from_numpy(array) if torch and array.dtype != BFLOAT16 else like(array, model)
+    torch = _torch_of(type(model))
+    return (
+        torch.from_numpy(array)
+        if torch and type(array) is np.ndarray and array.dtype != BFLOAT16
+        else like(array, model)
+    )
