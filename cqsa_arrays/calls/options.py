@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, fields
+from functools import wraps
+from typing import Any
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Options:
     """Less common settings of `attention`, `statistics` and `plan`. The defaults suit most uses.
 
@@ -95,5 +97,30 @@ class Options:
         changed = (f for f in fields(self) if getattr(self, f.name) != f.default)
         return f"Options({', '.join(f'{f.name}={getattr(self, f.name)!r}' for f in changed)})"
 
+    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
+        if isinstance(state, list):
+            names = [name for name in _LISTED_NAMES if len(state) == len(_LISTED_NAMES) or name not in _LATER_NAMES]
+            state = dict(zip(names, state, strict=True))
+        vars(self).update(state)
 
+
+# The releases pickled a list of values in this order. dc534db lacks the later names.
+_LISTED_NAMES = (
+    "host_memory", "scratch", "cover", "chunks", "threads", "overwrite", "follow_links", "locking", "progress",
+    "durable", "lanes", "checkpoint_s", "max_time_s", "restart", "check_inputs", "trace",
+)  # fmt: skip
+_LATER_NAMES = "locking", "check_inputs", "trace"
+_NAMES, _store_all = frozenset(field.name for field in fields(Options)), Options.__init__
+
+
+@wraps(_store_all)
+def _store_given(self: Options, **given: Any) -> None:
+    # The class has the defaults. Storing every field of a frozen dataclass takes a twentieth of a small call.
+    if _NAMES.issuperset(given) and type(self) is Options:
+        vars(self).update(given)
+    else:
+        _store_all(self, **given)
+
+
+Options.__init__ = _store_given  # type: ignore[method-assign,assignment]
 DEFAULTS = Options()

@@ -14,7 +14,7 @@ import logging  # noqa: F401
 import os
 import threading
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -30,11 +30,11 @@ def once(load: Callable[..., Answer]) -> Callable[..., Answer]:
     loaded: dict[tuple[Any, ...], Answer] = {}
 
     @wraps(load)
+    @cache  # by itself, it would let two threads load at once
     def load_once(*arguments: Any) -> Answer:
-        if arguments not in loaded:
-            with _LOADING:
-                if arguments not in loaded:
-                    loaded[arguments] = load(*arguments)
+        with _LOADING:
+            if arguments not in loaded:
+                loaded[arguments] = load(*arguments)
         return loaded[arguments]
 
     return load_once

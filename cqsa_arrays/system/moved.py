@@ -16,6 +16,7 @@ MOVED = {
     "calls.tuning": "diagnostics.tuning",
     "demo.mask_plot": "plotting.masks",
     "demo.timeline_plot": "plotting.timeline",
+    "options": "calls.options",
     "scoring.band": "scoring.masking.band",
     "scoring.condition": "scoring.masking.condition",
     "scoring.distance": "scoring.scores.bias",

@@ -6,7 +6,9 @@ import signal
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
+from types import SimpleNamespace
 from unittest import mock
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -204,3 +206,33 @@ def test_no_thread_needs_more_than_the_rough_bound():
     dims = 1, 8, 64, 100, 256, 512, 1024
     for dtype, head_dim, value_dim in product(("float32", "float64"), dims, (0, *dims)):
         assert largest_scratch_bytes(dtype, 1 << 30, head_dim, value_dim) + 2 * THREAD_BYTES < MAX_THREAD_BYTES
+
+
+@pytest.mark.parametrize("argument", ["q", "v", "bias"])
+@pytest.mark.parametrize("library", ["torch", "imitation"])
+def test_a_negated_view_is_refused(argument, library) -> None:
+    x = np.ones((4, 4), "f4")
+    if library == "torch":
+        view = pytest.importorskip("torch").from_numpy(1j * x).conj().imag
+    else:
+        view = SimpleNamespace(
+            __dlpack__=x.copy().__dlpack__, __dlpack_device__=x.__dlpack_device__, is_neg=lambda: True
+        )
+    with pytest.raises(cqsa.ArgumentError, match=rf"{argument}\.resolve_neg"):
+        cqsa.attention(**{"q": x, "k": x, "v": x, argument: view}, device="cpu")
+
+
+def test_limits_are_read_once_a_period_and_for_each_large_call(monkeypatch) -> None:
+    readings, clock, large = [], [-cpu.LIMITS_PERIOD_NS], np.ones((1 << 18, 4), "f4")
+    monkeypatch.setattr(cpu, "monotonic_ns", lambda: clock[0])
+    monkeypatch.setattr(cpu, "own_limits", lambda: readings.append(clock[0]))
+    for later_ns, q, expected in (0, X, 1), (1, X, 1), (cpu.LIMITS_PERIOD_NS, X, 2), (0, large, 3):
+        clock[0] += later_ns
+        cqsa.attention(q, X[0], X[0], device="cpu")
+        assert len(readings) == expected
+
+
+def test_refused_memory_is_left_to_the_general_path(monkeypatch) -> None:
+    monkeypatch.setattr(cpu, "empty_for", Mock(side_effect=MemoryError))
+    np.testing.assert_allclose(cqsa.attention(X, X, X, device="cpu"), X, rtol=1e-6)
+    cpu.empty_for.assert_called()

@@ -66,9 +66,9 @@ def _may_overlap(one: Any, other: Any) -> bool:
 
 def logical(array: Any, layout: str | None) -> Any:
     """Return ``array`` with the axes (batch, heads, tokens, dim)."""
-    if array is None or not 1 <= (rank := array.ndim) <= 4:
-        raise DeclinedError
-    if rank < 4:
+    if (rank := 0 if array is None else array.ndim) != 4:
+        if rank not in _NEW_AXES:
+            raise DeclinedError
         array = array[_NEW_AXES[rank]]
     if layout is None:
         return array

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextvars import Context
 from functools import lru_cache
+from time import monotonic_ns
 from typing import Any
 
 import numpy as np
@@ -32,6 +33,8 @@ from .call import (
     with_axes,
 )
 
+# Small calls share a reading of the process's limits for this long: the system calls take a fifth of their overhead.
+LIMITS_PERIOD_NS = 10_000_000
 _BOOL = np.dtype(bool)
 
 
@@ -39,20 +42,24 @@ def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int |
     """Return the results. Raises DeclinedError before anything is written."""
     if device != "cpu" and not (device == "auto" and _lacks_gpu(sys.modules.get("cupy"))):
         raise DeclinedError
-    real, threads = FLOAT64 if call.dtype == FLOAT64 else FLOAT32, threads or processors()
+    real = FLOAT64 if call.dtype == FLOAT64 else FLOAT32
     q, k, v, bias, booleans, out = call.q, call.k, call.v, call.bias, call.booleans, call.out
     copied = _copied_elements(q, real) + _copied_elements(k, real) + _copied_elements(v, real)
-    for pairs, dtype in ((bias, real), (booleans, _BOOL)):
-        if pairs is not None:  # plans count a single column once for each key
-            copied += _copied_elements(pairs, dtype) if pairs.shape[3] > 1 else pairs.size * k.shape[2]
+    if bias is not None:
+        copied += _copied_pairs(bias, real, k)
+    if booleans is not None:
+        copied += _copied_pairs(booleans, _BOOL, k)
     in_place = call.result_dtype == real and (out is None or not _copied_elements(out, real))
     if copied > MAX_COPIED_ELEMENTS or not (out is None or out.flags.writeable):
         raise DeclinedError
     # The exact bound takes a tenth of a small call, which is usually far below its budget.
-    rough_bytes = (threads + 4) * (
-        MAX_THREAD_BYTES + 8 * (q.size // q.shape[3] * (v.shape[3] + 2) + copied + k.shape[2])
-    )
-    if rough_bytes > (budget_bytes or machine_bytes() * DEFAULT_SHARE) or own_limits():
+    _, _, keys, value_dim = v.shape
+    array_bytes = 8 * (q.size // q.shape[3] * (value_dim + 2) + copied + keys)
+    if array_bytes > MAX_THREAD_BYTES:
+        _limits.cache_clear()
+    default_threads, default_bytes, has_ulimit = _limits(monotonic_ns() // LIMITS_PERIOD_NS)
+    threads = threads or default_threads
+    if has_ulimit or (threads + 4) * (MAX_THREAD_BYTES + array_bytes) > (budget_bytes or default_bytes):
         _check_budget(call, real, copied, in_place, budget_bytes, threads)
     attend = preload("cqsa_arrays.kernels.cpu.in_memory").attend
     if copied:
@@ -80,6 +87,17 @@ def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int |
 def _lacks_gpu(cupy: object) -> bool:
     """Whether "auto" is the CPU. The search for CuPy takes longer than a small call; importing it starts another."""
     return resolve_device("auto", None) is None
+
+
+@lru_cache(maxsize=1)
+def _limits(period: int) -> tuple[int, float, bool]:
+    """Return the default threads and budget, and whether ``ulimit`` restricts memory, as first read in ``period``."""
+    return processors(), machine_bytes() * DEFAULT_SHARE, bool(own_limits())
+
+
+def _copied_pairs(pairs: np.ndarray, dtype: np.dtype, k: np.ndarray) -> int:
+    """``_copied_elements`` of a bias or mask. Plans count a single column once for each key."""
+    return _copied_elements(pairs, dtype) if pairs.shape[3] > 1 else pairs.size * k.shape[2]
 
 
 def _copied_elements(array: np.ndarray, dtype: np.dtype) -> int:

@@ -64,8 +64,6 @@ def bias_of(bias: Any, q: Any, k: Any) -> tuple[DistanceBias | None, Any]:
 def mask_of(mask: Any, causal: bool, q: Any, k: Any, needs_pairs: bool) -> tuple[Mask, Any]:
     """Return the intervals of keys, and any booleans that select within them. Raises ArgumentError."""
     booleans = None
-    if mask is None:
-        return _CAUSAL if causal else _FULL, None
     if hasattr(mask, "__dlpack__"):
         return _CAUSAL if causal else _FULL, _booleans(mask, q, k)
     if recipe_of(mask):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
-from operator import attrgetter, is_
 from typing import Any
 
 import numpy as np
@@ -24,8 +22,7 @@ from .cpu import run_on_cpu
 from .definition import bias_of, default_attention, mask_of, score_of
 from .gpu import run_on_gpu
 
-_engine_options = attrgetter(*{field.name for field in fields(Options)} - {"threads", "overwrite", "follow_links"})
-_ENGINE_DEFAULTS = _engine_options(DEFAULTS)
+_DIRECT_OPTIONS = frozenset({"threads", "overwrite", "follow_links"})
 
 
 def run_request_directly(request: Request) -> dict[str, Any] | None:
@@ -46,7 +43,7 @@ def run_directly(
     kind: str, q: Any, k: Any, v: Any, causal: Any, mask: Any, scale: Any, softcap: Any, score: Any, bias: Any,
     layout: Any, memory: Any, device: Any, dtype: Any, out: Any, options: Any,
 ) -> tuple[Any, ...] | None:  # fmt: skip
-    """Return the results of the reduction ``kind``, or None if it is not a direct call. Nothing is written then."""
+    """Return the results of the reduction ``kind``, or None if it is not a direct call."""
     try:
         if type(causal) is not bool or type(device) is not str:
             return None
@@ -60,7 +57,7 @@ def run_directly(
             # Other libraries may reuse the memory of their arrays on other streams.
             if not type(call.q) is type(q) is type(k) is type(k if v is None else v):
                 synchronize(call.q)
-    except (DeclinedError, ArgumentError):
+    except (DeclinedError, ArgumentError, MemoryError):  # the general path plans within the limits as they are now
         return None
     if layout is None and call.q.shape[1] >= MANY_HEADS:
         warn_of_many_heads(*call.q.shape[1:3])
@@ -69,8 +66,11 @@ def run_directly(
 
 def _threads(options: Any) -> int | None:
     """Return the number of threads, if the ``options`` ask for nothing that needs the engine."""
-    if type(options) is not Options or not all(map(is_, _engine_options(options), _ENGINE_DEFAULTS)):
+    if type(options) is not Options:
         raise DeclinedError
+    for name, value in vars(options).items():
+        if name not in _DIRECT_OPTIONS and value is not getattr(DEFAULTS, name):
+            raise DeclinedError
     if (threads := options.threads) is not None and not (type(threads) is int and 1 <= threads <= MAX_THREADS):
         raise DeclinedError
     return threads
@@ -95,10 +95,10 @@ def _call(
             raise DeclinedError
         common = common_dtype(dtypes)
 
-    if mask is scale is softcap is score is bias is None:
-        attention, booleans = default_attention(dim, causal), None
-    else:
-        (mask, booleans), (by_distance, bias) = mask_of(mask, causal, q, k, kind == ATTENTION), bias_of(bias, q, k)
+    attention = default_attention(dim, causal)
+    mask, booleans = (attention.mask, None) if mask is None else mask_of(mask, causal, q, k, kind == ATTENTION)
+    by_distance, bias = (None, None) if bias is None else bias_of(bias, q, k)
+    if not (mask is attention.mask and scale is softcap is score is by_distance is None):
         attention = Attention(mask, score_of(score, scale, softcap, q, k, common), by_distance)
 
     if kind != ATTENTION or out is not None:

@@ -11,6 +11,7 @@ _ARRAY_DATA, _BYTES_DATA = object.__basicsize__, bytes.__basicsize__ - 1
 _integer_at = ctypes.c_int64.from_address
 NO_ARRAY = (0, 0, 0, 0, 0)
 _NO_SCALARS = 2 * NO_ARRAY
+_ZEROS = [(0,) * (4 - rank) for rank in range(5)]
 
 
 def bytes_address(data: bytes) -> int:
@@ -18,21 +19,25 @@ def bytes_address(data: bytes) -> int:
     return id(data) + _BYTES_DATA
 
 
-def strided(array: np.ndarray) -> tuple[int, ...]:
-    """The fields of ``records.Strided`` for an array of at most four axes. Missing leading axes are broadcast."""
+def unbroadcast(array: np.ndarray) -> tuple[int, ...]:
+    """The fields of ``records.Strided`` for an array of at most four axes. Only missing axes are broadcast."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"the CPU kernel takes NumPy arrays, not {type(array).__name__}")
-    if array.ndim < 4:
-        array = array[(None,) * (4 - array.ndim)]
-    (batches, heads, rows, columns), (a, b, c, d) = array.shape, array.strides
-    address = _integer_at(id(array) + _ARRAY_DATA).value
+    address, strides = (_integer_at(id(array) + _ARRAY_DATA).value,), array.strides
+    return address + _ZEROS[len(strides)] + strides
+
+
+def strided(array: np.ndarray) -> tuple[int, ...]:
+    """The same if axes of length 1 are broadcast, too."""
+    (address, a, b, c, d), shape = unbroadcast(array), array.shape
+    batches, heads, rows, columns = _ZEROS[len(shape)] + shape
     return address, a if batches > 1 else 0, b if heads > 1 else 0, c if rows > 1 else 0, d if columns > 1 else 0
 
 
 def state_fields(acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None) -> tuple[int, ...]:
     """The same for the three arrays of a state, of which some may be missing."""
     if m is normalizer is None:
-        return strided(acc) + _NO_SCALARS
+        return unbroadcast(acc) + _NO_SCALARS
     return (
         *strided(acc), *(NO_ARRAY if m is None else strided(m[..., None])),
         *(NO_ARRAY if normalizer is None else strided(normalizer[..., None])),

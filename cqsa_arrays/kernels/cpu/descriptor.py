@@ -14,7 +14,7 @@ from ...scoring.masking.base import IntervalMask
 from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
-from .addresses import NO_ARRAY, bytes_address, strided
+from .addresses import NO_ARRAY, bytes_address, strided, unbroadcast
 from .code import address_of
 from .formula import program_of
 from .records import Keys, Layer
@@ -56,26 +56,26 @@ class Descriptor:
         first_key: int = 0,
         by_rows: bool = False,
     ) -> None:
-        self._owners: list[Any] = [queries, blocks, attention, layers, bias, booleans]
-        self.dtype, self.layer_count, self.by_rows = DTYPE_NAMES[queries.dtype], len(layers), by_rows
         batches, heads, rows, head_dim = queries.shape
-        self.key_tokens, key_records, layer_records = 0, b"", b""
+        dtype, key_tokens, key_records, layer_records = DTYPE_NAMES[queries.dtype], 0, b"", b""
         for start, keys, values in blocks:
-            _, key_heads, tokens, value_dim = values.shape
-            key_records += Keys.layout.pack(start, tokens, *strided(keys), *strided(values))
-            self.key_tokens += tokens
+            key_batches, key_heads, tokens, value_dim = values.shape
+            fields_of = unbroadcast if len(keys) == key_batches == batches else strided
+            key_records += Keys.layout.pack(start, tokens, *fields_of(keys), *fields_of(values))
+            key_tokens += tokens
+        self._owners: list[Any] = [queries, blocks, attention, layers, bias, booleans, key_records]
+        self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, len(layers), by_rows, key_tokens
         for layer in layers:
             layer_records += _ALL_KEYS if type(layer) is Full else self._layer(layer, query_start, rows)
-        self._owners += key_records, layer_records
         self.shape = batches, heads, rows, head_dim, value_dim
         added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
         if first_key:
             shown = shown[0] - first_key * shown[4], *shown[1:]
-        code = 0 if by_rows else load_scores(self.dtype, attention, head_dim, bias is not None, booleans is not None)
+        code = 0 if by_rows else load_scores(dtype, attention, head_dim, bias is not None, booleans is not None)
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
-            bytes_address(key_records), len(blocks), bytes_address(layer_records), len(layers),
-            code, *self._score(attention, head_dim), *strided(queries), *added, *shown,
+            bytes_address(key_records), len(blocks), self._keep(layer_records), len(layers),
+            code, *self._score(attention, head_dim), *unbroadcast(queries), *added, *shown,
         )  # fmt: skip
 
     def _keep(self, data: bytes) -> int:

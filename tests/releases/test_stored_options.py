@@ -1,0 +1,32 @@
+"""Options remain a frozen dataclass, and those that releases have pickled keep their values."""
+
+import dataclasses
+import inspect
+import pickle
+
+import pytest
+
+import cqsa_arrays as cqsa
+
+OPTIONS = cqsa.Options(threads=3, lanes=2, restart=True)
+PICKLES = {
+    "dc534db": b"\x80\x02ccqsa_arrays.options\nOptions\nq\x00)\x81q\x01]q\x02(NNX\x04\x00\x00\x00autoq\x03NK\x03"
+    b"\x89\x89\x89\x89K\x02NN\x88eb.",
+    "2f2028e": b"\x80\x02ccqsa_arrays.calls.options\nOptions\nq\x00)\x81q\x01]q\x02(NNX\x04\x00\x00\x00autoq\x03NK\x03"
+    b"\x89\x89N\x89\x89K\x02NN\x88X\x07\x00\x00\x00sampledq\x04Neb.",
+    "current": pickle.dumps(OPTIONS),
+}
+
+
+@pytest.mark.parametrize("release", PICKLES)
+def test_pickles(release):
+    assert pickle.loads(PICKLES[release]) == OPTIONS
+
+
+def test_options_are_a_frozen_dataclass():
+    assert {OPTIONS, dataclasses.replace(OPTIONS)} == {OPTIONS}
+    assert list(inspect.signature(cqsa.Options).parameters) == list(dataclasses.asdict(OPTIONS))
+    with pytest.raises(TypeError, match="unexpected keyword argument 'thread'"):
+        cqsa.Options(thread=2)
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        OPTIONS.threads = 1
