@@ -39,6 +39,7 @@ class PartFile:
     def __init__(self, path: str, part: str, offsets: list[int], *, overwrite: bool, write: bool = True) -> None:
         self.path, self.part, self.offsets = path, part, offsets
         self.file = RawFile(self.part, os.path.basename(path), write=write)
+        self.file.flushes_early = True
         self._overwrite = overwrite
         self._open = True
 

@@ -14,6 +14,7 @@ from deflate import crc32  # several times as fast as that of zlib
 from ..system.errors import StorageError
 from ..system.maps import heap_bytes
 from .dtypes import SLICE_BYTES
+from .flushing import Flusher
 
 READ_AHEAD_BYTES, SCRATCH_BYTES = 4 << 20, 64 << 10
 """Bytes read ahead by one call, and the size of the buffer for them. All data go to the same buffer, which fits in a
@@ -27,10 +28,11 @@ CHECKSUM_BYTES = 64 << 10
 class RawFile:
     """An open file, accessed without HDF5. Thread-safe, without a shared file position if the system allows that.
 
-    ``label`` names the file and data set in errors. One that ``is_temporary`` is never flushed.
+    ``label`` names the file and data set in errors. One that ``is_temporary`` is never flushed; another that
+    ``flushes_early`` is flushed while it is being written, too.
     """
 
-    is_temporary = False
+    is_temporary = flushes_early = False
 
     def __init__(self, path: str, label: str, *, write: bool = False) -> None:
         flags = (os.O_RDWR if write else os.O_RDONLY) | getattr(os, "O_BINARY", 0)
@@ -48,6 +50,7 @@ class RawFile:
 
     def _attach(self, descriptor: int, label: str) -> None:
         self._fd, self._closed, self.label = descriptor, False, label
+        self._flusher = Flusher(descriptor)
         self._lock = threading.Lock()  # guards the file position on systems without positioned reads
         # One counter per thread, without a lock: one held by another thread would stay locked in a forked child.
         self._bytes_by_thread: dict[int, int] = {}
@@ -107,6 +110,8 @@ class RawFile:
             except OSError as error:
                 raise StorageError(f"{self.label}: writing at byte {position + done}: {error.strerror}") from error
         self._start_writeback(position, done)
+        if self.flushes_early and not self.is_temporary:
+            self._flusher.written(done)
 
     def write_strided(self, vectors: np.ndarray, position: int, stride: int) -> None:
         """Write ``vectors``, the first at ``position``, the next ones ``stride`` bytes apart. Raises as write_from."""
@@ -146,7 +151,7 @@ class RawFile:
         """Return once everything written is on the disk."""
         try:
             if not self.is_temporary:
-                os.fsync(self._fd)
+                self._flusher.flush()
         except OSError as error:
             raise StorageError(f"{self.label}: writing to disk: {error.strerror}") from error
 
@@ -168,6 +173,7 @@ class RawFile:
     def close(self) -> None:
         """Close the file; closing again does nothing."""
         if not self._closed:
+            self._flusher.close()
             self._closed = True
             os.close(self._fd)
 
