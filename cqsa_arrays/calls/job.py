@@ -23,7 +23,6 @@ from ..engine import (
 )
 from ..planner import (
     Problem,
-    output_block_rows,
 )
 from ..storage import (
     DeviceSource,
@@ -178,8 +177,8 @@ def wait_for_inputs(job: Job) -> None:
 
 
 def _run(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
-    problem, sizes = job.plan.problem, job.plan.chosen.residency
-    results = OutputResults(problem, sink, output_block_rows(problem, sizes), sizes.threads, accumulator)
+    problem = job.plan.problem
+    results = OutputResults.of_plan(job.plan, sink, accumulator)
     progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
     with closing(progress), closing(results):
         plan = job.plan

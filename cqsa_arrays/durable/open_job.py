@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from ..engine import OutputResults
-from ..planner import Plan, output_block_rows
+from ..planner import Plan
 from ..storage import OutputFile, RawFile
 from ..system.errors import StorageError
 from .attempt import newest_checkpoint_now
@@ -114,8 +114,7 @@ class OpenJob:
 
     def results(self, output: OutputFile) -> OutputResults:
         """Return the destination of finished rows that writes to ``output``."""
-        problem, size = self.plan.problem, self.plan.chosen.residency
-        return OutputResults(problem, output, output_block_rows(problem, size), size.threads, None)
+        return OutputResults.of_plan(self.plan, output)
 
     def committed_output(self, records: list[LaneRecord]) -> CommittedOutput:
         """Return the parts of the output that the journals of ``records`` say were committed."""

@@ -5,18 +5,17 @@ from __future__ import annotations
 from concurrent.futures import Future
 from contextvars import Context
 from itertools import product
-from typing import Protocol
+from typing import Protocol, Self
 
 import numpy as np
 
-from ..planner import Group, Problem
+from ..planner import Group, Plan, Problem
+from ..planner.memory_table import finishes_in_place, output_block_rows
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state
 from ..storage import Sink
+from ..storage.rows import paged_pieces
 from ..system.workers import Pool, Workers
-
-# So many rows of 4 bytes, or a multiple, fill whole pages of a file. A job journals the bytes of other pages.
-PAGE_ROWS = 1024
 
 
 class Results(Protocol):
@@ -36,30 +35,39 @@ class Results(Protocol):
 
 
 class OutputResults:
-    """Writes the outputs of ``problem`` with ``threads`` threads, at most ``block_rows`` rows at a time."""
+    """Writes the outputs of ``problem`` with ``threads`` threads, at most ``block_rows`` rows at a time.
+
+    If it ``overwrites`` states, they cannot be used afterwards.
+    """
 
     def __init__(
-        self, problem: Problem, sink: Sink, block_rows: int, threads: int, accumulator: np.ndarray | None
-    ) -> None:
-        if block_rows > PAGE_ROWS:
-            block_rows -= block_rows % PAGE_ROWS
+        self, problem: Problem, sink: Sink, block_rows: int, threads: int, accumulator: np.ndarray | None,
+        overwrites: bool = False,
+    ) -> None:  # fmt: skip
         self.sink, self._block_rows, self.accumulator = sink, block_rows, accumulator
-        self._problem = problem
+        self._problem, self._overwrites = problem, overwrites
         self._workers = Workers(threads, "output")
 
+    @classmethod
+    def of_plan(cls, plan: Plan, sink: Sink, accumulator: np.ndarray | None = None) -> Self:
+        """Return results that take the memory which ``plan`` counts for them."""
+        problem, sizes = plan.problem, plan.chosen.residency
+        block_rows, overwrites = output_block_rows(problem, sizes), finishes_in_place(problem, sizes)
+        return cls(problem, sink, block_rows, sizes.threads, accumulator, overwrites)
+
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
-        batches, pieces = enumerate(group.batch.split(1)), rows.split_at_multiples(self._block_rows)
+        batches, pieces = enumerate(group.batch.split(1)), paged_pieces(rows, self._block_rows)
 
         def write(item: tuple[tuple[int, Range], Range]) -> None:
             (b, batch), tokens = item
             finished = part_of_state(state, slice(b, b + 1), slice(None), tokens.within(rows))
             for number, output in enumerate(self._problem.result.outputs):
-                stays = in_place and not number
-                block = self._problem.reduction.finalize(finished, output.name, in_place=stays)
+                stays, replaces = (in_place, in_place or self._overwrites) if number == 0 else (False, False)
+                block = self._problem.reduction.finalize(finished, output.name, in_place=replaces)
                 if not stays:
                     self.sink.write(output.name, batch, group.query_heads, tokens, block)
 
-        if len(group.batch) * self._problem.query_tokens > self._block_rows:
+        if len(group.batch) * len(rows) > self._block_rows:
             self._workers.run(product(batches, pieces), write)
             return
         for item in product(batches, pieces):  # sooner done than a thread has started

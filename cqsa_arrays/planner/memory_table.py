@@ -27,8 +27,15 @@ class MemoryTerm:
     size_bytes: int
 
 
+def finishes_in_place(problem: Problem, residency: Residency) -> bool:
+    """Whether the first output replaces the first field of a finished state, so that long pieces take little memory."""
+    return residency.writes_behind and problem.reduction.accumulates_in_output
+
+
 def output_block_rows(problem: Problem, residency: Residency) -> int:
     """Return how many rows, of one batch entry and all heads of a group, are finished at once."""
+    if finishes_in_place(problem, residency):  # half of the threads keep up with the kernel
+        return -(-residency.query_chunk // max(1, residency.threads // 2))
     heads = min(residency.query_heads, problem.query_heads)
     piece_bytes = STREAMED_PIECE_BYTES if residency.writes_behind else OUTPUT_PIECE_BYTES
     return max(1, piece_bytes // (heads * max(field.row_bytes for field in problem.state.fields)))
@@ -38,9 +45,10 @@ def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer])
     """Return the memory table of a run on the CPU."""
     r = residency
     piece = min(r.query_heads, problem.query_heads) * min(output_block_rows(problem, r), r.query_chunk)
+    copied = problem.state.without_first if finishes_in_place(problem, r) else problem.state
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == MEMORY),
-        MemoryTerm("output pieces", r.threads * piece * problem.state.row_bytes),
+        MemoryTerm("output pieces", r.threads * piece * copied.row_bytes),
         MemoryTerm("read and write staging", _staging_bytes(problem, 1, r.threads)),
         MemoryTerm("threads", (2 * r.threads + 1) * THREAD_BYTES),
         *_input_terms(problem),

@@ -18,7 +18,7 @@ from .dtypes import NAMES, SUPPORTED, copy_elements
 from .layout import Layout, Shape4
 from .partfile import PartFile, check_target
 from .rawfile import RawFile
-from .rows import Rows
+from .rows import Rows, paged_pieces
 from .source import TokenSource
 from .stored_array import NewDataset
 
@@ -218,10 +218,11 @@ def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], bloc
         if contiguous and source.dtype == rows.dtype and source.flags.c_contiguous:
             file.write_from(source, run.position)
             continue
-        for tokens in Range(0, len(source)).split(rows.slice_tokens):
-            stored = np.empty(source[tokens.slice].shape, rows.dtype)
-            copy_elements(stored, source[tokens.slice])
-            position = run.position + tokens.start * rows.row_bytes
+        for tokens in paged_pieces(where[2], rows.slice_tokens):
+            piece = tokens.within(where[2])
+            stored = np.empty(source[piece].shape, rows.dtype)
+            copy_elements(stored, source[piece])
+            position = run.position + piece.start * rows.row_bytes
             if contiguous:
                 file.write_from(stored, position)
             else:

@@ -11,6 +11,9 @@ from ..scoring.ranges import Range
 from .dtypes import block_rows
 from .layout import Shape4
 
+# So many rows of 4 bytes, or a multiple, fill whole pages of a file. A job journals the bytes of other pages.
+PAGE_ROWS = 1024
+
 
 @dataclass(frozen=True, slots=True)
 class Run:
@@ -88,3 +91,14 @@ class Rows:
     def is_whole_row(self, run: Run) -> bool:
         """Whether ``run`` selects every head of its rows, so that its bytes are contiguous."""
         return run.pick == slice(0, self.row_shape[0])
+
+
+def paged_pieces(tokens: Range, max_rows: int) -> list[Range]:
+    """Split ``tokens`` into pieces of at most ``max_rows``, at borders of pages if possible.
+
+    >>> [piece.stop for piece in paged_pieces(Range(100, 5000), 2500)]
+    [2048, 4096, 5000]
+    """
+    if len(tokens) <= max_rows:
+        return [tokens] if len(tokens) else []
+    return tokens.split_at_multiples(max_rows - max_rows % PAGE_ROWS or max_rows)
