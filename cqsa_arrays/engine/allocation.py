@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from typing import cast
 
 import numpy as np
 
 from ..planner import Plan
-from ..planner.reduction import StreamingKernel
+from ..planner.reduction import QueueingKernel, StreamingKernel
 from ..storage.halves import load_conversions
 from ..system import maps
 from ..system.gpu_scope import gpu_scope
@@ -15,6 +16,7 @@ from ..system.trace import span
 from ..system.workers import stack_bytes
 from .column_states import ColumnStates
 from .pages import open_pages
+from .pipeline import PipelinedResident
 from .reads import load_reader
 from .resident import HostResident, Inputs, Operands, Resident
 from .results import OutputResults, Results, WriteBehind
@@ -89,5 +91,7 @@ def allocate(
         assert isinstance(results, OutputResults)
         columns = ColumnStates(plan, results.sink, stack)
     if plan.chosen.residency.writes_behind:
+        if problem.reduction.queues_parts:
+            return PipelinedResident(cast("QueueingKernel", kernel), operands, states, results, ahead_bytes)
         results = stack.enter_context(closing(WriteBehind(results)))
     return HostResident(kernel, operands, states, results, ahead_bytes, columns)

@@ -122,10 +122,12 @@ class Pages:
 def open_pages(plan: Plan, inputs: Inputs) -> dict[str, Pages]:
     """Return the pages of each input. Inputs with the same elements share them, if their blocks are alike."""
     problem, pages = plan.problem, dict[str, Pages]()
+    # With a second slot, a block is read while the kernel computes.
+    threads = max(1, plan.chosen.residency.threads // plan.chosen.residency.query_slots)
     for names in problem.shared_inputs(across_axes=plan.chosen.residency.is_square):
         buffer = plan.chosen.buffer(names[0])
         slots = {problem.axes[name]: plan.chosen.buffer(name).shape[0] for name in names}
         buffer = replace(buffer, shape=(sum(slots.values()), *buffer.shape[1:]))
-        shared = Pages(inputs[names[0]], buffer, problem.axes[names[0]], plan.chosen.residency.threads)
+        shared = Pages(inputs[names[0]], buffer, problem.axes[names[0]], threads)
         pages |= dict.fromkeys(names, shared)
     return pages

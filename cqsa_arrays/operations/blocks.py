@@ -21,7 +21,7 @@ from ..scoring.state_layout import State, rows_of_state
 from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas
 from ..system.devices import Gpu
 from ..system.forks import preload
-from ..system.workers import Workers
+from ..system.workers import Batch, Workers
 from .scratch import ALIGNMENT, MAX_ARRAYS, Scratch
 
 # A task computes in a slot of scratch. Those of a part may run in any order.
@@ -32,6 +32,8 @@ Tasks = Callable[[Part, State], Iterator[Task]]
 @dataclass(frozen=True)
 class BlockReduction(Reduction):
     """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes."""
+
+    queues_parts = True
 
     @abstractmethod
     def block_rows(self, problem: Problem, *, gpu: bool) -> int: ...
@@ -101,8 +103,12 @@ class HostTasks:
             self._slots.put(slot)
         self._limit_blas = self._stack.enter_context(single_threaded_blas())
         self._workers = self._stack.enter_context(closing(Workers(len(slots), "blocks")))
+        self._batches: list[Batch] = []
 
     def accumulate(self, part: Part, state: State) -> None:
+        self.submit(part, state)()
+
+    def submit(self, part: Part, state: State) -> Callable[[], None]:
         def compute(task: Task) -> None:
             self._limit_blas()
             slot = self._slots.get_nowait()
@@ -111,9 +117,16 @@ class HostTasks:
             finally:
                 self._slots.put(slot)
 
-        self._workers.run(self._tasks(part, state), compute)
-        for _ in range(len(part.group.batch) * len(part.group.query_heads)):
-            part.done(part.rows.tokens)
+        def wait() -> None:
+            batch.wait()
+            self._batches.remove(batch)
+            for _ in range(len(part.group.batch) * len(part.group.query_heads)):
+                part.done(part.rows.tokens)
+
+        self._batches.append(batch := self._workers.start(self._tasks(part, state), compute))
+        return wait
 
     def close(self) -> None:
-        self._stack.close()
+        with self._stack:
+            for batch in self._batches:
+                batch.waiting.clear()

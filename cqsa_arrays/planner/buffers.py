@@ -21,7 +21,7 @@ STAGING_BYTES = 4 << 20
 STAGING_BUFFERS = 8
 # Number of pieces of that size through which finished rows are copied off the device, each by its own thread.
 OUTPUT_SLOTS = 4
-# The memory table's names for chunks of inputs; a CPU holds one query chunk at a time.
+# The memory table's names for chunks of inputs; for attention, a CPU holds one query chunk at a time.
 _HOST_TERMS = {"q": "query chunk", "k": "key chunks", "v": "value chunks", "bias": "bias of the query chunk"}
 _HOST_TERMS |= {name: f"{name} of the query chunk" for name in MASKS}
 _DEVICE_TERMS = {**_HOST_TERMS, "q": "query chunks"}

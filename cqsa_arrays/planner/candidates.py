@@ -185,10 +185,12 @@ def rectangular_residency(
     if keys_stay:
         key_slots = key_parts + (min(key_parts, TILES_IN_FLIGHT) if machine.gpu and groups > 1 else 0)
         query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups)) if machine.gpu else 1
+    has_spare_state = writes_behind(problem, machine, group[0] * group[1], query_parts)
+    if has_spare_state and problem.reduction.queues_parts:
+        query_slots = 2
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots, queries.longest,
-        state, 0, machine.threads, query_slots, query_slots, machine.lean_scratch,
-        writes_behind(problem, machine, group[0] * group[1], query_parts),
+        state, 0, machine.threads, query_slots, query_slots, machine.lean_scratch, has_spare_state,
     )  # fmt: skip
 
 

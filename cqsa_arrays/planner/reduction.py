@@ -104,6 +104,13 @@ class HostKernel(Protocol):
         """Stop the threads."""
 
 
+class QueueingKernel(HostKernel, Protocol):
+    """A ``HostKernel`` whose threads go from one part to the next without the caller."""
+
+    def submit(self, part: Part, state: State) -> Callable[[], None]:
+        """Start what ``accumulate`` does. Return a function that waits for its end, and raises its error."""
+
+
 @runtime_checkable
 class StreamingKernel(Protocol):
     """A ``HostKernel`` that can read the columns of few rows itself."""
@@ -171,6 +178,8 @@ class Reduction(ABC):
     returns: ClassVar[tuple[str, ...]] = ("out",)
     # The first field of the state may be accumulated in the memory of the first output.
     accumulates_in_output: ClassVar[bool] = False
+    # Whether it has no columns, and its host kernel is a ``QueueingKernel``.
+    queues_parts: ClassVar[bool] = False
     # The outputs are the fields of the state as they are. Such a reduction has no output file.
     returns_state: ClassVar[bool] = False
     # A field of the state that the kernel of a GPU may overwrite with the only output.
