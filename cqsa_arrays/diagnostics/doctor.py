@@ -150,5 +150,5 @@ def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:
         with cupy.cuda.Device(gpu.index):
             array = cupy.asarray(array)
     with prepared(Request(q=array, k=array, v=array, device=device)) as job:
-        best = min((compute(job)[1] for _ in range(4)), key=lambda report: report.elapsed_s)
+        best = min((compute(job)[1] for _ in range(4 if gpu else 10)), key=lambda report: report.elapsed_s)
         return best.rate, speed_key(job.plan.problem, job.plan.chosen, gpu), speed_of(job.plan, gpu, best)

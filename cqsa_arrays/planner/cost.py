@@ -16,7 +16,7 @@ from .sizes import DISK, HOST, Residency
 # On a CPU, fetching a key takes as long as computing it for this many rows.
 KEY_FETCH_ROWS = 6
 # The logarithm of a row, and the hidden pairs at the ends of its keys, take as long as merging this many bytes.
-ROW_OVERHEAD_BYTES = 200
+ROW_OVERHEAD_BYTES = 100
 
 
 @dataclass(frozen=True, slots=True)
