@@ -122,5 +122,5 @@ def _store_given(self: Options, **given: Any) -> None:
         _store_all(self, **given)
 
 
-Options.__init__ = _store_given  # type: ignore[method-assign,assignment]
+Options.__init__ = _store_given  # type: ignore[method-assign]
 DEFAULTS = Options()

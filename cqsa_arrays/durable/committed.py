@@ -141,6 +141,11 @@ def _stored_bytes(entry: Entry, stop: int, file: int) -> _StoredBytes:
 def _apply_entry(stored: _StoredBytes, file: RawFile, start: int, window: np.ndarray, touched: np.ndarray) -> None:
     """Copy the vectors of one entry that overlap the window; the first and last may overlap it partly."""
     stop = start + len(window)
+    if stored.repeats == 1:  # as at each border of a tile
+        low, high = max(start, stored.position) - start, min(stop, stored.stop) - start
+        file.read_into(window[low:high], stored.offset + start + low - stored.position)
+        touched[low // PAGE : -(-high // PAGE)] = True
+        return
     first = max(0, (start - stored.position - stored.size_bytes) // stored.stride + 1)
     last = min(stored.repeats, -(-(stop - stored.position) // stored.stride))
     if last <= first:

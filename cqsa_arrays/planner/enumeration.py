@@ -32,6 +32,8 @@ CHOICES = 6
 TASK_TILES, DEVICE_TASK_TILES = 2, 8
 # Longest key block of the rectangular cover.
 KEY_BLOCK_TOKENS = 1 << 20
+# On a CPU it is twice as long if all rows take fewer operations for a key: a step would last only milliseconds.
+LIGHT_KEY_FLOPS = 2048
 # Most key blocks of which all are resident on a GPU.
 MAX_RESIDENT_BLOCKS = 64
 # With fewer tiles, lanes that get one more would take much longer than the others.
@@ -216,7 +218,8 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize
     tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
     tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
-    longest = min(tiles, KEY_BLOCK_TOKENS // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
+    is_light = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
+    longest = min(tiles, (KEY_BLOCK_TOKENS << is_light) // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
     if problem.reduction.block_rows(problem, gpu=machine.gpu):
         longest = min(longest, max(problem.reduction.chunk_blocks, machine.threads))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]

@@ -16,6 +16,8 @@ from ..system.llvm_target import target
 from ..system.machine_code import code_file, load_function
 
 LANES = 8
+# With F16C, the loop and its flags take longer than converting one vector. Long rows therefore take several at once.
+LONG_LANES = 32
 
 # Each conversion turns the bits %x into the bits %y. [t] is a vector of t, and [t n] is a vector filled with n.
 _SPLIT_FLOAT16 = """
@@ -145,7 +147,7 @@ _LOOP = """
 define i8 @{name}(i64 %source, i64 %out, i64 %rows, i64 %length, i64 %source_stride, i64 %out_stride) nounwind {{
 entry:
 %last = sub i64 %length, {lanes}
-br label %row
+{branch}
 row:
 %r = phi i64 [ 0, %entry ], [ %next_r, %row_end ]
 %source_row = phi i64 [ %source, %entry ], [ %next_source, %row_end ]
@@ -176,9 +178,18 @@ row_end:
 %done = icmp eq i64 %next_r, %rows
 br i1 %done, label %end, label %row
 end:
-%any = bitcast [i1] %next_flags to i8
-ret i8 %any
+%any = bitcast [i1] %next_flags to i{lanes}
+%is_flagged = icmp ne i{lanes} %any, 0
+%flag = zext i1 %is_flagged to i8
+ret i8 %flag
 }}
+"""
+_BRANCH_TO_LONG = """
+%is_long = icmp sge i64 %length, {lanes}
+br i1 %is_long, label %long_rows, label %row
+long_rows:
+%long_flag = call i8 @{name}_long(i64 %source, i64 %out, i64 %rows, i64 %length, i64 %source_stride, i64 %out_stride)
+ret i8 %long_flag
 """
 _OVERFLOW = """
 %x_size = and [{x}] %x, [{x} {unsigned}]
@@ -204,9 +215,16 @@ def loop_text(source: np.dtype, out: np.dtype, features: str) -> str:
         x_infinity, y_infinity = (np.array(np.inf, dtype).view(f"i{dtype.itemsize}") for dtype in (source, out))
         unsigned = np.iinfo(x_infinity.dtype).max
         overflow = _OVERFLOW.format(x=x, unsigned=unsigned, x_infinity=x_infinity, y_infinity=y_infinity)
-    text = _LOOP.format(name=f"{source}_{out}", x=x, y=y, lanes=LANES, conversion=conversion, overflow=overflow)
-    text = re.sub(r"\[(\w+)\]", rf"<{LANES} x \1>", text)
-    return re.sub(r"\[(\w+ [-.\w]+)\]", lambda match: f"<{', '.join([match[1]] * LANES)}>", text)
+
+    def loop(name: str, lanes: int, branch: str = "br label %row") -> str:
+        text = _LOOP.format(name=name, x=x, y=y, lanes=lanes, branch=branch, conversion=conversion, overflow=overflow)
+        text = re.sub(r"\[(\w+)\]", rf"<{lanes} x \1>", text)
+        return re.sub(r"\[(\w+ [-.\w]+)\]", lambda match: f"<{', '.join([match[1]] * lanes)}>", text)
+
+    name = f"{source}_{out}"
+    if "[half]" not in conversion:
+        return loop(name, LANES)
+    return loop(f"{name}_long", LONG_LANES) + loop(name, LANES, _BRANCH_TO_LONG.format(name=name, lanes=LONG_LANES))
 
 
 class _Module(ir.Module):

@@ -179,7 +179,7 @@ def test_a_step_that_the_kernel_cannot_read_is_added_once(streamed, monkeypatch)
 
     x, flags = np.random.default_rng(0).standard_normal((120_003, 17)).astype("f2"), [0, 1, 0]
     monkeypatch.setattr(KeyStream, "fields", flagged)
-    monkeypatch.setattr("cqsa_arrays.planner.enumeration.KEY_BLOCK_TOKENS", 45_000)
+    monkeypatch.setattr("cqsa_arrays.planner.enumeration.KEY_BLOCK_TOKENS", 45_000 // 2)  # doubled for few rows
     assert streamed(cqsa.attention, x[:5, :8], x[:, :8].copy(), x[:, 8:].copy(), dtype="f4") == [True, False, True]
 
 

@@ -60,13 +60,16 @@ def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
     acc_stride, m_stride, l_stride, out_stride, lse_stride = (array.row_stride for array in arrays)
     acc_step, out_step = call.acc.column_stride, call.out.column_stride
     whole = e.where((acc_step == e.itemsize) & (out_step == e.itemsize), value_dim & -e.lanes, 0)
-    with e.when(call.out.data.is_set), e.loop(count) as row:
-        divisor = (normalizer + row * l_stride).load(e.scalar)
-        saw_no_key = (divisor == 0) & ((m + row * m_stride).load(e.scalar) == -np.inf)
-        for start, stop, step, kind in ((e.value(0), whole, e.lanes, e.vector), (whole, value_dim, 1, e.scalar)):
-            with e.range(start, stop, step) as d:
+    for start, stop, step, kind in ((e.value(0), whole, e.lanes, e.vector), (whole, value_dim, 1, e.scalar)):
+        with e.when(call.out.data.is_set & (start < stop)), e.loop(count) as row:
+            divisor = (normalizer + row * l_stride).load(e.scalar)
+            with e.loop(stop, step, start) as d:
                 quotient = (acc + row * acc_stride + d * acc_step).load(kind) / divisor
-                (out + row * out_stride + d * out_step).store(e.where(saw_no_key, 0, quotient))
+                (out + row * out_stride + d * out_step).store(quotient)
+            with e.when(divisor == 0):
+                saw_no_key = (m + row * m_stride).load(e.scalar) == -np.inf
+                with e.when(saw_no_key), e.loop(stop, step, start) as d:
+                    (out + row * out_stride + d * out_step).store(e.value(0, kind))
     with e.when(call.lse.data.is_set), e.loop(count, e.lanes) as row:
         base = gather(e, m + row * m_stride, m_stride, count - row)
         total = gather(e, normalizer + row * l_stride, l_stride, count - row)

@@ -41,7 +41,7 @@ def plain_array(array: Any) -> Any:
         base = array.base
         in_memory = base is None or (type(base) is np.ndarray and base.base is None) or base_memmap(array) is None
         return array if in_memory else None
-    if (torch := _torch_of(type(array))) and array.is_cpu and not (array.requires_grad or array.is_neg()):
+    if (torch := _torch_of(array.__class__)) and array.is_cpu and not (array.requires_grad or array.is_neg()):
         try:  # Tensor.numpy would forbid to resize the tensor from then on
             return np.from_dlpack(_Exported((torch.to_dlpack(array),)))
         except DLPACK_ERRORS:  # bfloat16, or a tensor that is refused
@@ -54,12 +54,12 @@ def plain_array(array: Any) -> Any:
 
 def empty_for(model: Any, shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
     """Return a new array that the library of ``model`` takes without a copy. JAX needs an alignment of 64 bytes."""
-    return np.empty(shape, dtype) if type(model) is np.ndarray or _torch_of(type(model)) else allocate(shape, dtype)
+    return np.empty(shape, dtype) if type(model) is np.ndarray or _torch_of(model.__class__) else allocate(shape, dtype)
 
 
 def plain_like(array: Any, model: Any) -> Any:
     """Return ``like(array, model)``."""
-    torch = _torch_of(type(model))
+    torch = _torch_of(model.__class__)
     return (
         torch.from_numpy(array)
         if torch and type(array) is np.ndarray and array.dtype != BFLOAT16
