@@ -13,6 +13,7 @@ from ..engine import Inputs
 from ..scoring.expressions.tree import nodes_of
 from ..scoring.masking.base import AXES, Mask, numbers
 from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_mask
+from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.visible import resolved
 from ..scoring.scores.bias import BiasSum, DistanceBias
@@ -58,6 +59,8 @@ def resolve_mask(causal: bool, mask: Mask, inputs: Inputs) -> Mask:
     check_sizes(mask, inputs)
     if isinstance(mask, Condition):
         mask = resolved(mask.with_arrays(mask.arrays.index), inputs.lengths)
+    if causal and type(mask) is HeadMasks:
+        return mask.with_causal
     return mask & Causal() if causal else mask
 
 

@@ -8,6 +8,7 @@ from cqsa_arrays.kernels.cpu.finalize import finalize
 from cqsa_arrays.kernels.cpu.in_memory import attend
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
+from cqsa_arrays.scoring.masking.head_masks import HeadMasks
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 
@@ -19,6 +20,9 @@ MASKS = {
     "late window": lambda rows, keys: cqsa.window(70, 3, offset=keys - rows),
     "layers": lambda rows, keys: cqsa.window(5, 5) | cqsa.global_tokens(2),
     "by batch": lambda rows, keys: cqsa.lengths([keys // 2, keys]),
+    "unequal layers": lambda rows, keys: HeadMasks(((cqsa.causal(),), (MASKS["layers"](rows, keys),))),
+    "by head": lambda rows, keys: HeadMasks((tuple(cqsa.window(9 * head, 1) for head in range(4)),)),
+    "by both": lambda rows, keys: MASKS["by head"](rows, keys) & MASKS["unequal layers"](rows, keys),
     "blocks": lambda rows, keys: cqsa.block_sparse(np.eye(-(-rows // 20), -(-keys // 20), dtype=bool)[::-1], 20),
 }
 
@@ -44,6 +48,7 @@ def results(q, k, v, mask=FULL, **arrays):
     [
         *((mask, shape) for mask in MASKS for shape in SHAPES),
         ("full", (2, 70_000, 2)),
+        ("by batch", (2, 70_000, 2)),
     ],
     ids=str,
 )
@@ -61,10 +66,10 @@ def test_the_bits_are_those_of_a_planned_run(mask, shape):
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("mask", MASKS)
 def test_it_is_the_formula(mask, shape):
-    (q, k, v), mask, shown = inputs(*shape), MASKS[mask](*shape[:2]), np.zeros((2, 1, *shape[:2]), bool)
-    for batch, row in np.ndindex(2, shape[0]):
-        for keys in mask.of(batch, 0).keys_of(row, shape[1]):
-            shown[batch, 0, row, keys.slice] = True
+    (q, k, v), mask, shown = inputs(*shape), MASKS[mask](*shape[:2]), np.zeros((2, 4, *shape[:2]), bool)
+    for batch, head, row in np.ndindex(2, 4, shape[0]):
+        for keys in mask.of(batch, head).keys_of(row, shape[1]):
+            shown[batch, head, row, keys.slice] = True
     np.testing.assert_allclose(results(q, k, v, mask)[0], formula(q, k, v, shown), atol=10 * np.finfo(q.dtype).eps)
 
 

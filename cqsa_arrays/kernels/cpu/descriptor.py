@@ -10,7 +10,8 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.masking.band import Band
-from ...scoring.masking.base import IntervalMask
+from ...scoring.masking.base import IntervalMask, Mask
+from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
@@ -30,8 +31,9 @@ def _piece_of(band: Band) -> bytes:
     return _PIECE.pack(0, low.at, low.slope, high.at, high.slope)
 
 
-_FULL_PIECE = _piece_of(Full())
-_ALL_KEYS = Layer.layout.pack(bytes_address(_FULL_PIECE), 1, 8, 0)
+_PIECES = _piece_of(Full()), bytes(_PIECE.size)
+_ALL_KEYS, _NO_KEYS = (Layer.layout.pack(bytes_address(piece), 1, 8, 0) for piece in _PIECES)
+_FULL_FIELDS = bytes_address(_ALL_KEYS), 1, 0, 0
 
 
 class Descriptor:
@@ -50,23 +52,21 @@ class Descriptor:
         query_start: int,
         blocks: Sequence[tuple[int, np.ndarray, np.ndarray]],
         attention: Attention,
-        layers: Sequence[IntervalMask],
         bias: np.ndarray | None = None,
         booleans: np.ndarray | None = None,
         first_key: int = 0,
         by_rows: bool = False,
     ) -> None:
         batches, heads, rows, head_dim = queries.shape
-        dtype, key_tokens, key_records, layer_records = DTYPE_NAMES[queries.dtype], 0, b"", b""
+        dtype, key_tokens, key_records = DTYPE_NAMES[queries.dtype], 0, b""
         for start, keys, values in blocks:
             key_batches, key_heads, tokens, value_dim = values.shape
             fields_of = unbroadcast if len(keys) == key_batches == batches else strided
             key_records += Keys.layout.pack(start, tokens, *fields_of(keys), *fields_of(values))
             key_tokens += tokens
-        self._owners: list[Any] = [queries, blocks, attention, layers, bias, booleans, key_records]
-        self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, len(layers), by_rows, key_tokens
-        for layer in layers:
-            layer_records += _ALL_KEYS if type(layer) is Full else self._layer(layer, query_start, rows)
+        self._owners: list[Any] = [queries, blocks, attention, bias, booleans, key_records]
+        mask = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
+        self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, mask[1], by_rows, key_tokens
         self.shape = batches, heads, rows, head_dim, value_dim
         added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
         if first_key:
@@ -74,13 +74,23 @@ class Descriptor:
         code = 0 if by_rows else load_scores(dtype, attention, head_dim, bias is not None, booleans is not None)
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
-            bytes_address(key_records), len(blocks), self._keep(layer_records), len(layers),
+            bytes_address(key_records), len(blocks), *mask,
             code, *self._score(attention, head_dim), *unbroadcast(queries), *added, *shown,
         )  # fmt: skip
 
     def _keep(self, data: bytes) -> int:
         self._owners.append(data)
         return bytes_address(data)
+
+    def _mask(self, mask: Mask, start: int, rows: int) -> tuple[int, int, int, int]:
+        """The fields from ``layers`` to ``mask_head_stride``. Empty layers give all heads the same number."""
+        if type(mask) is not HeadMasks:
+            records = [self._layer(layer, start, rows) for layer in mask.layers]
+            return self._keep(b"".join(records)), len(records), 0, 0
+        heads = [[self._layer(layer, start, rows) for layer in own.layers] for row in mask.masks for own in row]
+        count = max(map(len, heads))
+        padded = b"".join([b"".join(records) + _NO_KEYS * (count - len(records)) for records in heads])
+        return self._keep(padded), count, mask.by_batch * len(mask.masks[0]) * count, mask.by_head * count
 
     def _layer(self, layer: IntervalMask, start: int, rows: int) -> bytes:
         if isinstance(layer, Band):
@@ -91,7 +101,7 @@ class Descriptor:
             table = np.zeros((5, rows), np.int64)
             table[0], table[1::2] = np.arange(start, start + rows), layer.bounds(Range(start, start + rows))
         self._owners.append(table)
-        return Layer.layout.pack(strided(table)[0], table.shape[1], *table.strides)
+        return Layer.layout.pack(unbroadcast(table)[0], table.shape[1], *table.strides)
 
     def _score(self, attention: Attention, head_dim: int) -> tuple[float, ...]:
         """The fields from ``scale`` to ``last_distance``."""

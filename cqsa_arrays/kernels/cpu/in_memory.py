@@ -52,7 +52,7 @@ def attend(
         raise ValueError("a condition needs its booleans")
     if not batches * heads * rows:
         return
-    if mask.by_batch or mask.by_head:
+    if (mask.by_batch or mask.by_head) and (keys >= LEAST_KEYS or type(mask) is Condition):
         arrays = {"q": q, "k": k, "v": v, "out": out, "lse": lse, "normalizer": normalizer}
         for name, pairs in (("bias", bias), ("booleans", booleans)):
             arrays[name] = None if pairs is None else pairs[(None,) * (4 - pairs.ndim)]
@@ -67,7 +67,7 @@ def attend(
         tile, row_keys = host_tile(dtype), 1 + mask.work(Range(0, rows), Range(0, keys)) // rows
         max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * row_keys * (head_dim + value_dim))
         max_panels = min(max_panels, room_panels(tile, rows, head_dim, value_dim))
-    inputs = Descriptor(q, 0, ((0, k, v),), attention, mask.layers, bias, booleans, 0, by_rows)
+    inputs = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, by_rows)
     compute(inputs, (acc, lse, normalizer), threads, (rows, keys), done, max_panels)
     if acc is not out:
         out[...] = acc
@@ -76,16 +76,14 @@ def attend(
 def _attend_each_mask(
     arrays: dict[str, Any], attention: Attention, threads: int, done: Callable[[Range], None] | None
 ) -> None:
-    """Make a call for each batch entry, or head, that has a mask of its own."""
+    """Make a call for each group of heads of a plan: segments of keys, and so the bits, depend on a call's heads."""
     (batches, heads), mask = arrays["q"].shape[:2], attention.mask
-    # Plans take a head of one batch entry at a time, and segments of keys depend on how many heads a call has.
-    by_batch = mask.by_batch or arrays["k"].shape[2] >= LEAST_KEYS
 
     def part(array: np.ndarray, b: int, h: int) -> Any:
         b, h = b * array.shape[0] // batches, h * array.shape[1] // heads
-        return array[slice(b, b + 1 if by_batch else None), slice(h, h + 1 if mask.by_head else None)]
+        return array[slice(b, b + 1), slice(h, h + 1 if mask.by_head else None)]
 
-    for b, h in np.ndindex(batches if by_batch else 1, heads if mask.by_head else 1):
+    for b, h in np.ndindex(batches, heads if mask.by_head else 1):
         own = attention.of(b, Range(h, h + 1 if mask.by_head else heads))
         parts = {name: part(array, b, h) for name, array in arrays.items() if array is not None}
         attend(**parts, attention=own, threads=threads, done=done)

@@ -98,15 +98,7 @@ class CpuKernel:
             part, arrays = tokens.within(all_rows), [(block.start, block.keys, block.values) for block in keys]
             own_bias = None if bias is None else part_of(bias, part)
             return Descriptor(
-                queries[:, :, part],
-                tokens.start,
-                arrays,
-                attention,
-                mask.layers,
-                own_bias,
-                booleans,
-                first,
-                self._by_rows,
+                queries[:, :, part], tokens.start, arrays, attention, own_bias, booleans, first, self._by_rows
             )
 
         if isinstance(mask, Condition) and is_computed(mask):

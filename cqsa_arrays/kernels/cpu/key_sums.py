@@ -18,7 +18,7 @@ from .board import PATIENCE_NS, Work, _load, _now, _update, _wait
 from .builder import F64, I32, POINTER, Field, Value, subroutine
 from .emitter import Emitter
 from .panels import Group, groups, scored_blocks
-from .records import Block, Call, Item, Keys, Layer, Panel, Strided
+from .records import Block, Call, Item, Keys, Panel, Strided
 from .tiles import BLOCK_KEYS
 from .transpose_ir import gather
 from .vector_ir import EXP_KEYS
@@ -54,7 +54,7 @@ class OrderedItem:
         e, call, lowest = self._e, self._call, self._e.variable(FAR)
         start, stop = call.query_start + self.item.first_row, call.query_start + self.item.stop_row
         with e.range(0, call.layer_count) as index:
-            layer = Layer(call.layers)[index]
+            layer = self.item.layers(call)[index]
             with pieces(e, layer, piece_of(e, layer, start), start, stop) as (piece, token, _):
                 lowest.value = e.minimum(lowest.value, bounds(layer, piece, token)[0])
         self._pass(lowest.value)

@@ -38,7 +38,7 @@ def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value,
         size = e.variable(0)
         with e.repeat(lambda: (row.value < item.stop_row) & (size.value < call.max_panels)):
             panel, max_rows = panels[size.value], e.minimum(item.stop_row - row.value, e.tile.rows)
-            rows = cut_panel(e, call, reaches[size.value * call.layer_count], row.value, max_rows)
+            rows = cut_panel(e, call, item.layers(call), reaches[size.value * call.layer_count], row.value, max_rows)
             panel.first_row, panel.rows, panel.vectors = row.value, rows, (rows + (e.lanes - 1)) // e.lanes
             panel.queries, panel.is_packed = scratch + size.value * panel_bytes, 0
             panel.is_pending, panel.span, panel.has_totals = 1, -1, 0
@@ -71,8 +71,8 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
             block.during_values.request(e, following, block.key_stride, BLOCK_KEYS, call.head_dim)
             next_key = e.variable(FAR)
             with e.loop(group.size) as index:
-                panel = group.panels[index]
-                with _layers_within(e, call, panel, group.reaches[index * call.layer_count], block) as (layer, reach):
+                panel, reaches = group.panels[index], group.reaches[index * call.layer_count]
+                with _layers_within(e, call, item, panel, reaches, block) as (layer, reach):
                     with e.when(panel.is_packed == 0):
                         _pack(e, call, item, panel, block.during_scores)
                     e.call(call.score_block, call, item, panel, layer, reach, block)
@@ -85,7 +85,9 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
 
 
 @contextmanager
-def _layers_within(e: Emitter, call: Call, panel: Panel, reaches: Reach, block: Block) -> Iterator[tuple[Layer, Reach]]:
+def _layers_within(
+    e: Emitter, call: Call, item: Item, panel: Panel, reaches: Reach, block: Block
+) -> Iterator[tuple[Layer, Reach]]:
     """Loop over the layers in which a panel reaches into a block, and find the next key that it may see."""
     start, stop = block.start, block.start + block.tokens
     with e.when((panel.next_key < stop) & (panel.is_pending != 0)):
@@ -94,7 +96,7 @@ def _layers_within(e: Emitter, call: Call, panel: Panel, reaches: Reach, block: 
             reach = reaches[index]
             panel.next_key = e.minimum(panel.next_key, e.where(reach.any_high > stop, reach.any_low, FAR))
             with e.when((reach.any_high > start) & (reach.any_low < stop)):
-                yield Layer(call.layers)[index], reach
+                yield item.layers(call)[index], reach
 
 
 def _span_at(e: Emitter, span_keys: Value, tokens: Value) -> tuple[Value, Value]:

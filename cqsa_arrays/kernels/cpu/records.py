@@ -48,6 +48,8 @@ class Call(Record):
     batches, heads, rows, head_dim, value_dim = Field(), Field(), Field(), Field(), Field()
     heads_per_key, query_start = Field(), Field()
     key_blocks, key_block_count, layers, layer_count = Field(POINTER), Field(), Field(POINTER), Field()
+    # From the layers of one batch entry, and of one head, to those of the next; in layers.
+    mask_batch_stride, mask_head_stride = Field(), Field()
     # The machine code of ``scores.score_block``. Factors are 1 / cap and cap, or one for each coordinate of a distance.
     score_block, scale, factors = Field(POINTER), Field(F64), Field(POINTER)
     formula_parameters, first_head = Field(POINTER), Field()
@@ -70,6 +72,10 @@ class Item(Record):
 
     segment, batch, head, first_row, stop_row, state_batch = Field(), Field(), Field(), Field(), Field(), Field()
     workspace = Field(POINTER)  # for a ``Stream``
+
+    def layers(self, call: Call) -> Layer:
+        """The layers of the mask of this head."""
+        return Layer(call.layers)[self.batch * call.mask_batch_stride + self.head * call.mask_head_stride]
 
 
 class Panel(Record):

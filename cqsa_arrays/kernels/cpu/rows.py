@@ -14,7 +14,7 @@ from .board import Work
 from .builder import F64, Field, Record, Value, subroutine
 from .code import host_tile
 from .emitter import Emitter
-from .records import AttentionCall, Block, Item, Layer, attention_item, key_blocks
+from .records import AttentionCall, Block, Item, attention_item, key_blocks
 from .row_ir import STEP_KEYS, Step, add_step, sum_bytes
 from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
@@ -78,7 +78,7 @@ def _add_keys(
     lowest, highest, block = e.variable(FAR), e.variable(0), Block.on_stack(e)
     with e.loop(call.layer_count) as index, e.loop(rows) as i:
         layer, token, interval = (
-            Layer(call.layers)[index],
+            item.layers(call)[index],
             call.query_start + first_row + i,
             intervals[index * rows + i],
         )

@@ -44,7 +44,7 @@ def pieces(e: Emitter, layer: Layer, first: Value, start: Value, stop: Value) ->
 
 
 @subroutine
-def cut_panel(e: Emitter, call: Call, reaches: Reach, first_row: Value, max_rows: Value) -> Value:
+def cut_panel(e: Emitter, call: Call, layers: Layer, reaches: Reach, first_row: Value, max_rows: Value) -> Value:
     """Return the number of rows of the panel that begins at ``first_row``, and set its reach in each layer.
 
     A panel computes every key that any of its rows sees, so it ends where a vector of rows or more see other keys.
@@ -52,7 +52,7 @@ def cut_panel(e: Emitter, call: Call, reaches: Reach, first_row: Value, max_rows
     start = call.query_start + first_row
     stop = e.variable(start + max_rows)
     with e.loop(call.layer_count) as index:
-        layer, reach = Layer(call.layers)[index], reaches[index]
+        layer, reach = layers[index], reaches[index]
         reach.piece = piece_of(e, layer, start)
         with (
             pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end),
@@ -62,7 +62,7 @@ def cut_panel(e: Emitter, call: Call, reaches: Reach, first_row: Value, max_rows
             with e.when(e.maximum(low, last_low) >= e.minimum(high, last_high)):
                 stop.value = e.minimum(stop.value, token)
     with e.loop(call.layer_count) as index:
-        layer, reach = Layer(call.layers)[index], reaches[index]
+        layer, reach = layers[index], reaches[index]
         reach.any_low, reach.any_high, reach.all_low, reach.all_high = FAR, 0, 0, FAR
         with pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end):
             low, high = bounds(layer, piece, token)

@@ -140,8 +140,8 @@ class HostSums:
             return [n for name in names for n in (strided(queries[name]) if name in queries.arrays else NO_ARRAY)]
 
         blocks = [(block.tokens.start, block["k"], block.arrays.get("v", block["k"][..., :0])) for block in keys]
-        bias, layers = queries.arrays.get("bias"), attention.mask.layers
-        inputs = Descriptor(queries["q"], queries.tokens.start, blocks, attention, layers, bias, booleans, first_key)
+        bias = queries.arrays.get("bias")
+        inputs = Descriptor(queries["q"], queries.tokens.start, blocks, attention, bias, booleans, first_key)
         (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, list(queries.tokens.split(self._item_rows))
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
         sums = b"".join(
@@ -165,7 +165,7 @@ class HostSums:
         run_items(
             self._code.function, (GradientCall if value_dim else KeySumsCall).layout.pack(*fields), passed.size,
             len(self._scratch), batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
-            LAYER_BYTES * len(layers), self._addresses, in_parts=False, report=progress,
+            LAYER_BYTES * inputs.layer_count, self._addresses, in_parts=False, report=progress,
         )  # fmt: skip
         progress(np.ones_like(reported))
 

@@ -95,7 +95,7 @@ class HostTopK:
         def describe(rows: Block, keys: Sequence[KeyBlock], shown: np.ndarray | None, first_key: int) -> Descriptor:
             arrays, bias = [(one.start, one.keys, one.values) for one in keys], rows.arrays.get("bias")
             start, by_rows = rows.tokens.start, bool(self._code.score_rows)
-            return Descriptor(rows["q"], start, arrays, attention, mask.layers, bias, shown, first_key, by_rows)
+            return Descriptor(rows["q"], start, arrays, attention, bias, shown, first_key, by_rows)
 
         def by_tiles(tokens: Range) -> None:
             rows, own, memory = part.rows.part(tokens), rows_of_state(state, tokens.within(all_rows)), free.popleft()

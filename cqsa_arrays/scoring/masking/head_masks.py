@@ -13,7 +13,7 @@ from ...system.lazy import lazy_attribute
 from ..ranges import Range
 from . import tables
 from .base import ANY, IntervalMask, Mask, Sizes
-from .intervals import Layers, PiecewiseMask, piecewise
+from .intervals import Causal, Layers, PiecewiseMask, piecewise
 
 
 @dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
@@ -47,6 +47,11 @@ class HeadMasks(Mask):
         return tuple(
             piecewise(tables.envelope(parts, Range(0, self.sizes[2].stop)), self.sizes[2:]) for parts in tables_of
         )
+
+    @lazy_attribute
+    def with_causal(self) -> Mask:
+        """This mask and ``Causal()``. Combining them takes longer than a small call, and each layer of a model asks."""
+        return self & Causal()
 
     def of(self, batch: int, head: int) -> Mask:
         return self.masks[batch if self.by_batch else 0][head if self.by_head else 0]
