@@ -118,3 +118,21 @@ def test_finalize_has_the_bits_of_numpy(shape, dtype):
         np.testing.assert_array_equal(lse, expected[1])
     with pytest.raises(ValueError, match="expected a writable array"):
         finalize(state, np.empty(shape, "f2"))
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("shape", [(1, 203, 16), (2, 5, 80), (2, 290, 144)], ids=str)
+@pytest.mark.parametrize("order", "CF")
+def test_single_rows_with_biases_and_booleans(shape, order, dtype):
+    (q, k, v), rng, (rows, keys, _) = inputs(*shape, dtype), np.random.default_rng(0), shape
+    bias, shown = rng.standard_normal((4, rows, keys), dtype), rng.random((2, 1, rows, keys)) < 0.7
+    shown[..., 60:135], shown[1, :, 1:], bias[..., 3] = False, False, -np.inf
+    distance, slopes = np.arange(keys) - np.arange(rows)[:, None] - (keys - 2), np.array([0.1, 0.02, 0.01, 0])
+    weights = np.exp(bias - slopes[:, None, None] * abs(distance)) * shown * (distance >= -190) * (distance <= 0)
+    expected = formula(q, k, v, weights)
+    k[:, :, 3] = v[:, :, 3] = k[:, :, 60:135] = v[:, :, 60:135] = bias[..., 60:135] = np.nan
+    mask, alibi, out = cqsa.window(190, 0, offset=keys - 2), cqsa.alibi(slopes, keys - 2), np.empty_like(q)
+    attend(q, k, v, Attention(mask, SCORE, alibi), out, threads=2, bias=bias.copy(order), booleans=shown.copy(order))
+    np.testing.assert_allclose(out, expected, atol=30 * np.finfo(dtype).eps)
+    call = {"mask": mask & shown, "bias": alibi + bias, "scale": 0.25, "options": cqsa.Options(cover="rectangular")}
+    assert np.array_equal(out, cqsa.attention(q, k, v, device="cpu", **call))

@@ -94,7 +94,14 @@ def test_every_function_compiles_to_code_without_library_calls(dtype, processor)
     """A fused multiply-add that the processor lacked would become a call."""
     family, triple = PROCESSORS[processor]
     everything = Variant(CAPPED, (), False, True, True, True)
-    for body, *constants in ([attend_panels], [attend_rows], [finalize_rows], [join_rows], [score_block, everything]):
+    for body, *constants in (
+        [attend_panels],
+        [attend_rows, False],
+        [attend_rows, True],
+        [finalize_rows],
+        [join_rows],
+        [score_block, everything],
+    ):
         assembly = assembly_of(module_of(body, tile_for(family, dtype), *constants), triple, processor)
         assert library_functions(assembly) <= {"pread"}, body
 

@@ -44,7 +44,7 @@ class Descriptor:
     at ``first_key``. ``by_rows`` leaves out the code of scores, which the row kernel does not call.
     """
 
-    __slots__ = ("_owners", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape")
+    __slots__ = ("_owners", "biased", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape")
 
     def __init__(
         self,
@@ -67,6 +67,7 @@ class Descriptor:
         self._owners: list[Any] = [queries, blocks, attention, bias, booleans, key_records]
         mask = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
         self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, mask[1], by_rows, key_tokens
+        self.biased = not (bias is booleans is attention.bias is None)
         self.shape = batches, heads, rows, head_dim, value_dim
         added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
         if first_key:

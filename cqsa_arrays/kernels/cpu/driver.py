@@ -31,6 +31,12 @@ EXP_FLOPS, READING_ROWS = 32, 4
 Targets = tuple[np.ndarray, np.ndarray | None, np.ndarray | None]
 
 
+@lru_cache
+def load_reduction(dtype: str, by_rows: bool, biased: bool) -> int:
+    """Compile or load the code of a work item, and return its address. Raises MemoryError."""
+    return address_of(attend_rows, dtype, biased) if by_rows else address_of(attend_panels, dtype)
+
+
 @lru_cache(maxsize=256)
 def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int = 0) -> tuple[int, int, int]:
     """Return the rows of a work item, and the panels and bytes of its scratch, for ``Descriptor.shape``."""
@@ -78,7 +84,7 @@ def compute(
     )  # fmt: skip
     progress = None if done is None else ItemProgress(done, batches * heads, rows, item_rows)
     run_items(
-        address_of(attend_rows if inputs.by_rows else attend_panels, inputs.dtype), call, items, threads,
+        load_reduction(inputs.dtype, inputs.by_rows, inputs.biased), call, items, threads,
         all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS),
         layer_bytes + (stream.size_bytes if stream else 0), scratch_bytes if scratches is None else scratches,
         not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads),

@@ -22,13 +22,11 @@ from ...scoring.ranges import Range
 from ...system.workers import Workers
 from ..base import KeyBlock, in_token_order
 from ..selection import HOST_TILE_ROWS, computed_tiles, part_of
-from .attend import attend_panels
 from .code import address_of, host_tile
 from .descriptor import Descriptor
-from .driver import Targets, compute
+from .driver import Targets, compute, load_reduction
 from .finalize import finalize_rows
 from .join import join
-from .rows import attend_rows
 from .segments import divided, segment_keys
 from .stream import KeyStream
 from .team import load_board
@@ -38,10 +36,10 @@ from .tiles import group_panels, room_panels
 UNTABULATED_ROWS = 1 << 13
 
 
-def load(dtype: str, by_rows: bool = False) -> None:
+def load(dtype: str, by_rows: bool = False, biased: bool = False) -> None:
     """Compile or load the code that all scores share, for "float32" or "float64". Raises MemoryError."""
     load_board()
-    address_of(attend_rows if by_rows else attend_panels, dtype)
+    load_reduction(dtype, by_rows, biased)
     address_of(finalize_rows, dtype)
 
 

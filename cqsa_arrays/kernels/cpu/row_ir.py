@@ -27,6 +27,8 @@ class Step(Record):
 
     keys, key_stride, values, value_stride = Field(POINTER), Field(), Field(POINTER), Field()
     count, ahead, head_dim, value_dim, unit = Field(), Field(), Field(), Field(), Field(F64)
+    # If the row is biased: two terms for the score of each key. ``biases`` are -inf for hidden keys.
+    distance_biases, biases = Field(POINTER), Field(POINTER)
 
 
 def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
@@ -39,14 +41,14 @@ def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
 
 
 @subroutine
-def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *, rows: int) -> None:
+def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *, rows: int, biased: bool) -> None:
     """Add the keys of a step to the ``sums`` of one or two rows, and update their largest scores, ``tops``."""
     scores, (low, row_bytes) = (
         [e.stack(e.vector, STEP_KEYS // e.lanes) for _ in range(rows)],
         sum_bytes(e, step.value_dim),
     )
     kept, count, stride, value_dim = [], step.count, step.value_stride, step.value_dim
-    for row, best in enumerate(_scores(e, step, queries, scores)):
+    for row, best in enumerate(_scores(e, step, queries, scores, biased)):
         before, factor = (tops + row * e.itemsize).load(e.scalar), e.variable(1, F64)
         top = e.variable(before)
         with e.when(e.reduce("or", best > before)):
@@ -58,6 +60,10 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
         total, high = _weigh(e, scores[row], count, top.value, step.unit), sums + row_bytes * row
         wide.add_to_sum(e, high, high + low, kept[row], total.astype(F64))
     whole, values, ahead = value_dim & -(SUMS // rows * e.lanes), step.values, step.ahead * stride
+    if biased:
+        zeros, biases = e.stack(e.vector, SUMS), step.biases
+        for v in range(SUMS):
+            e.store(e.splat(0), zeros, 0, v)
     for start, stop, vectors in ((e.value(0), whole, SUMS // rows), (whole, value_dim, 1)):
         with e.range(start, stop, vectors * e.lanes) as d:  # many at once read memory in order
             totals = [[e.variable(0, e.vector) for _ in range(vectors)] for _ in range(rows)]
@@ -66,6 +72,9 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
                 with e.when(ahead != 0):
                     for line in range(0, vectors * e.lanes * e.itemsize, LINE_BYTES):
                         e.prefetch(first + ahead + line)
+                if biased:  # a hidden value may be NaN, which a weight of 0 does not remove
+                    bias = (biases + i * e.itemsize).load(e.integer)
+                    first = e.where(bias == e.value(-np.inf, e.scalar).view(e.integer), zeros, first)
                 loaded = [e.load(first, 0, v) for v in range(vectors)]
                 for row in range(rows):
                     weight = e.splat((scores[row] + i * e.itemsize).load(e.scalar))
@@ -83,7 +92,7 @@ def _scalar_exp(e: Emitter, x: Value) -> Value:
     return wide.inlined_exp(e, x)
 
 
-def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value]) -> list[Value]:
+def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased: bool) -> list[Value]:
     """Set the ``scores`` of each row, with -inf up to a whole vector. Return a vector with the largest for each row."""
     lanes, rows, count = e.lanes, len(scores), step.count
     together, maxima = max(lanes, SUMS) // rows, [e.variable(-np.inf, e.vector) for _ in scores]
@@ -97,6 +106,9 @@ def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value]) -> list
             vectors = [e.interleaved(vectors[0], vectors[1], lanes // 2, half) for half in range(2)]
         for i, vector in enumerate(vectors):
             row, v = divmod(i, len(vectors) // rows)
+            if biased:
+                by_distance, bias = (e.load(x + first * e.itemsize, 0, v) for x in (step.distance_biases, step.biases))
+                vector = e.where(bias == -np.inf, bias, vector + by_distance + bias)
             vector = e.where(e.below(count - first - v * lanes), vector, -np.inf)
             e.store(vector, scores[row] + first * e.itemsize, 0, v)
             maxima[row].value = e.maximum(vector, maxima[row].value)

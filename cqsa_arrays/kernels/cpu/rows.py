@@ -15,12 +15,15 @@ from .builder import F64, Field, Record, Value, subroutine
 from .code import host_tile
 from .emitter import Emitter
 from .records import AttentionCall, Block, Item, attention_item, key_blocks
+from .row_biases import read_biases
 from .row_ir import STEP_KEYS, Step, add_step, sum_bytes
 from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
 
 # With more of both, panels are faster.
 MOST_ROWS, MOST_KEYS = 8, 32
+# Rows with biases or booleans are computed one by one, not in pairs.
+MAX_BIASED_ROWS = 2
 # Against many keys, a panel is faster as soon as rows fill over half of a vector, or a quarter if they are short.
 MANY_KEYS, SHORT_DIM = 1 << 16, 16
 # Later keys are asked for if there are more than in a cache. Processors do not read ahead across pages.
@@ -33,22 +36,25 @@ class Interval(Record):
     low, high = Field(), Field()
 
 
-def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int) -> bool:
+def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int, biased: bool = False) -> bool:
     """Whether ``attend_rows`` computes the dot products of a problem: few rows or few keys."""
+    if biased and rows > MAX_BIASED_ROWS:
+        return False
     few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
     if key_tokens >= MANY_KEYS:
         few = rows <= host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4) or rows == 1
     return few and (head_dim | value_dim) % host_tile(dtype).lanes == 0
 
 
-def attend_rows(e: Emitter, call: AttentionCall, work: Work) -> None:
-    """What ``attend_panels`` does, for dot products without biases or booleans, in dimensions of whole vectors.
+def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> None:
+    """What ``attend_panels`` does, for dot products in dimensions of whole vectors.
 
-    The sums of ``STEP_KEYS`` keys are added up in float64, with what rounding leaves of them. Keys that a row does not
-    see are not touched.
+    The sums of ``STEP_KEYS`` keys are added up in float64, with what rounding leaves of them. Keys outside a row's
+    intervals are not touched. Only the ``biased`` version reads biases and booleans.
     """
     item, step, tops = attention_item(e, call, work), Step.on_stack(e), e.stack(e.vector, e.tile.vectors)
     step.head_dim, step.value_dim = call.head_dim, call.value_dim
+    step.distance_biases, step.biases = (e.stack(e.scalar, STEP_KEYS) for _ in range(2))
     # With this factor no sum of weighted values overflows; in float32 arithmetic those of a step.
     step.unit = wide.inverse_power((call.segment_keys if e.itemsize == 8 else e.value(STEP_KEYS)).astype(F64))
     query_bytes, row_bytes = call.head_dim * e.itemsize, sum_bytes(e, call.value_dim)[1]
@@ -63,7 +69,7 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work) -> None:
             query, packed = call.queries.row(item.batch, item.head, first + row), queries + row * query_bytes
             with e.loop(query_bytes, e.lanes * e.itemsize) as at:
                 (packed + at).store(((query + at).load(e.vector).astype(F64) * scale).astype(e.scalar))
-        _add_keys(e, call, item, step, Interval(work.workspace), first, count, queries, tops, sums)
+        _add_keys(e, call, item, step, Interval(work.workspace), first, count, queries, tops, sums, biased=biased)
         with e.loop(count, e.lanes) as row:
             rows = e.minimum(count - row, e.lanes)
             _write_rows(e, call, item, first + row, rows, tops + row * e.itemsize, sums + row * row_bytes, step.unit)
@@ -72,7 +78,7 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work) -> None:
 @subroutine
 def _add_keys(
     e: Emitter, call: AttentionCall, item: Item, step: Step, intervals: Interval,
-    first_row: Value, rows: Value, queries: Value, tops: Value, sums: Value,
+    first_row: Value, rows: Value, queries: Value, tops: Value, sums: Value, *, biased: bool,
 ) -> None:  # fmt: skip
     """Add what some rows see to their sums."""
     lowest, highest, block = e.variable(FAR), e.variable(0), Block.on_stack(e)
@@ -102,10 +108,17 @@ def _add_keys(
                 step.keys, step.values = keys + low * step.key_stride, values + low * step.value_stride
                 step.count, query = high - low, queries + i * call.head_dim * e.itemsize
                 own = query, tops + i * e.itemsize, sums + i * sum_bytes(e, call.value_dim)[1]
-                for number in (1, 2):
-                    with e.when((low < high) & (together == number)):
-                        add_step(e, step, *own, rows=number)
-                row.value += together
+                if biased:
+                    with (
+                        e.when(low < high),
+                        e.when(read_biases(e, call, item, step, first_row + i, first_key + low) != 0),
+                    ):
+                        add_step(e, step, *own, rows=1, biased=True)
+                else:
+                    for number in (1, 2):
+                        with e.when((low < high) & (together == number)):
+                            add_step(e, step, *own, rows=number, biased=False)
+                row.value += 1 if biased else together
 
 
 @subroutine

@@ -76,7 +76,7 @@ def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, v
     if variant.form == CAPPED:
         inverse, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
     if variant.has_distance_bias:
-        diagonals = _diagonals(e, call, item, first_key + count - 1 - query, count + e.tile.rows)
+        diagonals = distance_biases(e, call, item, first_key + count - 1 - query, count + e.tile.rows)
     with e.loop(panel.vectors) as v:
         evaluate = formula(e, variant.steps, call.formula_parameters, call.first_head + item.head, query + v * e.lanes)
         scores, best = e.at(block.scores, 0, v), e.variable(-np.inf, e.vector)
@@ -95,7 +95,7 @@ def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, v
         e.store(best.value, block.maxima, 0, v)
 
 
-def _diagonals(e: Emitter, call: Call, item: Item, farthest: Value, count: Value) -> Value:
+def distance_biases(e: Emitter, call: Call, item: Item, farthest: Value, count: Value) -> Value:
     """Return the biases of ``count`` distances, from ``farthest`` down: along a diagonal the bias is the same."""
     diagonals, numbers = e.stack(e.scalar, BLOCK_KEYS + e.tile.rows), call.distance_bias
     row, step, last = numbers.data + item.head * numbers.row_stride, numbers.column_stride, call.last_distance

@@ -25,7 +25,7 @@ def key_blocks(part: Part) -> list[KeyBlock]:
 
 def load_kernel(problem: Problem) -> None:
     """Compile or load the code that ``problem`` needs."""
-    preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, _by_rows(problem))
+    preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, _by_rows(problem), _is_biased(problem))
     if not _by_rows(problem):
         load_scores(problem)
     if problem.key_tokens >= 2 * LEAST_KEYS:
@@ -52,9 +52,13 @@ def _by_rows(problem: Problem) -> bool:
     from ...kernels.cpu.rows import suits
 
     attention, shape = problem.attention, (problem.query_tokens, problem.head_dim, problem.value_dim)
-    is_plain = attention.score.is_product and attention.bias is None and problem.bias is None
-    is_plain &= not isinstance(attention.mask, Condition)
-    return is_plain and suits(problem.compute_dtype, *shape, problem.key_tokens)
+    return attention.score.is_product and suits(problem.compute_dtype, *shape, problem.key_tokens, _is_biased(problem))
+
+
+def _is_biased(problem: Problem) -> bool:
+    """Whether the kernel gets biases or booleans."""
+    attention = problem.attention
+    return attention.bias is not None or problem.bias is not None or isinstance(attention.mask, Condition)
 
 
 class HostAttention:
