@@ -29,17 +29,13 @@ _BANDS, _TABLES = (Full, Causal, Window), (Pieces, Layers, HeadMasks)
 
 
 @lru_cache
-def default_attention(head_dim: int, causal: bool) -> Attention:
-    """Return the attention of a call without mask, scale, score or bias."""
-    return Attention(_CAUSAL if causal else _FULL, DotProduct(scores.resolve_scale(None, head_dim, "float32")))
+def plain_attention(head_dim: int, causal: bool, scale: float | None) -> Attention:
+    """Return the attention of a call without mask, score or bias. Raises ArgumentError."""
+    return Attention(_CAUSAL if causal else _FULL, DotProduct(scores.resolve_scale(scale, head_dim, "float32")))
 
 
 def score_of(score: Any, scale: Any, softcap: Any, q: Any, k: Any, dtype: np.dtype) -> Score:
     """Return the score for inputs whose common type is ``dtype``. Raises ArgumentError."""
-    if score is None and scale is None and softcap is None:
-        return default_attention(q.shape[3], False).score
-    if score is None and softcap is None and type(scale) is float:
-        return DotProduct(scores.resolve_scale(scale, q.shape[3], "float32"))
     if recipe_of(score):
         raise DeclinedError
     inputs = Inputs(q=q, k=k)  # the checks read shapes and types; a narrower type of q only makes them stricter

@@ -19,7 +19,7 @@ from ..options import DEFAULTS, Options
 from ..request import Request
 from .call import ATTENTION, FLOAT32, FLOAT64, FLOAT_NAMES, KINDS, LOG_SUM_EXP, Call, DeclinedError, logical
 from .cpu import run_on_cpu
-from .definition import bias_of, default_attention, mask_of, score_of
+from .definition import bias_of, mask_of, plain_attention, score_of
 from .gpu import run_on_gpu
 
 _DIRECT_OPTIONS = frozenset({"threads", "overwrite", "follow_links"})
@@ -95,11 +95,13 @@ def _call(
             raise DeclinedError
         common = common_dtype(dtypes)
 
-    attention = default_attention(dim, causal)
+    is_plain = score is softcap is None and (scale is None or type(scale) is float)
+    attention = plain_attention(dim, causal, scale if is_plain else None)
     mask, booleans = (attention.mask, None) if mask is None else mask_of(mask, causal, q, k, kind == ATTENTION)
     by_distance, bias = (None, None) if bias is None else bias_of(bias, q, k)
-    if not (mask is attention.mask and scale is softcap is score is by_distance is None):
-        attention = Attention(mask, score_of(score, scale, softcap, q, k, common), by_distance)
+    if not (is_plain and mask is attention.mask and by_distance is None):
+        score = attention.score if is_plain else score_of(score, scale, softcap, q, k, common)
+        attention = Attention(mask, score, by_distance)
 
     if kind != ATTENTION or out is not None:
         model = q
