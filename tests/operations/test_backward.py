@@ -423,3 +423,12 @@ def test_the_wrapper_for_jax():
     expected = backward([*np.float64(arrays), np.ones(run.v.shape)], causal=True)
     assert_close((run.dq, run.dk, run.dv), expected, 1e-5)
     assert_close(run.jax.vmap(run.jax.grad(lambda *x: run.attention(*x).sum(), (0, 1, 2)))(*arrays), expected, 1e-5)
+
+
+@pytest.mark.parametrize(("queries", "keys"), [(1, 200), (50, 20)])
+@pytest.mark.parametrize("has_bias", [False, True])
+def test_weights_of_few_rows_or_keys_add_up_beside_huge_scores(queries, keys, has_bias):
+    q, k, v, grad = inputs("f4", queries, keys, 64, 16, heads=(4, 4))
+    call = {"scale": 1e6, "bias": np.zeros(keys, "f4") if has_bias else None, "device": "cpu"}
+    np.testing.assert_allclose(cqsa.column_sums(q, k, **call).sum(-1), queries, rtol=1e-6)
+    np.testing.assert_allclose(cqsa.attention_backward(q, k, v, grad, **call)[2].sum(2), grad.sum(2), atol=1e-5)

@@ -23,10 +23,11 @@ def key_blocks(part: Part) -> list[KeyBlock]:
     return [KeyBlock(one.tokens.start, one["k"], one.arrays.get("v", one["k"][..., :0])) for one in part.columns]
 
 
-def load_kernel(problem: Problem) -> None:
+def load_kernel(problem: Problem, needs_panels: bool) -> None:
     """Compile or load the code that ``problem`` needs."""
-    preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, _by_rows(problem), _is_biased(problem))
-    if not _by_rows(problem):
+    by_rows = not needs_panels and _by_rows(problem)
+    preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, by_rows, _is_biased(problem))
+    if not by_rows:
         load_scores(problem)
     if problem.key_tokens >= 2 * LEAST_KEYS:
         preload("cqsa_arrays.kernels.cpu.join").load(problem.compute_dtype)
@@ -64,12 +65,12 @@ def _is_biased(problem: Problem) -> bool:
 class HostAttention:
     """The HostKernel of attention, which is also a ``StreamingKernel``."""
 
-    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots, needs_panels: bool) -> None:
         from ...kernels.cpu.kernel import CpuKernel
 
         self._kernel = CpuKernel(
             problem.compute_dtype, rows=sizes.query_chunk, head_dim=problem.head_dim, value_dim=problem.value_dim,
-            scratch=slots_of("scratch"), key_tokens=problem.key_tokens, by_rows=_by_rows(problem),
+            scratch=slots_of("scratch"), key_tokens=problem.key_tokens, by_rows=not needs_panels and _by_rows(problem),
         )  # fmt: skip
 
     def accumulate(self, part: Part, state: State) -> None:

@@ -36,6 +36,8 @@ class SoftmaxAttention(Reduction):
 
     kind = "attention"
     accumulates_in_output = True
+    # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
+    needs_panels: ClassVar[bool] = False
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -69,10 +71,10 @@ class SoftmaxAttention(Reduction):
 
             check_ahead(problem, sizes)
         else:
-            cpu.load_kernel(problem)
+            cpu.load_kernel(problem, self.needs_panels)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        return cpu.HostAttention(problem, sizes, slots_of)
+        return cpu.HostAttention(problem, sizes, slots_of, self.needs_panels)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim

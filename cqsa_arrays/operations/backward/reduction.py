@@ -39,7 +39,7 @@ class SavedStatistics(Statistics):
     """The forward pass. A rounded log-sum-exp would not do: beside a huge score it loses the number of keys."""
 
     kind = "backward.forward"
-    returns_state = False
+    returns_state, needs_panels = False, True
 
     @property
     def inputs(self) -> tuple[Input, ...]:
