@@ -47,6 +47,7 @@ class Pace:
             )
             self._min_busy_s = MIN_MEASURED_S
         self._keeps_steps = bool(plan.problem.result.column_outputs)  # a cut would change the order of their sums
+        self._is_pipelined = plan.device == "cpu" and plan.problem.reduction.queues_parts
         self._clock, self._lock = clock, threading.Lock()
         self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
         self._busy_s = self._last = 0.0
@@ -82,6 +83,8 @@ class Pace:
     @property
     def queue_is_full(self) -> bool:
         """Whether a queued part should finish before another is submitted."""
+        if self._is_pipelined:  # even the latest part counts: a job expects to stop within the time of one
+            return self._pending_pairs > (self._rate or 0) * MAX_QUEUED_S
         return self._rate is not None and self._pending_pairs - self._last_part_pairs > self._rate * MAX_QUEUED_S
 
     def rows(self, work: Work) -> int:

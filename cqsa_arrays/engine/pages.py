@@ -122,7 +122,7 @@ class Pages:
 def open_pages(plan: Plan, inputs: Inputs) -> dict[str, Pages]:
     """Return the pages of each input. Inputs with the same elements share them, if their blocks are alike."""
     problem, pages = plan.problem, dict[str, Pages]()
-    # With a second slot, a block is read while the kernel computes.
+    # With a second slot, a block is read while the kernel computes: leave it some processors.
     threads = max(1, plan.chosen.residency.threads // plan.chosen.residency.query_slots)
     for names in problem.shared_inputs(across_axes=plan.chosen.residency.is_square):
         buffer = plan.chosen.buffer(names[0])

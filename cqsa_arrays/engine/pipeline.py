@@ -36,6 +36,11 @@ class PipelinedResident(HostResident):
         self.synchronize()
         self.deferred.append(wait)
 
+    def catch_up(self) -> bool:
+        had_work = bool(self.deferred)
+        self.synchronize()
+        return had_work
+
     def take(self, group: Group, rows: Range, *, in_place: bool) -> None:
         self.deferred.append(partial(self.results.take, group, rows, self.states.load(rows), in_place=in_place))
         self.states.finished(rows)

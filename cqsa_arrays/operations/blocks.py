@@ -111,7 +111,7 @@ class HostTasks:
     def submit(self, part: Part, state: State) -> Callable[[], None]:
         def compute(task: Task) -> None:
             self._limit_blas()
-            slot = self._slots.get_nowait()
+            slot = self._slots.get()  # while the interpreter ends, each batch has threads of its own
             try:
                 task(slot)
             finally:

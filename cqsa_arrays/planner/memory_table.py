@@ -29,7 +29,8 @@ class MemoryTerm:
 
 def finishes_in_place(problem: Problem, residency: Residency) -> bool:
     """Whether the first output replaces the first field of a finished state, so that long pieces take little memory."""
-    return residency.writes_behind and problem.reduction.accumulates_in_output
+    has_staging = problem.result.outputs[0].width is not None  # scalars are converted in the memory of the pieces
+    return residency.writes_behind and problem.reduction.accumulates_in_output and has_staging
 
 
 def output_block_rows(problem: Problem, residency: Residency) -> int:

@@ -156,9 +156,11 @@ class PartFile:
         """Close and remove the unfinished file. Does nothing if it is finished or abandoned already."""
         if self._open:
             mine = self.file.is_at(self.part)
-            self._close()
-            if mine:
-                os.remove(self.part)
+            try:
+                self._close()
+            finally:  # the wait for a flush may be interrupted
+                if mine:
+                    os.remove(self.part)
 
     def _close(self) -> None:
         self._open = False

@@ -3,6 +3,7 @@
 import errno
 import os
 import threading
+from contextlib import closing
 from unittest.mock import Mock
 
 import numpy as np
@@ -10,6 +11,8 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import flushing
+from cqsa_arrays.storage.h5.create import NewDataset
+from cqsa_arrays.storage.partfile import PartFile
 
 X = np.random.default_rng(0).standard_normal((3000, 8), "f4")
 
@@ -60,3 +63,13 @@ def test_without_a_thread_the_last_flush_does_all(monkeypatch):
     flusher.flush()
     flusher.close()
     fsync.assert_called_once_with(7)
+
+
+def test_an_interrupted_wait_for_the_flush_leaves_no_file(monkeypatch, tmp_path):
+    datasets = [NewDataset("out", (4,), np.dtype("f4"))]
+    file = PartFile.create(str(tmp_path / "out.h5"), datasets, attributes={}, links={}, overwrite=False)
+    with closing(file.file), monkeypatch.context() as patch:
+        patch.setattr(flushing.Flusher, "close", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            file.abandon()
+    assert not os.listdir(tmp_path)

@@ -19,8 +19,8 @@ def bytes_address(data: bytes) -> int:
     return id(data) + _BYTES_DATA
 
 
-def unbroadcast(array: np.ndarray) -> tuple[int, ...]:
-    """The fields of ``records.Strided`` for an array of at most four axes. Only missing axes are broadcast."""
+def array_fields(array: np.ndarray) -> tuple[int, ...]:
+    """The fields of ``records.Strided`` for an array of at most four axes. Missing leading axes get stride 0."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"the CPU kernel takes NumPy arrays, not {type(array).__name__}")
     address, strides = (_integer_at(id(array) + _ARRAY_DATA).value,), array.strides
@@ -28,8 +28,8 @@ def unbroadcast(array: np.ndarray) -> tuple[int, ...]:
 
 
 def strided(array: np.ndarray) -> tuple[int, ...]:
-    """The same if axes of length 1 are broadcast, too."""
-    (address, a, b, c, d), shape = unbroadcast(array), array.shape
+    """``array_fields`` with a stride of 0 for each axis of length 1, which broadcasts it."""
+    (address, a, b, c, d), shape = array_fields(array), array.shape
     batches, heads, rows, columns = _ZEROS[len(shape)] + shape
     return address, a if batches > 1 else 0, b if heads > 1 else 0, c if rows > 1 else 0, d if columns > 1 else 0
 
@@ -37,7 +37,7 @@ def strided(array: np.ndarray) -> tuple[int, ...]:
 def state_fields(acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None) -> tuple[int, ...]:
     """The same for the three arrays of a state, of which some may be missing."""
     if m is normalizer is None:
-        return unbroadcast(acc) + _NO_SCALARS
+        return array_fields(acc) + _NO_SCALARS
     return (
         *strided(acc), *(NO_ARRAY if m is None else strided(m[..., None])),
         *(NO_ARRAY if normalizer is None else strided(normalizer[..., None])),

@@ -217,9 +217,9 @@ def _write_vector(
                     result = scaled.astype(e.scalar) / divisor
                     e.store((result.view(e.integer) & kept).view(e.scalar), acc, column, 0)
 
-                with e.either(from_sums) as (narrow, widened):
-                    with narrow, e.loop(value_dim) as column:
+                with e.either(from_sums) as (of_sums, of_totals):
+                    with of_sums, e.loop(value_dim) as column:
                         write(e.fma(e.load(acc, column, 0).astype(F64), factor, 0), column)
-                    with widened, e.loop(value_dim) as column:
+                    with of_totals, e.loop(value_dim) as column:
                         write(total(column) * factors.new, column)
         to_rows(e, acc, out, call.acc.row_stride, count, value_dim)

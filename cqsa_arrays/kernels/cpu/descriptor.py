@@ -15,7 +15,7 @@ from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
-from .addresses import NO_ARRAY, bytes_address, strided, unbroadcast
+from .addresses import NO_ARRAY, array_fields, bytes_address, strided
 from .code import address_of
 from .formula import program_of
 from .records import Keys, Layer
@@ -61,13 +61,13 @@ class Descriptor:
         dtype, key_tokens, key_records = DTYPE_NAMES[queries.dtype], 0, b""
         for start, keys, values in blocks:
             key_batches, key_heads, tokens, value_dim = values.shape
-            fields_of = unbroadcast if len(keys) == key_batches == batches else strided
+            fields_of = array_fields if len(keys) == key_batches == batches else strided
             key_records += Keys.layout.pack(start, tokens, *fields_of(keys), *fields_of(values))
             key_tokens += tokens
         self._owners: list[Any] = [queries, blocks, attention, bias, booleans, key_records]
         mask = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
         self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, mask[1], by_rows, key_tokens
-        self.biased = not (bias is booleans is attention.bias is None)
+        self.biased = bias is not None or booleans is not None or attention.bias is not None
         self.shape = batches, heads, rows, head_dim, value_dim
         added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
         if first_key:
@@ -76,7 +76,7 @@ class Descriptor:
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
             bytes_address(key_records), len(blocks), *mask,
-            code, *self._score(attention, head_dim), *unbroadcast(queries), *added, *shown,
+            code, *self._score(attention, head_dim), *array_fields(queries), *added, *shown,
         )  # fmt: skip
 
     def _keep(self, data: bytes) -> int:
@@ -102,7 +102,7 @@ class Descriptor:
             table = np.zeros((5, rows), np.int64)
             table[0], table[1::2] = np.arange(start, start + rows), layer.bounds(Range(start, start + rows))
         self._owners.append(table)
-        return Layer.layout.pack(unbroadcast(table)[0], table.shape[1], *table.strides)
+        return Layer.layout.pack(array_fields(table)[0], table.shape[1], *table.strides)
 
     def _score(self, attention: Attention, head_dim: int) -> tuple[float, ...]:
         """The fields from ``scale`` to ``last_distance``."""

@@ -32,7 +32,7 @@ Targets = tuple[np.ndarray, np.ndarray | None, np.ndarray | None]
 
 
 @lru_cache
-def load_reduction(dtype: str, by_rows: bool, biased: bool) -> int:
+def load_item_code(dtype: str, by_rows: bool, biased: bool) -> int:
     """Compile or load the code of a work item, and return its address. Raises MemoryError."""
     return address_of(attend_rows, dtype, biased) if by_rows else address_of(attend_panels, dtype)
 
@@ -84,7 +84,7 @@ def compute(
     )  # fmt: skip
     progress = None if done is None else ItemProgress(done, batches * heads, rows, item_rows)
     run_items(
-        load_reduction(inputs.dtype, inputs.by_rows, inputs.biased), call, items, threads,
+        load_item_code(inputs.dtype, inputs.by_rows, inputs.biased), call, items, threads,
         all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS),
         layer_bytes + (stream.size_bytes if stream else 0), scratch_bytes if scratches is None else scratches,
         not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads),

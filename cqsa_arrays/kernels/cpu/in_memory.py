@@ -61,7 +61,7 @@ def attend(
     if not q.strides[3] == k.strides[3] == v.strides[3] == out.strides[3] == q.itemsize:
         q, k, v, acc = (x if x.shape[3] < 2 or x.strides[3] == x.itemsize else x.copy() for x in (q, k, v, out))
     dtype, max_panels = DTYPE_NAMES[q.dtype], 0
-    biased = not (bias is booleans is attention.bias is None)
+    biased = bias is not None or booleans is not None or attention.bias is not None
     by_rows = suits(dtype, rows, head_dim, value_dim, keys, biased) and attention.score.is_product
     if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
         tile, row_keys = host_tile(dtype), 1 + mask.work(Range(0, rows), Range(0, keys)) // rows

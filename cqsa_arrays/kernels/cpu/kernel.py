@@ -24,7 +24,7 @@ from ..base import KeyBlock, in_token_order
 from ..selection import HOST_TILE_ROWS, computed_tiles, part_of
 from .code import address_of, host_tile
 from .descriptor import Descriptor
-from .driver import Targets, compute, load_reduction
+from .driver import Targets, compute, load_item_code
 from .finalize import finalize_rows
 from .join import join
 from .segments import divided, segment_keys
@@ -39,7 +39,7 @@ UNTABULATED_ROWS = 1 << 13
 def load(dtype: str, by_rows: bool = False, biased: bool = False) -> None:
     """Compile or load the code that all scores share, for "float32" or "float64". Raises MemoryError."""
     load_board()
-    load_reduction(dtype, by_rows, biased)
+    load_item_code(dtype, by_rows, biased)
     address_of(finalize_rows, dtype)
 
 
