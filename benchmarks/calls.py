@@ -22,7 +22,8 @@ from report import machine, store, table
 import cqsa_arrays as cqsa
 
 HEADS, DIM = 8, 64
-TOKENS, CACHE, CALLS, ROUNDS = 64, 512, 50, 9
+TOKENS, CACHE, CALLS, ROUNDS = 64, 512, 50, 25
+GROWTH = 450  # keys, after which decoding starts again
 Loop = tuple[str, Callable[[int], Any], Callable[[int], Any]]
 
 
@@ -85,15 +86,28 @@ def loop_cases() -> Iterator[Loop]:
     yield "the same with tensors", lambda _: ours(*map(tensor, x)), lambda _: peer(*x)
     yield "the same with a bias", lambda _: ours(*x, bias=bias), lambda _: peer(*x, bias)
     yield "the same with a boolean mask", lambda _: ours(*x, mask=seen), lambda _: peer(*x, seen)
-    q, k, v = rng.standard_normal((3, 1, HEADS, CACHE + CALLS * ROUNDS, DIM), "float32")
+    q, k, v = rng.standard_normal((3, 1, HEADS, CACHE + GROWTH, DIM), "float32")
 
     def grown(i: int) -> list[np.ndarray]:
-        return [q[:, :, :1], k[:, :, : CACHE + i], v[:, :, : CACHE + i]]
+        return [q[:, :, :1], k[:, :, : CACHE + i % GROWTH], v[:, :, : CACHE + i % GROWTH]]
 
     def ragged(i: int) -> list[np.ndarray]:
         return [array[:, :, : 20 + i * 37 % 211] for array in (q, k, v)]
 
     yield f"decoding: one more key each call, from {CACHE}", lambda i: ours(*grown(i)), lambda i: peer(*grown(i))
+    shown, counts = rng.random((1, k.shape[2])) < 0.8, rng.integers(20, TOKENS, 4)
+    yield (
+        "the same with a boolean for each key",
+        lambda i: ours(*grown(i), mask=shown[:, : CACHE + i % GROWTH]),
+        lambda i: peer(*grown(i), shown[:, : CACHE + i % GROWTH]),
+    )
+    batch, mask = [array.repeat(len(counts), 0) for array in x], cqsa.lengths(counts)
+    unpadded = np.arange(TOKENS) < counts[:, None, None, None]
+    yield (
+        f"batch of 4 with `lengths`, N = {TOKENS}",
+        lambda _: ours(*batch, mask=mask),
+        lambda _: peer(*batch, unpadded),
+    )
     yield "another length each call, 20 to 230", lambda i: ours(*ragged(i)), lambda i: peer(*ragged(i))
     (a, b), weights = rng.standard_normal((2, 512, 3), "float32"), rng.standard_normal(512, "float32")
     yield (

@@ -1,6 +1,7 @@
 """The layers from file to file in a tenth of the input's size, beside a copy, NumPy in memory and dask.array.
 
-Each runs in a new process, and the best of some runs counts. Inputs are in the page cache, and outputs are flushed.
+The programs take turns, each time in a new process, in which the best of some runs counts. Figures are the medians of
+the turns. Inputs are in the page cache, and outputs are flushed.
 """
 
 import argparse
@@ -112,10 +113,12 @@ def measure(program, name, folder, runs):
 
 def row(name, folder, args):
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1) as pool:
-        own, moved, plain, peer = (
-            pool.submit(measure, program, name, folder, args.runs).result() for program in (ours, copy, numpy, dask)
-        )
-    np.testing.assert_allclose(own[2], peer[2], atol=1e-5)
+        turns = [
+            [pool.submit(measure, program, name, folder, args.runs).result() for program in (ours, copy, numpy, dask)]
+            for _ in range(args.turns)
+        ]
+    np.testing.assert_allclose(turns[0][0][2], turns[0][-1][2], atol=1e-5)
+    own, moved, plain, peer = np.median([[figures[:2] for figures in turn] for turn in turns], axis=0).tolist()
     return {
         "layer": name, "N": args.tokens, "D": WIDTH, "s": own[0], "copy s": moved[0], "NumPy s": plain[0],
         "ratio to the longer": own[0] / max(moved[0], plain[0]), "Dask s": peer[0], "peak MiB": own[1],
@@ -128,6 +131,7 @@ def main():
     parser.add_argument("layers", nargs="*", default=LAYERS)
     parser.add_argument("--tokens", type=int, default=1 << 18)
     parser.add_argument("--runs", type=int, default=2)
+    parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--directory", default=".")
     parser.add_argument("--json")
     args = parser.parse_args()

@@ -1,7 +1,7 @@
 """The last hidden states of SmolLM2 by examples/language_model, beside transformers in float32.
 
-Each runs in a new process. Times leave out imports, and for transformers also loading the weights. Needs the extra
-"model", torch and transformers.
+They take turns, each time in a new process, and the run of median time counts. Times leave out imports, and for
+transformers also loading the weights. Needs the extra "model", torch and transformers.
 """
 
 import argparse
@@ -45,15 +45,17 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default=EXAMPLE["MODEL"])
     parser.add_argument("--tokens", type=int, default=4096)
+    parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--directory", default=".")
     parser.add_argument("--json")
     args, files = parser.parse_args(), ["config.json", "tokenizer.json", "model*.safetensors*"]
     folder = args.model if Path(args.model).is_dir() else snapshot_download(args.model, allow_patterns=files)
     ids = Tokenizer.from_file(f"{folder}/tokenizer.json").encode(topics["specialnames"]).ids[: args.tokens]
-    results, spawn = {}, multiprocessing.get_context("spawn")
-    for name, run in {"transformers": transformers, "cqsa_arrays": ours}.items():
+    runs, spawn = {}, multiprocessing.get_context("spawn")
+    for name, run in [("transformers", transformers), ("cqsa_arrays", ours)] * args.turns:
         with tempfile.TemporaryDirectory(dir=args.directory) as work, ProcessPoolExecutor(1, spawn) as pool:
-            results[name] = pool.submit(run, folder, ids, work).result()
+            runs.setdefault(name, []).append(pool.submit(run, folder, ids, work).result())
+    results = {name: sorted(own, key=lambda run: run[0])[args.turns // 2] for name, own in runs.items()}
     peer_s, _, expected = results["transformers"]
     rows = table(
         {

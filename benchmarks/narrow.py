@@ -19,7 +19,7 @@ from report import machine, store, table
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import InputSpec, make_inputs
 
-QUERIES, DENSE_TOKENS, MEMORY_TOKENS = 16, 1 << 14, 1 << 22
+QUERIES, DENSE_TOKENS, MEMORY_ELEMENTS = 16, 1 << 14, 1 << 27
 
 
 def seconds(work: Callable[..., object], *arguments: object, **keywords: object) -> float:
@@ -34,7 +34,7 @@ def rows(tokens: int, dim: int, repeats: int, folder: str) -> Iterator[dict[str,
         return cqsa.open(f"{folder}/{name}.h5").q
 
     x, few, dense = made("x", tokens), made("few", QUERIES), made("dense", 3 * DENSE_TOKENS)
-    path, resident, window = f"{folder}/x.h5", np.array(x[..., :MEMORY_TOKENS, :], "f4"), cqsa.window(127, 0)
+    path, resident, window = f"{folder}/x.h5", np.array(x[..., : MEMORY_ELEMENTS // dim, :], "f4"), cqsa.window(127, 0)
 
     def window_s() -> float:
         return seconds(cqsa.attention, *[resident] * 3, mask=window, device="cpu") * tokens / resident.shape[-2]
@@ -71,7 +71,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tokens", type=int, default=1 << 24)
     parser.add_argument("--dim", type=int, default=8)
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--repeats", type=int, default=7)
     parser.add_argument("--directory", help="for the files (default: temporary)")
     parser.add_argument("--json", metavar="PATH")
     arguments = parser.parse_args()
