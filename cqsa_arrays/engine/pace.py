@@ -48,6 +48,8 @@ class Pace:
             self._min_busy_s = MIN_MEASURED_S
         self._keeps_steps = bool(plan.problem.result.column_outputs)  # a cut would change the order of their sums
         self._is_pipelined = plan.device == "cpu" and plan.problem.reduction.queues_parts
+        if self._is_pipelined:  # all rows take equally long
+            self._min_busy_s = 0.0
         self._clock, self._lock = clock, threading.Lock()
         self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
         self._busy_s = self._last = 0.0

@@ -69,10 +69,15 @@ def choose(
         # ``plan`` shows the price of the other cover, and scripts read it.
         others = () if problem.reduction.to_dict() else rectangular_candidates(problem, machine, budget.memory_bytes)
         return Plan(problem, device, budget, whole, next(iter(others), None), "the whole problem fits the budget")
-    cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
-    fitting_cqs, fitting_rectangular = ([c for c in each if _fits_host(c, budget)] for each in (cqs, rectangular))
+    fitting_rectangular = [c for c in rectangular if _fits_host(c, budget)]
     price = partial(_price, problem, lanes, machine, cover=cover)
+    is_streamed = problem.rows.file_bytes or not problem.result.holds_states
+    if cover == "auto" and fitting_rectangular and is_streamed and problem.reduction.block_rows(problem, gpu=False):
+        reason = "each row is read once, so that short chunks suffice"
+        return Plan(problem, device, budget, min(fitting_rectangular, key=price), None, reason)
+    cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
+    fitting_cqs = [c for c in cqs if _fits_host(c, budget)]
     found = {
         "cqs": min(fitting_cqs, key=price, default=None),
         "rectangular": min(fitting_rectangular, key=price, default=None),
@@ -89,9 +94,6 @@ def choose(
         interval_s = min_interval_s(problem, chosen, machine.rates)
         if interval_s > MAX_INTERVAL_S:
             chosen, reason = found["rectangular"], f"cqs could be saved only every {format_seconds(interval_s)}"
-    is_streamed = problem.rows.file_bytes or not problem.result.holds_states
-    if cover == "auto" and found["rectangular"] and is_streamed and problem.reduction.block_rows(problem, gpu=False):
-        chosen, reason = found["rectangular"], "each row is read once, so that short chunks suffice"
     if chosen is None:
         too_large = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
         if too_large:

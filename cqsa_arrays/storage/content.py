@@ -16,6 +16,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate
+from .contiguous import ContiguousSource
 from .converted import unconverted
 from .dtypes import block_rows
 from .layout import Shape4
@@ -106,13 +107,18 @@ def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
 
     Blocks in the same cells of the source, such as one compressed chunk, are read together.
     """
-    blocks = sample_blocks(source.shape)
+    blocks, digest = sample_blocks(source.shape), sha256()
+    if type(stored := unconverted(source)) is ContiguousSource and not stored.token_major:
+        for block in blocks:
+            check()
+            digest.update(stored.stored_bytes(block.batch, block.head, block.tokens).data)
+        return digest.hexdigest()
     batch_step, head_step, token_step, _ = source.cell
     together: dict[tuple[int, ...], list[Block]] = {}
     for block in blocks:
         first, last = block.tokens.start // token_step, (block.tokens.stop - 1) // token_step
         together.setdefault((block.batch // batch_step, block.head // head_step, first, last), []).append(block)
-    digest, waiting, found = sha256(), blocks[::-1], dict[Block, bytes]()
+    waiting, found = blocks[::-1], dict[Block, bytes]()
     for group in together.values():
         check()
         batch, heads = _covering_range([b.batch for b in group]), _covering_range([b.head for b in group])

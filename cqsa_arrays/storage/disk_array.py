@@ -200,7 +200,7 @@ def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
         remedy = "Check the path, and name a data set after its file, such as file.h5:/q."
         raise ArgumentError(argument, f"{reference!r}, which does not exist", "an existing file", remedy)
     if (names := array_names(path)) is not None:
-        return path, flat.only_name(path) or (names[0] if len(names) == 1 else "")  # the error for "" lists the names
+        return path, names[0] if len(names) == 1 else flat.only_name(path) or ""  # the error for "" lists the names
     refuse_other_format(path)
     remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
     raise ArgumentError(argument, repr(reference), "an existing file and a data set in it", remedy)
