@@ -33,7 +33,7 @@ def plan_for(
     try:
         plan = choose(
             problem, budget, machine, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
-            durable=options.durable, lanes=lanes,
+            durable=options.durable, lanes=lanes, interval_s=_interval_s(options) if gpu else None,
         )  # fmt: skip
         free = options.cover == "auto" and chunks is None and lanes == 1 and not begun
         if free and (choices := tuned(problem, budget, machine, gpu)):
@@ -85,9 +85,12 @@ def _divided(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
     if not options.durable:
         return plan
     rates = arguments.machine(options, gpu).rates
-    interval_s = None if options.checkpoint_s is None else parse_seconds(options.checkpoint_s, "checkpoint_s")
-    plan = replace(plan, durability=durability(plan.problem, plan.chosen, rates, lanes, interval_s))
+    plan = replace(plan, durability=durability(plan.problem, plan.chosen, rates, lanes, _interval_s(options)))
     return plan if gpu is None or not options.cpu_lanes else _with_cpu_lanes(plan, options.cpu_lanes)
+
+
+def _interval_s(options: Options) -> float | None:
+    return None if options.checkpoint_s is None else parse_seconds(options.checkpoint_s, "checkpoint_s")
 
 
 def _with_cpu_lanes(plan: Plan, cpu_lanes: int) -> Plan:

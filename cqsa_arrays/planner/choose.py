@@ -32,8 +32,8 @@ MAX_SLOWDOWN = 1.05
 MAX_STATE_WRITES = 2.0
 # (unless tiles would take this many times as long),
 MAX_DETOUR = 1.5
-# or allow a durable job to be saved only at longer intervals than this.
-MAX_INTERVAL_S = 300.0
+# or allow a durable job to be saved only at longer intervals than this, or than its caller asks for.
+MAX_INTERVAL_S = 900.0
 # Several lanes are there for speed, and their prices differ mostly by work that is counted, not estimated.
 MAX_SLOWDOWN_OF_LANES = 1.01
 
@@ -49,11 +49,12 @@ def choose(
     device: str,
     durable: bool = False,
     lanes: int = 1,
+    interval_s: float | None = None,
 ) -> Plan:
     """Return the plan for ``problem`` within ``budget``; pure arithmetic, no I/O.
 
-    ``cover`` is one of ``COVERS``. ``durable``: the run will be saved at intervals. ``lanes`` share its work. Raises
-    ArgumentError for an invalid number of ``chunks``, BudgetError if no plan fits.
+    ``cover`` is one of ``COVERS``. ``durable``: the run will be saved, every ``interval_s`` seconds if that is given.
+    ``lanes`` share its work. Raises ArgumentError for an invalid number of ``chunks``, BudgetError if no plan fits.
     """
     if chunks is not None and not 1 <= chunks <= MAX_CHUNKS:
         remedy = "Leave it out to let the planner choose."
@@ -84,24 +85,23 @@ def choose(
     }
     slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
     chosen, reason = _select(found["cqs"], found["rectangular"], cover, price, slowdown)
-    if (
-        durable
-        and cover == "auto"
-        and chosen is not None
-        and chosen.cover == "cqs"
-        and found["rectangular"] is not None
-    ):
-        interval_s = min_interval_s(problem, chosen, machine.rates)
-        if interval_s > MAX_INTERVAL_S:
-            chosen, reason = found["rectangular"], f"cqs could be saved only every {format_seconds(interval_s)}"
+    if durable and cover == "auto" and chosen is not None and (tiles := found["rectangular"]) is not None:
+        shortest_s = partial(min_interval_s, problem, rates=machine.rates)
+        limit_s = max(MAX_INTERVAL_S if interval_s is None else interval_s, shortest_s(tiles))
+        if (cqs_interval_s := shortest_s(chosen)) > limit_s:  # smaller groups of heads have fewer states to save
+            often = min((c for c in fitting_cqs if shortest_s(c) <= limit_s), key=price, default=None)
+            chosen, reason = _select(often, tiles, cover, price, slowdown)
+            if chosen is tiles:
+                reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
     if chosen is None:
         too_large = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
         if too_large:
             raise _host_budget_error(too_large, budget)
         if (lean := _lean(problem, machine)) != machine:
             return choose(
-                problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes
-            )
+                problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes,
+                interval_s=interval_s,
+            )  # fmt: skip
         raise _budget_error(problem, budget, machine, cover, chunks)
     alternative = found["rectangular" if chosen.cover == "cqs" else "cqs"]
     return Plan(problem, device, budget, chosen, alternative, reason)

@@ -20,6 +20,7 @@ from support.cases.planner_cases import (
 )
 
 from cqsa_arrays.planner import Machine, Rates, choose, lanes_of, longest_lane
+from cqsa_arrays.planner.durability import min_interval_s
 from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.system.errors import ArgumentError, BudgetError
 from cqsa_arrays.system.units import format_bytes
@@ -133,6 +134,25 @@ def test_what_is_chosen_and_why(one, limit, machine, cover, reason) -> None:
     assert reason in plan.reason
     assert plan.alternative is not None
     assert plan.alternative.cover != cover
+
+
+@pytest.mark.parametrize(
+    ("heads", "tokens", "interval_s", "cover"),
+    [
+        (1, 1 << 24, None, "cqs"),
+        (8, 1 << 25, None, "cqs"),  # the fastest group, of two heads, would need 21 minutes
+        (1, 1 << 26, None, "rectangular"),
+        (1, 1 << 26, 1800, "cqs"),
+        (1, 1 << 24, 60, "rectangular"),
+    ],
+)
+def test_a_long_job_on_a_gpu_takes_cqs_if_it_can_commit_often_enough(heads, tokens, interval_s, cover) -> None:
+    one = problem(heads=heads, queries=tokens, dim=64, dtype="float16", mask=Causal())
+    machine, limits = Machine(16, 64 << 30, Rates(), gpu=True), replace(budget(1 << 30), host_bytes=64 << 30)
+    plan = choose(one, limits, machine, cover="auto", chunks=None, device="cuda:0", durable=True, interval_s=interval_s)
+    assert plan.cover_name == cover
+    assert min_interval_s(one, plan.chosen, machine.rates) <= (interval_s or 15 * 60)
+    assert plan.chosen.query_parts >= 7 if cover == "cqs" else "could be saved only every" in plan.reason
 
 
 def test_a_forced_cover_that_does_not_fit_is_refused_and_not_replaced() -> None:
