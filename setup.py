@@ -29,11 +29,12 @@ TEST = [
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older llvmlite: its LLVM spills registers.
+# Older NumPy: CuPy has no kernels for bfloat16.
 # ml_dtypes 0.7.0 takes more than a second to import; 0.6.0 takes 10 ms.
 # deflate, the binding of libdeflate, decodes gzip chunks faster than zlib, and takes 70 kB.
 # threadpoolctl, a single file, keeps BLAS from starting threads beside ours.
 NEEDS = [
-    "numpy>=2.1", "h5py>=3.12.1", "numba>=0.62", "ml_dtypes>=0.5,!=0.7.0", "tqdm>=4.66", "deflate>=0.9",
+    "numpy>=2.1.2", "h5py>=3.12.1", "numba>=0.62", "ml_dtypes>=0.5,!=0.7.0", "tqdm>=4.66", "deflate>=0.9",
     "threadpoolctl>=3.5", "llvmlite>=0.45",
 ]  # fmt: skip
 

@@ -59,9 +59,9 @@ def read_s(path: str) -> float:
     return time.perf_counter() - began
 
 
-def has_committed() -> bool:
+def has_committed(out: str = "window.h5") -> bool:
     try:
-        job = status("window.h5")
+        job = status(out)
     except cqsa.CqsaError:  # not begun yet
         return False
     return KILL_AT_SHARE * job.pairs <= job.done_pairs < job.pairs

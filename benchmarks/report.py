@@ -55,7 +55,10 @@ def table(
 
 
 def commit() -> str | None:
-    """Return the commit of the checkout, with "-dirty" if the package differs from it; None outside a checkout."""
+    """Return the commit of the checkout, with "-dirty" if the package differs from it.
+
+    For a copy without its repository, it is ``CQSA_COMMIT`` or None.
+    """
 
     def git(*words: str) -> str:
         return subprocess.check_output(["git", *words], cwd=ROOT, text=True, stderr=subprocess.DEVNULL).strip()
@@ -63,7 +66,7 @@ def commit() -> str | None:
     try:
         return git("rev-parse", "--short", "HEAD") + ("-dirty" if git("status", "--porcelain", "cqsa_arrays") else "")
     except (OSError, subprocess.CalledProcessError):
-        return None
+        return os.environ.get("CQSA_COMMIT")
 
 
 def command() -> str:

@@ -9,9 +9,9 @@ from .calls.batches import merged_batches
 from .calls.direct import run_directly
 from .calls.job import prepared
 from .calls.options import DEFAULTS, Options
+from .calls.placement import placed
 from .calls.request import Request
 from .jobs.passes import run_call
-from .jobs.resumable import run_job
 from .operations.attention import LogSumExp, Statistics
 from .operations.entry import operation
 from .planner import Plan
@@ -136,11 +136,7 @@ def attention(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
-    merged, restored = merged_batches(request)
-    if merged is not request:
-        return restored(run_call(merged))["out"]
-    with prepared(request) as job:
-        return run_job(job)[0]["out"]
+    return run_call(request)["out"]
 
 
 def plan(
@@ -217,7 +213,7 @@ def plan(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, dry_run=True,
     )  # fmt: skip
-    with prepared(merged_batches(request)[0]) as job:
+    with prepared(placed(merged_batches(request)[0])) as job:
         return job.plan
 
 

@@ -11,7 +11,7 @@ import sys
 import pytest
 from hypothesis import HealthCheck, settings
 from llvmlite.binding import get_host_cpu_features
-from support import mock_cuda
+from support import mock_cuda, older_gpu
 from support.effort import ALL
 
 # A shell starts background jobs with SIGINT ignored. Python then installs no handler and an interrupt would do nothing.
@@ -42,6 +42,7 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mock-gpus", metavar="90,90", help="run CuPy on mock GPUs of these compute capabilities")
     parser.addoption("--mock-ci", action="store_true", help="only the tests marked mock_ci for the first mock GPU")
+    parser.addoption("--tiles-of", metavar="86", help="run the kernels of this compute capability on a newer GPU")
     parser.addoption("--native", action="store_true", help="compile for this processor's model, not for plain AVX2")
 
 
@@ -57,6 +58,8 @@ def pytest_configure(config: pytest.Config) -> None:
         mock_cuda.enable(architectures)
     elif config.getoption("--mock-ci"):
         raise pytest.UsageError("--mock-ci needs --mock-gpus")
+    if architecture := config.getoption("--tiles-of"):
+        older_gpu.pretend(int(architecture))
 
 
 @pytest.hookimpl(tryfirst=True)  # before -k removes cases

@@ -134,11 +134,13 @@ def computing_devices(device: object, inputs: Inputs, out: Any, *, dry_run: bool
 
     In a ``dry_run`` it may be a GPU model that this machine lacks.
     """
+    return resolve_devices(device, gpu_of_arrays(inputs, out), planned=dry_run)
+
+
+def gpu_of_arrays(inputs: Inputs, out: Any) -> int | None:
+    """Return the number of the GPU that holds ``out``, or else the first input on a GPU; None if all are elsewhere."""
     sources = (source for source in map(unconverted, inputs.named.values()) if isinstance(source, DeviceSource))
-    here = next((source.device_index for source in sources), None)
-    if is_cupy(out):
-        here = out.device.id
-    return resolve_devices(device, here, planned=dry_run)
+    return out.device.id if is_cupy(out) else next((source.device_index for source in sources), None)
 
 
 def check_options(options: object) -> None:

@@ -31,9 +31,10 @@ from ..storage import (
     check_name,
     target_of,
 )
-from ..system.devices import Gpu
-from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
-from ..system.gpu_scope import gpu_scope
+from ..system.devices import Gpu, warn_of_cpu
+from ..system.errors import ArgumentError, BudgetError, DeviceError, DeviceMemoryError
+from ..system.gpu_health import cublas_obstacle
+from ..system.gpu_scope import USE_THE_CPU, gpu_scope
 from . import arguments
 from .calibration import learn
 from .origins import input_paths, known_inputs, output_attributes
@@ -110,7 +111,13 @@ def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
         if device not in ("auto", "cpu"):
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
-    return arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
+    gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
+    if gpus and gpus[0].index is not None and request.reduction.uses_cublas and (obstacle := cublas_obstacle()):
+        if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
+            raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
+        warn_of_cpu(obstacle)
+        return ()
+    return gpus
 
 
 def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu, ...], began: float) -> Job:
@@ -130,7 +137,7 @@ def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu
         plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
-    return Job(request, inputs, gpus, plan, began)
+    return Job(request, inputs, gpus, replace(plan, device_reason=request.device_reason), began)
 
 
 def warn_of_many_heads(heads: int, tokens: int) -> None:

@@ -10,10 +10,13 @@ from ..durable.passes import pass_path
 from ..planner import Plan
 from ..planner.reduction import Reduction
 from ..storage import Output
+from ..storage.partfile import PASSES_SUFFIX
 from ..system.devices import resolve_devices
 from ..system.errors import BudgetError
+from ..system.gpu_scope import is_cupy
 from .arguments import check_options
 from .job import prepared
+from .out_arrays import dtype_of, given_arrays
 from .request import Pending, Request
 from .results import outputs_of
 
@@ -51,6 +54,25 @@ def reductions_of(request: Request) -> list[Reduction]:
 
     add(request.reduction)
     return order
+
+
+def plan_passes(request: Request) -> list[Pass]:
+    """Plan the passes. Their results stay in memory, unless the call writes a file or has no room beside ``out``."""
+    if outs := given_arrays(request.out):
+        carried = {one.name for one in request.reduction.inputs if one.carried}
+        names = request.reduction.returns
+        computed = tuple(out for name, out in zip(names, outs, strict=False) if name not in carried)
+        request = replace(
+            request, out=computed if len(outs) == len(names) else None, dtype=dtype_of(outs, request.dtype)
+        )
+    elif request.out is not None:
+        return planned_passes(request, f"{request.out}{PASSES_SUFFIX}")
+    try:
+        return planned_passes(request, None)
+    except BudgetError:
+        if not outs or is_cupy(outs[0]):
+            raise
+    return planned_passes(request, "scratch")
 
 
 def planned_passes(request: Request, folder: str | None) -> list[Pass]:

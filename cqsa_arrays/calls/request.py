@@ -94,6 +94,7 @@ class Request:
     layout: str | None = None
     memory: int | str | None = None
     device: str | Sequence[str] = "auto"
+    device_reason: str = ""  # why "auto" has become "cpu"
     dtype: Any = None
     out: Any = None
     options: Options = field(default_factory=Options)

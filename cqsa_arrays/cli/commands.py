@@ -16,6 +16,7 @@ import numpy as np
 from ..calls.arguments import resolve_dtype
 from ..calls.job import prepared
 from ..calls.options import Options
+from ..calls.placement import placed
 from ..calls.request import Request
 from ..calls.results import stored_results
 from ..diagnostics.doctor import examine
@@ -195,7 +196,7 @@ def status(arguments: Namespace) -> bool:
 
 def plan(arguments: Namespace) -> bool:
     """Print the plan."""
-    with prepared(request_of(arguments, progress=False)) as job:
+    with prepared(placed(request_of(arguments, progress=False))) as job:
         expected = None if arguments.workers is None else forecast(job.plan, arguments.workers)
         if arguments.json:
             more = {} if expected is None else {"workers": asdict(expected)}

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from ..calls.job import checked_request, prepared
 from ..calls.origins import input_paths
 from ..calls.passes import Pass, planned_passes, reductions_of
+from ..calls.placement import placed
 from ..calls.request import Pending, Request
 from ..durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
 from ..durable.ending import drop, remove_remains
@@ -47,7 +48,7 @@ def work_on(
     request: Request, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS
 ) -> tuple[Ended, Plan]:
     """Compute a share of a durable call; see ``run_share``. Also return the plan of the last pass that it has met."""
-    began, request = time.monotonic(), checked_request(request)
+    began, request = time.monotonic(), checked_request(placed(request))
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:
             return run_share(job, share, stop, signals), job.plan

@@ -13,8 +13,9 @@ from ..calls.batches import merged_batches
 from ..calls.direct import run_request_directly
 from ..calls.job import checked_request, compute, prepared
 from ..calls.origins import input_paths
-from ..calls.out_arrays import check_arrays, dtype_of, given_arrays
-from ..calls.passes import Pass, fused, planned_passes, reductions_of
+from ..calls.out_arrays import check_arrays, given_arrays
+from ..calls.passes import fused, plan_passes, reductions_of
+from ..calls.placement import placed
 from ..calls.request import Request
 from ..calls.results import stored_results
 from ..durable import Share
@@ -24,7 +25,7 @@ from ..scoring.ranges import Range
 from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in
 from ..storage.output import copy_output
 from ..storage.partfile import PASSES_SUFFIX
-from ..system.errors import BudgetError, StorageError
+from ..system.errors import StorageError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.trace import recorded
 from .durable_passes import work_on
@@ -33,8 +34,11 @@ from .resumable import require_ended, run_job
 
 def run_call(request: Request) -> dict[str, Any]:
     """Check, plan and run ``request``, and return by name what its reduction ``returns``."""
-    request, restored = merged_batches(fused(request))
+    request, restored = merged_batches(request)
     if (results := run_request_directly(request)) is not None:
+        return restored(results)
+    request = fused(placed(request))
+    if request.device_reason and (results := run_request_directly(request)) is not None:  # narrow masks
         return restored(results)
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:
@@ -50,31 +54,12 @@ def run_call(request: Request) -> dict[str, Any]:
 
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
-    request = checked_request(merged_batches(fused(replace(request, dry_run=True)))[0])
-    return tuple(one.plan for one in _passes(request))
-
-
-def _passes(request: Request) -> list[Pass]:
-    """Plan the passes. Their results stay in memory, unless the call writes a file or has no room beside ``out``."""
-    if outs := given_arrays(request.out):
-        carried = {one.name for one in request.reduction.inputs if one.carried}
-        names = request.reduction.returns
-        computed = tuple(out for name, out in zip(names, outs, strict=False) if name not in carried)
-        request = replace(
-            request, out=computed if len(outs) == len(names) else None, dtype=dtype_of(outs, request.dtype)
-        )
-    elif request.out is not None:
-        return planned_passes(request, f"{request.out}{PASSES_SUFFIX}")
-    try:
-        return planned_passes(request, None)
-    except BudgetError:
-        if not outs or is_cupy(outs[0]):
-            raise
-    return planned_passes(request, "scratch")
+    request = checked_request(fused(placed(merged_batches(replace(request, dry_run=True))[0])))
+    return tuple(one.plan for one in plan_passes(request))
 
 
 def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
-    passes, outs, names = _passes(request), given_arrays(request.out), request.reduction.returns
+    passes, outs, names = plan_passes(request), given_arrays(request.out), request.reduction.returns
     outputs = {output.name: output for one in passes for output in one.outputs}
     for one in passes if request.out is not None else ():
         with prepared(one.request) as job:

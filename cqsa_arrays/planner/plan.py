@@ -76,6 +76,8 @@ class Plan:
     deal: str = BALANCED
     # What the rate of arithmetic behind ``expected_s`` comes from.
     rate_source: str = "a typical server core"
+    # Why ``device="auto"`` has not looked for a GPU.
+    device_reason: str = ""
 
     @property
     def rate_is_estimate(self) -> bool:
@@ -176,6 +178,7 @@ class Plan:
         return {
             "identity": self.identity,
             "device": self.device,
+            "device_reason": self.device_reason,
             "kernel": self.kernel,
             "arithmetic": self.arithmetic,
             "problem": self.problem.to_dict(),
@@ -213,6 +216,7 @@ class Plan:
         return [
             f"plan {self.identity} on {self.device}{threads}",
             *self._model_lines(),
+            *([f"  device       the CPU: {self.device_reason}"] if self.device_reason else []),
             *([f"  reduction    {p.reduction}"] if p.reduction.to_dict() else []),
             self._shapes_line(),
             f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",

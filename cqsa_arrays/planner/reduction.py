@@ -285,6 +285,11 @@ class Reduction(ABC):
         raise NotImplementedError(self.kind)
 
     @property
+    def uses_cublas(self) -> bool:
+        """Whether the device kernel multiplies with cuBLAS, which an installation may lack."""
+        return False
+
+    @property
     def runs_on_gpu(self) -> bool:
         return type(self).device_kernel is not Reduction.device_kernel
 

@@ -3,19 +3,22 @@
 setup.py bounds CuPy's major version for the sake of this file. If the binding is missing all the same, ``devices``
 reports the GPU as unusable, and the CPU computes.
 
-``cupy.RawModule(code=...)`` cannot replace the binding: it fails if its cache cannot be written, and it compiles for
-``sm_90``, which lacks the warp-group instructions of ``sm_90a``.
+``cupy.RawModule(code=...)`` cannot replace the binding: it compiles for ``sm_90``, which lacks the warp-group
+instructions of ``sm_90a``.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from typing import Any
 
 from .errors import DeviceError
 
+_CUBLAS = "cupy_backends.cuda.libs.cublas"
 _COMPUTE_DEFAULT = 1  # CuPy's COMPUTE_TYPE_DEFAULT
 # CuPy has one compute type for the process, so the last of several threads restores it.
 _lock, _users, _restore = threading.Lock(), set[object](), ExitStack()
@@ -39,7 +42,7 @@ def compile_cubin(text: str, options: Sequence[str]) -> bytes:
     program = nvrtc.createProgram(text, "attend.cu", (), ())
     try:
         nvrtc.compileProgram(program, tuple(options))
-        return bytes(nvrtc.getCUBIN(program))
+        return bytes(nvrtc.getCUBIN(program)) + b"\0"  # CuPy drops the last byte, as if it ended a string
     except nvrtc.NVRTCError as error:
         raise DeviceError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
     finally:
@@ -74,6 +77,17 @@ def runtime_error() -> Any:
 def driver_error() -> Any:
     """Return the exception class for a status of CUDA's driver."""
     return _cuda().driver.CUDADriverError
+
+
+def cublas_error() -> Any:
+    """Return the exception class for a status of cuBLAS. Raises ImportError if the library is missing."""
+    return import_module(_CUBLAS).CUBLASError
+
+
+def library_errors() -> tuple[Any, ...]:
+    """Return the exception classes of CUDA's runtime and driver, of CuPy's compiler, and of cuBLAS if it is loaded."""
+    cublas = (cublas_error(),) if _CUBLAS in sys.modules else ()
+    return runtime_error(), driver_error(), _cuda().compiler.CompileException, *cublas
 
 
 def pool_error() -> Any:

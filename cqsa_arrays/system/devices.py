@@ -16,6 +16,10 @@ from .wording import Choice, Phrase
 logger = logging.getLogger("cqsa_arrays")
 _EXPECTED = "'auto', 'cpu', 'cuda', 'cuda:<number>' or a list of these"
 _LEAVE_OUT = "Leave it out to let the library choose."
+# "auto" takes host data to a GPU for at least so many operations in all, and for each byte that is copied. A processor
+# needs a few milliseconds for the first, as the GPU's pipeline does to start; and about as long for the second as the
+# copy takes. They are constants, so that the same call gives the same bits.
+MIN_GPU_FLOPS, MIN_GPU_FLOPS_PER_BYTE = 2_000_000_000, 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +42,11 @@ class Gpu:
     @property
     def name(self) -> str:
         return f"cuda:{model_key(self.model) if self.index is None else self.index}"
+
+
+def gpu_pays(flops: int, copied_bytes: int) -> bool:
+    """Whether so much work is worth starting a GPU, and copying so many bytes to and from it."""
+    return flops >= MIN_GPU_FLOPS and flops >= MIN_GPU_FLOPS_PER_BYTE * copied_bytes
 
 
 def resolve_device(device: object, here: int | None) -> Gpu | None:
@@ -67,12 +76,13 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
         return _usable(0)  # raises the reason
     obstacle = cupy_obstacle() or kernel_obstacle(describe_gpu(0).capability)
     if obstacle is not None and not obstacle.ordinary:
-        _warn_once(obstacle)
+        warn_of_cpu(obstacle)
     return None
 
 
 @lru_cache
-def _warn_once(obstacle: Obstacle) -> None:
+def warn_of_cpu(obstacle: Obstacle) -> None:
+    """Log once that "auto" takes the CPU because of ``obstacle``."""
     logger.warning("computing on the CPU, because no GPU can be used: %s. %s", obstacle.cause, obstacle.remedy)
 
 

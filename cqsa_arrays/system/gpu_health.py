@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -17,7 +18,8 @@ MIN_CAPABILITY = (8, 0)
 CUPY_REQUIREMENTS = {13: "cupy-cuda13x[ctk]>=14,<15", 12: "cupy-cuda12x[ctk]>=14,<15"}
 _INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
 _REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
-_INSUFFICIENT_DRIVER, _NO_DEVICE = 35, 100  # statuses of CUDA's runtime
+WRITABLE_CACHE = "CuPy needs a folder for its kernels: set CUPY_CACHE_DIR to one that you can write."
+_NOT_INITIALIZED, _INSUFFICIENT_DRIVER, _NO_DEVICE = 3, 35, 100  # statuses of CUDA's runtime
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +32,20 @@ class Obstacle:
 
 
 NO_CUPY = Obstacle("CuPy is not installed", f"For an NVIDIA GPU: {_INSTALL}.", ordinary=True)
+FORKED = Obstacle(
+    "CUDA cannot start, as in a process that was forked after its parent had used a GPU",
+    "Start processes with multiprocessing.get_context('spawn').",
+)
+
+
+def has_cupy() -> bool:
+    """Whether CuPy is installed. This does not import it."""
+    return importlib.util.find_spec("cupy") is not None
 
 
 def cupy_obstacle() -> Obstacle | None:
     """Return why CuPy cannot list any GPU, or None if it can."""
-    if importlib.util.find_spec("cupy") is None:
+    if not has_cupy():
         return NO_CUPY
     return _import_obstacle() or _driver_obstacle()
 
@@ -44,7 +55,8 @@ def _import_obstacle() -> Obstacle | None:
     try:
         import cupy
     except Exception as error:  # noqa: BLE001 - a broken installation raises whatever its libraries raise
-        return Obstacle(f"CuPy cannot be imported ({_summary(error)})", _REINSTALL)
+        remedy = WRITABLE_CACHE if is_cache_error(error) else _REINSTALL
+        return Obstacle(f"CuPy cannot be imported ({_summary(error)})", remedy)
     if not hasattr(cupy, "RawModule"):
         path = next(iter(getattr(cupy, "__path__", ())), getattr(cupy, "__file__", "cupy"))
         return Obstacle(f"{path} is imported as CuPy but is something else", "Rename it, or work in another folder.")
@@ -56,8 +68,13 @@ def _driver_obstacle() -> Obstacle | None:
 
     runtime, look = cupy.cuda.runtime, "Check that nvidia-smi lists a GPU, and that CUDA_VISIBLE_DEVICES shows it."
     try:
-        return None if runtime.getDeviceCount() else Obstacle("CuPy finds no GPU", look, ordinary=True)
+        if not runtime.getDeviceCount():
+            return Obstacle("CuPy finds no GPU", look, ordinary=True)
+        runtime.getDevice()  # a forked process may still know the count
+        return None
     except cupy_internals.runtime_error() as error:
+        if error.status == _NOT_INITIALIZED:
+            return FORKED
         if error.status != _INSUFFICIENT_DRIVER:
             return Obstacle(f"CuPy finds no GPU ({error})", look, ordinary=error.status == _NO_DEVICE)
     if not (version := runtime.driverGetVersion()):  # CUDA reports a missing driver as one that is too old
@@ -69,8 +86,6 @@ def _driver_obstacle() -> Obstacle | None:
 @cache  # the search for a missing compiler may take seconds
 def kernel_obstacle(capability: tuple[int, int]) -> Obstacle | None:
     """Return why the kernels cannot be compiled for a GPU of this compute capability, or None if they can."""
-    import cupy
-
     shown = "compute capability {}.{}".format(*capability)
     if capability < MIN_CAPABILITY:
         return Obstacle(f"{shown} is too old", "The kernels need a GPU of 8.0 (Ampere) or newer.")
@@ -78,10 +93,35 @@ def kernel_obstacle(capability: tuple[int, int]) -> Obstacle | None:
         if cupy_internals.architecture(capability) is not None:
             return None
     except (AttributeError, ImportError, OSError, RuntimeError) as error:
-        requirement = CUPY_REQUIREMENTS.get(cupy.cuda.runtime.runtimeGetVersion() // 1000)
-        remedy = f"Install it: pip install '{requirement}'." if requirement else _REINSTALL
-        return Obstacle(f"the compiler NVRTC cannot be loaded ({_summary(error)})", remedy)
+        return _missing("the compiler NVRTC", error)
     return Obstacle(f"NVRTC {cupy_internals.nvrtc_version()} cannot compile for {shown}", _REINSTALL)
+
+
+@cache
+def cublas_obstacle() -> Obstacle | None:
+    """Return why CuPy cannot multiply matrices, or None if it can."""
+    try:
+        cupy_internals.cublas_error()
+    except (ImportError, OSError, RuntimeError) as error:
+        return _missing("cuBLAS, which this operation needs,", error)
+    return None
+
+
+def _missing(library: str, error: Exception) -> Obstacle:
+    import cupy
+
+    requirement = CUPY_REQUIREMENTS.get(cupy.cuda.runtime.runtimeGetVersion() // 1000)
+    remedy = f"Install it: pip install '{requirement}'." if requirement else _REINSTALL
+    return Obstacle(f"{library} cannot be loaded ({_summary(error)})", remedy)
+
+
+def is_cache_error(error: BaseException | None) -> bool:
+    """Whether ``error``, or its cause, is that CuPy cannot make or write the folder of its compiled kernels."""
+    if isinstance(error, OSError) and isinstance(error.filename, str):
+        folder = Path(os.environ.get("CUPY_CACHE_DIR") or os.path.expanduser("~/.cupy/kernel_cache")).absolute()
+        path = Path(error.filename).absolute()
+        return folder.is_relative_to(path) or path.parent == folder
+    return error is not None and is_cache_error(error.__cause__)
 
 
 def driver_version() -> str:

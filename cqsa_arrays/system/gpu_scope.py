@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
-from .cupy_internals import driver_error, pool_error, runtime_error
+from .cupy_internals import library_errors, pool_error, runtime_error
 from .errors import DeviceError, DeviceMemoryError
+from .gpu_health import WRITABLE_CACHE, is_cache_error
 from .wording import Choice, Phrase
 
 USE_THE_CPU = Phrase.of("To compute on the CPU, pass ", Choice("device", "cpu"), " and inputs that are not on a GPU.")
@@ -42,14 +43,22 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
     import cupy
 
     try:
-        with cupy.cuda.Device(index) as device:
-            try:
-                yield device
-            except pool_error() as error:
-                message = (
-                    f"cuda:{index} has no room for the result: {error} Free memory there, or pass NumPy arrays: their"
-                    " result stays on the host."
-                )
-                raise DeviceMemoryError(message, cupy.cuda.runtime.memGetInfo()[0]) from error
-    except (runtime_error(), driver_error()) as error:
+        device = cupy.cuda.Device(index).__enter__()
+        try:
+            yield device
+        except pool_error() as error:
+            message = (
+                f"cuda:{index} has no room for the result: {error} Free memory there, or pass NumPy arrays: their"
+                " result stays on the host."
+            )
+            raise DeviceMemoryError(message, cupy.cuda.runtime.memGetInfo()[0]) from error
+        finally:
+            # Going back opens the earlier GPU, which may be full or exclusive. That must not cost the result.
+            with suppress(runtime_error()):
+                device.__exit__()
+    except library_errors() as error:
         raise DeviceError(f"cuda:{index}: {error}. The run was stopped. ", USE_THE_CPU) from error
+    except OSError as error:
+        if not is_cache_error(error):
+            raise
+        raise DeviceError(f"cuda:{index}: {error}. {WRITABLE_CACHE}") from error

@@ -11,6 +11,7 @@ from support import mock_cuda
 from support.mock_cuda.devices import device_at
 from support.our_threads import ours_alive
 
+from cqsa_arrays.system import devices
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
 
 
@@ -39,6 +40,13 @@ def two_gpus(gpu) -> tuple[Gpu, ...]:
     if len(gpus()) < 2 or gpus()[1].model != gpu.model:
         pytest.skip("needs two GPUs of the same model")
     return tuple(gpus()[:2])
+
+
+@pytest.fixture(autouse=True)
+def small_calls_on_the_gpu(monkeypatch) -> None:
+    """With "auto", the small problems of these tests would stay on the CPU."""
+    monkeypatch.setattr(devices, "MIN_GPU_FLOPS", 0)
+    monkeypatch.setattr(devices, "MIN_GPU_FLOPS_PER_BYTE", 0)
 
 
 @pytest.fixture

@@ -74,6 +74,14 @@ def test_dimensions(family, dim, value_dim):
     close(family, one, low, high, *launch(family, one, low=low, high=high))
 
 
+@by_family
+def test_padded_vectors_at_the_end_of_an_allocation(family):
+    """For compute-sanitizer, from which CuPy's pool hides the end of an array."""
+    one = case(family, 40, 24, pieces=((0, 512),), seed=2)
+    with cupy.cuda.using_allocator(None):
+        close(family, one, *everything(one), *launch(family, one))
+
+
 @pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double"])
 @pytest.mark.parametrize("dim", PADDED)
 @pytest.mark.parametrize("value_dim", PADDED)

@@ -56,7 +56,7 @@ def made_up(monkeypatch, *capabilities: tuple[int, int], error=None, driver=1300
     cupy.__spec__ = importlib.machinery.ModuleSpec("cupy", None)
     runtime = types.SimpleNamespace(
         CUDARuntimeError=CUDARuntimeError, getDeviceCount=count, getDeviceProperties=properties,
-        driverGetVersion=lambda: driver, runtimeGetVersion=lambda: 12090,
+        getDevice=lambda: 0, driverGetVersion=lambda: driver, runtimeGetVersion=lambda: 12090,
     )  # fmt: skip
     compiler = types.SimpleNamespace(getSupportedArchs=architectures, getVersion=lambda: (12, 0))
     cupy.cuda, cupy.RawModule, cupy.__version__ = types.SimpleNamespace(runtime=runtime, nvrtc=compiler), None, "14"

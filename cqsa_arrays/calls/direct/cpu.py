@@ -16,7 +16,7 @@ from ...planner.whole import MAX_COPIED_ELEMENTS, MAX_THREAD_BYTES, overhead_byt
 from ...storage.dtypes import SLICE_BYTES, copy_elements
 from ...storage.halves import load_conversions
 from ...storage.libraries.plain import empty_for
-from ...system.devices import resolve_device
+from ...system.devices import gpu_pays, resolve_device
 from ...system.forks import preload
 from ...system.limits import machine_bytes, own_limits, processors, room_bytes
 from ...system.workers import stack_bytes
@@ -40,7 +40,7 @@ _BOOL = np.dtype(bool)
 
 def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int | None) -> tuple[np.ndarray, ...]:
     """Return the results. Raises DeclinedError before anything is written."""
-    if device != "cpu" and not (device == "auto" and _lacks_gpu(sys.modules.get("cupy"))):
+    if device != "cpu" and not (device == "auto" and (_is_small(call) or _lacks_gpu(sys.modules.get("cupy")))):
         raise DeclinedError
     real = FLOAT64 if call.dtype == FLOAT64 else FLOAT32
     q, k, v, bias, booleans, out = call.q, call.k, call.v, call.bias, call.booleans, call.out
@@ -81,6 +81,14 @@ def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int |
     if not in_place:
         Context().run(copy_elements, out, result)  # as in the engine, without the caller's np.errstate
     return (out,)
+
+
+def _is_small(call: Call) -> bool:
+    """Whether a GPU would not pay even if every pair were visible; see ``placement``."""
+    q, k, v = call.q, call.k, call.v
+    _, _, keys, dim = k.shape
+    pair_flops = 2 * (dim + v.shape[3]) + call.attention.score.extra_flops(dim)
+    return not gpu_pays(q.size // dim * keys * pair_flops, (q.size + k.size + v.size) * call.dtype.itemsize)
 
 
 @lru_cache(maxsize=1)

@@ -129,6 +129,8 @@ def allocate_on_device(
     device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
     device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
     problem, named = plan.problem, {name: inputs[name] for name in plan.problem.named}
+    if problem.reduction.uses_cublas:
+        _ = device.cublas_handle  # takes its memory now, when a smaller plan can still make up for it
     accesses = {name: access_to(one, in_place=problem.named[name].in_place) for name, one in named.items()}
     transfers = _transfers(accesses.values(), results, problem)
     arena = stack.enter_context(closing(Arena()))

@@ -17,12 +17,15 @@ from ...system.codefiles import CodeFile, home_folder
 from ...system.cupy_internals import architecture, compile_cubin, nvrtc_version
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceError
+from ...system.gpu_scope import USE_THE_CPU
+from ...version import __version__
 from .source import flattened
 from .variant import Variant
 
 logger = logging.getLogger("cqsa_arrays")
 # Where code may lie while CuPy loads it: the usual temporary folder, or the one that read-only containers still have.
 _TEMPORARY_FOLDERS = (None, "/dev/shm")
+_REGISTERS = 1 << 16  # of a multiprocessor
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
                 file.write(code)
                 file.flush()
                 function = cupy.RawModule(path=file.name).get_function("attend")
+                _require_registers(function, variant)
                 function.max_dynamic_shared_size_bytes = variant.shared_bytes
                 return LoadedKernel(function, digest)
         except OSError as error:
@@ -58,9 +62,18 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
     raise DeviceError(f"CuPy loads kernels from temporary files: {reason}. Set TMPDIR to a writable directory.")
 
 
+def _require_registers(function: cupy.RawKernel, variant: Variant) -> None:
+    """Raise DeviceError if warps would wait for ever for registers that the others cannot give up."""
+    if variant.shares_registers and function.num_regs != (expected := _REGISTERS // variant.threads // 8 * 8):
+        raise DeviceError(
+            f"NVRTC {nvrtc_version()} has compiled {variant.source} for {function.num_regs} registers instead of"
+            f" {expected}, with which it would hang. Please report this. ", USE_THE_CPU,
+        )  # fmt: skip
+
+
 def compiled(text: str, options: Sequence[str], compiling: Callable[[], None]) -> bytes:
     """Return the machine code of ``text`` from the cache; if it is not there, call ``compiling`` and compile it."""
-    file = cache_file((text, tuple(options), nvrtc_version()), "cubin")
+    file = cache_file((text, tuple(options), nvrtc_version(), __version__), "cubin")
     code = file.load()
     if code is None:
         compiling()

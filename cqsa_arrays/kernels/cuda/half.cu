@@ -149,7 +149,10 @@ __device__ __forceinline__ bool attend_stretch(
     while (true) {
         if (SCORED) score(scores, call, course.block, token_of(call, course.stretch, after));
         if (__builtin_expect(after < course.stretch.low || after >= course.stretch.high, 0)) {
-            if (irregular(shared.values[0] + value_here / 2)) return false;
+            if (irregular(shared.values[0] + value_here / 2)) {
+                if (group == 0) enter(group);  // leaves no copy in flight, and no turn untaken
+                return false;
+            }
             hide(scores, call, course.block.row, token_of(call, course.stretch, after), course.stretch.count);
         }
         soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });

@@ -106,6 +106,7 @@ __device__ __forceinline__ bool attend_span(
         products_begin();
         issue_scores(scores, queries, keys + next.stage * KEY_TILE);
         await_values(shared, ring, irregular);
+        products_begin();
         issue_values(rows, weights, values + ring.stage * VALUE_TILE);
         pass_turn(group);
         products_done<1>();

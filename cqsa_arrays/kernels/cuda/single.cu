@@ -314,8 +314,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             __syncthreads();
             if (walk.more(call)) fetch_values(shared, call, block, walk);
         }
-        if (irregular<ROWS, COLUMNS>(rows.sum, element))
+        if (irregular<ROWS, COLUMNS>(rows.sum, element)) {
+            copies_arrived();
             return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
+        }
         if (walk.more(call)) {
             close_span<KEY_LANES>(totals, rows.base, rows.sum, element, first);
         } else if (!first) {

@@ -75,6 +75,11 @@ class Variant:
         return "sm_90a" if self.source == "hopper.cu" else None
 
     @property
+    def shares_registers(self) -> bool:
+        """Whether warps hand registers to each other, so that a block must start with all of a multiprocessor."""
+        return self.source == "hopper.cu"
+
+    @property
     def needs_alignment(self) -> bool:
         """Whether every vector must start at a multiple of 16 bytes and be a multiple of 16 bytes long."""
         return self.source in ("hopper.cu", FEW, FEW_PLAIN)

@@ -11,12 +11,14 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import ROWS, WHOLE
-from ...planner.reduction import Block, Expected, Input, Sample
+from ...planner.reduction import Block, Expected, Input, Sample, Slots
+from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import Layout, TokenSource
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
+from ...system.forks import preload
 from ..blocks import BlockReduction
 from ..exact import read_tokens, unit_roundoff
 from ..scratch import Scratch
@@ -137,6 +139,14 @@ class Layer(BlockReduction):
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
         width = self.in_width(problem.named) + self.out_width(problem.named) + self.scratch_width(problem.named)
         return heads // (self.split_heads or 1) * tokens * width * problem.compute_itemsize
+
+    @property
+    def uses_cublas(self) -> bool:
+        return self.kind != "layers.rotary"  # norms sum by a product
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        preload(f"{__package__}.self_test").require_sound(self, problem)
+        return super().device_kernel(problem, sizes, slots_of)
 
     @np.errstate(all="ignore")  # NaN and infinities follow the formula
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:

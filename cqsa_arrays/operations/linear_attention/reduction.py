@@ -98,12 +98,16 @@ class _Pass(Reduction):
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         return HostTasks(self._tasks(np, problem, sizes), slots_of("scratch"))
 
+    @property
+    def uses_cublas(self) -> bool:
+        return True
+
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         return cupy_code(problem)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return preload(f"{__package__}.cuda").DeviceTasks(
-            problem, self._tasks(preload("cupy"), problem, sizes), slots_of
+            problem, self._tasks(preload("cupy"), problem, sizes), slots_of, self.feature_map
         )
 
 

@@ -73,5 +73,7 @@ def _from_interface(array: Any) -> Any:
 
     address = array.__cuda_array_interface__["data"][0]  # 0 for an empty array
     # With another device current, cupy.asarray would copy the array there.
-    with gpu_scope(cupy.cuda.runtime.pointerGetAttributes(address).device if address else None):
+    with gpu_scope(cupy.cuda.runtime.pointerGetAttributes(address).device if address else None) as device:
+        if hasattr(array, "__dlpack__"):  # it has refused CuPy's stream, so nothing has ordered its own
+            device.synchronize()
         return cupy.asarray(array)

@@ -16,6 +16,7 @@ from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.base import FAR
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
+from cqsa_arrays.system.devices import describe_gpu
 from support.cases.gpu_cases import BFLOAT16, assert_close, assert_lse_close, exact_where, host, normal, sized
 
 cupy = pytest.importorskip("cupy", reason="CuPy is not installed")
@@ -104,8 +105,7 @@ def kernel_of(family: str, dim: int, value_dim: int):
     """A CudaKernel with the variant of ``family``, whatever it would choose by itself."""
     dtype, split, simple = FAMILIES[family]
     made = kernels.CudaKernel(dtype, head_dim=dim, value_dim=value_dim, attention=Attention(Full(), DotProduct(1.0)))
-    capability = cupy.cuda.Device().compute_capability
-    version = int(capability[:-1]), int(capability[-1])
+    version = describe_gpu(cupy.cuda.Device().id).capability
     if "hopper" in family and version != HOPPER:
         pytest.skip("this kernel needs compute capability 9.0")
     variant = few_variant(dtype, dim, value_dim, 16) if "few" in family else None

@@ -13,7 +13,7 @@ from support.mock_cuda.memory import BACKING_OFFSET, ranges_of
 from support.mock_cuda.streams import enqueue, stream_of
 from support.ptx.ptx_machine import Machine, code_of
 
-_MAX_THREADS, _STATIC_SHARED, _MAX_DYNAMIC_SHARED = 0, 1, 8  # CUfunction_attribute
+_MAX_THREADS, _STATIC_SHARED, _REGISTERS, _MAX_DYNAMIC_SHARED = 0, 1, 4, 8  # CUfunction_attribute
 
 
 @dataclass
@@ -49,7 +49,9 @@ def cuModuleLoadData(to, image):
 def cuModuleLoad(to, name):
     path = Path(os.fsdecode(ctypes.string_at(name)))
     require(path.is_file(), Status.FILE_NOT_FOUND)
-    _load(to, path.read_bytes())
+    image = path.read_bytes()
+    require(image.endswith(b"\0"), Status.INVALID_IMAGE, "the file lacks its last byte")
+    _load(to, image[:-1])
 
 
 def cuModuleUnload(module):
@@ -66,6 +68,7 @@ def cuModuleGetFunction(to, module, name):
     function = code.kernels[name]
     attributes = {
         _MAX_THREADS: function.max_threads,
+        _REGISTERS: min(255, (1 << 16) // function.max_threads // 8 * 8),  # all that the launch bounds allow
         _STATIC_SHARED: code.static_shared_bytes,
         _MAX_DYNAMIC_SHARED: DEFAULT_SHARED_BYTES - code.static_shared_bytes,
     }

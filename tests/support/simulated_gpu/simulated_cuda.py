@@ -236,7 +236,7 @@ class Function:
     def __init__(self, macros: Mapping[str, str]) -> None:
         self._element, self._macros = KINDS[int(macros["ELEMENT"])], macros
         self._real = np.dtype("f8" if self._element == np.float64 else "f4")
-        self._device = current_device()
+        self._device, self.num_regs = current_device(), 2048 // int(macros.get("WARPS", 8)) // 8 * 8
 
     def __call__(self, grid, block, arguments, shared_mem=0) -> None:
         require_same_device(self._device, current_device())
@@ -444,6 +444,7 @@ def modules() -> dict[str, types.ModuleType]:
         get_current_stream=get_current_stream, runtime=runtime, nvrtc=Nvrtc(), memory=EmptyPool,
         MemoryPool=EmptyPool, MemoryAsyncPool=EmptyPool, get_allocator=lambda: None,
         driver=SimpleNamespace(CUDADriverError=type("CUDADriverError", (RuntimeError,), {})),
+        compiler=SimpleNamespace(CompileException=type("CompileException", (Exception,), {})),
     )  # fmt: skip
     cupy = module(
         "cupy",
@@ -459,7 +460,7 @@ def modules() -> dict[str, types.ModuleType]:
 
 def forget_devices() -> None:
     """Clear what the package remembers of CuPy and its GPUs."""
-    for cached in (devices.describe_gpu, devices._warn_once, gpu_health._import_obstacle, gpu_health.kernel_obstacle):
+    for cached in (devices.describe_gpu, devices.warn_of_cpu, gpu_health._import_obstacle, gpu_health.kernel_obstacle):
         cached.cache_clear()
 
 
@@ -491,6 +492,7 @@ def simulated_gpu(seed: int):
         with (
             TemporaryDirectory() as cache,
             patch.dict(os.environ, CUPY_CACHE_DIR=cache),
+            patch.multiple(devices, MIN_GPU_FLOPS=0, MIN_GPU_FLOPS_PER_BYTE=0),  # small calls go to the GPU, too
         ):
             yield simulator()
     finally:

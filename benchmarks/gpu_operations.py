@@ -1,0 +1,276 @@
+"""Every operation on one GPU, beside its peers in the same run.
+
+    python benchmarks/gpu_operations.py [--only forward shapes ...] [--results benchmarks/results]
+
+Whole calls on resident arrays, from the call until the GPU is idle. After a first call, ours and the peers take turns, and
+the median of each counts. "ratio" is our speed over that of the fastest peer, and "difference" the relative difference
+from its result. It needs PyTorch; the packages fa3-fwd, pykeops and fla-core add peers.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import cupy
+import numpy as np
+import torch
+from report import machine, store, table
+from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+import cqsa_arrays as cqsa
+
+BF16, F16, F32, F64 = torch.bfloat16, torch.float16, torch.float32, torch.float64
+BACKENDS = {
+    "cuDNN": SDPBackend.CUDNN_ATTENTION, "FlashAttention-2": SDPBackend.FLASH_ATTENTION,
+    "memory-efficient": SDPBackend.EFFICIENT_ATTENTION, "PyTorch": SDPBackend.MATH,
+}  # fmt: skip
+Peers = dict[str, Callable[[], Any]]
+
+
+@dataclass(frozen=True)
+class Case:
+    name: str
+    ours: Callable[[], Any]
+    peers: Peers
+    flops: float = 0
+
+
+def normal(*shape: int, dtype: torch.dtype = BF16) -> torch.Tensor:
+    return torch.randn(*shape, device="cuda", dtype=dtype)
+
+
+def as_cupy(*tensors: torch.Tensor) -> list[cupy.ndarray]:
+    return [
+        cupy.from_dlpack(t.detach().view(torch.uint16)).view("bfloat16")
+        if t.dtype is BF16
+        else cupy.from_dlpack(t.detach())
+        for t in tensors
+    ]
+
+
+def flat(result: Any) -> torch.Tensor:
+    """Return the first array of a result as float64."""
+    x = result[0] if isinstance(result, tuple) else result
+    if isinstance(x, cupy.ndarray):
+        x = torch.from_dlpack(x.view("uint16")).view(BF16) if x.dtype == "bfloat16" else torch.from_dlpack(x)
+    return x.detach().flatten().double()
+
+
+def seconds(call: Callable[[], Any]) -> float:
+    torch.cuda.synchronize()
+    began = time.perf_counter()
+    call()
+    torch.cuda.synchronize()
+    return time.perf_counter() - began
+
+
+def measured(case: Case, budget_s: float) -> dict[str, object]:
+    result, differences = flat(case.ours()), {}
+    for name, call in case.peers.items():
+        try:
+            expected = flat(call())
+        except (ImportError, RuntimeError, ValueError) as error:  # not installed, or not for this shape
+            print(f"{case.name}: no {name}: {error!r:.200}", file=sys.stderr)
+        else:
+            differences[name] = float((result - expected).norm() / expected.norm())
+    calls = {"ours": case.ours} | {name: case.peers[name] for name in differences}
+    times, began = {name: [] for name in calls}, time.perf_counter()
+    while (turn := len(times["ours"])) < 3 or (turn < 51 and time.perf_counter() - began < budget_s):
+        for name in list(calls)[:: -1 if turn % 2 else 1]:  # a call heats the GPU for the next
+            times[name].append(seconds(calls[name]))
+    medians = {name: median(each) for name, each in times.items()}
+    ours = medians.pop("ours")
+    peer = min(medians, key=medians.get, default=None)
+    return {
+        "call": case.name, "ms": 1e3 * ours, "TFLOP/s": case.flops / ours / 1e12 or None, "fastest peer": peer,
+        "peer ms": peer and 1e3 * medians[peer], "ratio": peer and medians[peer] / ours,
+        "difference": differences.get(peer), "peers": {name: round(1e3 * s, 3) for name, s in medians.items()},
+    }  # fmt: skip
+
+
+def sdpa(tensors: list[torch.Tensor], *names: str, **keywords: Any) -> Peers:
+    def call(name: str) -> torch.Tensor:
+        with sdpa_kernel(BACKENDS[name]):
+            grouped = tensors[0].shape[1] != tensors[1].shape[1]
+            return functional.scaled_dot_product_attention(*tensors, enable_gqa=grouped, **keywords)
+
+    return {name: partial(call, name) for name in names}
+
+
+def flash3(tensors: list[torch.Tensor], **keywords: Any) -> Peers:
+    """The package has bfloat16 only. With ``num_splits=0`` it divides the keys of few rows."""
+    tensors = [x.transpose(1, 2) for x in tensors]
+
+    def call() -> torch.Tensor:
+        from fa3_fwd_interface import flash_attn_func
+
+        return flash_attn_func(*tensors, num_splits=int(tensors[0].shape[1] > 128), **keywords).transpose(1, 2)
+
+    return {"FlashAttention-3": call}
+
+
+def dense(rows: int, dim: int, dtype=BF16, *, causal=False, batch=1, heads=8, keys=None, key_heads=None) -> Case:
+    keys, key_heads = keys or rows, key_heads or heads
+    tensors = [normal(batch, heads, rows, dim, dtype=dtype), *normal(2, batch, key_heads, keys, dim, dtype=dtype)]
+    names = ["PyTorch"] if dtype is F64 else ["memory-efficient"] if dtype is F32 or dim > 256 else ["cuDNN"]
+    peers = sdpa(tensors, *names, *["FlashAttention-2"] * (dtype is BF16 and rows <= 2048), is_causal=causal)
+    if dtype is BF16 and dim <= 256:
+        peers |= flash3(tensors, causal=causal)
+    name = [
+        str(dtype).removeprefix("torch."), f"D = {dim}", f"N = {rows}" if rows == keys else f"{rows} x {keys}",
+        *[f"batch {batch}"] * (batch > 1), *[f"{heads} heads"] * (heads != 8),
+        *[f"{key_heads} key heads"] * (key_heads < heads), *["causal"] * causal,
+    ]  # fmt: skip
+    flops = 4 * batch * heads * rows * keys * dim / (1 + causal)
+    return Case(", ".join(name), partial(cqsa.attention, *as_cupy(*tensors), causal=causal), peers, flops)
+
+
+def forward() -> Iterator[Case]:
+    for dim in 64, 128:
+        yield from (dense(tokens, dim, causal=causal) for tokens in (16384, 131072) for causal in (False, True))
+        yield dense(65536, dim, F16, causal=True)
+    yield from (dense(32768, dim) for dim in (8, 32, 96, 192, 256, 512))
+    yield from (dense(16384, dim, F32) for dim in (64, 128, 384))
+    yield dense(4096, 768, F32, heads=1)
+    yield dense(8192, 64, F64)
+
+
+def shapes() -> Iterator[Case]:
+    yield from (dense(rows, 128, keys=1 << 20) for rows in (1, 16, 128))
+    yield dense(1, 128, batch=8, heads=32, keys=8192, key_heads=8)
+    yield dense(16384, 128, causal=True, heads=32, key_heads=4)
+    yield dense(512, 64, batch=64, heads=16)
+    yield dense(2048, 64, causal=True, batch=16, heads=16)
+    yield dense(128, 64, causal=True)
+
+
+def variants() -> Iterator[Case]:
+    from torch.nn.attention.flex_attention import create_block_mask, flex_attention
+
+    compiled = torch.compile(flex_attention, dynamic=False)
+
+    def flex(visible: Callable[..., Any], score: Callable[..., Any] | None = None) -> Peers:
+        blocks = create_block_mask(lambda b, h, i, j: visible(i, j), None, None, tokens, tokens)
+        return {"FlexAttention": partial(compiled, *tensors, block_mask=blocks, score_mod=score)}
+
+    def case(name: str, peers: Peers, **keywords: Any) -> Case:
+        return Case(f"{name}, N = {tokens}", partial(cqsa.attention, *as_cupy(*tensors), **keywords), peers)
+
+    tensors = list(normal(3, 1, 8, tokens := 32768, 128))
+    yield case("softcap, causal", flash3(tensors, causal=True, softcap=30.0), causal=True, softcap=30.0)
+    yield case("window of 1024", flex(lambda i, j: (i >= j) & (i - j <= 1024)), mask=cqsa.window(1024, 0))
+    peers = flex(lambda i, j: (i >= j) & (i // 2048 == j // 2048))
+    yield case("16 segments, causal", peers, causal=True, mask=cqsa.segments(np.arange(tokens) // 2048))
+    peers = flex(lambda i, j: i >= j, lambda score, b, h, i, j: score - 0.01 * (i - j))
+    yield case("ALiBi, causal", peers, causal=True, bias=cqsa.alibi([0.01] * 8))
+    shown = torch.rand(256, 256, device="cuda") < 0.125
+    peers = flex(lambda i, j: shown[i // 128, j // 128])
+    yield case("1 block in 8", peers, mask=cqsa.block_sparse(shown.cpu().numpy(), 128))
+    tensors = list(normal(3, 1, 8, tokens := 8192, 128))
+    booleans, bias = torch.rand(tokens, tokens, device="cuda") < 0.5, normal(1, 1, tokens, tokens)
+    ids, backends = torch.randint(10, (tokens,), device="cuda"), ("cuDNN", "memory-efficient")
+    yield case("boolean array", sdpa(tensors, *backends, attn_mask=booleans), mask=as_cupy(booleans)[0])
+    yield case("bias array", sdpa(tensors, *backends, attn_mask=bias), bias=as_cupy(bias)[0])
+    peers = flex(lambda i, j: (i - j) % 3 == 0)
+    yield case("every third key", peers, mask=cqsa.visible(lambda query, key: (query - key) % 3 == 0))
+    peers = sdpa(tensors, *backends, attn_mask=ids[:, None] == ids)
+    yield case("10 scattered labels", peers, mask=cqsa.segments(ids.cpu().numpy()))
+
+
+def backward() -> Iterator[Case]:
+    for dtype, tokens, dim, causal, backend in (
+        (BF16, 32768, 64, True, "cuDNN"), (BF16, 32768, 128, False, "cuDNN"), (BF16, 4096, 64, True, "cuDNN"),
+        (F32, 8192, 64, False, "memory-efficient"), (F64, 4096, 64, False, "PyTorch"),
+    ):  # fmt: skip
+        *tensors, gradient = (normal(1, 8, tokens, dim, dtype=dtype).requires_grad_() for _ in range(4))
+        arrays, out = as_cupy(*tensors, gradient), sdpa(tensors, backend, is_causal=causal)[backend]()
+        yield Case(
+            f"gradients, {str(dtype).removeprefix('torch.')}, D = {dim}, N = {tokens}" + ", causal" * causal,
+            partial(cqsa.attention_backward, *arrays, forward=cqsa.statistics(*arrays[:3], causal=causal), causal=causal),
+            {backend: partial(torch.autograd.grad, out, tensors, gradient, retain_graph=True)},
+            80 * tokens**2 * dim / (1 + causal),
+        )  # fmt: skip
+    q, k = normal(2, 1, 8, 32768, 64)
+    peers = {"PyTorch": lambda: sum((rows @ k.mT).softmax(3).sum(2, dtype=F32) for rows in (q / 8).split(4096, 2))}
+    yield Case("column sums, bfloat16, D = 64, N = 32768", partial(cqsa.column_sums, *as_cupy(q, k)), peers)
+
+
+def neighbours() -> Iterator[Case]:
+    def top_k(q: torch.Tensor, k: torch.Tensor, count: int) -> torch.Tensor:
+        return torch.cat([(rows @ k.T).topk(count)[0] for rows in q.split(1024)])
+
+    for dtype, rows, keys, dim, count in (
+        (F16, 16384, 1 << 20, 128, 10), (F32, 16384, 1 << 20, 128, 10), (F32, 4096, 1 << 18, 768, 100),
+        (F16, 100, 1 << 20, 128, 10),
+    ):  # fmt: skip
+        q, k = normal(rows, dim, dtype=dtype), normal(keys, dim, dtype=dtype)
+        name = f"top {count}, {str(dtype).removeprefix('torch.')}, D = {dim}, {rows} x {keys}"
+        peers = {"matmul and topk": partial(top_k, q, k, count)}
+        yield Case(name, partial(cqsa.top_k, *as_cupy(q, k), count, scale=1.0), peers, 2 * rows * keys * dim)
+
+
+def distances() -> Iterator[Case]:
+    def keops(x: torch.Tensor, bandwidth: float) -> torch.Tensor:
+        from pykeops.torch import LazyTensor
+
+        return (LazyTensor(x[:, None]).sqdist(LazyTensor(x[None])) * (-0.5 / bandwidth**2)).logsumexp(1)
+
+    def cdist(x: torch.Tensor, bandwidth: float) -> torch.Tensor:
+        return torch.cat([(torch.cdist(a, x).square_() * (-0.5 / bandwidth**2)).logsumexp(1) for a in x.split(4096)])
+
+    for points, dim, bandwidth in (262144, 3, 0.05), (131072, 16, 0.5), (65536, 64, 1.0), (8192, 384, 3.0):
+        x = torch.rand(points, dim, device="cuda")
+        peers = {"KeOps": partial(keops, x, bandwidth)} if dim <= 64 else {}
+        peers |= {"cdist": partial(cdist, x, bandwidth)} if dim > 16 else {}
+        ours = partial(cqsa.log_sum_exp, *as_cupy(x, x), score=cqsa.gaussian(bandwidth))
+        yield Case(f"Gaussian density, float32, D = {dim}, N = {points}", ours, peers)
+
+
+def layers() -> Iterator[Case]:
+    def case(name: str, ours: Callable[..., Any], peer: Callable[..., Any], *tensors: torch.Tensor) -> Case:
+        name = f"{name}, {str(tensors[0].dtype).removeprefix('torch.')}, 131072 x 1024"
+        return Case(name, partial(ours, *as_cupy(*tensors)), {"PyTorch": partial(peer, *tensors)})
+
+    def feed_forward(x: torch.Tensor, up: torch.Tensor, down: torch.Tensor) -> torch.Tensor:
+        return functional.linear(functional.gelu(functional.linear(x, up)), down)
+
+    def flash_linear() -> torch.Tensor:
+        from fla.ops.linear_attn import chunk_linear_attn
+
+        return chunk_linear_attn(*tensors, scale=1.0, normalize=False)
+
+    x, up, down = normal(131072, 1024), normal(4096, 1024) / 32, normal(1024, 4096) / 64
+    yield case("linear to 4096", cqsa.linear, functional.linear, x, up)
+    yield case("linear to 4096", cqsa.linear, functional.linear, x.float(), up.float())
+    yield case("feed-forward through 4096", cqsa.feed_forward, feed_forward, x, up, down)
+    yield case("layer norm", cqsa.layer_norm, partial(functional.layer_norm, normalized_shape=(1024,)), x)
+    tensors, plain = normal(3, 1, 32768, 8, 64), {"feature_map": "identity", "normalize": False, "layout": "bnhd"}
+    ours = partial(cqsa.linear_attention, *as_cupy(*tensors), causal=True, **plain)
+    yield Case("linear attention, bfloat16, D = 64, N = 32768, causal", ours, {"flash-linear-attention": flash_linear})
+
+
+def main() -> None:
+    sections = {one.__name__: one for one in (forward, shapes, variants, backward, neighbours, distances, layers)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=sections, default=list(sections))
+    parser.add_argument("--seconds", type=float, default=0.5, help="of turns for each call; there are at least three")
+    parser.add_argument("--results", type=Path, default=Path(__file__).with_name("results"))
+    arguments = parser.parse_args()
+    origin = {"machine": machine(), "gpu": torch.cuda.get_device_name(), "peer": f"PyTorch {torch.__version__}"}
+    for name in arguments.only:
+        torch.manual_seed(0)
+        rows = table(measured(case, arguments.seconds) for case in sections[name]())
+        store(arguments.results / f"gpu_{name}.json", origin | {"rows": rows})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,72 @@
+"""Decide whether ``device="auto"`` looks for a GPU at all. The decision never starts CUDA, and holds for all passes."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import replace
+from math import prod
+
+from ..durable import JobFolder
+from ..durable.job_record import read_job_record
+from ..durable.passes import unfinished_passes
+from ..system import devices
+from ..system.errors import BudgetError
+from ..system.gpu_health import has_cupy
+from . import arguments
+from .job import checked_request
+from .out_arrays import given_arrays
+from .passes import plan_passes, reductions_of
+from .request import Request, open_inputs
+from .results import describe_result
+
+
+def placed(request: Request) -> Request:
+    """Return ``request`` with the device "cpu" if it says "auto" and a GPU would not pay; otherwise unchanged.
+
+    An unfinished job keeps its device. A budget that only the GPU's plan fits goes to the GPU.
+    """
+    if not (isinstance(request.device, str) and request.device == "auto" and has_cupy()):
+        return request
+    checked = checked_request(request)
+    if (stored := _stored_device(checked)) is not None:
+        return replace(request, device="cpu", device_reason="the job was begun there") if stored == "cpu" else request
+    if request.options.cpu_lanes or not (reason := _reason_for_cpu(checked)):
+        return request
+    try:
+        plan_passes(replace(checked, device="cpu"))
+    except BudgetError:
+        return request
+    return replace(request, device="cpu", device_reason=reason)
+
+
+def _stored_device(request: Request) -> str | None:
+    """Return the device of the unfinished job that ``request`` continues, if there is one."""
+    if not request.options.durable or request.options.restart:
+        return None
+    if (call := unfinished_passes(request.out)) is not None:
+        return call.request.get("device")
+    folder = JobFolder(request.out)
+    job = read_job_record(folder) if folder.exists else None
+    return job and job.device
+
+
+def _reason_for_cpu(request: Request) -> str:
+    """Say why the first pass is not worth a GPU; return "" if it is, or if an array is on one."""
+    first = reductions_of(request)[0]
+    out = next(iter(given_arrays(request.out)), None)
+    with ExitStack() as stack:
+        own = replace(request, reduction=first, out=None, options=replace(request.options, durable=False))
+        own, inputs, attention = open_inputs(own, stack)
+        if arguments.gpu_of_arrays(inputs, out) is not None:
+            return ""
+        problem = arguments.build_problem(first, inputs, describe_result(own, inputs, None), attention, None)
+        flops = problem.pairs * problem.flops_per_pair
+    copied_bytes = problem.output_bytes + sum(prod(one.shape) * one.itemsize for one in problem.operands)
+    if devices.gpu_pays(flops, copied_bytes):
+        return ""
+    if flops < devices.MIN_GPU_FLOPS:
+        return f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
+    return (
+        f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
+        f" {flops / copied_bytes:.2g}"
+    )
