@@ -18,7 +18,7 @@ from ..planner.reduction import Block, GpuCode, HostKernel, Part, Reduction, Slo
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
-from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas
+from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas, single_threaded_blas_here
 from ..system.devices import Gpu
 from ..system.forks import preload
 from ..system.workers import Batch, Workers
@@ -101,7 +101,7 @@ class HostTasks:
         self._tasks, self._slots, self._stack = tasks, SimpleQueue[np.ndarray](), ExitStack()
         for slot in slots:
             self._slots.put(slot)
-        self._limit_blas = self._stack.enter_context(single_threaded_blas())
+        self._stack.enter_context(single_threaded_blas())
         self._workers = self._stack.enter_context(closing(Workers(len(slots), "blocks")))
         self._batches: list[Batch] = []
 
@@ -110,10 +110,10 @@ class HostTasks:
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
         def compute(task: Task) -> None:
-            self._limit_blas()
             slot = self._slots.get()  # while the interpreter ends, each batch has threads of its own
             try:
-                task(slot)
+                with single_threaded_blas_here():
+                    task(slot)
             finally:
                 self._slots.put(slot)
 
