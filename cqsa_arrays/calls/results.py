@@ -45,7 +45,10 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
     """Describe the outputs to the planner: their types, and where they are written. Raises ArgumentError."""
     reduction, given = request.reduction, given_arrays(request.out)
     rows, in_file = inputs[reduction.inputs[0].name], request.out is not None and not given
-    dtype = dtype_of(given, request.dtype) if given else resolve_dtype(request.dtype, rows.dtype)
+    is_integer = (
+        bool(given) and (isinstance(given[0], np.ndarray) or is_cupy(given[0])) and given[0].dtype.kind in "biu"
+    )
+    dtype = dtype_of(given, request.dtype) if given and not is_integer else resolve_dtype(request.dtype, rows.dtype)
     fields = reduction.outputs(inputs, dtype.name, compute := compute_dtype(rows.dtype), in_file=in_file)
     columns = reduction.column_outputs(inputs, dtype.name)
     outputs = _outputs(reduction, inputs, fields, columns, in_file=in_file)
@@ -61,6 +64,7 @@ def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result
         return Result(dtype.name, dtype.itemsize, "file", fields, staging, description, column_outputs=columns)
     on_device = gpu is not None and is_on_gpu(given[0] if given else request.row_array)
     holds_states = reduction.accumulates_in_output and dtype.name == compute and (gpu is None or on_device)
+    holds_states &= fields[0].dtype in (*FLOATS, "int64")
     place, description = "new array", "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
     if given:
         check_arrays(given, outputs, inputs)

@@ -66,8 +66,9 @@ def copy_elements(out: np.ndarray, block: np.ndarray) -> None:
     is_large = out.size >= halves.MIN_ELEMENTS and isinstance(out, np.ndarray) and isinstance(block, np.ndarray)
     if is_large and (block.dtype, out.dtype) in _HALF_CONVERSIONS and halves.convert(out, block):
         return
+    is_narrowed = block.dtype == np.int64 and out.dtype.kind in "bu"  # states hold all kinds of integers as int64
     with np.errstate(invalid="ignore"):
-        np.copyto(out, block, casting="same_kind")
+        np.copyto(out, block, casting="unsafe" if is_narrowed else "same_kind")
 
 
 def block_rows(row_bytes: int) -> int:

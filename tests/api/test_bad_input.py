@@ -139,7 +139,7 @@ CASES = [
     Case("mask text", {"mask": "causal"}, r"mask: found 'causal'; expected a mask, such as causal\(\), a boolean"),
     Case("causal 1", {"causal": 1}, r"causal: found 1; expected True or False. For an offset pass mask"),
     Case("out of another shape", {"out": shaped(2, 300, 9)}, r"out: found shape \(2, 300, 9\); expected \(2, 300, 8\)"),
-    Case("out of integers", {"out": shaped(2, 300, 8, dtype="i4")}, "out: found dtype int32; expected one of float16"),
+    Case("out of integers", {"out": shaped(2, 300, 8, dtype="i4")}, "out: found dtype int32; expected float32"),
     Case("out of another byte order", {"out": shaped(2, 300, 8, dtype=">f4")}, "out: found dtype >f4; expected one"),
     Case("out a map", {"out": np.memmap("/dev/zero", "f4", "c", shape=X.shape)}, "out: found a memory map; expected"),
     Case("out overlaps itself", {"out": overlapping(X)}, "out: found an array whose elements overlap; expected"),

@@ -64,6 +64,23 @@ def test_a_function_gets_the_arrays_of_its_device():
         assert (cupy.asnumpy(out) == X[..., 1]).all()
 
 
+def test_booleans_and_unsigned_integers_keep_their_values():
+    import cupy
+
+    for x in X, cupy.asarray(X):
+        assert (got := cqsa.map_rows(lambda a: a > 0, x, device="cuda:0")).dtype == bool
+        assert (cupy.asnumpy(got) == (X > 0)).all()
+        got = cqsa.map_rows(lambda a: ~(a[:, 0] > 0).astype("u8"), x, dtype="u8", device="cuda:0")
+        assert (cupy.asnumpy(got) == ~(X[..., 0] > 0).astype("u8")).all()
+
+
+@pytest.mark.parametrize("norm", [cqsa.layer_norm, cqsa.rms_norm])
+def test_norms_of_constant_rows_and_extreme_units(norm):
+    x = np.vstack([np.full((1, 1000), 101325), rows(3, 1000) * np.exp2([[-100], [0], [100]])]).astype("f4")
+    assert_close(norm(x, eps=1e-12, device="cuda:0"), norm(x.astype("f8"), eps=1e-12, device="cpu"))
+    assert_close(norm(x[1:], eps=0, device="cuda:0"), norm(x[1:].astype("f8"), eps=0, device="cpu"))
+
+
 def test_the_doctor_checks_a_layer(monkeypatch):
     monkeypatch.setattr(device_check, "CASES", [case for case in device_check.CASES if case.name == "feed-forward"])
     assert [one.gpu.failure + one.cpu.failure for one in device_check.check_devices(measure=False).results] == ["", ""]

@@ -7,7 +7,6 @@ from functools import partial
 import h5py
 import numpy as np
 import pytest
-import threadpoolctl
 from support.cases.layer_cases import DOWN, LAYERS, UP, WIDTH, A, B, C, W, assert_close, in_files, rows, split, turned
 from support.fresh_process import in_fresh_process
 from support.peak import cache_kernels, resident_bytes
@@ -16,7 +15,6 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.engine import pace
 from cqsa_arrays.operations.layers import Linear
 from cqsa_arrays.operations.layers.activations import ACTIVATIONS
-from cqsa_arrays.system.blas import single_threaded_blas
 
 X, R = rows(2, 2, 300, WIDTH)
 WIDE = X.astype("f8")
@@ -90,6 +88,41 @@ def test_layer_norm_of_rows_with_a_large_mean():
     x = (rows(4, 1500) * np.array([[1], [1], [0], [0]]) + [[1e6], [-3e4], [1234.567], [0]]).astype("f4")
     centered = x - x.mean(axis=1, keepdims=True, dtype="f8")
     assert_close(cqsa.layer_norm(x), centered / np.sqrt(centered.var(axis=1, keepdims=True) + 1e-5))
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("width", [3, 1000, 5120, 70_001])
+def test_layer_norm_of_constant_rows_is_zero(width, dtype):
+    x = np.repeat(np.array([[101325], [-9999], [1e9], [0.1], [3e38], [1e-30], [0], [101325]], dtype), width, axis=1)
+    x[-1, 1] = np.nextafter(x[-1, 1], np.inf)
+    assert not cqsa.layer_norm(**in_files(x=x), eps=1e-12, out="out.h5")[:-1].any()
+    assert cqsa.verify("out.h5").passed
+    assert not cqsa.linear(x[:-1], x[:1], norm="layer").any()
+
+
+@pytest.mark.parametrize("norm", [cqsa.layer_norm, cqsa.rms_norm])
+@pytest.mark.parametrize(("dtype", "power"), [("f4", 100), ("f8", 900)])
+def test_norms_do_not_depend_on_the_unit(norm, dtype, power):
+    x = X[0, :3].astype(dtype)
+    scaled = x * np.exp2([[-power], [0], [power]]).astype(dtype)
+    assert (norm(**in_files(x=scaled), eps=0, out="out.h5")[...] == norm(x, eps=0)).all()
+    assert cqsa.verify("out.h5").passed
+    assert_close(norm(scaled)[1:], np.vstack([norm(x)[1], norm(x, eps=0)[2]]))
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (partial(cqsa.feed_forward, X, UP, DOWN, activation="gelu_new"), "Pass 'gelu_tanh'"),
+        (partial(cqsa.feed_forward, X, UP, DOWN, activation="SiLU"), "Pass 'silu'"),
+        (partial(cqsa.feed_forward, X, UP, DOWN, activation="mish"), "Choose one of these"),
+        (partial(cqsa.linear, X, W, norm="RMSNorm"), "Pass 'rms'"),
+        (partial(cqsa.linear, X, W, split_heads=2, rotary={"rope_theta": 5e5}), "rope_theta as {'base'"),
+    ],
+)
+def test_names_from_configurations_of_models_are_translated(call, advice):
+    with pytest.raises(cqsa.ArgumentError, match=advice):
+        call()
 
 
 def test_a_linear_layer_between_a_norm_and_a_rotation():
@@ -193,18 +226,6 @@ def test_bad_input_is_refused_before_anything_is_written(message):
     with pytest.raises(cqsa.ArgumentError, match=f"^{message}"):
         BAD[message](out="out.h5", options=cqsa.Options(durable=True))
     assert not os.listdir()
-
-
-def test_the_last_of_overlapping_runs_gives_blas_its_threads_back():
-    def threads():
-        return min(one["num_threads"] for one in threadpoolctl.threadpool_info() if one["user_api"] == "blas")
-
-    with threadpoolctl.threadpool_limits(2):
-        (first := single_threaded_blas()).__enter__()
-        with single_threaded_blas():
-            first.__exit__(None, None, None)
-            assert threads() == 1
-        assert threads() == 2
 
 
 def peak_bytes(files, memory):

@@ -19,7 +19,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("out", [None, "out.h5", "out.npy"])
+@pytest.mark.parametrize("out", [None, "out.h5", "out.npy", "out.safetensors"])
 @pytest.mark.parametrize(
     ("function", "arrays"),
     [
@@ -29,6 +29,8 @@ def folder(tmp_path, monkeypatch):
         (lambda x: x.max(axis=-1), (X,)),
         (lambda x: x.argmax(axis=-1), (X,)),
         (lambda x: x[..., :2] * np.float64(np.pi), (X,)),
+        (lambda x: x > 0, (X,)),
+        (lambda x: x[..., 0] > 0, (X,)),
         (lambda ids: X[0, ids], (IDS,)),
         (lambda x, keep: x * ~keep[:, None], (X[0], IDS > 2)),
     ],
@@ -36,6 +38,32 @@ def folder(tmp_path, monkeypatch):
 def test_shapes_and_types_are_those_of_the_function(function, arrays, out):
     got, expected = cqsa.map_rows(function, *arrays, out=out, block_rows=100), function(*arrays)
     assert (got.shape, got.dtype, got[...].tobytes()) == (expected.shape, expected.dtype, expected.tobytes())
+
+
+@pytest.mark.parametrize("dtype", ["uint64", "uint8", "int16", "bool"])
+def test_integers_of_the_wanted_type_are_exact(dtype):
+    def function(x):
+        return (-(x > 0).astype("i8")).astype(dtype)
+
+    lanes = cqsa.Options(durable=True, lanes=2)
+    for call in (
+        {"dtype": dtype},
+        {"out": np.empty(X.shape, dtype)},
+        {"dtype": dtype, "out": "o.zarr", "options": lanes},
+    ):
+        got = cqsa.map_rows(function, X, **call)
+        assert (got.dtype, got[...].tobytes()) == (dtype, function(X).tobytes())
+    with pytest.raises(cqsa.ArgumentError, match=f"numbers that {dtype} can hold"):
+        cqsa.map_rows(lambda x: (x > 0) * -(2**40), X, dtype=dtype)
+
+
+def test_a_job_of_booleans_that_was_begun_as_int64_continues():
+    def call(dtype=None, **options):
+        return cqsa.map_rows(np.signbit, X, dtype=dtype, out="o.h5", options=cqsa.Options(durable=True, **options))
+
+    with pytest.raises(cqsa.JobStopped):
+        call("int64", max_time_s=1e-9, chunks=3)
+    assert call()[...].tobytes() == np.signbit(X).astype("int64").tobytes()
 
 
 def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
@@ -61,6 +89,9 @@ def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
         ((lambda x: x @ x.T, X), "as for the first rows"),
         ((np.sum, X), "type float32"),
         ((np.fft.fft, X), "complex"),
+        ((lambda x: [row.max() for row in x], X), r"numpy\.asarray\(result\)"),
+        ((lambda x: (x, x), X), "column_stack"),
+        ((lambda x: ~x.argmax(axis=-1).astype("u8"), X), "dtype='uint64'"),
         ((np.add, X, X[:, 1:]), "array1.*499"),
         ((np.negative, IDS + 2**60), r"array0.*2\*\*53"),
         ((X, np.abs), "Pass it first"),

@@ -26,6 +26,11 @@ from .rotation import Rotary
 DEFAULTS = Options()
 # Positions up to here are exact in float64, with room for the tokens.
 MAX_OFFSET = 1 << 52
+# What configurations of models call the same functions.
+OTHER_NAMES = {
+    "gelu_new": "gelu_tanh", "gelu_pytorch_tanh": "gelu_tanh", "gelu_fast": "gelu_tanh", "gelu_python": "gelu",
+    "swish": "silu", "layernorm": "layer", "layer_norm": "layer", "rmsnorm": "rms", "rms_norm": "rms",
+}  # fmt: skip
 
 
 @operation
@@ -326,8 +331,8 @@ def map_rows(
     device : str, default "auto"
         On a GPU the function gets and returns CuPy arrays. "auto" is the CPU unless an array is on a GPU.
     dtype : dtype, optional
-        Float type of the result. The default is that of the function's results, but 16 bits if all arrays have them,
-        and int64 for integers and booleans.
+        Type of the result. The default is that of the function's results, but 16 bits if all arrays have them, and
+        int64 for all integers. An integer that the type cannot hold is an error.
     out, options : optional
         As for `linear`.
 
@@ -370,8 +375,10 @@ def _rotation(keywords: Any, split_heads: int | None) -> dict[str, Any]:
     """Return the checked parameters of ``rotary(x, **keywords)``."""
     names = "base", "frequencies", "offset", "interleaved", "angle_dtype"
     if not isinstance(keywords, Mapping) or keywords.keys() - names:
-        expected = f"a dict with any of {', '.join(names)}"
-        raise ArgumentError("rotary", f"{keywords!a:.80}", expected, "Pass {} for the defaults.")
+        expected, remedy = f"a dict with any of {', '.join(names)}", "Pass {} for the defaults."
+        if isinstance(keywords, Mapping | Real) and not isinstance(keywords, bool):
+            remedy = "Pass rope_theta as {'base': value}, and a scaled or partial embedding as its 'frequencies'."
+        raise ArgumentError("rotary", f"{keywords!a:.80}", expected, remedy)
     if split_heads is None:
         raise ArgumentError("split_heads", "None", "the number of heads that rotary turns", "Pass it, too.")
     return rotary.request(None, **keywords).reduction.parameters
@@ -410,5 +417,8 @@ def _flag(value: Any, argument: str) -> bool:
 
 def _one_of(value: Any, argument: str, names: tuple[str, ...]) -> str:
     if not isinstance(value, str) or value not in names:
-        raise ArgumentError(argument, shown(value), f"one of {', '.join(map(repr, names))}", "Pass it as text.")
+        remedy = "Choose one of these." if value is None or isinstance(value, str) else "Pass its name as text."
+        if (ours := OTHER_NAMES.get(str(value).lower(), str(value).lower())) in names:
+            remedy = f"Pass {ours!r}."
+        raise ArgumentError(argument, shown(value), f"one of {', '.join(map(repr, names))}", remedy)
     return value

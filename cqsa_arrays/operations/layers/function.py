@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
@@ -17,15 +18,17 @@ from ...calls.arguments import FLOATS, compute_dtype, computing_devices
 from ...calls.batches import merged_batches
 from ...calls.job import checked_request
 from ...calls.out_arrays import given_arrays
-from ...calls.request import Request, open_inputs
+from ...calls.request import Request, is_begun, open_inputs
+from ...durable import JobFolder
+from ...durable.job_record import read_job_record
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.reduction import Block, Expected, Input, Sample
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
-from ...storage import is_on_gpu, unconverted
+from ...storage import INTEGERS, is_on_gpu, unconverted
 from ...storage.inputs import Inputs
-from ...system.blas import single_threaded_blas
+from ...system.blas import single_threaded_blas, single_threaded_blas_here
 from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ...system.gpu_scope import gpu_scope, to_host
@@ -70,10 +73,11 @@ class RowFunction(BlockReduction):
         return inputs
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
-        return (Field("out", self.width, "int64" if self.dtype == "int64" else dtype),)
+        return (Field("out", self.width, dtype if self.dtype in FLOATS else self.dtype),)
 
     def state(self, problem: Problem) -> tuple[Field, ...]:
-        return (Field("out", self.width, problem.compute_dtype if self.dtype == "float32" else self.dtype, None),)
+        dtype = {"float32": problem.compute_dtype, "float64": "float64"}.get(self.dtype, "int64")
+        return (Field("out", self.width, dtype, None),)
 
     def flops_per_pair(self, problem: Problem) -> int:
         """Unknown; one for each element."""
@@ -99,10 +103,11 @@ class RowFunction(BlockReduction):
         results = out.reshape(-1, *out.shape[3:])
         for part in Range(0, len(results)).split(self.rows or len(results)):  # one token may have more heads
             result = self.call([array[part.slice] for array in arrays], scratch.xp)
-            if result.shape[1:] != results.shape[1:] or (self.dtype == "int64" and result.dtype.kind not in "biu"):
+            if result.shape[1:] != results.shape[1:] or (self.dtype not in FLOATS and result.dtype.kind not in "biu"):
                 found = f"rows of shape {result.shape[1:]} and type {result.dtype}"
                 expected = f"{results.shape[1:]} and {self.dtype}, as for the first rows"
                 raise ArgumentError("function", found, expected, "Return the same kind of rows for every block.")
+            _check_range(result, self.dtype)
             results[part.slice] = result
         if out is not target:
             target[...] = out
@@ -114,16 +119,19 @@ class RowFunction(BlockReduction):
         result, rows = function(*arrays), len(arrays[0])
         remedy = "Compute each row from the same row of the arguments, and reduce only along axis=-1."
         if not isinstance(result, xp.ndarray) or np.ma.isMaskedArray(result):
-            raise ArgumentError(
-                "function", f"a result of type {type(result).__name__}", f"a {xp.__name__} array", remedy
-            )
+            found = f"a result of type {type(result).__name__}"
+            remedy = remedy if np.isscalar(result) else _conversion_advice(result, xp.__name__)
+            raise ArgumentError("function", found, f"a {xp.__name__} array", remedy)
         if result.ndim not in (1, 2) or len(result) != rows or not result.size:
             found = f"a result of shape {result.shape} for {rows} rows"
             raise ArgumentError("function", found, f"({rows},) or ({rows}, features)", remedy)
         if result.dtype.name not in FLOATS and result.dtype.kind not in "biu":
-            raise ArgumentError(
-                "function", f"a result of dtype {result.dtype}", "real numbers", "Convert it to floats."
-            )
+            remedy = {
+                "c": "Return the real and imaginary parts as separate columns.",
+                "M": "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's').",
+                "m": "Choose a unit: durations / np.timedelta64(1, 's').",
+            }.get(result.dtype.kind, "Return float64, or integer codes for text and other objects.")
+            raise ArgumentError("function", f"a result of dtype {result.dtype}", "real numbers", remedy)
         return result
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
@@ -144,11 +152,11 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         inputs = open_inputs(checked_request(merged_batches(request)[0]), stack)[1]
         gpu = next((gpu.index for gpu in computing_devices(request.device, inputs, out, dry_run=True)), None)
         samples, xp = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS)), np if gpu is None else preload("cupy")
-        with single_threaded_blas(), nullcontext() if gpu is None else gpu_scope(gpu):
+        with single_threaded_blas(), single_threaded_blas_here(), nullcontext() if gpu is None else gpu_scope(gpu):
             result = to_host(reduction.call(list(map(xp.asarray, samples)), xp))
     dtype = compute_dtype(result.dtype) if result.dtype.name in FLOATS else "float64"
-    if request.dtype is None and out is None and result.dtype.name not in FLOATS:
-        dtype = "int64"
+    if (integers := _integer_dtype(request, out, result)) is not None:
+        request, dtype = replace(request, dtype=None), integers
     elif request.dtype is None and out is None and result.dtype != compute_dtype(inputs["array0"].dtype):
         request = replace(request, dtype=result.dtype)
     text = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
@@ -156,6 +164,16 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         reduction, fingerprint=sha256(text).hexdigest()[:16], width=result.shape[1] if result.ndim == 2 else None,
         dtype=dtype, arguments=tuple((sample.dtype.name, sample.shape[1:]) for sample in samples),
     ))  # fmt: skip
+
+
+def _conversion_advice(result: object, library: str) -> str:
+    if result is None:
+        return "Return the result, also if it is computed in place."
+    if np.ma.isMaskedArray(result):
+        return "Return result.filled(np.nan)."
+    if isinstance(result, tuple):
+        return f"Join several results with {library}.column_stack, or call map_rows for each."
+    return f"Return {library}.asarray(result)."
 
 
 def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
@@ -174,6 +192,37 @@ def _check_integers(name: str, rows: Any, dtype: str) -> None:
     """Raise ArgumentError if ``rows`` were integers of ``dtype`` that have been rounded: the engine reads floats."""
     if dtype.endswith("int64") and max(rows.max(), -rows.min()) >= 2**53:
         raise ArgumentError(name, "integers that float64 cannot hold", "less than 2**53", "Subtract an origin first.")
+
+
+def _integer_dtype(request: Request, out: Any, result: np.ndarray) -> str | None:
+    """Return the type of results that are integers or booleans; None if they are floats, or are wanted as floats."""
+    wanted, name = request.dtype if out is None else getattr(out, "dtype", ""), ""
+    if wanted is None:
+        if result.dtype == np.bool_ and not _continues_int64(request):
+            return "bool"
+        return None if result.dtype.name in FLOATS else "int64"
+    with suppress(TypeError, ValueError, SyntaxError):  # reported with the other arguments
+        name = np.dtype(wanted).name
+    return name if name in (*INTEGERS, "bool") and result.dtype.name not in FLOATS else None
+
+
+def _continues_int64(request: Request) -> bool:
+    """Whether the call continues a job of int64, which version 0.2.0 also began for booleans."""
+    if request.options.restart or not is_begun(request):
+        return False
+    record = read_job_record(JobFolder(os.path.realpath(request.out)))
+    return record is not None and record.request.get("reduction", {}).get("dtype") == "int64"
+
+
+def _check_range(result: Any, dtype: str) -> None:
+    """Raise ArgumentError if ``dtype`` cannot hold the integers in ``result``."""
+    if dtype in FLOATS or np.can_cast(result.dtype, dtype):
+        return
+    low, high = (0, 1) if dtype == "bool" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
+    for value in (int(result.min()), int(result.max())):
+        if not low <= value <= high:
+            remedy = f"Pass dtype='{result.dtype}', or an out array of that type."
+            raise ArgumentError("function", f"the result {value}", f"numbers that {dtype} can hold", remedy)
 
 
 def _code_text(code: object) -> str:

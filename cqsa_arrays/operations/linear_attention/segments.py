@@ -68,7 +68,10 @@ def _segments(mask: Mask, queries: int, keys: int) -> Segments:
         if not (slides * (stop - first - 1)).any() and (high <= starts[starts.searchsorted(low, "right")]).all():
             return Segments(table, np.stack([first, stop, low, high, slope]), starts)
     expected = "causal(), lengths(), segments() of consecutive keys, or their intersection, for all heads alike"
-    remedy = "Linear attention cannot remove keys from its sums: use a decay for a window, or softmax attention."
+    remedy = (
+        "Write padding at the end as lengths(n), and padding at the start as segments(ids) with an id of its own."
+        " Use a decay in place of a window, and attention() for other masks."
+    )
     raise ArgumentError("mask", f"another mask ({mask})", expected, remedy)
 
 

@@ -182,7 +182,7 @@ def _array_metadata(array: FlatArray, chunk: list[int], dimensions: list[str]) -
         "chunk_grid": {"name": "regular", "configuration": {"chunk_shape": chunk}},
         "chunk_key_encoding": {"name": "default", "configuration": {"separator": "."}},
         # A chunk that a copy of the store has lost must not pass for zeros.
-        "fill_value": -1 if array.dtype.kind == "i" else "NaN",
+        "fill_value": {"i": -1, "u": 0, "b": False}.get(array.dtype.kind, "NaN"),
         "codecs": [{"name": "bytes", "configuration": {"endian": "big" if array.dtype.str[0] == ">" else "little"}}],
         "dimension_names": dimensions,
         "attributes": {"layout": array.layout},
