@@ -2,9 +2,9 @@
 
     python benchmarks/gpu_operations.py [--only forward shapes ...] [--results benchmarks/results]
 
-Whole calls on resident arrays, from the call until the GPU is idle. After a first call, ours and the peers take turns, and
-the median of each counts. "ratio" is our speed over that of the fastest peer, and "difference" the relative difference
-from its result. It needs PyTorch; the packages fa3-fwd, pykeops and fla-core add peers.
+Whole calls on resident arrays, from the call until the GPU is idle. After a first call, ours and the peers take turns,
+and the median of each counts. "ratio" is our speed over that of the fastest peer, and "difference" the relative
+difference from its result. It needs PyTorch; the packages fa3-fwd, pykeops and fla-core add peers.
 """
 
 from __future__ import annotations
@@ -193,9 +193,10 @@ def backward() -> Iterator[Case]:
     ):  # fmt: skip
         *tensors, gradient = (normal(1, 8, tokens, dim, dtype=dtype).requires_grad_() for _ in range(4))
         arrays, out = as_cupy(*tensors, gradient), sdpa(tensors, backend, is_causal=causal)[backend]()
+        state = cqsa.statistics(*arrays[:3], causal=causal)
         yield Case(
             f"gradients, {str(dtype).removeprefix('torch.')}, D = {dim}, N = {tokens}" + ", causal" * causal,
-            partial(cqsa.attention_backward, *arrays, forward=cqsa.statistics(*arrays[:3], causal=causal), causal=causal),
+            partial(cqsa.attention_backward, *arrays, forward=state, causal=causal),
             {backend: partial(torch.autograd.grad, out, tensors, gradient, retain_graph=True)},
             80 * tokens**2 * dim / (1 + causal),
         )  # fmt: skip
