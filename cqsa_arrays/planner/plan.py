@@ -10,6 +10,7 @@ from ..cover import Cover, set_size
 from ..system.deprecation import warn_deprecated
 from ..system.errors import one_line
 from ..system.gpu_models import MODELS
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice
@@ -43,6 +44,7 @@ class Budget:
     devices: int = 1
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Plan:
     """How one attention problem will be run, made by ``cqsa_arrays.plan``.

@@ -7,6 +7,7 @@ import math
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted
 from .tolerance import HEADINGS, UNDETERMINED, Tolerance, Verdict
@@ -14,6 +15,7 @@ from .tolerance import HEADINGS, UNDETERMINED, Tolerance, Verdict
 Index = tuple[int, ...]
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class RowError:
     """The worst row, (batch, head, row) for attention outputs, and its error.
@@ -37,6 +39,7 @@ class ElementError:
     expected: float
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class ErrorReport:
     """The errors of a result against a reference.

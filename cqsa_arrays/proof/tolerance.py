@@ -23,6 +23,7 @@ import ml_dtypes
 import numpy as np
 
 from ..system.errors import ArgumentError
+from ..system.pickles import defaults_for_new_fields
 from ..system.wording import Choice, Phrase
 from .exact_rows import ReferenceRows
 
@@ -53,6 +54,7 @@ def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
     return max(verdicts, key=list(HEADINGS).index, default="passed")
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Tolerance:
     """The largest errors that pass.

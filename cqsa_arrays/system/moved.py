@@ -9,11 +9,13 @@ from types import ModuleType
 
 _PREFIX = "cqsa_arrays."
 MOVED = {
+    "block_statistics": "scoring.block_statistics",
     "calls.doctor": "diagnostics.doctor",
     "calls.jobs": "jobs.control",
     "calls.reading": "diagnostics.reading",
     "calls.resumable": "jobs.resumable",
     "calls.tuning": "diagnostics.tuning",
+    "comparison": "proof.comparison",
     "demo.mask_plot": "plotting.masks",
     "demo.timeline_plot": "plotting.timeline",
     "options": "calls.options",
@@ -45,6 +47,7 @@ MOVED = {
     "storage.sliced": "storage.libraries.sliced",
     "storage.stored": "storage.h5.stored",
     "storage.zarr_store": "storage.zarr.store",
+    "verification": "proof.verification",
 }
 
 

@@ -13,7 +13,7 @@ def unpack(tmp_path_factory, monkeypatch):
     def unpack_folder(release, name):
         folder = tmp_path_factory.mktemp(release)
         with tarfile.open(STORED / f"{release}.tar.xz") as archive:
-            archive.extractall(folder, [one for one in archive if one.name.startswith(name)], filter="data")
+            archive.extractall(folder, [one for one in archive if one.name.partition("/")[0] == name], filter="data")
         monkeypatch.chdir(folder / name)
 
     return unpack_folder

@@ -1,4 +1,4 @@
-"""Store pickles of a release's masks, tables, scores and biases.
+"""Store pickles of a release's masks, tables, scores and biases, and of what its calls return and raise.
 
 PYTHONPATH=CHECKOUT python tests/releases/store_pickles.py COMMIT
 """
@@ -43,6 +43,32 @@ def attend(name, value):
     return cqsa.attention(X, X, X, device="cpu", **call)
 
 
+def returned_values(release):
+    """Return values other than arguments by name, each as a pickle of its own."""
+    values = {
+        "statistics": cqsa.statistics(X, X, X, device="cpu"),
+        "report": cqsa.compare(X + 1e-3, X),
+        "options": cqsa.Options(threads=3, lanes=2, restart=True),
+    }
+    try:
+        cqsa.attention(X, X, X, device="cpu", memory=1)
+    except cqsa.BudgetError as error:
+        values["error"] = error
+    if release not in ("dc534db", "2f2028e"):  # see the guide to upgrading
+        values["plan"] = cqsa.plan(X, X, X, causal=True, device="cpu", options=cqsa.Options(durable=True), out="o.h5")
+        values["plans"] = cqsa.attention_backward.plan(X, X, X, X, device="cpu") + cqsa.top_k.plan(
+            X, X, 2, device="cpu"
+        )
+    pickles = {name: pickle.dumps(value) for name, value in values.items()}
+    for name, data in list(pickles.items()):
+        try:
+            pickle.loads(data)
+        except TypeError:  # the release cannot read it itself
+            del pickles[name]
+    return pickles
+
+
 if __name__ == "__main__":
+    (STORED / f"{sys.argv[1]}-values.pickle").write_bytes(pickle.dumps(returned_values(sys.argv[1])))
     cases = [(name, value, attend(name, value)) for name, value in values_of(sys.argv[1])]
     (STORED / f"{sys.argv[1]}.pickle").write_bytes(pickle.dumps(cases))

@@ -2,8 +2,9 @@
 
     PYTHONPATH=CHECKOUT python tests/releases/store_release.py COMMIT
 
-``stored/COMMIT.json`` gets its public names, arguments and flags. ``stored/COMMIT.tar.xz`` gets its examples, and a
-folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of a whole run, and the stopped job of ``out.h5``.
+``stored/COMMIT.json`` gets its public names, arguments and flags, and ``stored/COMMIT.names`` their modules.
+``stored/COMMIT.tar.xz`` gets its examples, and a folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of
+a whole run, and the stopped job of ``out.h5``.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ from contextlib import chdir, suppress
 from importlib import import_module
 from itertools import count
 from pathlib import Path
-from pkgutil import iter_modules
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
@@ -31,6 +31,7 @@ import cqsa_arrays as cqsa
 STORED = Path(__file__).parent / "stored"
 RELEASES = sorted(path.stem for path in STORED.glob("*.json"))
 INPUTS = [f"qkv.h5:/{name}" for name in "qkv"]
+PLAIN_AVX2 = {"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+avx,+avx2,+fma"}  # as in conftest.py
 JOBS = {
     "cqs-1": {"chunks": 7, "lanes": 1},
     "cqs-3": {"chunks": 7, "lanes": 3},
@@ -39,9 +40,14 @@ JOBS = {
 }
 # What the documentation and the examples of releases use besides ``cqsa_arrays.__all__``.
 OTHER_NAMES = {
-    "demo": ["load_recording"],
-    "distributed": ["attend"],
+    "demo": ["DemoReport", "MemoryReport", "SignalReport", "load_recording", "run_demo"],
+    "demo.plots": ["main"],
+    "distributed": ["Forecast", "attend", "forecast", "run"],
     "errors": ["CqsaError", "DeviceMemoryError"],
+    "masks": ["Full"],
+    "plotting.cover": ["draw_cover"],
+    "plotting.lanes": ["draw_lanes"],
+    "plotting.masks": ["draw_biases", "draw_masks"],
     "plots": ["draw_cover", "main"],
     "reference": ["reference_rows", "sample_rows"],
     "storage": ["InputSpec", "as_source", "describe", "make_inputs"],
@@ -60,16 +66,24 @@ def parameters(function):
     return []
 
 
+def public_names():
+    public = {name: getattr(cqsa, name) for name in cqsa.__all__}
+    for module, names in OTHER_NAMES.items():
+        with suppress(ModuleNotFoundError):  # of a later release
+            members = import_module(f"cqsa_arrays.{module}")
+            public |= {f"{module}.{name}": getattr(members, name) for name in names if hasattr(members, name)}
+    return public
+
+
 def interface():
     """Map every public name to its parameters, and every command to its flags and their choices."""
-    public = {name: getattr(cqsa, name) for name in cqsa.__all__}
-    for module in OTHER_NAMES.keys() & {module.name for module in iter_modules(cqsa.__path__)}:
-        members = vars(import_module(f"cqsa_arrays.{module}"))
-        public |= {f"{module}.{name}": members[name] for name in OTHER_NAMES[module] if name in members}
+    public = public_names()
     for name, value in list(public.items()):
         if inspect.isclass(value):
             members = {*dir(value), *getattr(value, "__dataclass_fields__", ())} - set(dir(OSError))
             public |= {f"{name}.{member}": getattr(value, member, None) for member in members if member[0] != "_"}
+        elif hasattr(value, "plan"):
+            public[f"{name}.plan"] = None  # it takes the arguments of its operation
     offered = {name: parameters(value) for name, value in public.items()}
     parser = import_module("cqsa_arrays.cli.parser").build_parser()
     [commands] = (action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction))
@@ -80,27 +94,51 @@ def interface():
     return dict(sorted(offered.items()))
 
 
-def attend(out, options, stop_at=None, **arguments):
-    """Run a job within the smallest budget, up to stopping point number ``stop_at``. Return how many it has reached."""
-    from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+def definitions():
+    """Return the "module:name" by which pickles know the public functions, classes and their subclasses."""
+    classes, pending = set(), [value for value in public_names().values() if inspect.isclass(value)]
+    while pending:
+        classes.add(one := pending.pop())
+        pending += one.__subclasses__()
+    values = [*classes, *filter(inspect.isfunction, public_names().values())]
+    names = {f"{one.__module__}:{one.__name__}" for one in values}
+    with suppress(ModuleNotFoundError):  # and the earlier modules that the release still offers
+        names |= {f"cqsa_arrays.{old}" for old in import_module("cqsa_arrays.system.moved").MOVED}
+    return sorted(name for name in names if name.startswith("cqsa_arrays") and ":_" not in name)
 
-    arguments |= {"out": out, "device": "cpu", "options": cqsa.Options(durable=True, threads=1, **options)}
-    reached, points = LaneCheckpoint.reached, count()
+
+def smallest_budget(plan):
+    """Return the least number of bytes for which ``plan`` raises no BudgetError."""
 
     def fits(memory):
         with suppress(cqsa.BudgetError):
-            return bool(cqsa.plan(*INPUTS, memory=memory, **arguments))
+            return bool(plan(memory))
         return False
 
+    return bisect_left(range(1 << 26), True, lo=1, key=fits)
+
+
+def stopped_at(point, run):
+    """Call ``run``, and stop its job at the stopping point with this number. Return how many it has reached."""
+    from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+
+    reached, points = LaneCheckpoint.reached, count()
+
     def counted(checkpoint, *position):
-        if next(points) == stop_at:
+        if next(points) == point:
             checkpoint._stop.ask("stored")
         reached(checkpoint, *position)
 
-    memory = bisect_left(range(1 << 24), True, lo=1, key=fits)
     with patch.object(LaneCheckpoint, "reached", counted), suppress(cqsa.JobStopped):
-        cqsa.attention(*INPUTS, memory=memory, **arguments)
+        run()
     return next(points)
+
+
+def attend(out, options, stop_at=None, **arguments):
+    """Run a job within the smallest budget, as ``stopped_at`` does."""
+    arguments |= {"out": out, "device": "cpu", "options": cqsa.Options(durable=True, threads=1, **options)}
+    memory = smallest_budget(lambda memory: cqsa.plan(*INPUTS, memory=memory, **arguments))
+    return stopped_at(stop_at, lambda: cqsa.attention(*INPUTS, memory=memory, **arguments))
 
 
 def store_job(options):
@@ -114,7 +152,8 @@ def store_job(options):
 
 
 def main(commit):
-    os.environ.update(NUMBA_CPU_NAME="haswell", NUMBA_CPU_FEATURES="+avx,+avx2,+fma")  # as in conftest.py
+    os.environ.update(PLAIN_AVX2)
+    (STORED / f"{commit}.names").write_text("".join(f"{name}\n" for name in definitions()))
     lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in interface().items())
     (STORED / f"{commit}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     with tarfile.open(STORED / f"{commit}.tar.xz", "w:xz") as archive:

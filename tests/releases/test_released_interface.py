@@ -1,11 +1,11 @@
 """Programs that were written against a release keep working."""
 
 import json
-import pickle
 import runpy
 import subprocess
 import sys
 from importlib import import_module
+from pkgutil import resolve_name
 
 import numpy as np
 import pytest
@@ -15,7 +15,6 @@ from support.command_line import environment
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.storage import describe
-from cqsa_arrays.system.moved import MOVED
 
 pytestmark = pytest.mark.filterwarnings("ignore:cqsa_arrays.* is deprecated:DeprecationWarning")
 # The two first releases disagree on the order of later fields. The number of leading ones on which they agree:
@@ -90,9 +89,10 @@ def test_plans_keep_their_json_keys(unpack, release):
     assert key_paths(json.loads(describe("finished.h5").attributes["plan"])) - key_paths(plan.to_dict()) == set()
 
 
+@pytest.mark.parametrize("release", ["2f2028e", "68f75de"])
 @pytest.mark.parametrize("name", JOBS)
-def test_the_smallest_budgets_of_the_last_release_are_still_enough(unpack, name):
-    unpack("2f2028e", name)
+def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):
+    unpack(release, name)
     memory = json.loads(describe("finished.h5").attributes["plan"])["budget"]["memory_bytes"]
     options = cqsa.Options(threads=1, **JOBS[name])
     cqsa.attention(*INPUTS, causal=True, device="cpu", memory=memory, out="new.h5", options=options)
@@ -107,9 +107,16 @@ def test_attributes_of_options_and_problems():
         assert (problem.heads, problem.mask, problem.scale) == (3, cqsa.causal(), 0.5)
 
 
-def test_moved_modules_keep_their_released_names():
-    for old, new in MOVED.items():
-        assert import_module(f"cqsa_arrays.{old}") is import_module(f"cqsa_arrays.{new}")
-    assert pickle.loads(b"ccqsa_arrays.scoring.masks\nCausal\n.") is type(cqsa.causal())
+@pytest.mark.parametrize("release", RELEASES)
+def test_classes_and_functions_are_found_in_their_released_modules(release):
+    """If this fails after a move, add the module to ``system.moved.MOVED``, or import the name in its old module."""
+    never_documented = {"cqsa_arrays.api:causal", "cqsa_arrays.api:open"}
+    for path in set((STORED / f"{release}.names").read_text().split()) - never_documented:
+        value, name = resolve_name(path), path.partition(":")[2]
+        assert getattr(cqsa, name) is value if name in cqsa.__all__ else value is not None, path
+
+
+def test_a_moved_module_is_one_object_under_both_names():
+    assert import_module("cqsa_arrays.scoring.masks") is import_module("cqsa_arrays.scoring.masking.intervals")
     with pytest.raises(ModuleNotFoundError):
         import_module("cqsa_arrays.scoring.nothing")

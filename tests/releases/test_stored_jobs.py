@@ -24,6 +24,8 @@ from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.proof.partial import verify_partial
 
 FORMAT_1 = "dc534db"
+# Releases whose attention has today's bits on the CPU. A change of bits removes them here, and needs a new version.
+SAME_BITS = {"68f75de"}
 RESUME = ["resume", "out.h5", "--quiet"]
 every_job = pytest.mark.parametrize(("release", "name"), [(release, name) for release in RELEASES for name in JOBS])
 
@@ -64,17 +66,22 @@ def test_jobs_are_inspected_without_a_change(unpack, release, name):
 def test_jobs_continue_from_their_last_commit(unpack, capsys, release, name):
     unpack(release, name)
     status = cqsa.status("out.h5")
+    with h5py.File("out.h5.part") as part:
+        committed = {array: part[array][...] for array in ("out", "lse")}
     moves = require_job(JobFolder("out.h5")).arithmetic not in ("", this_instruction_set())
     outcome = run_command(capsys, *RESUME, "--json", *["--device", "cpu"] * moves)
     assert outcome.code == 0, outcome.err
     assert json.loads(outcome.out)["computed_pairs"] == status.pairs - status.done_pairs
     assert_finished()
     assert cqsa.verify("out.h5").passed
-    with h5py.File("out.h5") as out:
-        is_noted = "versions" in out.attrs
-    assert is_noted or release != FORMAT_1
-    # If this fails after a change of kernels, raise the version of the package.
-    assert is_noted or moves or Path("out.h5").read_bytes() == Path("finished.h5").read_bytes()
+    with h5py.File("out.h5") as out, h5py.File("finished.h5") as expected:
+        creator = f"cqsa_arrays {cqsa.__version__}"
+        assert ("versions" in out.attrs) == (expected.attrs["creator"] != creator)
+        for array in ("out", "lse"):
+            is_kept = committed[array] != 0  # rows that are not written yet are zeros
+            np.testing.assert_array_equal(out[array][...][is_kept], expected[array][...][is_kept])
+            if release in SAME_BITS and not moves:
+                np.testing.assert_array_equal(out[array], expected[array])
 
 
 @pytest.mark.parametrize("name", JOBS)

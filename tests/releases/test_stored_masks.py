@@ -1,11 +1,9 @@
 """Jobs and outputs that hold a mask in the place of the bias, or as many layers, continue and verify."""
 
 import os
-import pickle
 
 import numpy as np
 import pytest
-import store_pickles
 import xarray
 from store_masks import ARCHIVE, CALLS, attend
 from support.cases.dense import assert_close, dense
@@ -48,13 +46,6 @@ def test_a_mask_that_differs_in_one_pair_is_refused(unpack):
         mask = CALLS["layers"]["mask"] & (lambda query, key, row=row: (query != row) | (key != row))
         with pytest.raises(cqsa.CqsaError, match=r"^mask"):
             attend("out.h5", {"mask": mask})
-
-
-@pytest.mark.parametrize("release", ["dc534db", "2f2028e"])
-def test_pickles_give_the_results_of_their_release(release):
-    cases = pickle.loads((store_pickles.STORED / f"{release}.pickle").read_bytes())
-    for name, value, expected in [*cases, *pickle.loads(pickle.dumps(cases))]:
-        np.testing.assert_allclose(store_pickles.attend(name, value), expected, atol=1e-13)
 
 
 @pytest.mark.filterwarnings("error")

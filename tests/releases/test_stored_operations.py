@@ -1,0 +1,62 @@
+"""The outputs and unfinished jobs of every operation of a release open, and continue from their last commit."""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from store_operations import JOBS, options_of
+from support.cases.operation_calls import CALLS, call
+from support.command_line import run_command
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.jobs.control import results_in
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+
+ARCHIVE = "68f75de-operations"
+
+
+def assert_finished(suffix):
+    got, expected = (results_in(f"{name}{suffix}") for name in ("out", "finished"))
+    for one, other in zip(*(each if isinstance(each, tuple) else (each,) for each in (got, expected)), strict=True):
+        assert (one.dtype, one.shape) == (other.dtype, other.shape)
+        tolerance = 4e-3 if one.dtype == np.float16 else 1e-5
+        np.testing.assert_allclose(one[...], other[...], rtol=tolerance, atol=tolerance, equal_nan=False)
+    assert not [name for name in os.listdir() if name.endswith((".job", ".part", ".passes"))]
+
+
+def test_every_operation_is_stored():
+    released = json.loads((Path(__file__).parent / "stored" / "68f75de.json").read_text())
+    operations = {name.removesuffix(".plan") for name in released if name.endswith(".plan") and name[0].islower()}
+    assert {CALLS[name][0] for name, *_ in JOBS.values()} == operations | {"attention"}
+
+
+@pytest.mark.parametrize("job", [job for job in JOBS if job != "map_rows"])  # whose function is not stored
+def test_resume_and_verify(unpack, capsys, job):
+    unpack(ARCHIVE, job)
+    suffix = JOBS[job][1]
+    assert cqsa.verify(f"finished{suffix}", rows=8).passed
+    status = cqsa.status(out := f"out{suffix}")
+    assert status.state == "stopped"
+    assert 0 < status.done_pairs < status.pairs
+    moves = this_instruction_set() != "avx2"
+    outcome = run_command(capsys, "resume", out, "--quiet", "--json", *["--device", "cpu"] * moves)
+    assert outcome.code == 0, outcome.err
+    assert json.loads(outcome.out)["computed_pairs"] == status.pairs - status.done_pairs
+    assert_finished(suffix)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("job", [job for job in JOBS if job in CALLS])
+def test_the_released_call_continues_its_job_and_fits_its_smallest_budget(unpack, job):
+    if this_instruction_set() != "avx2":
+        pytest.skip("a repeated call does not move a job to another instruction set")
+    if job == "map_rows" and sys.version_info[:2] != (3, 11):
+        pytest.skip("the job knows its function by the bytecode of Python 3.11")
+    unpack(ARCHIVE, job)
+    settings = {"memory": json.loads(Path("memory.json").read_text()), "options": options_of(job)}
+    assert call(job, plan=True, out="new.h5", **settings)
+    call(job, out="out.h5", **settings)
+    assert_finished(".h5")

@@ -1,0 +1,44 @@
+"""What releases have pickled has the same meaning today."""
+
+import pickle
+
+import numpy as np
+import pytest
+from store_pickles import X, attend
+from store_release import RELEASES, STORED
+
+import cqsa_arrays as cqsa
+
+
+def values_of(release):
+    pickles = pickle.loads((STORED / f"{release}-values.pickle").read_bytes())
+    return {name: pickle.loads(data) for name, data in pickles.items()}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_masks_and_scores_give_the_results_of_their_release(release):
+    cases = pickle.loads((STORED / f"{release}.pickle").read_bytes())
+    for name, value, expected in [*cases, *pickle.loads(pickle.dumps(cases))]:
+        np.testing.assert_allclose(attend(name, value), expected, atol=1e-13)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_statistics_reports_options_and_errors(release):
+    values = values_of(release)
+    merged = cqsa.merge(values["statistics"], cqsa.statistics(X, X, X, device="cpu"))
+    np.testing.assert_allclose(merged.output(), cqsa.attention(X, X, X, device="cpu"), atol=1e-13)
+    assert not values["report"].passed
+    assert "relative Frobenius error 0.00104" in str(values["report"])
+    assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
+    assert isinstance(values["error"], cqsa.BudgetError)
+    assert "does not fit 1 B" in str(values["error"])
+
+
+def test_plans():
+    """If this fails after a change of fields, see ``system.pickles.defaults_for_new_fields``."""
+    values = values_of("68f75de")
+    assert "on cpu, 2 threads" in str(values["plan"])
+    assert values["plan"].problem.attention.mask == cqsa.causal()
+    for plan in (values["plan"], *values["plans"]):
+        assert plan.to_dict()["memory_bytes"] == plan.memory_bytes > 0
+        assert str(pickle.loads(pickle.dumps(plan))) == str(plan)
