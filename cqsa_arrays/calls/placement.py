@@ -1,4 +1,4 @@
-"""Decide whether ``device="auto"`` looks for a GPU at all. The decision never starts CUDA, and holds for all passes."""
+"""Decide whether ``device="auto"`` looks for a GPU at all. The rule does not start CUDA, and holds for all passes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .results import describe_result
 
 
 def placed(request: Request) -> Request:
-    """Return ``request`` with the device "cpu" if it says "auto" and a GPU would not pay; otherwise unchanged.
+    """Return ``request`` with the device "cpu" if it says "auto" and no GPU would pay; otherwise unchanged.
 
     An unfinished job keeps its device. A budget that only the GPU's plan fits goes to the GPU.
     """
@@ -30,13 +30,15 @@ def placed(request: Request) -> Request:
     checked = checked_request(request)
     if (stored := _stored_device(checked)) is not None:
         return replace(request, device="cpu", device_reason="the job was begun there") if stored == "cpu" else request
-    if request.options.cpu_lanes or not (reason := _reason_for_cpu(checked)):
+    if request.options.cpu_lanes or (work := _work_on_host_arrays(checked)) is None:
         return request
+    if devices.gpu_pays(*work):
+        return request if devices.resolve_device("auto", None) else replace(request, device="cpu")
     try:
         plan_passes(replace(checked, device="cpu"))
     except BudgetError:
         return request
-    return replace(request, device="cpu", device_reason=reason)
+    return replace(request, device="cpu", device_reason=_reason(*work))
 
 
 def _stored_device(request: Request) -> str | None:
@@ -47,23 +49,24 @@ def _stored_device(request: Request) -> str | None:
         return call.request.get("device")
     folder = JobFolder(request.out)
     job = read_job_record(folder) if folder.exists else None
-    return job and job.device
+    return None if job is None else job.device
 
 
-def _reason_for_cpu(request: Request) -> str:
-    """Say why the first pass is not worth a GPU; return "" if it is, or if an array is on one."""
+def _work_on_host_arrays(request: Request) -> tuple[int, int] | None:
+    """Return the operations of the first pass, and the bytes that it copies; None if an array is on a GPU."""
     first = reductions_of(request)[0]
     out = next(iter(given_arrays(request.out)), None)
     with ExitStack() as stack:
         own = replace(request, reduction=first, out=None, options=replace(request.options, durable=False))
         own, inputs, attention = open_inputs(own, stack)
         if arguments.gpu_of_arrays(inputs, out) is not None:
-            return ""
+            return None
         problem = arguments.build_problem(first, inputs, describe_result(own, inputs, None), attention, None)
         flops = problem.pairs * problem.flops_per_pair
-    copied_bytes = problem.output_bytes + sum(prod(one.shape) * one.itemsize for one in problem.operands)
-    if devices.gpu_pays(flops, copied_bytes):
-        return ""
+    return flops, problem.output_bytes + sum(prod(one.shape) * one.itemsize for one in problem.operands)
+
+
+def _reason(flops: int, copied_bytes: int) -> str:
     if flops < devices.MIN_GPU_FLOPS:
         return f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
     return (

@@ -38,8 +38,11 @@ def test_repeated_calls_give_their_memory_back(name, where, monkeypatch):
     before = device_free()
     CALLS[name](x)
     assert device_free() == before
-    Midway(monkeypatch, DeviceResident, "take", RuntimeError("planted"), at=1)
+    failing = Midway(monkeypatch, DeviceResident, "take", RuntimeError("planted"), at=1)
     with pytest.raises(RuntimeError, match="planted"):
         CALLS[name](x)
-    gc.collect()  # the traceback
+    if where == "device":  # the unfinished result lives as long as the traceback
+        monkeypatch.undo()
+        del failing
+        gc.collect()
     assert device_free() == before

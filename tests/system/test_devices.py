@@ -8,6 +8,7 @@ import re
 import sys
 import types
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -116,10 +117,11 @@ def test_without_cupy_the_cpu_computes_and_a_gpu_is_refused_with_a_remedy(monkey
 def assert_the_cpu_computes(caplog, said, *, warns=True):
     """By default, with at most one warning; ``said`` is also in the error for a GPU, and in the doctor's report."""
     x = np.ones((9, 4), "f4")
-    for _ in range(2):
-        np.testing.assert_allclose(cqsa.attention(x, x, x), x, rtol=1e-6)
-    np.testing.assert_allclose(cqsa.attention(*[x.view(np.recarray)] * 3), x, rtol=1e-6)
-    np.testing.assert_allclose(cqsa.statistics(x, x, x).output(), x, rtol=1e-6)
+    with patch.multiple(devices, MIN_GPU_FLOPS=0, MIN_GPU_FLOPS_PER_BYTE=0):  # as if the calls were large
+        for _ in range(2):
+            np.testing.assert_allclose(cqsa.attention(x, x, x), x, rtol=1e-6)
+        np.testing.assert_allclose(cqsa.attention(*[x.view(np.recarray)] * 3), x, rtol=1e-6)
+        np.testing.assert_allclose(cqsa.statistics(x, x, x).output(), x, rtol=1e-6)
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert [bool(re.search(said, warning)) for warning in warnings] == [True] * warns
     with pytest.raises(cqsa.CqsaError, match=f"{said}.*device='cpu'"):

@@ -16,8 +16,9 @@ from ...planner.whole import MAX_COPIED_ELEMENTS, MAX_THREAD_BYTES, overhead_byt
 from ...storage.dtypes import SLICE_BYTES, copy_elements
 from ...storage.halves import load_conversions
 from ...storage.libraries.plain import empty_for
-from ...system.devices import gpu_pays, resolve_device
+from ...system.devices import gpu_pays
 from ...system.forks import preload
+from ...system.gpu_health import has_cupy
 from ...system.limits import machine_bytes, own_limits, processors, room_bytes
 from ...system.workers import stack_bytes
 from ..arguments import DEFAULT_SHARE
@@ -40,7 +41,7 @@ _BOOL = np.dtype(bool)
 
 def run_on_cpu(call: Call, device: str, budget_bytes: int | None, threads: int | None) -> tuple[np.ndarray, ...]:
     """Return the results. Raises DeclinedError before anything is written."""
-    if device != "cpu" and not (device == "auto" and (_is_small(call) or _lacks_gpu(sys.modules.get("cupy")))):
+    if device != "cpu" and not (device == "auto" and (_is_small(call) or _lacks_cupy(sys.modules.get("cupy")))):
         raise DeclinedError
     real = FLOAT64 if call.dtype == FLOAT64 else FLOAT32
     q, k, v, bias, booleans, out = call.q, call.k, call.v, call.bias, call.booleans, call.out
@@ -92,9 +93,9 @@ def _is_small(call: Call) -> bool:
 
 
 @lru_cache(maxsize=1)
-def _lacks_gpu(cupy: object) -> bool:
-    """Whether "auto" is the CPU. The search for CuPy takes longer than a small call; importing it starts another."""
-    return resolve_device("auto", None) is None
+def _lacks_cupy(cupy: object) -> bool:
+    """The search for CuPy takes longer than a small call; importing it starts another."""
+    return not has_cupy()
 
 
 @lru_cache(maxsize=1)

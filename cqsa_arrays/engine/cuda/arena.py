@@ -60,19 +60,28 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
 
 
 class Arena:
-    """One allocation on the current device, cut into arrays; ``close`` frees it.
+    """One allocation on the current device, cut into arrays. Nothing else of a run allocates device memory.
 
-    Nothing else of a run allocates device memory.
+    After the ``with`` block, the memory is freed with the last array. After an error it is freed at once: a traceback
+    holds the arrays, and a notebook holds the traceback.
     """
 
     def __init__(self) -> None:
-        self._memory: Any = None
+        self._owner: list[Any] = []
         self._size = self._used = 0
+
+    def __enter__(self) -> Arena:
+        return self
+
+    def __exit__(self, error_type: type | None, *_: object) -> None:
+        if error_type is not None:
+            self._owner.clear()
+        self._owner = []
 
     def allocate(self, size_bytes: int) -> None:
         """Allocate ``size_bytes``; call it once. Raises DeviceMemoryError if the device has less memory free."""
         self._size = max(size_bytes, DEVICE_ALIGNMENT)
-        self._memory = allocate_device(self._size, "the plan")
+        self._owner = [allocate_device(self._size, "the plan")]
 
     def take(self, buffer: Buffer) -> list[Any]:
         """Return the slots of ``buffer`` as uninitialised arrays."""
@@ -80,13 +89,10 @@ class Arena:
             return []
         if self._used + buffer.size_bytes > self._size:
             raise AssertionError(f"{buffer.name}: {buffer.size_bytes} bytes do not fit the plan's memory table")
-        pointer = self._memory + self._used
+        start = self._owner[0]
+        memory = cupy.cuda.UnownedMemory(start.ptr + self._used, buffer.size_bytes, self._owner, start.device_id)
         self._used += aligned(buffer.size_bytes)
-        return list(cupy.ndarray(buffer.shape, np.dtype(buffer.dtype), memptr=pointer))
-
-    def close(self) -> None:
-        """Free the memory as soon as no array refers to it."""
-        self._memory = None
+        return list(cupy.ndarray(buffer.shape, np.dtype(buffer.dtype), memptr=cupy.cuda.MemoryPointer(memory, 0)))
 
 
 def allocate_pinned(size_bytes: int) -> np.ndarray:

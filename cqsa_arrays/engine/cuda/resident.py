@@ -133,7 +133,7 @@ def allocate_on_device(
         _ = device.cublas_handle  # takes its memory now, when a smaller plan can still make up for it
     accesses = {name: access_to(one, in_place=problem.named[name].in_place) for name, one in named.items()}
     transfers = _transfers(accesses.values(), results, problem)
-    arena = stack.enter_context(closing(Arena()))
+    arena = stack.enter_context(Arena())
     pieces = plan.chosen.buffer("pieces")
     staging = stack.enter_context(closing(StagingPool(max(1, pieces.shape[0]), pieces.slot_bytes)))
     # Even after an error, no memory is released while a copy or kernel still uses it.

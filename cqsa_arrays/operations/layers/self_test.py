@@ -15,6 +15,7 @@ from ...scoring.ranges import Range
 from ..exact import unit_roundoff
 from ..scratch import Scratch
 from .layer import Layer
+from .rotation import Rotary
 
 # Large enough for cuBLAS to consider tensor cores, which would lose digits.
 TOKENS, WIDTH = 128, 64
@@ -23,7 +24,9 @@ TOKENS, WIDTH = 128, 64
 def require_sound(layer: Layer, problem: Problem) -> None:
     """Raise DeviceError unless the current GPU computes ``layer`` within its error bound."""
     plain: dict[str, Any] = {"split_heads": None, "join_heads": False}
-    small = replace(layer, **plain | ({"frequencies": None, "offset": 0} if hasattr(layer, "frequencies") else {}))
+    if isinstance(layer, Rotary):
+        plain |= {"frequencies": None, "offset": 0}
+    small = replace(layer, **plain)
     require_cupy_passed(layer.kind, (small, problem.compute_dtype), lambda: _mismatch(small, problem))
 
 

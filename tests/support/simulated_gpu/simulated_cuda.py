@@ -67,6 +67,19 @@ class MemoryPointer(NamedTuple):
     def __add__(self, offset: int) -> MemoryPointer:
         return MemoryPointer(self.memory, self.offset + offset)
 
+    @property
+    def ptr(self) -> int:
+        return self.memory.bytes.ctypes.data + self.offset
+
+    @property
+    def device_id(self) -> int:
+        return self.memory.device
+
+
+def unowned_memory(ptr: int, size_bytes: int, owner: list[MemoryPointer], device: int) -> SimpleNamespace:
+    whole = owner[0].memory.bytes
+    return SimpleNamespace(bytes=whole[ptr - whole.ctypes.data :][:size_bytes], device=device)
+
 
 class Array(np.ndarray):
     """``cupy.ndarray``: made at a place of some memory."""
@@ -439,7 +452,7 @@ def modules() -> dict[str, types.ModuleType]:
     )  # fmt: skip
     cuda = module(
         "cupy.cuda",
-        Device=Device, Event=Event, Memory=Memory, MemoryPointer=MemoryPointer,
+        Device=Device, Event=Event, Memory=Memory, MemoryPointer=MemoryPointer, UnownedMemory=unowned_memory,
         PinnedMemory=PinnedMemory, PinnedMemoryPointer=lambda memory, offset: memory.bytes, Stream=Stream,
         get_current_stream=get_current_stream, runtime=runtime, nvrtc=Nvrtc(), memory=EmptyPool,
         MemoryPool=EmptyPool, MemoryAsyncPool=EmptyPool, get_allocator=lambda: None,
