@@ -30,6 +30,8 @@ STEPS = {
     # In one process, because the tests of memory count what all processes take.
     "tests": ("-m pytest -n0 -m '' tests/gpu --junitxml={out}/tests.xml", "-k test_views_are_used"),
     "gpu": ("benchmarks/gpu.py --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),
+    "operations": ("benchmarks/gpu_operations.py --results {out}", None),
+    "jobs": ("benchmarks/gpu_jobs.py --results {out}", None),
     "scores": ("benchmarks/scores_gpu.py --json {out}/scores_cuda.json", "--tokens 128 --repeats 1"),
     "masks": (
         "benchmarks/masks.py --device cuda --dtype float16 --json {out}/masks_cuda.json",

@@ -83,8 +83,8 @@ def attention(
         that the first call loads. The default is half of the memory of the machine or GPU.
     device : str or list of str, default "auto"
         "cpu", "cuda:1", or "cuda" for all equal GPUs, of which a short call uses the first. A list such as ["cuda:0",
-        "cuda:1"], or "cuda:0,cuda:1", names several that share the work. "auto" is the GPU that holds the arrays, or
-        else the first GPU that can be used, or else the CPU.
+        "cuda:1"], or "cuda:0,cuda:1", names several that share the work. "auto" is the GPU that holds the arrays. For
+        other arrays it is the first GPU that can be used, or the CPU if there is none or the work is too little.
     dtype : dtype_like, optional
         Element type of the result. The default is the common type of the inputs.
     out : array or path, optional

@@ -274,7 +274,7 @@ def _resources(parser: Parser, models: bool) -> None:
     add("--memory", metavar="SIZE", help="memory budget, such as 512MiB or 1G (default: half of the device's memory)")
     add(
         "--device", words=devices, default="auto", metavar="DEVICE",
-        help=f"auto (a GPU if there is one), cpu, cuda:1, cuda:0,cuda:1, cuda (all equal GPUs){named} (default: auto)",
+        help=f"auto (a GPU if it pays), cpu, cuda:1, cuda:0,cuda:1, cuda (all equal GPUs){named} (default: auto)",
     )  # fmt: skip
     add("--host-memory", metavar="SIZE", help="budget for host memory (default: half of it if a GPU computes)")
     add(

@@ -439,16 +439,16 @@ def test_threads_end_before_the_memory_that_they_use_wherever_an_interruption_co
 
         return call
 
-    def close(self) -> None:
+    def close(self, *error) -> None:
         alive.extend(running(threads))
-        usual_close(self)
+        usual_close(self, *error)
 
-    usual_close = arena.Arena.close
+    usual_close = arena.Arena.__exit__
     threads = {"readers start": ("cqsa-reader",), "rows are written": ("cqsa-output", "cqsa-copy")}.get(
         where, ("cqsa-copy",)
     )
     monkeypatch.setattr(importlib.import_module("cupy").cuda, "Event", Slow)
-    monkeypatch.setattr(arena.Arena, "close", close)
+    monkeypatch.setattr(arena.Arena, "__exit__", close)
     owner, name = {
         "readers start": (workers.Workers, "start"), "a copy thread starts": (workers.Workers, "submit"),
         "rows are written": (output_writer.OutputWriter, "submit"),

@@ -26,11 +26,9 @@ PROBE_TOKENS, PROBE_DIM, PROBE_ROUNDINGS = 256, 32, 64
 class DeviceTasks(CupyKernel):
     """Computes one task after the other."""
 
-    def __init__(self, problem: Problem, tasks: Tasks, slots_of: Slots, feature_map: str) -> None:
+    def __init__(self, problem: Problem, tasks: Tasks, slots_of: Slots) -> None:
         super().__init__(problem)
         self._tasks, self._scratch, self._temporaries = tasks, slots_of("scratch")[0], slots_of("temporaries")[0]
-        probe = feature_map, problem.compute_dtype
-        require_cupy_passed("linear attention", probe, lambda: _mismatch(*probe))
 
     def launch(self, part: Part, state: State) -> None:
         with _allocating_in(self._temporaries):
@@ -51,6 +49,11 @@ def _allocating_in(buffer: cupy.ndarray) -> Iterator[None]:
             yield
     finally:
         pool.free_all_blocks()
+
+
+def require_sound(feature_map: str, dtype: str) -> None:
+    """Raise DeviceError unless the current GPU computes linear attention as NumPy does."""
+    require_cupy_passed("linear attention", (feature_map, dtype), lambda: _mismatch(feature_map, dtype))
 
 
 def _mismatch(feature_map: str, dtype: str) -> str:

@@ -102,12 +102,16 @@ class _Pass(Reduction):
     def uses_cublas(self) -> bool:
         return True
 
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
+        if gpu:
+            preload(f"{__package__}.cuda").require_sound(self.feature_map, problem.compute_dtype)
+
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         return cupy_code(problem)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return preload(f"{__package__}.cuda").DeviceTasks(
-            problem, self._tasks(preload("cupy"), problem, sizes), slots_of, self.feature_map
+            problem, self._tasks(preload("cupy"), problem, sizes), slots_of
         )
 
 
