@@ -20,6 +20,8 @@ MOUNTS = Path("/sys/fs/cgroup")
 
 # Files that hold a limit. Above memory.high the system slows a group down so much that a job would never end.
 _LIMITS_V2, _LIMITS_V1 = ("memory.max", "memory.high"), ("memory.limit_in_bytes",)
+# Files that hold a quota of processor time and its period, in version 2 and 1.
+_QUOTAS = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
 # Line of version 1's memory.stat: includes the limits of parent groups that a container does not see.
 _HIERARCHICAL = "hierarchical_memory_limit"
 
@@ -64,7 +66,7 @@ def machine_bytes() -> int:
 def _limited_bytes(process: Path, mounts: Path) -> int:
     """Cached, because it takes half a millisecond. These limits are set before a process starts."""
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min([total, *(limit for each in hierarchies() if (limit := each.limit_bytes))])
+    return min([total, *(limit for each in hierarchies("memory") if (limit := each.limit_bytes))])
 
 
 def processors() -> int:
@@ -76,8 +78,10 @@ def processors() -> int:
 @lru_cache(maxsize=4)
 def _quota(process: Path, mounts: Path) -> int | None:
     """The smallest quota of processor time, in processors; None if there is none."""
-    texts = [" ".join(_lines(folder / "cpu.max")) for each in hierarchies() for folder in each.folders]
-    texts.append(" ".join(line for name in ("quota", "period") for line in _lines(mounts / f"cpu/cpu.cfs_{name}_us")))
+    folders = {mounts / "cpu", *(folder for each in hierarchies("cpu") for folder in each.folders)}
+    texts = [
+        " ".join(line for name in names for line in _lines(folder / name)) for folder in folders for names in _QUOTAS
+    ]
     found = []
     for text in texts:  # such as "250000 100000" for 2.5 processors
         numbers = [int(word) for word in text.split() if word.isdigit()]
@@ -118,26 +122,25 @@ def has_room_for_compiler() -> bool:
     return machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20) and stack_bytes() >= 1 << 20
 
 
-def hierarchies() -> Iterator[Hierarchy]:
-    """Yield the trees of control groups, of version 1, 2 or both, that may limit the memory of this process."""
-    mounts = _mounts()
+def hierarchies(controller: str) -> Iterator[Hierarchy]:
+    """Yield the trees of control groups, of version 1, 2 or both, that may limit this process's "memory" or "cpu"."""
+    mounts = _mounts(controller)
     for line in _lines(PROCESS / "cgroup"):
         number, _, rest = line.partition(":")
         controllers, _, own = rest.partition(":")
-        usual: tuple[Path, ...]
         files: tuple[str, ...]
         if number == "0" and not controllers:
             usual, kind, files = (MOUNTS, MOUNTS / "unified"), "cgroup2", _LIMITS_V2
-        elif "memory" in controllers.split(","):
-            usual, kind, files = (MOUNTS / "memory",), "memory", _LIMITS_V1
+        elif controller in controllers.split(","):
+            usual, kind, files = (MOUNTS / controller, MOUNTS / controllers), controller, _LIMITS_V1
         else:
             continue
         for mount, root in {**dict.fromkeys(usual, PurePosixPath("/")), **mounts.get(kind, {})}.items():
             yield Hierarchy(mount, root, PurePosixPath("/" + own.lstrip("/")), files)
 
 
-def _mounts() -> dict[str, dict[Path, PurePosixPath]]:
-    """Mount points of version 2 ("cgroup2") and of version 1's memory ("memory"), with the group mounted there."""
+def _mounts(controller: str) -> dict[str, dict[Path, PurePosixPath]]:
+    """Mount points of version 2 ("cgroup2") and of version 1's ``controller``, with the group mounted there."""
     found: dict[str, dict[Path, PurePosixPath]] = {}
     for line in _lines(PROCESS / "mountinfo"):
         left, _, right = line.partition(" - ")
@@ -146,8 +149,8 @@ def _mounts() -> dict[str, dict[Path, PurePosixPath]]:
             continue
         if described[0] == "cgroup2":
             kind = "cgroup2"
-        elif described[0] == "cgroup" and "memory" in described[2].split(","):
-            kind = "memory"
+        elif described[0] == "cgroup" and controller in described[2].split(","):
+            kind = controller
         else:
             continue
         found.setdefault(kind, {})[Path(_unescaped(fields[4]))] = PurePosixPath(_unescaped(fields[3]))

@@ -108,6 +108,24 @@ def test_processors_of_a_container(files, expected, pretend, monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("mounts", "limited"),
+    [
+        ([], "cpu/slice/job"),
+        ([], "cpu,cpuacct/slice"),
+        ([("other place", "/", "cgroup cgroup rw,cpuacct,cpu")], "other place/slice/job"),
+        ([("inner", "/slice", "cgroup cgroup rw,cpu,cpuacct")], "inner/job"),
+    ],
+)
+def test_quotas_of_version_1(mounts, limited, pretend, monkeypatch):
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: set(range(64)))
+    quotas = {"cpu": "-1", "cpu/elsewhere": "100000", limited: "150000"}
+    files = {f"{group}/cpu.cfs_quota_us": quota for group, quota in quotas.items()}
+    files |= {f"{group}/cpu.cfs_period_us": "100000" for group in quotas}
+    pretend("4:cpuset:/elsewhere\n3:cpu,cpuacct:/slice/job", mounts, files)
+    assert limits.processors() == 2
+
+
+@pytest.mark.parametrize(
     "case",
     [
         ("0::/a", [], {"a/memory.max": "max", "memory.high": "max"}),
