@@ -9,6 +9,9 @@ from support.protocol.model_mutations import MUTATIONS
 from support.protocol.model_worker import pending
 from support.protocol.protocol_model import STANDARD, Exploration, Setting
 
+# The model imports nothing of the package, so only a change of the protocol's model can make these tests fail.
+pytestmark = pytest.mark.campaign
+
 
 def explore(setting: Setting):
     """Return the first fault. The states have no cycles, so the garbage collector would only scan them in vain."""
@@ -20,19 +23,13 @@ def explore(setting: Setting):
         gc.enable()
 
 
-def case(name: str, setting: Setting):
-    """One scenario and two mutations are the fast representatives."""
-    is_fast = name in ("lanes that meet", "CommitsTooEarly", "EndsBeforeNaming")
-    return pytest.param(setting, id=name, marks=() if is_fast else pytest.mark.slow)
-
-
-@pytest.mark.parametrize("setting", [case(name, setting) for name, setting in STANDARD.items()])
+@pytest.mark.parametrize("setting", STANDARD.values(), ids=STANDARD)
 def test_every_order_of_steps_ends_well(setting: Setting) -> None:
     fault = explore(setting)
     assert fault is None, str(fault)
 
 
-@pytest.mark.parametrize("setting", [case(type(setting.protocol).__name__, setting) for setting in MUTATIONS])
+@pytest.mark.parametrize("setting", MUTATIONS, ids=lambda setting: type(setting.protocol).__name__)
 def test_a_wrong_order_is_found_out(setting: Setting) -> None:
     fault = explore(setting)
     assert fault is not None

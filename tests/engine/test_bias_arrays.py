@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.dense import dense, distances
 from support.effort import examples
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 from test_grouped_heads import close, least, qkv
@@ -23,15 +24,7 @@ from cqsa_arrays.proof.recomputation import compare_with_device
 
 
 def exact(q: np.ndarray, k: np.ndarray, v: np.ndarray, added: np.ndarray, *, causal: bool = False) -> np.ndarray:
-    """Attention in float64; 0 for rows that see nothing."""
-    k, v = (np.repeat(array.astype("f8"), q.shape[1] // k.shape[1], axis=1) for array in (k, v))
-    scores = q.astype("f8") @ k.swapaxes(2, 3) / np.sqrt(q.shape[3]) + added
-    if causal:
-        scores = np.where(np.arange(k.shape[2]) <= np.arange(q.shape[2])[:, None], scores, -np.inf)
-    largest = scores.max(3, keepdims=True)
-    weights = np.exp(scores - np.where(largest == -np.inf, 0, largest))
-    total = weights.sum(3, keepdims=True)
-    return weights @ v / np.where(total == 0, 1, total)
+    return dense(q, k, v, not causal or distances(q, k) <= 0, added)
 
 
 @st.composite

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.dense import dense, distances
 from support.effort import examples
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 from test_grouped_heads import close, least, qkv
@@ -46,12 +47,7 @@ def relative(heads: int, offset: int, seed: int):
 
 
 def exact(q: np.ndarray, k: np.ndarray, v: np.ndarray, added, offset: int | None = None) -> np.ndarray:
-    k, v = (np.repeat(array.astype("f8"), q.shape[1] // k.shape[1], axis=1) for array in (k, v))
-    distance = np.arange(k.shape[2]) - np.arange(q.shape[2])[:, None]
-    scores = q.astype("f8") @ k.swapaxes(2, 3) / np.sqrt(q.shape[3]) + added(distance)
-    scores = np.where(True if offset is None else distance <= offset, scores, -np.inf)
-    weights = np.exp(scores - scores.max(3, keepdims=True))
-    return weights @ v / weights.sum(3, keepdims=True)
+    return dense(q, k, v, offset is None or distances(q, k) <= offset, added(distances(q, k)))
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.dense import dense, distances
 from support.effort import examples
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import simulated_gpu
@@ -41,13 +42,7 @@ def qkv(query_heads: int, key_heads: int, *, batch=1, queries=500, keys=641, dty
 
 
 def exact(q: np.ndarray, k: np.ndarray, v: np.ndarray, offset: int | None = None) -> np.ndarray:
-    """The formula in float64, with the keys of every query head written out."""
-    k, v = (np.repeat(array.astype("f8"), q.shape[1] // k.shape[1], axis=1) for array in (k, v))
-    scores = q.astype("f8") @ k.swapaxes(2, 3) / np.sqrt(q.shape[3])
-    if offset is not None:
-        scores[..., np.arange(k.shape[2]) > np.arange(q.shape[2])[:, None] + offset] = -np.inf
-    weights = np.exp(scores - scores.max(3, keepdims=True))
-    return weights @ v / weights.sum(3, keepdims=True)
+    return dense(q, k, v, offset is None or distances(q, k) <= offset)
 
 
 def close(found, expected: np.ndarray) -> None:

@@ -142,11 +142,7 @@ def arrays(dtype: str = "f4") -> list[np.ndarray]:
 def expected(mask: Mask, key_heads: int = 2) -> np.ndarray:
     """The formula in float64."""
     q, k, v = arrays()
-    k, v = k[:, :key_heads], v[:, :key_heads]
-    scores = np.where(MASKS[mask], q.astype("f8") @ k.astype("f8").swapaxes(2, 3) / np.sqrt(8), -np.inf)
-    weights = np.exp(scores - scores.max(3, initial=-1e9, keepdims=True))
-    total = weights.sum(3, keepdims=True)
-    return weights @ v / np.where(total == 0, 1, total)
+    return dense(q, k[:, :key_heads], v[:, :key_heads], MASKS[mask])
 
 
 def least(mask: Mask, **call) -> int:

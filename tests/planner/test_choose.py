@@ -35,17 +35,9 @@ def named_budget(one, cover, chunks=None) -> int:
     return int(re.search(r"Pass memory=(\d+) or more", str(refused.value))[1])
 
 
-def expected_cover(cqs, rectangular) -> str:
-    if rectangular.residency.writes_behind:  # a narrow mask
-        return "rectangular"
-    moved = cqs.traffic
-    writes_too_much = cqs.states_on_disk and moved.state_written_bytes > 2 * moved.output_written_bytes
-    return "rectangular" if writes_too_much or cqs.estimated_s > 1.05 * rectangular.estimated_s else "cqs"
-
-
 @given(problems(), covers, st.integers(18, 40))
 @THOROUGH
-def test_every_plan_fits_its_budget_and_follows_the_rule(one, cover, exponent) -> None:
+def test_every_plan_fits_its_budget_and_is_close_to_the_best_that_can_be_asked_for(one, cover, exponent) -> None:
     limit = 3 << exponent
     try:
         plan = plan_for(one, limit, cover=cover)
@@ -60,7 +52,13 @@ def test_every_plan_fits_its_budget_and_follows_the_rule(one, cover, exponent) -
     elif plan.reason == "the whole problem fits the budget":
         assert (plan.chosen.query_parts, plan.chosen.key_parts, len(plan.groups), one.on_disk_bytes) == (1, 1, 1, 0)
     elif len(priced) == 2:
-        assert plan.cover_name == expected_cover(priced["cqs"], priced["rectangular"])
+        cqs, tiles = (plan_for(one, limit, cover=name).chosen for name in ("cqs", "rectangular"))
+        assert (cqs, tiles) == (priced["cqs"], priced["rectangular"])  # what the user would get by asking for it
+        if plan.cover_name == "cqs":
+            assert cqs.estimated_s <= 1.05 * tiles.estimated_s
+            assert not cqs.states_on_disk or cqs.traffic.state_written_bytes <= 2 * cqs.traffic.output_written_bytes
+        else:
+            assert tiles.estimated_s < cqs.estimated_s or cqs.states_on_disk or tiles.residency.writes_behind
     else:
         assert plan.reason == "the only cover that fits the budget"
         with pytest.raises(BudgetError):

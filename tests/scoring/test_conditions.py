@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.dense import dense
 from support.cases.random_attention import pairs_of
 from support.effort import examples
 
@@ -69,13 +70,6 @@ WITH_TABLES: dict[str, tuple[Callable, Callable]] = {
 }
 
 
-def expected(q, k, v, seen: np.ndarray) -> np.ndarray:
-    scores = np.where(seen, q @ k.swapaxes(-1, -2) / q.shape[-1] ** 0.5, -np.inf)
-    weights = np.exp(scores - np.maximum(scores.max(-1, keepdims=True), -1e300))
-    total = weights.sum(-1, keepdims=True)
-    return weights @ v / np.where(total == 0, 1, total)
-
-
 def sized(mask, queries, keys):
     return resolved(mask, {"batch": 1, "head": 1, "query": queries, "key": keys})
 
@@ -94,9 +88,9 @@ def test_what_queries_see(name) -> None:
             cqsa.attention(*inputs(), mask=cqsa.visible(traced))
         return
     out = cqsa.attention(*inputs(), mask=cqsa.visible(traced))
-    np.testing.assert_allclose(out, expected(*inputs(), seen), atol=1e-13)
+    np.testing.assert_allclose(out, dense(*inputs(), seen), atol=1e-13)
     both = cqsa.attention(*inputs(), mask=cqsa.window(40, None) & cqsa.visible(traced))
-    np.testing.assert_allclose(both, expected(*inputs(), seen & (query - key <= 40)), atol=1e-13)
+    np.testing.assert_allclose(both, dense(*inputs(), seen & (query - key <= 40)), atol=1e-13)
 
 
 def terms(variables: st.SearchStrategy[str]) -> st.SearchStrategy[str]:

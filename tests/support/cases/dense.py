@@ -10,10 +10,20 @@ from cqsa_arrays.proof.recomputation import compare_with_device
 
 
 def dense(q, k, v, seen=True, bias=0.0):
+    """Query heads may share a key head. Rows that see nothing are 0."""
     q, k, v = (np.asarray(one, "f8") for one in (q, k, v))
+    if q.ndim == k.ndim == v.ndim > 2 and q.shape[-3] > k.shape[-3]:
+        k, v = (np.repeat(one, q.shape[-3] // k.shape[-3], axis=-3) for one in (k, v))
     scores = np.where(seen, q @ k.swapaxes(-1, -2) / np.sqrt(q.shape[-1]) + bias, -np.inf)
-    weights = np.exp(scores - scores.max(-1, keepdims=True))
-    return weights / weights.sum(-1, keepdims=True) @ v
+    largest = scores.max(-1, keepdims=True)
+    weights = np.exp(scores - np.where(largest == -np.inf, 0, largest))
+    total = weights.sum(-1, keepdims=True)
+    return weights / np.where(total == 0, 1, total) @ v
+
+
+def distances(q, k):
+    """Return the position of each key less that of each query."""
+    return np.arange(k.shape[-2]) - np.arange(q.shape[-2])[:, None]
 
 
 def assert_close(out, expected, tolerance=2e-5):
