@@ -5,16 +5,25 @@ The user may name an input. Else its file is looked for relative to the output, 
 
 from __future__ import annotations
 
+import logging
 import os
+import re
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
-from ..storage import DiskArray, Layout, Locking, dataset_in, full_hash, place_of, split_reference
+from ..storage import DiskArray, Layout, Locking, dataset_in, describe, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call
+from .folder import JobFolder
 from .inputs import KnownInput, describe_input, differences, naming_argument
+from .job_record import read_job_record
 from .watch import other_input_error, samples_only_error
+
+logger = logging.getLogger("cqsa_arrays")
+# The releases that ignored scales and fill values, in a job's record or in the attribute "creator" or "versions".
+_UNDECODING_VERSION = re.compile(r'(cqsa_arrays |\[")?0\.1\.0\b')
 
 Depth = Literal["structure", "sampled", "full"]
 """How much of an input is compared with its record: nothing but the structure, sampled blocks, or everything."""
@@ -35,6 +44,16 @@ class Finder:
         Raises StorageError if no file is found, or none matches (the message names the first). Raises ArgumentError if
         the input was an array in memory and is not named, or if ``depth`` is "full" and only samples were recorded.
         """
+        array = self._find(name, stored, named)
+        if array.stored.ignored_encoding:
+            logger.warning(
+                "%s: %s has the attribute %s, which cqsa_arrays 0.1.0 ignored when it began %s. The result is that of"
+                " the stored numbers. If any of them is scaled or missing, compute it again from the variable that"
+                " xarray or netCDF4 decodes", name, array.stored.label, array.stored.ignored_encoding, self.out,
+            )  # fmt: skip
+        return array
+
+    def _find(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         if self.depth == "full" and stored.full is None:
             raise samples_only_error("full", self.out)
         if named is not None:
@@ -75,7 +94,18 @@ class Finder:
         return list(dict.fromkeys(found))
 
     def _open(self, name: str, path: str, dataset: str, stored: KnownInput) -> DiskArray:
-        return dataset_in(path, dataset, layout=Layout(stored.layout), locking=self.locking, argument=name)
+        """Open an input as the version that began the job has read it."""
+        opened = partial(dataset_in, path, dataset, layout=Layout(stored.layout), locking=self.locking, argument=name)
+        array = opened(undecoded=True)
+        return opened() if array.stored.ignored_encoding and not self._begun_without_decoding() else array
+
+    def _begun_without_decoding(self) -> bool:
+        if not self._unfinished:
+            attributes = describe(self.out, locking=self.locking).attributes
+            return bool(_UNDECODING_VERSION.match(str(attributes.get("versions", attributes.get("creator")))))
+        if (folder := JobFolder(self.out)).is_old:
+            return True
+        return (job := read_job_record(folder)) is not None and bool(_UNDECODING_VERSION.match(job.package))
 
     def _named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""

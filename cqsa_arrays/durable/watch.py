@@ -93,7 +93,10 @@ class InputWatch:
             return False
         path = str(source.identity["path"])
         try:
-            array = dataset_in(path, dataset, layout=source.layout, locking=self.locking, argument=name)
+            array = dataset_in(
+                path, dataset, layout=source.layout, locking=self.locking, argument=name,
+                undecoded="undecoded" in source.identity,
+            )  # fmt: skip
             with closing(array.source()) as another:
                 alike = list(array.shape) == list(known.shape) and another.dtype.name == known.dtype
                 return alike and self._hashes_agree(another, known)

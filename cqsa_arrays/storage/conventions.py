@@ -66,11 +66,25 @@ def missing_marks(array: Any, argument: str) -> dict[str, Any]:
 
     Raises ArgumentError for attributes that change its other values.
     """
-    marks = _unapplied_attributes(array)
+    marks = _value_attributes(array)
     _refuse({name: value for name, value in marks.items() if not _is_mark(name, value)}, "an array", argument)
-    if library_of(array) == "h5py" and (fill := netcdf_fill(array)) is not None:
-        marks["_FillValue"] = fill
     return marks
+
+
+def describe_encoding(array: Any) -> str:
+    """Return the attributes that change or mark the stored values of ``array`` as text; "" if it has none."""
+    return _listed(_value_attributes(array))
+
+
+def _value_attributes(array: Any) -> dict[str, Any]:
+    attributes = _unapplied_attributes(array)
+    if library_of(array) == "h5py" and (fill := netcdf_fill(array)) is not None:
+        attributes["_FillValue"] = fill
+    return attributes
+
+
+def _listed(attributes: Mapping[str, Any]) -> str:
+    return " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
 
 
 def netcdf_fill(dataset: h5py.Dataset) -> float | None:
@@ -125,8 +139,7 @@ def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None
         has_default_fill = shown(attributes.get("_FillValue")) in map(repr, _NETCDF_FILLS.values())
         if has_default_fill or any(_plain(name).startswith("valid") for name in attributes):
             remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
-        listed = " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
-        found = f"{location} with the attribute {listed}, which is not applied here"
+        found = f"{location} with the attribute {_listed(attributes)}, which is not applied here"
         raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
 
 

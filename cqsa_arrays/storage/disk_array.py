@@ -237,11 +237,16 @@ def dataset_in(
     locking: Locking = None,
     argument: str = "array",
     follow_links: bool = False,
+    undecoded: bool = False,
 ) -> DiskArray:
-    """Open the array ``name`` of the file ``path``, which may contain any characters. Raises as open_file does."""
+    """Open the array ``name`` of the file ``path``, which may contain any characters. Raises as open_file does.
+
+    The sources of an ``undecoded`` array give the stored values, and ignore scales, offsets and fill values.
+    """
     open_array = partial(
-        _open_array, path, layout=layout, locking=locking, argument=argument, follow_links=follow_links
-    )
+        _open_array, path, layout=layout, locking=locking, argument=argument, follow_links=follow_links,
+        undecoded=undecoded,
+    )  # fmt: skip
     try:
         return open_array(name)
     except ArgumentError:
@@ -252,12 +257,13 @@ def dataset_in(
 
 
 def _open_array(
-    path: str, name: str, *, layout: str | Layout | None, locking: Locking, argument: str, follow_links: bool
-) -> DiskArray:
+    path: str, name: str, *, layout: str | Layout | None, locking: Locking, argument: str, follow_links: bool,
+    undecoded: bool,
+) -> DiskArray:  # fmt: skip
     visited: list[str] = []
     if (shard := flat.shard_of(path, name, argument)) != path:
         path, visited = shard, [os.path.abspath(path)]
-    for find_stored in (flat.stored, zarr_store.stored):
+    for find_stored in (flat.stored, partial(zarr_store.stored, undecoded=undecoded)):
         if (known := find_stored(path, name, argument, layout)) is not None:
             return DiskArray(replace(known, linked_from=tuple(visited)), locking)
     while True:
@@ -267,7 +273,7 @@ def _open_array(
 
             found = find(file, name, argument)
             if not isinstance(found, External):
-                stored = inspect(found, argument, layout)
+                stored = inspect(found, argument, layout, undecoded)
                 return DiskArray(replace(stored, linked_from=tuple(visited)), locking)
         visited.append(os.path.abspath(path))
         if len(visited) > MAX_LINKS:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from ..system.errors import StorageError
+from ..system.pickles import defaults_for_new_fields
 from .layout import Layout, Shape4
 from .rows import Rows
 
@@ -26,6 +27,7 @@ def place_of(path: str, name: str) -> str:
     return path if name == WHOLE_FILE else f"{path}:{name}"
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class StoredArray:
     """Properties of one array in a file.
@@ -60,6 +62,8 @@ class StoredArray:
     """The member of a zip archive in which ``offset`` counts, once it is unpacked."""
     netcdf_fill: float | None = None
     """The default fill value of netCDF, if that marks missing elements."""
+    ignored_encoding: str = ""
+    """Attributes that are left unapplied, as by the version that began a job."""
 
     @property
     def missing_marks(self) -> dict[str, float]:
@@ -139,6 +143,7 @@ class StoredArray:
             "shape": list(self.shape),
             "dtype": self.dtype.name,
             "linked_from": list(self.linked_from),
+            **({"undecoded": True} if self.ignored_encoding else {}),
         }
         if not self.on_disk:
             return {"opened_as": self.path, **facts}

@@ -14,7 +14,7 @@ from h5py import h5d, h5t
 
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
-from ..conventions import netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
+from ..conventions import describe_encoding, netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from ..stored_array import StoredArray
@@ -41,19 +41,20 @@ _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
 """Position of the sign, position and size of the exponent, position and size of the mantissa, as HDF5 reports them."""
 
 
-def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None) -> StoredArray:
+def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, undecoded: bool = False) -> StoredArray:
     """Return the properties of ``dataset``.
 
     ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
     for elements that are not ordinary floats or integers, and if attributes of other programs change the
     meaning of values or axes (an explicit ``layout`` names the stored axes). Raises StorageError for external storage,
-    virtual data sets and truncated files.
+    virtual data sets and truncated files. ``undecoded`` takes the values as they are stored, whatever attributes say.
     """
     with storage_errors(location := _location(dataset)):
         properties = dataset.id.get_create_plist()
         kind = storage_kind(dataset)
         _refuse_foreign_data(location, kind, properties.get_external_count())
-        refuse_decoded_values(dataset, location, argument)
+        if not (ignored := describe_encoding(dataset) if undecoded else ""):
+            refuse_decoded_values(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)
         if layout is None:
             refuse_reversed_axes(dataset, location, argument)
@@ -88,7 +89,8 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None) -
         opaque=_is_unmarked_opaque(dataset),
         unreadable=unreadable,
         dimensions=named,
-        netcdf_fill=fill,
+        netcdf_fill=None if ignored else fill,
+        ignored_encoding=ignored,
     )
 
 

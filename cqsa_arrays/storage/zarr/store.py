@@ -18,7 +18,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ..archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..content import BLOCKS
-from ..conventions import missing_marks
+from ..conventions import describe_encoding, missing_marks
 from ..dtypes import element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..layout import Layout, stored_layout
@@ -177,22 +177,26 @@ def sibling(file: str, name: str, other: str) -> tuple[str, str] | None:
     return None if metadata is None else (metadata, WHOLE_FILE)
 
 
-def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
+def stored(
+    path: str, name: str, argument: str, layout: str | Layout | None, undecoded: bool = False
+) -> StoredArray | None:
     """Return the properties of a Zarr array as an input of attention; None if ``path`` is no Zarr store.
 
     Raises ArgumentError if it has no array ``name``, or one without numbers, and StorageError if it cannot be opened.
+    ``undecoded`` takes the values as they are stored, whatever attributes say.
     """
     if (place := _locate(path, name, argument)) is None:
         return None
     file, name = place
     array, kind = open_array(file, name, argument), KIND if os.path.basename(file) in _METADATA else ZIPPED_KIND
-    status = os.stat(file)
+    status, ignored = os.stat(file), describe_encoding(array) if undecoded else ""
+    dtype = np.dtype(array.dtype.name) if ignored else element_type(array, argument)
     return StoredArray(
         path=os.path.abspath(file), name=name, shape=tuple(array.shape),
         layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
-        dtype=element_dtype(element_type(array, argument), argument), kind=kind, chunks=chunks_of(array), filters=(),
+        dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        dimensions=dimensions(array),
+        dimensions=dimensions(array), ignored_encoding=ignored,
     )  # fmt: skip
 
 
@@ -210,7 +214,7 @@ def source(found: StoredArray) -> TokenSource:
     if found.kind == ZIPPED_KIND:
         with open_archive(found.path) as archive:
             sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
-    return with_missing(sliced, missing_marks(array, found.label), found.label)
+    return sliced if found.ignored_encoding else with_missing(sliced, missing_marks(array, found.label), found.label)
 
 
 def open_array(file: str, name: str, argument: str) -> Any:
