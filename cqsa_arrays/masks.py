@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.algebra import per_head
-from .scoring.masking.base import FAR, Mask
+from .scoring.masking.base import FAR, Mask, building_mask
 from .scoring.masking.condition import Condition
 from .scoring.masking.head_masks import head_masks
 from .scoring.masking.intervals import MAX_REACH, Causal, Window
@@ -147,6 +147,7 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
 
 
 @keeps_labels(query_ids=("qb", "qn"), key_ids=("qb", "kn"))
+@building_mask()
 def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """Return the mask of packed sequences: query i sees the keys whose segment id is ``query_ids[i]``.
 
@@ -195,6 +196,7 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     return Condition(("equal", label(queries, "query"), label(keys, "key")), intervals)
 
 
+@building_mask()
 def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     """Return a mask of whole blocks of the score matrix.
 

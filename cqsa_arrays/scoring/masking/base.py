@@ -10,7 +10,8 @@ from __future__ import annotations
 import sys
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, fields
 from typing import Any, ClassVar, Self
 
@@ -18,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...system.bytecode import is_dropped_by_and
-from ...system.errors import ArgumentError
+from ...system.errors import ArgumentError, BudgetError
 from ..ranges import Range
 from ..recipes import keeps_labels
 
@@ -30,6 +31,20 @@ _ROWS_AT_ONCE = 1 << 16
 Sizes = tuple[Range, Range, Range, Range]
 ANY = Range(0, 1 << 60)
 AXES = ("batch entries", "heads", "queries", "keys")
+
+
+@contextmanager
+def building_mask() -> Iterator[None]:
+    """Raise BudgetError if the system refuses the memory for the ranges of a mask, which no budget bounds."""
+    try:
+        yield
+    except BudgetError:
+        raise
+    except MemoryError as error:
+        raise BudgetError(
+            "mask: this process has too little memory to describe it; each range of keys takes 40 bytes, and 200 while"
+            " it is found. Use fewer segments or blocks, split the tokens into several calls, or allow more memory."
+        ) from error
 
 
 class Mask(ABC):
@@ -77,11 +92,13 @@ class Mask(ABC):
         return _conditions().transposed(self)
 
     @keeps_labels()
+    @building_mask()
     def __and__(self, other: object) -> Mask:
         """Return the mask of the pairs that both show."""
         return _conditions().combined("and", self, other)
 
     @keeps_labels()
+    @building_mask()
     def __or__(self, other: object) -> Mask:
         """Return the mask of the pairs that at least one of the two shows."""
         return _conditions().combined("or", self, other)
@@ -93,6 +110,7 @@ class Mask(ABC):
         return _conditions().as_mask(other) | self
 
     @keeps_labels()
+    @building_mask()
     def __invert__(self) -> Mask:
         """Return the mask of the pairs that this one hides."""
         return _conditions().inverted(self)

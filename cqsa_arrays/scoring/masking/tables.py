@@ -6,7 +6,8 @@ sees the keys ``low_at + low_slope * r <= j < high_at + high_slope * r``.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -22,22 +23,31 @@ MAX_TOKENS, END = ANY.stop, 2 * ANY.stop
 START, LOW, HIGH = 0, (1, 2), (3, 4)  # ``at`` and ``slope`` of each bound
 # What a row without keys sees: no bound of another mask lies outside.
 NOTHING = (END, 0, -END, 0)
+# Long tables are processed in slices of this many pieces: temporary arrays take some 200 bytes for each.
+SLICE_PIECES = 1 << 15
 
 
 def table_of(starts: NDArray[np.int64], low: NDArray[np.int64], high: NDArray[np.int64]) -> Table:
     """Return the table of pieces with constant bounds, which begin at the rows ``starts``, from 0."""
-    flat = np.zeros_like(starts)
+    flat = np.broadcast_to(np.int64(0), starts.shape)
     table = np.stack([starts, low, flat, high, flat])
     table[START, :1] = -END
-    return simplified(table) if len(starts) else np.array([(-END, *NOTHING)], np.int64).T
+    return _simplify(table) if len(starts) else np.array([(-END, *NOTHING)], np.int64).T
 
 
 def simplified(table: Table) -> Table:
     """Return the table without pieces that continue the one before; pieces without keys are all equal."""
-    start, end = _rows_with_keys(table, _ends(table))
-    bounds = np.where(start < end, table[1:], np.array(NOTHING)[:, None])
-    changes = np.concatenate([[True], (bounds[:, 1:] != bounds[:, :-1]).any(axis=0)])
-    return np.concatenate([table[:1], bounds])[:, changes]
+    return _simplify(table.copy())
+
+
+def _simplify(table: Table) -> Table:
+    """Return ``simplified(table)``, and overwrite ``table``."""
+    ends = _ends(table)
+    for some in Range(0, len(ends)).split(SLICE_PIECES):
+        start, end = _rows_with_keys(pieces := table[:, some.slice], ends[some.slice])
+        pieces[1:, start >= end] = np.array(NOTHING)[:, None]
+    changes = np.concatenate([[True], (table[1:, 1:] != table[1:, :-1]).any(axis=0)])
+    return table if changes.all() else table[:, changes]
 
 
 def bounds(table: Table, rows: Range) -> NDArray[np.int64]:
@@ -61,8 +71,19 @@ def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Tabl
 
 def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
     """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees in one of the layers."""
-    keys = np.maximum(rectangles(layers, rows)[1], 0)
-    return tuple(Range(*run) for run in bridged(np.sort(keys[:, keys[0] < keys[1]]).T, 0).tolist())
+    found = []
+    for some in _slices(layers, rows):
+        keys = np.maximum(rectangles(layers, some)[1], 0)
+        found.append(bridged(np.sort(keys[:, keys[0] < keys[1]]).T, 0))
+    every = found[0] if len(found) == 1 else bridged(np.sort(np.concatenate(found), axis=0), 0)
+    return tuple(Range(*run) for run in every.tolist())
+
+
+def _slices(layers: Sequence[Table], rows: Range) -> Iterator[Range]:
+    """Split ``rows`` so that the layer with the most pieces has at most ``SLICE_PIECES`` in each part."""
+    starts = max((table[START] for table in layers), key=len)[SLICE_PIECES::SLICE_PIECES].tolist()
+    borders = [rows.start, *(row for row in starts if rows.start < row < rows.stop), rows.stop]
+    return (Range(*part) for part in pairwise(borders))
 
 
 def bridged(runs: NDArray[np.int64], gap: int) -> NDArray[np.int64]:
@@ -74,6 +95,10 @@ def bridged(runs: NDArray[np.int64], gap: int) -> NDArray[np.int64]:
 
 def pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
     """Return the number of (row, key) pairs of the rectangle that the layers show."""
+    return sum(_pairs(layers, some, keys) for some in _slices(layers, queries))
+
+
+def _pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
     pieces, ends = _between(layers, queries)
     if len(queries) * len(keys) >= 1 << 62:
         pieces = pieces.astype(object)
@@ -151,7 +176,12 @@ def common(one: Table, other: Table) -> Table:
     if one.shape[1] == other.shape[1] == 1:
         return _common_of_pieces(one[:, 0].tolist(), other[:, 0].tolist())
     starts = distinct(one[START], other[START])
-    ends = np.append(starts[1:], MAX_TOKENS)
+    ends, slices = np.append(starts[1:], MAX_TOKENS), Range(0, len(starts)).split(SLICE_PIECES)
+    return _simplify(np.concatenate([_common(one, other, starts[s.slice], ends[s.slice]) for s in slices], axis=1))
+
+
+def _common(one: Table, other: Table, starts: Table, ends: Table) -> Table:
+    """Return the pieces of ``common`` for ranges of rows in which neither table begins a piece."""
     crossings = [starts]
     for at, slope in (LOW, HIGH):
         (a, m), (b, n) = (_at(table, starts)[[at, slope]] for table in (one, other))
@@ -166,7 +196,7 @@ def common(one: Table, other: Table) -> Table:
         ranks = [2 * value + each[slope] for value, each in zip(values, pieces, strict=True)]
         first = choose(*ranks) == ranks[0]
         found += [np.where(first, pieces[0][line], pieces[1][line]) for line in (at, slope)]
-    return simplified(np.stack(found))
+    return np.stack(found)
 
 
 def _common_of_pieces(one: list[int], other: list[int]) -> Table:
