@@ -26,8 +26,9 @@ class Options:
         Number of chunks of the CQS cover. The default is the smallest number that has a perfect difference set and fits
         in memory.
     threads : int, optional
-        Number of threads. The default is the number of processors that this process may use. The bits of the result
-        depend on the plan, not on the threads; but under a tight budget more threads can lead to another plan.
+        Number of threads. The default is one for each processor that this process may use, or as many as fit the
+        budget and speed up the call. The bits of the result depend on the plan, not on the threads; but under a tight
+        budget more threads can lead to another plan.
     overwrite : bool, default False
         Whether an existing output file may be replaced.
     sync : bool, default True

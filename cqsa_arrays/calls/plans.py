@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
-from ..planner import Budget, Plan, Problem, adopt_plan, choose, durability, kernel_of, lanes_of
+from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import USE_THE_CPU
@@ -23,18 +25,21 @@ FREE_SHARE = 0.9
 # Plans fill their budgets, and the scratch of kernels differs between releases. The job of another release may exceed
 # its budget by this much, with a warning, because its blocks cannot be made smaller.
 UPGRADE_BYTES_PER_THREAD = 1 << 20
+# If the number of threads is free, at most this many count: a larger excess is avoided by fewer threads.
+MAX_UPGRADE_THREADS = 8
 
 
 def plan_for(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, lanes: int, *, begun: bool = False
 ) -> Plan:
     """Choose a plan. That of a job that was ``begun`` is known: what was tuned since then does not count."""
-    machine, chunks = arguments.machine(options, gpu), arguments.resolve_chunks(options)
+    chunks = arguments.resolve_chunks(options)
+    plan_on = partial(
+        choose, problem, budget, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
+        durable=options.durable, lanes=lanes, interval_s=_interval_s(options) if gpu else None,
+    )  # fmt: skip
     try:
-        plan = choose(
-            problem, budget, machine, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
-            durable=options.durable, lanes=lanes, interval_s=_interval_s(options) if gpu else None,
-        )  # fmt: skip
+        plan, machine = _with_threads(plan_on, options, gpu, lanes)
         free = options.cover == "auto" and chunks is None and lanes == 1 and not begun
         if free and (choices := tuned(problem, budget, machine, gpu)):
             reason = "the fastest that cqsa tune has tried"
@@ -51,6 +56,15 @@ def plan_for(
         advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")
         advised.needed_bytes = error.needed_bytes
         raise advised from None
+
+
+def _with_threads(
+    plan_on: Callable[[Machine], Plan], options: Options, gpu: Gpu | None, lanes: int
+) -> tuple[Plan, Machine]:
+    """Return a plan and the machine that it is for: with the threads of the options, or else as many as fit."""
+    machine = arguments.machine(options, gpu)
+    plan = plan_on(machine) if gpu or options.threads else fit_threads(plan_on, machine, lanes)
+    return plan, replace(machine, threads=plan.chosen.residency.threads)
 
 
 def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
@@ -70,9 +84,11 @@ def adopted_plan(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord
 ) -> Plan:
     """Return the plan with the cover, lanes and deal of the unfinished ``job``. Raises BudgetError."""
-    machine = arguments.machine(options, gpu)
-    allowance = machine.threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
-    plan = adopt_plan(problem, budget, machine, device, job.chosen, allowance_bytes=allowance)
+    threads = arguments.machine(options, gpu).threads
+    threads = threads if gpu or options.threads else min(threads, MAX_UPGRADE_THREADS)
+    allowance = threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
+    plan_on = partial(adopt_plan, problem, budget, device=device, stored=job.chosen, allowance_bytes=allowance)
+    plan, machine = _with_threads(plan_on, options, gpu, job.lanes)
     plan = calibrated(plan, machine, gpu)
     return _divided(with_kernel(replace(plan, deal=job.deal), gpu), options, gpu, job.lanes)
 

@@ -281,7 +281,10 @@ def _resources(parser: Parser, models: bool) -> None:
         "--scratch", metavar="DIR",
         help="directory for partial results that do not fit in memory (default: that of OUT.h5)",
     )  # fmt: skip
-    add("--threads", type=values.whole, metavar="N", help="number of threads (default: one for each processor)")
+    add(
+        "--threads", type=values.whole, metavar="N",
+        help="number of threads (default: one for each processor, or as many as fit the budget)",
+    )  # fmt: skip
 
 
 def _division(parser: Parser) -> None:

@@ -72,7 +72,8 @@ def try_plans(request: Request) -> TuningReport:
         TemporaryDirectory(prefix=".cqsa-tune-", dir=folder) as place,
         prepared(replace(request, out=os.path.join(place, "out.h5"), options=options)) as job,
     ):
-        problem, budget, machine = job.plan.problem, job.plan.budget, arguments.machine(options, job.gpu)
+        problem, budget = job.plan.problem, job.plan.budget
+        machine = replace(arguments.machine(options, job.gpu), threads=job.plan.chosen.residency.threads)
         usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
         others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if same_for(one) != same_for(usual))
         plans = [usual, *others][:MOST_PLANS]

@@ -12,6 +12,7 @@ from .memory_table import MemoryTerm, output_block_rows
 from .plan import Budget, Plan
 from .problem import INPUTS, MASKS, Operand, Problem, Result
 from .sizes import DISK, HOST, MEMORY, Buffer
+from .threads import fit_threads
 
 __all__ = [
     "COVERS",
@@ -42,6 +43,7 @@ __all__ = [
     "choose",
     "durability",
     "expected_s",
+    "fit_threads",
     "gpu_pair_s",
     "kernel_of",
     "lanes_of",

@@ -202,7 +202,7 @@ def test_a_job_goes_on_with_the_same_bits_and_is_verified(mask, cover, tmp_path:
     with h5py.File("qkv.h5", "w") as file:
         file.update(dict(zip("qkv", arrays(), strict=True)))
     inputs = ("qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v")
-    options = Options(cover=cover, durable=True, lanes=2, max_time_s=1e-6)
+    options = Options(cover=cover, durable=True, lanes=2, threads=2, max_time_s=1e-6)
     where = {"device": "cpu", "out": "out.h5", "options": options}
     runs, call = 0, partial(cqsa.attention, *inputs, mask=mask, memory=int(1.2 * least(mask, **where)), **where)
     while runs < 50:

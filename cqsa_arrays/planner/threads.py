@@ -1,0 +1,51 @@
+"""The number of threads of a run on the CPU if the caller names none: their memory counts against the budget."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+
+from ..system.errors import BudgetError
+from .lanes import lanes_of
+from .machine import Machine
+from .memory_table import needed_bytes
+from .plan import Plan
+
+# Threads that take more of a budget may leave blocks so short that fewer threads are faster.
+MAX_THREAD_SHARE = 0.5
+# Estimates are too coarse to give up threads for a smaller gain.
+MIN_SPEEDUP = 1.1
+
+
+def fit_threads(plan_on: Callable[[Machine], Plan], machine: Machine, lanes: int = 1) -> Plan:
+    """Return ``plan_on(machine)``, with fewer threads if all do not fit, or leave too little room to be of use.
+
+    Raises the BudgetError of a single thread.
+    """
+
+    @cache
+    def attempt(threads: int) -> Plan | None:
+        try:
+            return plan_on(replace(machine, threads=threads))
+        except BudgetError:
+            return None
+
+    if (best := attempt(machine.threads)) is None:
+        most = bisect_left(range(1, machine.threads), True, key=lambda threads: attempt(threads) is None)
+        best = plan_on(replace(machine, threads=max(1, most)))
+    if _thread_bytes(best) <= MAX_THREAD_SHARE * best.budget.memory_bytes:
+        return best
+    plans, threads = [best], best.chosen.residency.threads
+    while threads > 1:
+        plans += filter(None, [attempt(threads := threads * 3 // 4)])
+    least_lanes = lanes_of(best.problem, best.chosen, lanes)
+    plans = [plan for plan in plans if lanes_of(plan.problem, plan.chosen, lanes) >= least_lanes]
+    fastest_s = min(plan.chosen.estimated_s for plan in plans)
+    return next(plan for plan in plans if plan.chosen.estimated_s <= MIN_SPEEDUP * fastest_s)
+
+
+def _thread_bytes(plan: Plan) -> int:
+    """Return the memory that the plan takes for all threads but one."""
+    return plan.memory_bytes - needed_bytes(plan.problem, replace(plan.chosen.residency, threads=1), gpu=False)
