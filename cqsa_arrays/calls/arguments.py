@@ -40,6 +40,8 @@ from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
 MAX_HEAD_DIM = 1024
+# Of calls without values, on the CPU: embeddings and hidden states are longer than heads.
+MAX_SCORED_DIM = 1 << 14
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5
@@ -83,10 +85,17 @@ def check_shapes(inputs: Inputs) -> None:
         for axis, length in zip(axes, shape, strict=True):
             if length < 1:
                 raise ArgumentError(name, f"0 {axis}", f"at least 1 {axis}", "Pass arrays without empty axes.")
-        if shape[3] > MAX_HEAD_DIM:
-            raise ArgumentError(
-                name, f"head_dim {shape[3]}", f"at most {MAX_HEAD_DIM}", "Split the vectors into heads."
-            )
+        if shape[3] > (limit := MAX_HEAD_DIM if "v" in inputs.named else MAX_SCORED_DIM):
+            remedy = "Check which axis holds the tokens, or project q and k to fewer dimensions."
+            if name == "v":
+                remedy = "Make a call for each slice of its last axis, and join the results."
+            elif "v" in inputs.named:
+                remedy = f"Split the vectors if they are joined heads. {remedy}"
+            raise ArgumentError(name, f"head_dim {shape[3]}", f"at most {limit}", remedy)
+    for name, other in ("qk", "kq"):
+        if "d" not in inputs[name].layout.name and shapes[name][2] == shapes[other][3] > 1:
+            found = f"1 dimension, which is read as {shapes[name][2]} tokens"
+            raise ArgumentError(name, found, "(..., tokens, head_dim)", f"For a single vector, pass {name}[None].")
     for name, other, i in (("k", "q", 0), ("k", "q", 1), ("k", "q", 3), ("v", "k", 0), ("v", "k", 1), ("v", "k", 2)):
         length, expected = shapes[name][i], shapes[other][i]
         grouped = (name, axes[i]) == ("k", "heads")  # several query heads may share a key head
@@ -95,8 +104,8 @@ def check_shapes(inputs: Inputs) -> None:
             raise ArgumentError(
                 name, f"{length} {axes[i]}", f"{expected} {axes[i]}, as {other} has{fewer}",
                 Phrase.of(
-                    "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D), v (batch, key heads, Nk, Dv)."
-                    " Check ", Choice("layout"), ", too.",
+                    "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D)",
+                    ", v (batch, key heads, Nk, Dv)" * ("v" in inputs.named), ". Check ", Choice("layout"), ", too.",
                 ),
             )  # fmt: skip
 

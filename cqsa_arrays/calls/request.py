@@ -178,13 +178,15 @@ def _array_and_layout(request: Request, one: Input, given: Any) -> tuple[Any, st
 
 
 def _matched_rows(request: Request) -> dict[str, Any]:
-    """Return the inputs along the rows with their files found, and their dimensions and labels matched."""
+    """Return the inputs along the rows and the weights, with their files found, and dimensions and labels matched."""
     reduction, arrays, layouts = request.reduction, {}, {}
-    for one in reduction.inputs:
-        if one.along == ROWS and not (one.scalars or one.made_by or request.resumes):
+    given = [one for one in reduction.inputs if not (one.scalars or one.made_by or request.resumes)]
+    for one in given:
+        if one.along == ROWS or one.features:
             arrays[one.name], layouts[one.name] = _array_and_layout(request, one, request.arrays.get(one.name))
     labelled = "bn" + "h" * (not reduction.mixed_heads) + "d" * bool(reduction.labelled_like(reduction.returns[0])[1])
-    return arrays and arrays | match_rows(arrays, layouts, labelled)
+    rows, features = {one.name for one in given if one.along == ROWS}, {one.name: one.features for one in given}
+    return arrays and arrays | match_rows(arrays, layouts, dict.fromkeys(rows, labelled), features)
 
 
 def _open_sources(request: Request, matched: Mapping[str, Any], stack: ExitStack) -> Inputs:
@@ -216,7 +218,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     arguments.check_shapes(inputs)
     unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
-    if score.formula is not None and needs_float64(score.formula, inputs.lengths):
+    has_large_numbers = score.formula is not None and needs_float64(score.formula, inputs.lengths)
+    if has_large_numbers or request.reduction.needs_float64(inputs, score):
         request, inputs = _in_float64(request, unpromoted, inputs)
 
     def opened(array: Any, name: str, transposed: bool = False) -> TokenSource:
@@ -258,7 +261,7 @@ def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tupl
 
 
 def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[Request, Inputs]:
-    """Return the request and inputs for a formula whose numbers float32 cannot hold. The result keeps its type."""
+    """Return the request and inputs for scores whose numbers float32 cannot hold. The result keeps its type."""
     record = _earlier_job(request)
     if inputs.q.dtype == np.float64 or (record is not None and record.problem["q"][1] != "float64"):
         return request, inputs

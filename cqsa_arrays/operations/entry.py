@@ -31,7 +31,7 @@ def operation(request: Callable[Arguments, Request]) -> Operation[Arguments]:
         return returned(run_call(request(*args, **kwargs)))
 
     def plan(*args: Arguments.args, **kwargs: Arguments.kwargs) -> tuple[Plan, ...]:
-        """Return the plan of each pass that the call with these arguments would run. No data is read."""
+        """Return the plan of each pass that the call with these arguments would run. Only samples are read."""
         return plan_call(request(*args, **kwargs))
 
     call.__annotations__ = {**request.__annotations__, "return": "Any"}

@@ -15,6 +15,7 @@ from ..kernels.base import StoredBlock
 from ..kernels.cuda.variant import Variant
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
+from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
 from ..storage.inputs import PAIRS, Inputs
 from ..storage.layout import Layout
@@ -42,6 +43,8 @@ class Input:
 
     ``tokens_per_row`` of its tokens belong to each row or column: several if that stands for a chunk of them, a
     fraction if it has one entry for a chunk of rows or columns.
+
+    ``features`` names its last axes. Axes of one name are matched by their labels, to the first that has them.
     """
 
     name: str
@@ -52,6 +55,7 @@ class Input:
     carried: bool = False
     layouts: tuple[str, ...] = ()
     tokens_per_row: int | Fraction = 1
+    features: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +211,10 @@ class Reduction(ABC):
     def checked(self, inputs: Inputs) -> Inputs:
         """Return the open ``inputs`` as kernels read them. Raises ArgumentError if they do not fit together."""
         return inputs
+
+    def needs_float64(self, inputs: Inputs, score: Score) -> bool:
+        """Whether the values of q and k need float64. Raises ArgumentError if even that is too narrow."""
+        return False
 
     @abstractmethod
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:

@@ -66,6 +66,20 @@ def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of
         raise ArgumentError(argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy)
 
 
+def has_same_labels(labels: Any, wanted: Any) -> bool:
+    """Whether two short axes have the same labels, in any order."""
+    own, other = _read(labels, wanted, [Range(0, len(labels))])
+    return set(own.tolist()) == set(other.tolist())
+
+
+def warn_of_moved_labels(labels: Any, wanted: Any, argument: str, partner: str) -> None:
+    """Warn if two short axes that are paired by position have a label in different places."""
+    own, other = (index.tolist() for index in _read(labels, wanted, [Range(0, len(labels))]))
+    position = {label: i for i, label in enumerate(own)}
+    if moved := [label for i, label in enumerate(other) if position.get(label, i) != i]:
+        logger.warning("%s has the label %r in another place than %s: paired by position", argument, moved[0], partner)
+
+
 def _has_constant_lag(labels: np.ndarray, wanted: np.ndarray) -> bool:
     try:
         return len(set(labels - wanted)) == 1

@@ -6,6 +6,7 @@ Nothing is copied: names choose the layout in which an input is read, and labels
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -20,7 +21,7 @@ from .adapters import MatchedArray, as_source, check_open
 from .conventions import library_of
 from .coordinates import stored_coordinates
 from .dimensions import dimension_names
-from .labels import check_positions, first_difference, permutation
+from .labels import check_positions, first_difference, has_same_labels, permutation, warn_of_moved_labels
 from .layout import PAIR_INPUTS, Layout
 from .libraries.frames import is_frame
 from .parameters import read_whole
@@ -91,20 +92,43 @@ def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str |
     return matched
 
 
-def match_rows(arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: str) -> dict[str, Any]:
-    """Return the ``arrays`` that have names or labels, matched to the first; by labels on the ``labelled`` axes."""
+def match_rows(
+    arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: Mapping[str, str],
+    features: Mapping[str, tuple[str, ...]],
+) -> dict[str, Any]:  # fmt: skip
+    """Return the ``arrays`` that have names or labels, matched to the first on their ``labelled`` axes.
+
+    Their last axes hold ``features``. One with the labels of an earlier axis of the same features gets its order.
+    """
     with ExitStack() as stack:
         axes = {name: _axes_of(array, name, layouts[name], stack) for name, array in arrays.items()}
         (first, model), matched = next(iter(axes.items())), {}
         if layouts[first] is None:
             _choose_query_axes(model, model)
+        earlier: dict[str, list[tuple[str, Any]]] = defaultdict(list)
         for name, own in axes.items():
-            own.letters = own.letters_for({key: a for key, a in model.letter_by_name.items() if a in labelled})
-            orders = {a: _reordering(own.labels_of(a), model.labels_of(a), name, first + a) for a in labelled}
+            letters = labelled.get(name, "")
+            own.letters = own.letters_for({key: a for key, a in model.letter_by_name.items() if a in letters})
+            orders = {a: _reordering(own.labels_of(a), model.labels_of(a), name, first + a) for a in letters}
+            for letter, feature in zip("dn", reversed(features[name]), strict=False):
+                if (labels := own.labels_of(letter)) is not None and orders.get(letter) is None:
+                    orders[letter] = _feature_order(labels, name, earlier[feature])
+                    earlier[feature].append((name, labels))
             if own.letters:
                 positions = {axis: order for axis, order in orders.items() if order is not None}
                 matched[name] = MatchedArray(arrays[name], Layout(own.letters), positions)
         return matched
+
+
+def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -> np.ndarray | None:
+    """Match the first of the ``earlier`` axes that has the same labels. Others may stand for other quantities."""
+    alike = [(name, wanted) for name, wanted in earlier if len(wanted) == len(labels)]
+    for name, wanted in alike:
+        if has_same_labels(labels, wanted):
+            return _reordering(labels, wanted, argument, f"{name}d")
+    for name, wanted in alike:
+        warn_of_moved_labels(labels, wanted, argument, name)
+    return None
 
 
 def match_parameters(made: Any, q: Any, k: Any, layout: str | None) -> Any:

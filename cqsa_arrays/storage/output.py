@@ -123,7 +123,7 @@ class OutputFile:
         """
         check_target(path := os.fspath(path), inputs, overwrite=overwrite, of_job=part is not None)
         for one in outputs:
-            if one.dtype not in SUPPORTED.values() and one.dtype.kind not in "biu":
+            if one.dtype not in SUPPORTED.values() and not (one.dtype.kind in "biu" and one.dtype.isnative):
                 raise ArgumentError("dtype", one.dtype, NAMES, "Leave it out for that of the inputs.")
         new = [one.dataset for one in outputs]
         made = cls(

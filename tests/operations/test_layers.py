@@ -125,6 +125,18 @@ def test_names_from_configurations_of_models_are_translated(call, advice):
         call()
 
 
+def test_weights_and_residuals_are_matched_by_their_labels():
+    import pandas as pd
+
+    features, hidden = [f"f{i}" for i in range(WIDTH)], [f"h{i}" for i in range(len(UP))]
+    x, a, c = pd.DataFrame(X[0], columns=features), pd.Series(A, features), pd.Series(C, hidden)
+    up, down = pd.DataFrame(UP, hidden, features), pd.DataFrame(DOWN, features, hidden)
+    assert (cqsa.layer_norm(x, a[::-1], a[::-1]) == cqsa.layer_norm(X[0], A, A)).all()
+    assert (cqsa.linear(x, up.iloc[:, ::-1], c[::-1]) == cqsa.linear(X[0], UP, C)).all()
+    got = cqsa.feed_forward(x, up, down.iloc[:, ::-1], gate=up[::-1], residual=x.iloc[:, ::-1])
+    assert (got == cqsa.feed_forward(X[0], UP, DOWN, gate=UP, residual=X[0])).all()
+
+
 def test_a_linear_layer_between_a_norm_and_a_rotation():
     call = partial(cqsa.linear, **in_files(x=X, weight=UP, bias=C, norm_weight=A), norm="rms", eps=1, split_heads=5)
     call = partial(call, rotary={"frequencies": [1, 0.01], "offset": 3}, out="out.h5")

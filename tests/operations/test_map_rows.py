@@ -130,3 +130,34 @@ def test_only_the_same_call_continues_or_skips_a_job():
         run(scaled(2))
     with pytest.raises(cqsa.ArgumentError, match="none is stored"):
         cqsa.verify("o.h5")
+
+
+def test_a_changed_input_is_named_in_place_of_the_function():
+    def call(x, **options):
+        np.save("x.npy", x)
+        return cqsa.map_rows(np.negative, "x.npy", out="o.h5", options=cqsa.Options(durable=True, **options))
+
+    with pytest.raises(cqsa.JobStopped):
+        call(X, max_time_s=1e-9, chunks=3)
+    with pytest.raises(cqsa.StorageError, match=r"x\.npy is not the input"):
+        call(X + 1)
+    assert (call(X)[...] == -X).all()
+
+
+def test_columns_with_the_same_labels_are_matched(caplog):
+    import pandas as pd
+    import xarray as xr
+
+    a = pd.DataFrame(X[0], columns=list("uvwxyz"))
+    moved, other = a[list("zuvwxy")][::-1], a.rename(columns=str.upper)
+    assert not cqsa.map_rows(np.subtract, a, moved).any()
+    assert not cqsa.map_rows(lambda _, a, b: a - b, other, a, moved).any()
+    assert not cqsa.map_rows(np.subtract, *(xr.DataArray(one, dims=("time", "f")) for one in (a, moved))).any()
+    assert not cqsa.map_rows(np.subtract, a, other).any()
+    assert not caplog.text
+    cqsa.map_rows(np.subtract, a, moved.rename(columns={"z": "t"}))
+    assert "the label 'u' in another place" in caplog.text
+    for name, one in {"a.nc": a, "b.nc": moved[::-1]}.items():
+        xr.DataArray(one, dims=("time", "f"), name="x").to_netcdf(name, engine="h5netcdf")
+    with pytest.raises(cqsa.ArgumentError, match="Files are not reordered"):
+        cqsa.map_rows(np.subtract, "a.nc:/x", "b.nc:/x")

@@ -197,8 +197,9 @@ def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, in
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("data", ["far from 0", "far clusters", "sphere", "tiny", "huge", "duplicates", "not finite"])
-def test_products_rule_out_no_neighbour(data, dtype):
+def test_products_rule_out_no_neighbour(data, dtype, monkeypatch):
     """With a place for every key, none is ruled out."""
+    monkeypatch.setattr("cqsa_arrays.operations.top_k.reduction.needs_float64", lambda *_: False)  # samples can miss
     rng, info = np.random.default_rng(3), np.finfo(dtype)
     x = rng.standard_normal((800, 21))
     x = {
@@ -282,3 +283,47 @@ def test_a_library_without_int64_truncates_no_index():
     q, k = Like32BitJax(np.ones((1, 1), "f4")), np.broadcast_to(np.float32(1), (2**33, 1))
     assert cqsa.top_k(q, k, 1, mask=cqsa.window(0, 0, offset=2**31 - 1))[1].array == 2**31 - 1
     assert cqsa.top_k(q, k, 1, mask=cqsa.window(0, 0, offset=2**31))[1] == 2**31
+
+
+@pytest.mark.parametrize("score", [None, cqsa.laplacian(1), cqsa.gaussian(1)], ids=["product", "laplacian", "gaussian"])
+@pytest.mark.parametrize(("unit", "dim"), [(2.0**-76, 4), (2.0**70, 4), (2.0**-100, 32), (2.0**120, 32)])
+def test_the_best_keys_do_not_depend_on_the_unit(score, unit, dim, tmp_path):
+    points = np.random.default_rng(0).standard_normal((2, 300, dim), "float32")
+    expected = cqsa.top_k(*[points.astype("f8")] * 2, 3, score=score)[1]
+    points[1] *= unit
+    np.save(x := tmp_path / "x.npy", points)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.top_k(x, x, 3, score=score, out=tmp_path / "o.h5", options=cqsa.Options(durable=True, max_time_s=0))
+    scores, indices = cqsa.resume(tmp_path / "o.h5")
+    assert scores.dtype == np.float64
+    assert (indices[...] == expected).all()
+    assert cqsa.verify(tmp_path / "o.h5", rows=8).passed
+
+
+@pytest.mark.parametrize("unit", [1e-170, 1e170])
+def test_units_that_are_beyond_float64_are_refused_with_a_factor_that_works(unit):
+    points = np.random.default_rng(0).standard_normal((300, 4))
+
+    def neighbours(x):
+        return cqsa.top_k(x, x, 3, score=cqsa.laplacian(1))[1]
+
+    with pytest.raises(cqsa.ArgumentError, match="Multiply q and k by") as refused:
+        neighbours(points * unit)
+    factor = float(refused.value.remedy.split()[5].rstrip(","))
+    assert (neighbours(points * unit * factor) == neighbours(points)).all()
+
+
+def test_some_huge_keys_and_equal_points_stay_in_float32():
+    q = np.random.default_rng(0).standard_normal((300, 4), "float32")
+    k, q[:100] = np.where(np.arange(300)[:, None] % 50, q, np.float32(1e30)), 0
+    assert cqsa.top_k(q, k, 3, score=cqsa.laplacian(1))[0].dtype == np.float32
+
+
+def test_long_vectors_are_searched_on_the_cpu():
+    q, k = np.random.default_rng(0).standard_normal((2, 50, 1537))
+    assert (cqsa.top_k(q, k, 1)[1][:, 0] == (q @ k.T).argmax(-1)).all()
+    assert np.allclose(cqsa.log_sum_exp(q, k), np.log(np.exp(q @ k.T / 1537**0.5).sum(-1)), rtol=1e-13)
+    with pytest.raises(cqsa.ArgumentError, match="at most 1024 on a GPU"):
+        cqsa.top_k.plan(q, k, 1, device="cuda:h100")
+    with pytest.raises(cqsa.ArgumentError, match=r"pass q\[None\]"):
+        cqsa.top_k(q[0, :8], k[:, :8], 1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -41,6 +41,11 @@ class Dense(Layer):
     """A layer of products, whose input may first pass a ``norm``: "layer" or "rms"."""
 
     chunk_blocks = 16
+    features: ClassVar[Mapping[str, tuple[str, ...]]] = {
+        "weight": ("out", "in"), "up": ("hidden", "in"), "gate": ("hidden", "in"), "down": ("out", "hidden"),
+        "bias": ("out",), "up_bias": ("hidden",), "gate_bias": ("hidden",), "down_bias": ("out",),
+        "norm_weight": ("in",), "norm_bias": ("in",),
+    }  # fmt: skip
     norm: str | None = None
     eps: float | None = None
 

@@ -61,7 +61,7 @@ class RowFunction(BlockReduction):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        return tuple(Input(f"array{number}", ROWS) for number in range(self.count))
+        return tuple(Input(f"array{number}", ROWS, features=("columns",)) for number in range(self.count))
 
     def checked(self, inputs: Inputs) -> Inputs:
         if self.function is None:

@@ -38,6 +38,8 @@ class Layer(BlockReduction):
     accumulates_in_output, new_axis, chunk_blocks = True, "feature", 4
     # The weights that have two axes. Others have one.
     matrices: ClassVar[tuple[str, ...]] = ()
+    # What the axes of each weight stand for; see ``Input``.
+    features: ClassVar[Mapping[str, tuple[str, ...]]] = dict.fromkeys(("weight", "bias"), ("in",))
 
     given: tuple[str, ...] = ()
     split_heads: int | None = None
@@ -82,11 +84,13 @@ class Layer(BlockReduction):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        x = Input("x", ROWS, layouts=("nd", "bnd") if self.split_heads and not self.join_heads else ())
+        layouts = ("nd", "bnd") if self.split_heads and not self.join_heads else ()
+        x = Input("x", ROWS, layouts=layouts, features=() if self.join_heads else ("in",))
+        results = () if self.split_heads else ("out" if self.matrices else "in",)
         return x, *(
-            Input(name, ROWS, layouts=self._result_layouts)
+            Input(name, ROWS, layouts=self._result_layouts, features=results)
             if name == "residual"
-            else Input(name, WHOLE, layouts=("nd" if name in self.matrices else "d",))
+            else Input(name, WHOLE, layouts=("nd" if name in self.matrices else "d",), features=self.features[name])
             for name in self.given
         )
 

@@ -70,7 +70,8 @@ def top_k(
     Returns
     -------
     scores : array, shape (batch, heads, Nq, count)
-        Best first, in the layout and library of ``q``: float64 for float64 inputs, float32 for the others.
+        Best first, in the layout and library of ``q``: float64 for float64 inputs, and if samples of the inputs show
+        that scores leave the range of float32; otherwise float32.
     indices : array of int64, shape (batch, heads, Nq, count)
         Positions of these keys in ``k``. JAX makes them int32 unless its 64-bit types are enabled; if an index
         would not fit, they stay a NumPy or CuPy array.

@@ -12,10 +12,12 @@ from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Expected, HostKernel, Input, Sample, Slots
 from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
+from ...scoring.scores.score import Score
 from ...scoring.state_layout import Field, State
 from ...storage.inputs import Inputs
 from ...system.forks import preload
 from ..tiled import TiledReduction
+from .magnitudes import needs_float64
 from .ranking import best_of
 from .reference import expected_keys
 from .sizes import scratch_of
@@ -42,6 +44,9 @@ class TopK(TiledReduction):
     @property
     def inputs(self) -> tuple[Input, ...]:
         return Input("q", ROWS), Input("k", COLUMNS)
+
+    def needs_float64(self, inputs: Inputs, score: Score) -> bool:
+        return needs_float64(inputs, score)
 
     def _fields(self, dtype: str) -> tuple[Field, ...]:
         return Field("scores", self.count, dtype, -np.inf), Field("indices", self.count, "int64", -1)
