@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..durable import JobFolder, require_hdf5_name, require_job
+from ..durable.temporary import remove_abandoned
 from ..engine import (
     Inputs,
     OutputResults,
@@ -31,6 +32,7 @@ from ..storage import (
     check_name,
     target_of,
 )
+from ..storage.changes import ChangeWatch
 from ..system.devices import Gpu, warn_of_cpu
 from ..system.errors import ArgumentError, BudgetError, DeviceError, DeviceMemoryError
 from ..system.gpu_health import cublas_obstacle
@@ -111,7 +113,13 @@ def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
         if device not in ("auto", "cpu"):
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
+    is_wide = "q" in inputs.named and inputs.q.shape[3] > arguments.MAX_HEAD_DIM
+    if is_wide and device == "auto":
+        device = "cpu"
     gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
+    if is_wide and gpus:
+        found, expected = f"head_dim {inputs.q.shape[3]}", f"at most {arguments.MAX_HEAD_DIM} on a GPU"
+        raise ArgumentError("q", found, expected, USE_THE_CPU)
     if gpus and gpus[0].index is not None and request.reduction.uses_cublas and (obstacle := cublas_obstacle()):
         if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
             raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
@@ -149,23 +157,32 @@ def warn_of_many_heads(heads: int, tokens: int) -> None:
         )  # fmt: skip
 
 
-def compute(job: Job) -> tuple[dict[str, Any], RunReport]:
+def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any], RunReport]:
     """Run the job. Return its outputs by name (new arrays, the caller's, or those of the new file) and a report.
 
-    A file appears under its name only when it is complete. After an error, nothing of it is left.
+    A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` is that
+    of the call, if the job is one of its passes.
     """
+    if watch is None:
+        with ExitStack() as stack:
+            return compute(job, ChangeWatch(stack))
+    watch.add(job.inputs)
     request, result = job.request, job.plan.problem.result
     make_ready(job.plan)
+    if (scratch := job.plan.budget.scratch) is not None:
+        remove_abandoned(scratch)
     if result.place == "file":
         with OutputFile.create(
             request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
             overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
         ) as file:  # fmt: skip
             report = _run(job, file)
+            watch.check()
             file.finish()
         return stored_results(request.out, request.reduction, request.locking), report
     arrays, sink = result_arrays(job)
     report = _run(job, sink, sink.first if result.holds_states else None)
+    watch.check()
     return {name: handed_back(job, name, array) for name, array in arrays.items()}, report
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Never
@@ -20,11 +19,9 @@ from .migration import discard
 from .record_file import GONE, exists_now, link_once, read_record, sync_directory
 from .state_files import remove_states
 from .stop import Stop
+from .waiting import FOR_WORKER, NameWait, Wait
 
 logger = logging.getLogger("cqsa_arrays")
-POLL_S = 0.05
-# A client of a network file system may cache for this long that a name does not exist.
-NAME_CACHE_S = 60.0
 
 
 class JobEnded(Exception):
@@ -41,12 +38,12 @@ def was_finished(out: str, job: JobRecord) -> bool:
         return False
 
 
-def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, hidden_s: float = NAME_CACHE_S) -> None:
+def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, *, waits: bool = True) -> None:
     """Raise JobEnded if another process has finished the job, StorageError if the job was moved, dropped or removed.
 
-    Waits up to ``hidden_s`` seconds for names that a network file system may not show yet.
+    By default it ``waits`` for names that a network file system may not show yet.
     """
-    paths, until = job.paths(folder), time.monotonic() + hidden_s
+    paths, wait = job.paths(folder), NameWait(folder.out, job.paths(folder).output)
     if os.path.exists(paths.moved(job.moves + 1)):
         raise StorageError(f"{folder.out}: the job was moved to another device by another process.")
     while not (output.file.is_at(paths.output) and exists_now(folder.record)):
@@ -55,9 +52,8 @@ def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, hidden
             raise JobEnded
         if os.path.exists(paths.dropped):
             raise StorageError(f"{folder.out}: the job was dropped by another process.")
-        if time.monotonic() > until or not output.file.is_linked:
+        if not (waits and output.file.is_linked and wait.goes_on()):
             raise _job_removed_error(folder)
-        time.sleep(POLL_S)  # the file has a name that this machine does not see yet
 
 
 def _job_removed_error(folder: JobFolder) -> StorageError:
@@ -291,7 +287,7 @@ def _remove_record(folder: JobFolder, key: str) -> None:
 
 def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: str = "") -> None:
     """Raise ArgumentError if a worker other than ``own`` works on the job. Takes up to STALE_S + 2 BEAT_S seconds."""
-    observer, begun = Observer(folder.path), time.monotonic()
+    observer, wait = Observer(folder.path), Wait(folder.out, FOR_WORKER)
     while alive := [name for name in live_workers(folder, observer) if name != own]:
         stop.check()
         for name in filter(observer.is_known_alive, alive):
@@ -299,9 +295,9 @@ def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: 
                 who = read_worker(folder.path, name)[0] or "another process"
                 what = f"{found} for {folder.out}, which {who} computes"
                 raise ArgumentError(argument, what, "a job that is not running", "Stop that process first.")
-        if time.monotonic() - begun > STALE_S + 2 * BEAT_S:
+        if wait.elapsed_s > STALE_S + 2 * BEAT_S:
             return
-        time.sleep(POLL_S)
+        wait.sleep()
 
 
 def live_workers(folder: JobFolder, observer: Observer) -> Iterator[str]:

@@ -18,7 +18,7 @@ import numpy as np
 from deflate import crc32
 
 from ..storage import RawFile
-from ..system.errors import StorageError
+from ..system.errors import START_OVER, StorageError
 from .record_file import create_own, damaged
 
 PAGE = 4096
@@ -163,6 +163,7 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
     except OSError as error:
         if isinstance(error, StorageError):
             raise
-        raise StorageError(f"{path}: {error.strerror}.") from error
+        remedy = (" If you have a copy, put it back. ", START_OVER) if isinstance(error, FileNotFoundError) else ()
+        raise StorageError(f"{path}: {error.strerror}.", *remedy) from error
     if checksum != extent.checksum:
         raise damaged(path, "it differs from what was committed")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 
@@ -12,13 +11,14 @@ from ..system.errors import ArgumentError
 from ..system.units import counted
 from .attempt import Attempt, link_done, newest_checkpoint, remove_attempts, remove_unneeded_states
 from .checkpoint import LaneCheckpoint, LaneFiles
-from .ending import NAME_CACHE_S, POLL_S, JobEnded, require_active
+from .ending import JobEnded, require_active
 from .folder import MAX_RETRIES, Listing
 from .journal import PagedFile
 from .open_job import OpenJob
 from .record_file import exists_now, sync_directory
 from .state_files import attempts_with_states, ended_attempts, heirs_of
 from .stop import Stop
+from .waiting import FOR_WORKER, Wait
 
 NO_WORK = RunReport(0.0, 0, 0, 0)
 
@@ -51,7 +51,7 @@ def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:
     if share.lane is not None and share.lane not in own:
         expected = f"a number from {own[0]} to {own[-1]}"
         raise ArgumentError("lane", share.lane, expected, "Leave it out for the next one.")
-    ended = Ended(NO_WORK)
+    ended, wait = Ended(NO_WORK), None
     with suppress(JobEnded):  # another process has finished the job
         while True:
             picture = opened.look()
@@ -64,12 +64,12 @@ def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:
                 return replace(ended, others=(f"{counted(len(left), 'lane')} left for {whose}",), left=len(left))
             ran = _run_free_lanes(opened, mine, picture, stop, progress, ended)
             if ran is not None:
-                ended = ran
+                ended, wait = ran, None
                 continue
             others = opened.others([f"lane-{lane}" for lane in mine], picture)
             if others is not None:
                 return replace(ended, others=others, left=len(left))
-            time.sleep(POLL_S)
+            (wait := wait or Wait(opened.setup.name, FOR_WORKER)).sleep()
     return ended
 
 
@@ -133,7 +133,7 @@ def _run_attempt(
     def check() -> None:
         setup.check_inputs()
         # If this process was not paused, its claim holds, and no other process can have ended the job.
-        require_active(opened.folder, opened.job, opened.output, NAME_CACHE_S if opened.claims.may_be_lost else 0.0)
+        require_active(opened.folder, opened.job, opened.output, waits=opened.claims.may_be_lost)
         check_mine()
 
     def check_mine() -> None:

@@ -39,6 +39,7 @@ from .record_file import Fields, damaged, exists_now, link_once, sync_directory,
 from .setup import Setup
 from .state_files import make_states, open_states, remove_states
 from .stop import Stop
+from .waiting import Wait
 from .watch import other_input_error
 
 logger = logging.getLogger("cqsa_arrays")
@@ -177,8 +178,10 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
     Waits for another migration. Raises JobBusyError if a process of that release computes the job.
     """
     with ExitStack() as locks:
+        wait = Wait(folder.out, "another process, which holds the lock of the job")
         while not _lock(os.path.join(folder.path, "setup.lock"), locks):
             stop.check()
+            wait.sleep(0)
         ledger = _read_ledger(folder)
         states = [ledger.states_path(lane) for lane in range(ledger.job.lanes)] if ledger else []
         lane_locks = [f"{path}.lock" for path in states]

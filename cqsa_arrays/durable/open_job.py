@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -14,7 +13,7 @@ from ..system.errors import StorageError
 from .attempt import newest_checkpoint_now
 from .claims import Claims, Observer, read_worker
 from .committed import CommittedOutput
-from .ending import POLL_S, require_active
+from .ending import require_active
 from .folder import JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .journal import Extent
@@ -22,6 +21,7 @@ from .lane_record import LaneRecord
 from .record_file import refresh_names
 from .setup import Setup
 from .stop import Stop
+from .waiting import FOR_WORKER, Wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +67,7 @@ class OpenJob:
 
         Return None instead if nothing is left, or if live workers hold the rest, which the second value describes.
         """
+        wait = Wait(self.setup.name, FOR_WORKER)
         while True:
             stop.check()
             picture = self.look()
@@ -78,7 +79,7 @@ class OpenJob:
                 return (mine, picture.claims.get(mine, 0) + 1), ()
             if (others := self.others(items, picture)) is not None:
                 return None, others
-            time.sleep(POLL_S)
+            wait.sleep()
 
     def others(self, items: list[str], picture: Listing) -> tuple[str, ...] | None:
         """Describe the workers that have claimed all ``items``; None until all of them are known to be alive."""

@@ -19,8 +19,6 @@ from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
 from .claims import Claims
 from .ending import (
-    NAME_CACHE_S,
-    POLL_S,
     JobEnded,
     raise_no_job,
     remove_job,
@@ -40,6 +38,7 @@ from .setup import Setup, mark_of, problem_fields
 from .state_files import require_space
 from .stop import Stop
 from .versions import record_version
+from .waiting import FOR_WORKER, NameWait, Wait
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -127,17 +126,16 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
 
     Waits for names that a network file system may not show yet. Raises StorageError if the output was lost otherwise.
     """
-    paths, until = job.paths(folder), time.monotonic() + NAME_CACHE_S
+    paths, wait = job.paths(folder), NameWait(folder.out, job.paths(folder).output)
     while not (os.path.exists(paths.dropped) or was_finished(folder.out, job)):
         now = read_job_record(folder)
         if now is None or now.key != job.key:
             return True
         if _has_output(paths):
             return False
-        if time.monotonic() > until:
-            raise StorageError(f"{paths.output}: the unfinished output is gone. ", START_OVER)
         stop.check()
-        time.sleep(POLL_S)
+        if not wait.goes_on():
+            raise StorageError(f"{paths.output}: the unfinished output is gone. ", START_OVER)
     return True
 
 
@@ -188,12 +186,13 @@ def _move(setup: Setup, folder: JobFolder, job: JobRecord, plan: Plan, claims: C
 
 def _begin(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop) -> None:
     """Create the job, or wait until another process has done so."""
+    wait = Wait(folder.out, f"the job to be begun, or for {FOR_WORKER}")
     while not folder.exists:
         if claims.take("begin", look(folder.path)):
             _create_job(setup, folder)
             return
         stop.check()
-        time.sleep(POLL_S)
+        wait.sleep()
 
 
 def _create_job(setup: Setup, folder: JobFolder) -> None:
@@ -290,8 +289,11 @@ def _is_same(setup: Setup, job: JobRecord) -> bool:
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
-    check_same_problem(problem_fields(setup.plan.problem, setup.output.layout), job.problem, setup.name)
+    problem = problem_fields(setup.plan.problem, setup.output.layout)
+    # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
+    check_same_problem(_without_fingerprint(problem), _without_fingerprint(job.problem), setup.name)
     setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
+    check_same_problem(problem, job.problem, setup.name)
     if not job.uses_device_of(setup.plan) and not setup.moves:
         here, there = ((one.device, one.arithmetic) for one in (setup.plan, job))
         same_kind = here[0].partition(":")[0] == there[0].partition(":")[0]
@@ -302,6 +304,12 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
     if not (same_lanes or setup.resumes):
         remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
         raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)
+
+
+def _without_fingerprint(problem: dict[str, Any]) -> dict[str, Any]:
+    if not isinstance(reduction := problem.get("reduction"), dict):
+        return problem
+    return problem | {"reduction": {name: value for name, value in reduction.items() if name != "fingerprint"}}
 
 
 def other_device_error(out: str, device: str, found: str, expected: str) -> ArgumentError:

@@ -51,7 +51,12 @@ def make_states(path: str, plan: Plan, lane: int) -> StateFile:
 
 def open_states(path: str, plan: Plan, lane: int, *, write: bool = False) -> StateFile:
     """Open the states of an attempt. Raises StorageError if the file is missing or truncated."""
-    file = RawFile(path, "states", write=write)
+    try:
+        file = RawFile(path, "states", write=write)
+    except StorageError as error:
+        if getattr(error.__cause__, "errno", None) != errno.ENOENT:
+            raise
+        raise StorageError(error.phrase, ". If you have a copy, put it back. ", START_OVER) from error.__cause__
     made = _state_file(file, plan, lane)
     if os.fstat(file.descriptor).st_size < made.size_bytes:
         made.close()

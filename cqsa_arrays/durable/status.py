@@ -11,18 +11,19 @@ from statistics import median
 
 from ..planner import MAX_LANES
 from ..storage import describe, target_of
-from ..system.errors import ArgumentError, StorageError, one_line
+from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
 from ..system.tables import html_table
 from ..system.units import format_seconds
 from .attempt import newest_checkpoint_now
 from .claims import BEAT_S, Observer, ProcessInfo, claim_path, claimed_by, holder, read_worker
-from .ending import POLL_S, was_finished
+from .ending import was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
 from .migration import Ledger, unmigrated
 from .opening import require_job
 from .passes import PassesRecord
+from .waiting import POLL_S
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
 MOST_LINES = 16
@@ -186,6 +187,8 @@ def status(out: str) -> JobStatus:
             if not begun and was_finished(out, job):  # its run was killed before it removed the folder
                 return finished_status(out)
             return _status(out, folder, job, ledger)
+    if not folder.is_old and not folder.directories():
+        raise StorageError(f"{folder.path}: the directory with the job's files is gone. ", START_OVER)
     raise StorageError(f"{folder.path}: files of the job keep changing while they are read. Check the disk.")
 
 

@@ -31,10 +31,12 @@ from ..durable.passes import (
 )
 from ..durable.record_file import damaged, exists_now
 from ..durable.setup import BEGIN, problem_fields
+from ..durable.waiting import Wait
 from ..engine import Inputs
 from ..planner import Plan
+from ..storage import dataset_in
 from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
-from ..system.errors import ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
+from ..system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..system.trace import recorded
 from .resumable import JOB_OPTIONS, NO_SIGNALS, run_share, setup_of, stopping
 
@@ -86,13 +88,14 @@ class _Worker:
 
     def work(self, share: Share) -> tuple[Ended, int]:
         """Compute ``share``, and also return the number of the pass that the call has reached."""
-        total, wait_s = Ended(NO_WORK), POLL_S
+        total, wait_s, waits = Ended(NO_WORK), POLL_S, dict[int, Wait]()
         while not self.record.has_ended:
             number = self.record.current_pass
             try:
                 ended = self._work_on_pass(number, share)
             except (ArgumentError, StorageError):
                 if not self._is_over(number):  # otherwise another process has finished it
+                    self._check_earlier_passes(number)
                     raise
                 ended = Ended(NO_WORK)
             total = replace(ended, report=total.report + ended.report, lanes=(*total.lanes, *ended.lanes))
@@ -103,20 +106,33 @@ class _Worker:
             elif share == BEGIN or number == len(self.passes) - 1:
                 return total, number
             else:
-                self._wait(number, wait_s)
+                what = f"other processes to finish pass {number + 1} of {len(self.passes)}"
+                self._wait(number, wait_s, waits.setdefault(number, Wait(self.record.out, what)))
                 wait_s = min(2 * wait_s, MAX_WAIT_S)
         return total, len(self.passes) - 1
+
+    def _check_earlier_passes(self, number: int) -> None:
+        """Raise StorageError if the result of a pass before ``number`` is damaged: that explains any other error."""
+        for path, one in zip(self.record.outputs[:number], self.passes, strict=False):
+            try:
+                for output in one.outputs:
+                    dataset_in(path, f"/{output.name}", locking=False)
+            except (ArgumentError, StorageError) as error:
+                if self._is_over(number):
+                    return
+                found = f"{path}, the result of an earlier pass, is missing or damaged."
+                raise StorageError(found, " Remove it, and the call computes it again. ", START_OVER) from error
 
     def _is_over(self, number: int) -> bool:
         path = self.record.outputs[number]
         return (path != self.record.out and exists_now(path)) or self.record.has_ended
 
-    def _wait(self, number: int, seconds: float) -> None:
+    def _wait(self, number: int, seconds: float, wait: Wait) -> None:
         self.stop.worked = True  # waiting counts against the time limit
         until = time.monotonic() + seconds
         with stopped_by(self.signals, self.stop):
             while time.monotonic() < until and not self._is_over(number):
-                time.sleep(POLL_S)
+                wait.sleep(POLL_S)
                 if reason := self.stop.reason_within(0.0):
                     raise JobStopped(reason)
 

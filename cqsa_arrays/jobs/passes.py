@@ -8,6 +8,8 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from ..calls.arguments import resolve_budget
 from ..calls.batches import merged_batches
 from ..calls.direct import run_request_directly
@@ -19,12 +21,13 @@ from ..calls.placement import placed
 from ..calls.request import Request
 from ..calls.results import stored_results
 from ..durable import Share
+from ..durable.temporary import temporary_folder
 from ..planner import Plan
 from ..planner.buffers import STAGING_BYTES
 from ..scoring.ranges import Range
 from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in
+from ..storage.changes import ChangeWatch
 from ..storage.output import copy_output
-from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import StorageError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.trace import recorded
@@ -61,13 +64,15 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
 def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
     passes, outs, names = plan_passes(request), given_arrays(request.out), request.reduction.returns
     outputs = {output.name: output for one in passes for output in one.outputs}
-    for one in passes if request.out is not None else ():
+    watch, has_files = ChangeWatch(stack), any(type(array) is not np.ndarray for array in request.arrays.values())
+    for one in passes if request.out is not None or has_files else ():
         with prepared(one.request) as job:
+            watch.add(job.inputs)  # each pass opens its files again
             if outs:
                 check_arrays(outs, [outputs[name] for name in names], job.inputs)
-            else:
+            elif request.out is not None:
                 check_target(request.out, input_paths(job.inputs), overwrite=request.options.overwrite, of_job=False)
-    folder = passes[0].request.out and stack.enter_context(_temporary_folder(request))
+    folder = passes[0].request.out and _temporary_folder(request, stack)
     results: dict[str, Any] = {}
     for one in passes:
         own = one.request.with_arrays({name: MatchedArray(a, outputs[name].layout, {}) for name, a in results.items()})
@@ -76,7 +81,7 @@ def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
                 own, out=os.path.join(folder, os.path.basename(own.out)), options=replace(own.options, sync=False)
             )
         with prepared(own) as job:
-            results |= compute(job)[0]
+            results |= compute(job, watch)[0]
         for output in one.outputs if in_file else ():
             results[output.name] = dataset_in(own.out, f"/{output.name}", locking=False, argument=output.name)
     for name, out in zip(names, outs, strict=False):
@@ -85,10 +90,10 @@ def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
     return results | dict(zip(names, outs, strict=False))
 
 
-def _temporary_folder(request: Request) -> tempfile.TemporaryDirectory[str]:
+def _temporary_folder(request: Request, stack: ExitStack) -> str:
     scratch = resolve_budget(request.memory, request.options, request.out, ()).scratch
     try:
-        return tempfile.TemporaryDirectory(PASSES_SUFFIX, "cqsa-", scratch)
+        return stack.enter_context(temporary_folder(scratch or tempfile.gettempdir()))
     except OSError as error:
         raise StorageError(f"scratch: {error}. Choose a writable directory for the results of passes.") from error
 

@@ -24,6 +24,7 @@ from ..calls.results import file_outputs, stored_results
 from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
 from ..durable.inputs import read_known_inputs
 from ..durable.passes import PassesRecord
+from ..durable.temporary import remove_abandoned
 from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
 from ..planner import Plan
 from ..planner.reduction import Reduction
@@ -88,6 +89,8 @@ def run_share(
     """
     with recorded(job.request.options.trace):
         make_ready(job.plan)
+        if (scratch := job.plan.budget.scratch) is not None:
+            remove_abandoned(scratch)
         with stopping(job.request, job.began, stop, signals) as how:
             return _run_durable(job, share, *how, call)
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+from ..system.disks import is_in_use, mark_in_use
 from ..system.errors import ArgumentError, StorageError
 from ..system.forks import preload
 from ..system.wording import Call, Choice, Phrase
@@ -60,7 +61,7 @@ class PartFile:
         ``part`` is the name of the unfinished file, if it is not the usual one. Without ``sync`` it is never flushed.
         """
         preload("cqsa_arrays.storage.h5.create")
-        part = part or path + PART_SUFFIX
+        is_of_job, part = part is not None, part or path + PART_SUFFIX
         remove_leftover(part)
         if is_zarr_name(path):
             zarr_output.require_space(part, sum(new.nbytes for new in datasets))
@@ -75,6 +76,8 @@ class PartFile:
             offsets = creation.create_contiguous(part, extension, datasets, attributes, sync=sync)
         made = cls(path, part, offsets, overwrite=overwrite)
         made.file.is_temporary = not sync
+        if not is_of_job:
+            mark_in_use(made.file.descriptor, part)
         return made
 
     @classmethod
@@ -277,6 +280,9 @@ def remove_leftover(part: str) -> None:
             remedy = "Remove it, or choose another name."
             found = f"{part}, which is not a regular file"
             raise ArgumentError("out", found, "nothing or an unfinished output", remedy)
+        if is_in_use(part):
+            found = f"{part}, which another call is writing"
+            raise ArgumentError("out", found, "a new file", "Wait for that call, or choose another name.")
         os.remove(part)
         for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
             shutil.rmtree(staging, ignore_errors=True)

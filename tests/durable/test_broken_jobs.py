@@ -33,7 +33,7 @@ from support.cases.fault_cases import CASE, RECORD, TILES, goes_on, in_job, kill
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
-from cqsa_arrays.durable import checkpoint, opening
+from cqsa_arrays.durable import checkpoint
 from cqsa_arrays.durable.attempt import Attempt
 from cqsa_arrays.durable.record_file import read_record, write_record
 
@@ -128,8 +128,7 @@ def test_finished_rows_that_are_damaged(here) -> None:
 
 
 @pytest.mark.parametrize("what", ["gone", "another", "cut"])
-def test_an_unfinished_output_that_is_gone_or_another(begun, what, monkeypatch) -> None:
-    monkeypatch.setattr(opening, "NAME_CACHE_S", 0.0)
+def test_an_unfinished_output_that_is_gone_or_another(begun, what) -> None:
     path = in_job("output")
     if what == "gone":
         os.remove(path)

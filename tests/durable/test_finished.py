@@ -26,7 +26,7 @@ from support.cases.durable_cases import (
 )
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import opening
+from cqsa_arrays.durable import opening, waiting
 from cqsa_arrays.durable.ending import was_finished
 from cqsa_arrays.storage import dataset_in, sampled_hash
 
@@ -203,6 +203,7 @@ def test_an_output_whose_name_is_seen_late_is_not_lost(here) -> None:
     def late() -> None:
         looks = iter([False] * 4)
         opening.was_finished = lambda *of: next(looks, None) is None and was_finished(*of)
+        waiting.is_local = lambda path: False
 
     assert run(command(CASE), late) == 0, log()
     assert digest() == expected

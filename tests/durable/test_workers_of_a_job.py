@@ -37,7 +37,7 @@ from support.cases.durable_steps import at_commit, expire_claims, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.durable import claims, ending, opening, running
+from cqsa_arrays.durable import claims, ending, opening, running, waiting
 from cqsa_arrays.durable.claims import STALE_S, Claims, Observer, Worker, this_process
 from cqsa_arrays.durable.ending import require_idle
 from cqsa_arrays.durable.folder import JobFolder, look
@@ -116,7 +116,7 @@ def test_a_job_that_is_computed_elsewhere_is_not_dropped(folder, monkeypatch) ->
     def beat(seconds: float) -> None:
         path.write_text(path.read_text().replace('"host": "elsewhere"', f'"host": "elsewhere{next(beats)}"'))
 
-    monkeypatch.setattr(ending, "time", SimpleNamespace(sleep=beat, monotonic=lambda: 0.0))
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(sleep=beat, monotonic=lambda: 0.0))
     with pytest.raises(ArgumentError, match=r"restart: found True for out\.h5, which process 1 on elsewhere"):
         require_idle(folder, Stop(), "restart", "True")
 
@@ -181,7 +181,7 @@ def blind() -> None:
     """For a while this worker does not see that the output has its name, as a client of a network file system."""
     usual, looks = ending.was_finished, iter(range(5))
     ending.was_finished = lambda *arguments: next(looks, None) is None and usual(*arguments)
-    running.is_result_of = lambda setup: False
+    running.is_result_of = waiting.is_local = lambda _: False
 
 
 @pytest.mark.parametrize("how", [lambda: None, blind], ids=["seeing", "blind"])

@@ -147,8 +147,12 @@ def test_a_leftover_of_an_earlier_run_is_replaced(tmp_path):
     assert dataset(f"{tmp_path}/out.h5:/out").shape == SHAPE
 
 
-def test_of_two_runs_with_one_output_the_first_is_told(tmp_path):
-    first, second = _create(tmp_path / "out.h5"), _create(tmp_path / "out.h5")
+def test_of_two_runs_with_one_output_one_is_told(tmp_path, monkeypatch):
+    first = _create(tmp_path / "out.h5")
+    with pytest.raises(ArgumentError, match="another call is writing"):
+        _create(tmp_path / "out.h5")
+    monkeypatch.setattr("cqsa_arrays.system.disks.LOCAL_FILE_SYSTEMS", ())  # a shared disk does not tell
+    second = _create(tmp_path / "out.h5")
     with pytest.raises(StorageError, match="was replaced"):
         first.finish()
     first.abandon()
@@ -324,8 +328,8 @@ def test_writing_holds_no_more_than_its_staging(tmp_path):
         assert peak <= sink._outputs[0].staging_bytes + MIB // 2  # room for Python's objects, not for a second slice
 
 
-@pytest.mark.parametrize("dtype", ["i4", ">f4", "c8"])
-def test_outputs_have_one_of_the_four_types(tmp_path, dtype):
+@pytest.mark.parametrize("dtype", [">i4", ">f4", "c8"])
+def test_outputs_are_native_floats_or_integers(tmp_path, dtype):
     with pytest.raises(ArgumentError, match=r"^dtype"):
         _create(tmp_path / "out.h5", dtype=dtype)
     assert os.listdir(tmp_path) == []

@@ -51,7 +51,7 @@ class ChunkedSource:
         self._inflater, self._threads = chunk_inflater(dataset, stored.dtype), 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
-        self.layout = stored.layout
+        self.layout, self.is_writable = stored.layout, not owns_file and dataset.file.mode != "r"
         self.identity, self.content_key = stored.identity, stored.content_key
         self.bytes_read = 0
 

@@ -118,7 +118,7 @@ class MemmapSource:
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
         kept = "" if self._pages.shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
-        self.identity = _map_identity(array, owner)
+        self.identity, self.is_writable = _map_identity(array, owner), owner.mode in ("r+", "w+")
         self.bytes_read = 0
 
     @property

@@ -158,7 +158,7 @@ class SlicedSource:
         *,
         positions: Mapping[str, np.ndarray] | None = None,
     ) -> None:
-        self._array, self._label = _sliceable(array, label), label
+        self._array, self._label, self.array = _sliceable(array, label), label, array
         self._positions = positions or {}
         self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self._positions.values())
         self.layout, self.dtype = layout, dtype

@@ -1,0 +1,90 @@
+"""Temporary folders of calls that are not durable. A later call removes those whose process has died.
+
+They lie in one folder for each user, so that a call need not list the scratch directory. Each has a file beside it that
+names its owner, which is made before it and removed after it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict
+
+from ..storage.partfile import PASSES_SUFFIX
+from ..system.disks import is_in_use, mark_in_use
+from .claims import ProcessInfo, this_process
+from .folder import KEY, MAX_RETRIES
+
+OWNER_SUFFIX = ".owner"
+_USER = os.getuid() if hasattr(os, "getuid") else 0
+
+
+@contextmanager
+def temporary_folder(scratch: str) -> Iterator[str]:
+    """Make a folder below ``scratch``, and remove it at the end. Raises OSError."""
+    remove_abandoned(scratch)
+    folder = os.path.join(_parent(scratch), secrets.token_hex(8))
+    with ExitStack() as stack:
+        owner = stack.enter_context(open(_create_owner(folder), "w"))
+        stack.callback(_remove, folder)
+        json.dump([asdict(this_process()), mark_in_use(owner.fileno(), folder)], owner)
+        owner.flush()
+        os.fsync(owner.fileno())  # an empty file could be that of a call that begins
+        os.mkdir(folder)
+        stack.callback(owner.close)  # NFS keeps an open file under another name
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        yield folder
+
+
+def remove_abandoned(scratch: str) -> None:
+    """Remove the temporary folders in ``scratch`` whose calls are certainly dead."""
+    with suppress(OSError):
+        _require_own(parent := _parent(scratch))
+        for name in os.listdir(parent):
+            if re.fullmatch(KEY + re.escape(OWNER_SUFFIX), name) and _is_dead(path := os.path.join(parent, name)):
+                _remove(path.removesuffix(OWNER_SUFFIX))
+
+
+def _parent(scratch: str) -> str:
+    return os.path.join(scratch, f"cqsa-{_USER}{PASSES_SUFFIX}")
+
+
+def _require_own(parent: str) -> None:
+    """Its name is predictable, so somebody else may have put a link or a folder there."""
+    status = os.lstat(parent)
+    is_public = os.stat(os.path.dirname(parent)).st_mode & stat.S_ISVTX  # as /tmp is; shared disks may map owners
+    if not stat.S_ISDIR(status.st_mode) or (is_public and status.st_uid != _USER):
+        raise PermissionError(f"{parent} is not a folder of this user")
+
+
+def _create_owner(folder: str) -> int:
+    parent = os.path.dirname(folder)
+    for _ in range(MAX_RETRIES):
+        with suppress(FileExistsError):
+            os.mkdir(parent, 0o700)
+        with suppress(FileNotFoundError):  # another call has removed the empty folder
+            _require_own(parent)
+            return os.open(folder + OWNER_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    raise FileNotFoundError(f"{parent} keeps being removed")
+
+
+def _is_dead(owner: str) -> bool:
+    """A lock also tells of processes in other containers, and of those before a reboot."""
+    with suppress(OSError, ValueError, TypeError, RecursionError), open(owner) as file:
+        process, is_marked = json.load(file)
+        return ProcessInfo(**process).is_dead or (is_marked is True and is_in_use(owner) is False)
+    return False
+
+
+def _remove(folder: str) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(OSError):  # other calls use the parent, too
+        if not os.path.lexists(folder):
+            os.remove(folder + OWNER_SUFFIX)
+            os.rmdir(os.path.dirname(folder))

@@ -1,0 +1,51 @@
+"""Wait for other processes or for a shared disk, and say so."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from ..system.disks import is_local
+from .claims import BEAT_S, STALE_S
+
+logger = logging.getLogger("cqsa_arrays")
+POLL_S = 0.05
+# A live worker shows itself sooner, so ordinary starts say nothing.
+NOTICE_S = 2 * BEAT_S
+# A client of a network file system may cache for this long that a name does not exist.
+NAME_CACHE_S = 60.0
+FOR_WORKER = f"a sign of life from another process; after {STALE_S:.0f} s without one, it counts as dead"
+
+
+class Wait:
+    """A wait in the job of ``out``. Logs once ``what`` it is for, if it takes long."""
+
+    def __init__(self, out: str, what: str) -> None:
+        self._out, self._what, self._began = out, what, time.monotonic()
+        self._is_logged = False
+
+    @property
+    def elapsed_s(self) -> float:
+        return time.monotonic() - self._began
+
+    def sleep(self, seconds: float = POLL_S) -> None:
+        if not self._is_logged and self.elapsed_s >= NOTICE_S:
+            self._is_logged = True
+            logger.warning("%s: waiting for %s", self._out, self._what)
+        time.sleep(seconds)
+
+
+class NameWait(Wait):
+    """A wait for a missing file, which a shared disk may show late."""
+
+    def __init__(self, out: str, path: str) -> None:
+        super().__init__(out, f"{path}, which is missing; a shared disk can hide a file for {NAME_CACHE_S:.0f} s")
+        self._path, self._is_last_look = path, False
+
+    def goes_on(self) -> bool:
+        """Sleep, or return False if the time is over. One more look always follows: files are renamed between looks."""
+        if self._is_last_look:
+            return False
+        self._is_last_look = self.elapsed_s > NAME_CACHE_S or is_local(self._path)
+        self.sleep()
+        return True
