@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from ..storage import check_target
 from ..storage.zarr import output as zarr_output
-from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError, StorageError
+from ..system.errors import START_OVER, ArgumentError, CqsaError, DeviceMemoryError, StorageError
 from .claims import Claims, Observer, Worker
 from .ending import (
     JobEnded,
@@ -52,8 +52,9 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
             return Ended(NO_WORK)
         if isinstance(error, CqsaError):
             raise
+        remedy = (" ", START_OVER) if isinstance(error, FileNotFoundError) else ()
         raise StorageError(
-            f"{error.filename or folder.path}: {error.strerror}. The job keeps its files there."
+            f"{error.filename or folder.path}: {error.strerror}. The job keeps its files there.", *remedy
         ) from error
     except ArgumentError:
         if setup.restart or setup.overwrite or folder.exists or not is_result_of(setup):
