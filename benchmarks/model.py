@@ -11,7 +11,6 @@ import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
 from importlib.metadata import version
-from pathlib import Path
 
 import numpy as np
 from report import ROOT, machine, peak_mib, store, table
@@ -39,8 +38,7 @@ def transformers(folder, ids, work):
 def main():
     from pydoc_data.topics import topics  # Python's language reference
 
-    from huggingface_hub import snapshot_download
-    from tokenizers import Tokenizer
+    from reading import Tokenizer  # beside the example
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default=EXAMPLE["MODEL"])
@@ -48,9 +46,8 @@ def main():
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--directory", default=".")
     parser.add_argument("--json")
-    args, files = parser.parse_args(), ["config.json", "tokenizer.json", "model*.safetensors*"]
-    folder = args.model if Path(args.model).is_dir() else snapshot_download(args.model, allow_patterns=files)
-    ids = Tokenizer.from_file(f"{folder}/tokenizer.json").encode(topics["specialnames"]).ids[: args.tokens]
+    folder = EXAMPLE["model_folder"]((args := parser.parse_args()).model)
+    ids = Tokenizer(folder).encode(topics["specialnames"])[: args.tokens]
     runs, spawn = {}, multiprocessing.get_context("spawn")
     for name, run in [("transformers", transformers), ("cqsa_arrays", ours)] * args.turns:
         with tempfile.TemporaryDirectory(dir=args.directory) as work, ProcessPoolExecutor(1, spawn) as pool:

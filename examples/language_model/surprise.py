@@ -8,8 +8,8 @@ Weights and activations stay on disk. Kill it at any time: the same command cont
 
 import argparse
 import hashlib
-import json
 import shutil
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,9 @@ from tqdm import trange
 
 import cqsa_arrays as cqsa
 
+sys.path.insert(0, str(Path(__file__).parent))  # also for runpy and notebooks
+from checkpoint import ACTIVATIONS, Weights, read_config, rotary_keywords
+
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LONG_TEXT = 16_384  # tokens; a layer of a shorter text takes seconds, and is simply repeated after a kill
 
@@ -26,16 +29,22 @@ LONG_TEXT = 16_384  # tokens; a layer of a shorter text takes seconds, and is si
 class Model:
     """The model in ``folder``, applied to the token ``ids``. Its activations are files below ``work``."""
 
-    def __init__(self, folder, ids, work, memory="96MiB"):
-        self.config = config = json.loads(Path(folder, "config.json").read_text())
-        rope = config.get("rope_scaling") or config.get("rope_parameters") or {"rope_type": "default", **config}
-        kind = config["model_type"], config.get("hidden_act"), rope.get("rope_type")
-        if kind != ("llama", "silu", "default") or config.get("attention_bias") or config.get("mlp_bias"):
-            raise SystemExit(f"{folder}: expected a Llama model with SiLU, no biases and plain rotary embedding")
-        self.rotary = {"base": rope.get("rope_theta", 10000), "angle_dtype": "float32"}
-        self.file, self.ids, self.memory = next(Path(folder).glob("model.safetensors*")), np.asarray(ids), memory
-        identity = repr((config, self.file.resolve(), self.file.stat().st_mtime_ns)).encode() + self.ids.tobytes()
-        self.work = Path(work, hashlib.sha256(identity).hexdigest()[:12])
+    def __init__(self, folder, ids, work, memory=None):
+        self.config = config = read_config(folder)
+        self.weights, self.rotary, self.ids = Weights(folder, config), rotary_keywords(config), np.asarray(ids)
+        words, width = self.weights.shapes["embed_tokens.weight"]
+        if self.ids.max() >= words:
+            raise SystemExit(
+                f"{folder}: tokenizer.json gives the id {self.ids.max()}, but the model has {words} tokens"
+            )
+        if len(ids) > config.get("sliding_window", len(ids)):
+            raise SystemExit(f"{folder}: sliding_window is not supported. Pass --tokens {config['sliding_window']}.")
+        mlp = {name: self.weights[f"layers.0.mlp.{name}_proj.weight"] for name in ("up", "down", "gate")}
+        mlp_bytes = 3 * 4 * width * self.weights.shapes["layers.0.mlp.up_proj.weight"][0]
+        self.memory = memory or max(96 << 20, 2 * mlp_bytes)
+        cqsa.feed_forward.plan(np.zeros((1, width), "float32"), **mlp, memory=self.memory)  # refuses a small budget now
+        files = [(file.resolve(), file.stat().st_mtime_ns) for file in self.weights.files]
+        self.work = Path(work, hashlib.sha256(repr((config, files)).encode() + self.ids.tobytes()).hexdigest()[:12])
 
     def job(self, name, operation, *arguments, **keywords):
         """Run or continue a job, and return its file. That has its name only once it is complete."""
@@ -49,35 +58,40 @@ class Model:
 
     def layer(self, n, x, *, watched):
         """Compute the hidden states n + 1 from the states ``x``."""
-        job, config, weight = self.job, self.config, lambda name: f"{self.file}:model.layers.{n}.{name}.weight"
+        job, config, tensor = self.job, self.config, lambda name: self.weights[f"layers.{n}.{name}"]
         heads, key_heads = config["num_attention_heads"], config["num_key_value_heads"]
+        affine = {name: [tensor(f"self_attn.{name}_proj.{part}") for part in ("weight", "bias")] for name in "qkvo"}
         norm = {"norm": "rms", "eps": config["rms_norm_eps"]}
-        project = partial(cqsa.linear, x, **norm, norm_weight=weight("input_layernorm"))
-        q = job(f"{n}/q", project, weight("self_attn.q_proj"), split_heads=heads, rotary=self.rotary)
-        k = job(f"{n}/k", project, weight("self_attn.k_proj"), split_heads=key_heads, rotary=self.rotary)
-        v = job(f"{n}/v", project, weight("self_attn.v_proj"), split_heads=key_heads)
+        project = partial(cqsa.linear, x, **norm, norm_weight=tensor("input_layernorm.weight"))
+        q = job(f"{n}/q", project, *affine["q"], split_heads=heads, rotary=self.rotary)
+        k = job(f"{n}/k", project, *affine["k"], split_heads=key_heads, rotary=self.rotary)
+        v = job(f"{n}/v", project, *affine["v"], split_heads=key_heads)
         if watched:
             job("received", cqsa.column_sums, q, k, causal=True)
         y = job(f"{n}/attended", cqsa.attention, q, k, v, causal=True)
-        x = job(f"{n}/mixed", cqsa.linear, y, weight("self_attn.o_proj"), join_heads=True, residual=x)
-        mlp = {name: weight(f"mlp.{name}_proj") for name in ("up", "down", "gate")}
-        norm["norm_weight"] = weight("post_attention_layernorm")
-        return job(f"{n + 1}/x", cqsa.feed_forward, x, **mlp, **norm, activation="silu", residual=x)
+        x = job(f"{n}/mixed", cqsa.linear, y, *affine["o"], join_heads=True, residual=x)
+        mlp = {
+            "activation": ACTIVATIONS[config["hidden_act"]],
+            "norm_weight": tensor("post_attention_layernorm.weight"),
+        }
+        for name in "up", "down", "gate":
+            mlp |= {name: tensor(f"mlp.{name}_proj.weight"), f"{name}_bias": tensor(f"mlp.{name}_proj.bias")}
+        return job(f"{n + 1}/x", cqsa.feed_forward, x, **mlp, **norm, residual=x)
 
     def hidden_states(self, watched_layer=None):
         """Return the file of the last hidden states. The files of a layer are removed after it."""
         done = max((int(path.parent.name) for path in self.work.glob("*/x.npy")), default=0)
-        table, layers = f"{self.file}:model.embed_tokens.weight", self.config["num_hidden_layers"]
+        table, layers = self.weights["embed_tokens.weight"], self.config["num_hidden_layers"]
         x = self.job(f"{done}/x", cqsa.map_rows, lambda ids: cqsa.open(table)[ids], self.ids, dtype="float32")
         for n in trange(done, layers + 1, initial=done, total=layers + 1, disable=None):
             with ThreadPoolExecutor(1) as background:  # removing files waits for the disk
                 background.submit(shutil.rmtree, self.work / str(n - 1), ignore_errors=True)
                 x = self.layer(n, x, watched=n == watched_layer) if n < layers else x
-        return self.job("hidden", cqsa.rms_norm, x, f"{self.file}:model.norm.weight", eps=self.config["rms_norm_eps"])
+        return self.job("hidden", cqsa.rms_norm, x, self.weights["norm.weight"], eps=self.config["rms_norm_eps"])
 
     def surprise(self, hidden):
         """Return -log2 of the probability of each token after the first. The logits never exist whole."""
-        table = f"{self.file}:{'model.embed_tokens' if self.config.get('tie_word_embeddings') else 'lm_head'}.weight"
+        table = self.weights["lm_head.weight"]
         total, following = self.job("total", cqsa.log_sum_exp, hidden, table, scale=1.0), np.roll(self.ids, -1)
         logit = self.job("logit", cqsa.map_rows, lambda h, ids: (h * cqsa.open(table)[ids]).sum(-1), hidden, following)
         return (np.load(total) - np.load(logit))[:-1] / np.log(2)
@@ -100,23 +114,51 @@ def plot(words, surprise, received, layer, path):
     figure.savefig(path)
 
 
-if __name__ == "__main__":
+def model_folder(name):
+    """Return the folder ``name``, or else download that model from the hub. A refused model is not downloaded."""
+    if Path(name).is_dir():
+        return name
     from huggingface_hub import snapshot_download
-    from tokenizers import Tokenizer
+
+    try:
+        read_config(snapshot_download(name, allow_patterns=["*config.json", "tokenizer.json", "added_tokens.json"]))
+        return snapshot_download(name, allow_patterns=["model.safetensors*", "model-*.safetensors"])
+    except (OSError, ValueError) as error:
+        raise SystemExit(f"{name} is no folder, and cannot be downloaded: {error}") from None
+
+
+def main(argv=None):
+    """Run the command."""
+    from reading import Tokenizer, read_tokens
 
     add = (parser := argparse.ArgumentParser(description=__doc__.splitlines()[0])).add_argument
-    add("text", type=Path, help="a file in UTF-8")
+    add("text", type=Path, help="a text file")
+    add("--encoding", help="of the text (default: UTF-8, or what its byte order mark says)")
     add("--model", default=MODEL, help="a folder, or a name on the hub (default: %(default)s)")
-    add("--tokens", type=int, default=8192, help="read at most so many (default: %(default)s)")
-    add("--memory", default="96MiB", help="budget of each job (default: %(default)s)")
+    add("--tokens", type=int, help="read at most so many (default: 8192, or the model's context if that is shorter)")
+    add("--memory", help="budget of each job (default: 96MiB, or twice a feed-forward layer if that is more)")
     add("--work", default="activations", help="folder for the activations (default: %(default)s)")
-    add("--plot", default="surprise.png", help="picture to write (default: %(default)s)")
-    args, files = parser.parse_args(), ["config.json", "tokenizer.json", "model*.safetensors*"]
-    folder = args.model if Path(args.model).is_dir() else snapshot_download(args.model, allow_patterns=files)
-    tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json")
-    if not args.text.is_file() or len(ids := tokenizer.encode(args.text.read_text("utf-8")).ids[: args.tokens]) < 2:
+    add("--plot", type=Path, default="surprise.png", help="picture to write (default: %(default)s)")
+    if not (args := parser.parse_args(argv)).plot.parent.is_dir():
+        parser.error(f"--plot: {args.plot.parent} is no folder")
+    context = read_config(folder := model_folder(args.model))["max_position_embeddings"]
+    count, tokenizer = min(8192, context) if args.tokens is None else args.tokens, Tokenizer(folder)
+    if count < 2 or len(ids := read_tokens(args.text, tokenizer, count, args.encoding)) < 2:
         parser.error(f"{args.text}: expected a text of at least two tokens")
-    model = Model(folder, ids, args.work, args.memory)
-    bits = model.surprise(model.hidden_states(middle := model.config["num_hidden_layers"] // 2))
-    plot([tokenizer.decode([i]) for i in ids], bits, np.load(model.work / "received.npy").mean(0), middle, args.plot)
+    if len(ids) > context:
+        print(f"warning: the model is made for {context} tokens (max_position_embeddings)", file=sys.stderr)
+    try:
+        model = Model(folder, ids, args.work, args.memory)
+        bits = model.surprise(model.hidden_states(middle := model.config["num_hidden_layers"] // 2))
+    except cqsa.BudgetError as error:
+        raise SystemExit(
+            f"--memory: a job needs a budget of {error.needed_bytes} bytes. Raise it, or leave it out."
+        ) from None
+    except (cqsa.CqsaError, OSError) as error:
+        raise SystemExit(str(error)) from None
+    plot(list(map(tokenizer.word, ids)), bits, np.load(model.work / "received.npy").mean(0), middle, args.plot)
     print(f"{len(ids)} tokens, perplexity {2 ** bits.mean():.2f}; wrote {args.plot} and {model.work}/hidden.npy")
+
+
+if __name__ == "__main__":
+    main()
