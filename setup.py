@@ -7,7 +7,7 @@ from setuptools import find_packages, setup
 
 HERE = Path(__file__).parent
 VERSION = re.search(r'__version__ = "(.+?)"', (HERE / "cqsa_arrays" / "version.py").read_text())[1]
-PLOT = ["matplotlib>=3.8.4"]
+PLOT = ["matplotlib>=3.8.4,<4"]
 # The compiler that the tests of CUDA code need; no GPU and no other part of CUDA.
 NVRTC = "nvidia-cuda-nvrtc>=13"
 # joblib and distributed: what people send between processes must arrive.
@@ -16,26 +16,28 @@ DOCS = [
     "sphinx-design>=0.6", "sphinx-copybutton>=0.5", "sphinxcontrib-programoutput>=0.18", "latex2mathml>=3.77",
     "scipy>=1.13", *PLOT,
 ]  # fmt: skip
-ZARR = ["zarr>=3.0.8"]
+ZARR = ["zarr>=3.0.8,<4"]
 # Formats that tests read, written by the libraries to which they belong.
 FORMATS = [
     "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.2", "safetensors>=0.4.3", "tables>=3.10.1", "tensorstore>=0.1.71",
     "xarray>=2025.9", *ZARR,
 ]  # fmt: skip
-DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40"]
+DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40,<3"]
+TOKENIZERS = "tokenizers>=0.20,<2"
 TEST = [
     "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
-    "ipykernel>=6.29", NVRTC, *PLOT, *FORMATS, *DASK,
+    "ipykernel>=6.29", NVRTC, TOKENIZERS, *PLOT, *FORMATS, *DASK,
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older llvmlite: its LLVM spills registers.
 # Older NumPy: CuPy has no kernels for bfloat16.
 # ml_dtypes 0.7.0 takes more than a second to import; 0.6.0 takes 10 ms.
 # deflate, the binding of libdeflate, decodes gzip chunks faster than zlib, and takes 70 kB.
-# threadpoolctl, a single file, keeps BLAS from starting threads beside ours.
+# threadpoolctl, a single file, keeps BLAS from starting threads beside ours; system/blas.py relies on the
+# limits per thread of 3.8. Upper bounds exclude the next major release of each library that our code calls.
 NEEDS = [
-    "numpy>=2.1.2", "h5py>=3.12.1", "numba>=0.62", "ml_dtypes>=0.5,!=0.7.0", "tqdm>=4.66", "deflate>=0.9",
-    "threadpoolctl>=3.5", "llvmlite>=0.45",
+    "numpy>=2.1.2,<3", "h5py>=3.12.1,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
+    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1",
 ]  # fmt: skip
 
 setup(
@@ -59,7 +61,7 @@ setup(
         "zarr": ZARR,
         "dask": [*DASK, *ZARR],  # lazy inputs are written as Zarr
         "ray": RAY,
-        "model": ["huggingface_hub>=0.26", "tokenizers>=0.20", *PLOT],  # for examples/language_model
+        "model": ["huggingface_hub>=0.26,<3", TOKENIZERS, *PLOT],  # for examples/language_model
         "test": TEST,
         "docs": DOCS,
         "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT, *ZARR, *DASK],
