@@ -40,8 +40,8 @@ def run_call(request: Request) -> dict[str, Any]:
     request, restored = merged_batches(request)
     if (results := run_request_directly(request)) is not None:
         return restored(results)
-    request = fused(placed(request))
-    if request.device_reason and (results := run_request_directly(request)) is not None:  # narrow masks
+    asked, request = request.device, fused(placed(request))
+    if request.device is not asked and (results := run_request_directly(request)) is not None:
         return restored(results)
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:

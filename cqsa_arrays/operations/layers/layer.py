@@ -11,7 +11,7 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import ROWS, WHOLE
-from ...planner.reduction import Block, Expected, Input, Sample, Slots
+from ...planner.reduction import Block, Expected, Input, Sample
 from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
@@ -148,9 +148,9 @@ class Layer(BlockReduction):
     def uses_cublas(self) -> bool:
         return self.kind != "layers.rotary"  # norms sum by a product
 
-    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        preload(f"{__package__}.self_test").require_sound(self, problem)
-        return super().device_kernel(problem, sizes, slots_of)
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
+        if gpu:
+            preload(f"{__package__}.self_test").require_sound(self, problem)
 
     @np.errstate(all="ignore")  # NaN and infinities follow the formula
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
