@@ -24,6 +24,7 @@ LAYER = {
 }  # fmt: skip
 
 
+@pytest.mark.mock_ci
 def test_the_gpu_agrees_with_the_cpu(gpu, tmp_path, monkeypatch):
     from safetensors.numpy import save_file
 

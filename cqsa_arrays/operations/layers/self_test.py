@@ -23,7 +23,7 @@ TOKENS, WIDTH = 128, 64
 
 def require_sound(layer: Layer, problem: Problem) -> None:
     """Raise DeviceError unless the current GPU computes ``layer`` within its error bound."""
-    plain: dict[str, Any] = {"split_heads": None, "join_heads": False}
+    plain: dict[str, Any] = {"split_heads": layer.split_heads and 1, "join_heads": False}
     if isinstance(layer, Rotary):
         plain |= {"frequencies": None, "offset": 0}
     small = replace(layer, **plain)
