@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from ..engine import Progress, RunReport, run
 from ..engine.schedule import Position, Schedule
+from ..planner import Plan
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from .attempt import Attempt, link_done, newest_checkpoint, remove_attempts, remove_unneeded_states
@@ -36,13 +37,14 @@ class Ended:
     """How a run ended: its report, and a text for each process that computes the rest.
 
     ``lanes`` are those that this process has run to their end. The job is finished unless lanes are ``left``, whether
-    others compute them or not.
+    others compute them or not. ``plan`` is that of the job, which may not be the one that a new job would get.
     """
 
     report: RunReport
     others: tuple[str, ...] = ()
     lanes: tuple[int, ...] = ()
     left: int = 0
+    plan: Plan | None = None
 
 
 def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:

@@ -133,7 +133,7 @@ def _run_job(opened: OpenJob, stop: Stop) -> Ended:
     with opened.detecting_end():
         done = _done_pairs(opened, stop)
         with closing(opened.setup.progress(done)) as progress:
-            ended = run_lanes(opened, stop, progress)
+            ended = replace(run_lanes(opened, stop, progress), plan=opened.plan)
     if ended.left or not opened.setup.share.finishes:
         return ended
     try:

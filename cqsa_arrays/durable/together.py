@@ -82,7 +82,8 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
         return run_together([replace(smaller, plan=plan) for plan in plans], stop)
     elapsed_s, read = time.monotonic() - start, first.inputs.bytes_read - before
     report = replace(sum(reports[1:], reports[0]), elapsed_s=elapsed_s, input_read_bytes=read)
-    return Ended(report) if finished else Ended(report, ended[-1].others, left=ended[-1].left)
+    others, left = ((), 0) if finished else (ended[-1].others, ended[-1].left)
+    return Ended(report, others, left=left, plan=next((one.plan for one in ended if one.plan), None))
 
 
 def _run_each(workers: Sequence[Setup], stop: Stop) -> tuple[list[Ended], dict[int, BaseException]]:

@@ -53,7 +53,8 @@ def work_on(
     began, request = time.monotonic(), checked_request(placed(request))
     if len(reductions_of(request)) == 1:
         with prepared(request) as job:
-            return run_share(job, share, stop, signals), job.plan
+            ended = run_share(job, share, stop, signals)
+            return ended, replace(ended.plan or job.plan, device=job.plan.device)
     out, passes = request.out, planned_passes(request, request.out + PASSES_SUFFIX)
     try:
         with recorded(request.options.trace), stopping(request, began, stop, signals) as (stop, signals):
