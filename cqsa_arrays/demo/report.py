@@ -9,6 +9,7 @@ import numpy as np
 
 from ..proof.comparison import HEADINGS, ErrorReport, Verdict
 from ..system.errors import one_line
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 
@@ -75,6 +76,7 @@ class MemoryReport:
     score_matrix_bytes: int
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoReport:
     """The result of ``run_demo``. ``print`` shows it as text.
@@ -95,6 +97,8 @@ class DemoReport:
         Path of the picture.
     notice : str or None
         Why there is no picture.
+    cover : str
+        How the work was divided.
     """
 
     signal: SignalReport
@@ -104,6 +108,7 @@ class DemoReport:
     flops: int
     plot: str | None
     notice: str | None
+    cover: str = ""
 
     @property
     def passed(self) -> bool:
@@ -135,6 +140,7 @@ class DemoReport:
             f"  signal     {s.noisy_db:.1f} dB noisy, {s.denoised_db:.1f} dB denoised;"
             f" the best moving average ({s.smoothed_width} samples) reaches {s.smoothed_db:.1f} dB",
             f"  bandwidth  h = {s.bandwidth_mv:.3g} mV, from an estimated noise of {s.noise_mv:.3g} mV",
+            *([f"  cover      {self.cover}"] if self.cover else []),
             f"  time       {format_seconds(self.elapsed_s)}, {self.flops / self.elapsed_s / 1e9:.0f} GFLOP/s",
             f"  memory     {peak}, {format_bytes(m.planned_bytes)} planned, budget {format_bytes(m.budget_bytes)};"
             f" the matrix of all scores would take {format_bytes(m.score_matrix_bytes)} ({times})",

@@ -6,8 +6,9 @@ import os
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,7 @@ from ..planner import Plan
 from ..plotting.figures import PlotError
 from ..proof.verification import verify
 from ..storage import DiskArray
-from ..system.errors import ArgumentError
+from ..system.errors import ArgumentError, BudgetError
 from ..system.units import parse_bytes
 from . import recording
 from .nonlocal_means import WINDOW, bandwidth, overlap_average, write_windows
@@ -32,6 +33,9 @@ NOISE_DB = 10.0
 
 SMOOTHING_WIDTHS = range(3, 33, 2)
 """Widths in samples of the moving averages. The best one is compared with attention."""
+
+CHUNKS = 7
+"""Chunks of the CQS cover: the smallest number whose tasks hold less than half of the windows."""
 
 PLOT_NAME = "cqsa_demo.png"
 
@@ -57,8 +61,8 @@ def run_demo(
 ) -> DemoReport:
     """Denoise a real electrocardiogram by comparing every window with every other, within a memory budget.
 
-    Noise is added to the recording first. The windows are written to an HDF5 file, attention runs from file to file,
-    and sampled rows of its output are compared with float64.
+    Noise is added to the recording first. The windows are written to an HDF5 file, attention runs from file to file
+    in the seven tasks of a CQS cover, and sampled rows of its output are compared with float64.
 
     Parameters
     ----------
@@ -109,7 +113,7 @@ def run_demo(
     path, notice = _plot(directory / PLOT_NAME, signals, signal_report, memory_report) if plot else (None, None)
     return DemoReport(
         signal=signal_report, memory=memory_report, error=error, elapsed_s=measured.elapsed_s,
-        flops=measured.plan.problem.flops, plot=path, notice=notice,
+        flops=measured.plan.problem.flops, plot=path, notice=notice, cover=measured.plan.cover_summary,
     )  # fmt: skip
 
 
@@ -127,7 +131,11 @@ def _attend(inputs: Path, output: Path, h: float, memory: int | str, progress: b
     """Compute attention over the windows in the file ``inputs``, write it to ``output``, and measure the run."""
     qkv = [f"{inputs}:/{name}" for name in "qkv"]
     scale, options = 1 / h**2, Options(overwrite=True, progress=progress)
-    plan = api.plan(*qkv, scale=scale, memory=memory, out=output, options=options)
+    plan_with = partial(api.plan, *qkv, scale=scale, memory=memory, out=output)
+    with suppress(BudgetError):  # a smaller budget leaves the choice to the planner
+        plan_with(options=(quorums := replace(options, chunks=CHUNKS)))
+        options = quorums
+    plan = plan_with(options=options)
     make_ready(plan)  # compiles before the measurement
     start, peak = time.perf_counter(), PeakMemory()
     averaged = api.attention(*qkv, scale=scale, memory=memory, out=output, options=options)

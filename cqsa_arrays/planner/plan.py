@@ -125,6 +125,18 @@ class Plan:
         return self.chosen.cover
 
     @property
+    def cover_summary(self) -> str:
+        """The cover and its tasks, for people."""
+        c = self.chosen
+        if c.cover == "cqs":
+            size = set_size(c.query_parts)
+            share = f"{size / c.query_parts:.1%} of the tokens"
+            return f"cqs: {counted(c.query_parts, 'task')} of {counted(size, 'chunk')} ({share})"
+        stay = ", which stay resident" if c.keys_stay else ""
+        tiles, blocks = counted(c.query_parts, "query tile"), counted(c.key_parts, "key block")
+        return f"rectangular: {tiles}, each against {blocks}{stay}"
+
+    @property
     def memory_bytes(self) -> int:
         """Upper bound on the resident memory that the run adds to the process."""
         return self.chosen.memory_bytes
@@ -247,13 +259,6 @@ class Plan:
 
     def _cover_lines(self) -> list[str]:
         c, p = self.chosen, self.problem
-        if c.cover == "cqs":
-            size = set_size(c.query_parts)
-            share = f"{size / c.query_parts:.1%} of the tokens"
-            shape = f"{counted(c.query_parts, 'task')} of {counted(size, 'chunk')} ({share})"
-        else:
-            stay = ", which stay resident" if c.keys_stay else ""
-            shape = f"{counted(c.query_parts, 'query tile')}, each against {counted(c.key_parts, 'key block')}{stay}"
         places = {
             MEMORY: "in memory", HOST: "in page-locked memory of the host", DISK: "in a scratch file, two slots each",
         }[c.states]  # fmt: skip
@@ -263,7 +268,7 @@ class Plan:
         if c.edge_tiles > 1:
             together += f", the first and the last in {c.edge_tiles} tiles"
         return [
-            f"  cover        {c.cover}: {shape}",
+            f"  cover        {self.cover_summary}",
             f"  chunks       {c.residency.query_chunk:,} query and {c.residency.key_chunk:,} key tokens",
             f"  heads        {together}",
             f"  states       {places}",

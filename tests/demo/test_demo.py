@@ -115,6 +115,10 @@ def test_attention_is_exact(demo):
     assert error.rows == 256
 
 
+def test_the_work_is_divided_into_quorums(demo):
+    assert "\n  cover      cqs: 7 tasks of 3 chunks (42.9% of the tokens)\n" in str(demo[1])
+
+
 def test_memory_is_what_was_planned(demo):
     memory = demo[1].memory
     assert memory.budget_bytes == 32 << 20
@@ -125,7 +129,9 @@ def test_memory_is_what_was_planned(demo):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="measured on Linux only")
 def test_memory_is_measured_and_within_the_plan(tmp_path):
-    memory = in_fresh_process(partial(run_demo, samples=SAMPLES, memory="32MiB", plot=False), tmp_path).memory
+    memory = in_fresh_process(
+        partial(run_demo, samples=SAMPLES, memory="32MiB", plot=False), tmp_path, steady_heap=False
+    ).memory
     assert 0 < memory.peak_bytes <= memory.planned_bytes
 
 
