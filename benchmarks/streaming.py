@@ -27,7 +27,7 @@ from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.units import format_bytes
 
 MIB = 1 << 20
-PEAK = Path(__file__).parent.parent / "tests" / "support" / "peak.py"
+TESTS = Path(__file__).resolve().parent.parent / "tests"
 
 
 def forget(path: Path) -> None:
@@ -120,8 +120,8 @@ def memory(directory: Path) -> Iterator[dict[str, object]]:
             compression="gzip" if chunk else None,
         )  # fmt: skip
         make_inputs(source, spec, overwrite=True)
-        command = [sys.executable, str(PEAK), str(source), str(out), f"{budget}MiB", cover]
-        found = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
+        command = [sys.executable, "-m", "support.peak", source.resolve(), out.resolve(), f"{budget}MiB", cover]
+        found = json.loads(subprocess.run(command, cwd=TESTS, check=True, capture_output=True).stdout)
         tensors = 3 * tokens * heads * dim * (8 if dtype == "float64" else 4 if dtype == "float32" else 2)
         yield {
             "N": tokens, "H": heads, "D": dim, "dtype": dtype, "layout": layout, "file MiB": round(tensors / MIB, 1),

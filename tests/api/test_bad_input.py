@@ -327,7 +327,7 @@ def test_the_smallest_budget_is_kept(folder):
     opened = cqsa.open(inputs)
     smallest = smallest_bytes(q=opened.q, k=opened.k, v=opened.v, out="out.h5", **option(threads=2))
     cache_kernels()
-    assert in_fresh_process(measure, str(inputs), "out.h5", smallest, "auto", 2)["peak"] <= smallest
+    assert in_fresh_process(measure, str(inputs), "out.h5", smallest, "auto", 2, steady_heap=False)["peak"] <= smallest
 
 
 # ---- files: through the library and through the command

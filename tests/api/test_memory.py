@@ -81,7 +81,8 @@ JOBS = [
 def _peak(folder: Path, source: str, budget_bytes: int, cover: str) -> dict[str, int]:
     """Run a job in a fresh process; return its plan, budget and peak in bytes, which must be in that order."""
     cache_kernels()
-    found = in_fresh_process(measure, str(folder / source), str(folder / "out.h5"), budget_bytes, cover, THREADS)
+    paths = str(folder / source), str(folder / "out.h5")
+    found = in_fresh_process(measure, *paths, budget_bytes, cover, THREADS, steady_heap=False)
     assert found["peak"] <= found["plan"] <= found["budget"] == budget_bytes
     return found
 

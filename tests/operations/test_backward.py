@@ -11,7 +11,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.fresh_process import in_fresh_process
-from support.peak import cache_kernels, resident_bytes
+from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine.pace import Pace
@@ -385,10 +385,7 @@ def peak_bytes(memory):
             "options": cqsa.Options(durable=durable, overwrite=True),
         }
         call(*inputs("f4")[:count], **keywords)
-        Path("/proc/self/clear_refs").write_text("5")
-        before = resident_bytes("VmRSS")
-        call(*["x.npy"] * count, **keywords, memory=memory)
-        peaks.append(resident_bytes("VmHWM") - before)
+        peaks.append(added_by(call, *["x.npy"] * count, **keywords, memory=memory))
     return peaks
 
 
@@ -396,7 +393,7 @@ def peak_bytes(memory):
 def test_peaks_stay_within_the_budget():
     np.save("x.npy", np.ones((70_000, 64), "f4"))
     cache_kernels()
-    assert max(in_fresh_process(peak_bytes, 12 << 20)) <= 12 << 20
+    assert max(in_fresh_process(peak_bytes, 12 << 20, steady_heap=False)) <= 12 << 20
 
 
 def wrapper_of_the_guide(library):

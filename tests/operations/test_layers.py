@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support.cases.layer_cases import DOWN, LAYERS, UP, WIDTH, A, B, C, W, assert_close, in_files, rows, split, turned
 from support.fresh_process import in_fresh_process
-from support.peak import cache_kernels, resident_bytes
+from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine import pace
@@ -242,18 +242,15 @@ def test_bad_input_is_refused_before_anything_is_written(message):
 
 def peak_bytes(files, memory):
     cqsa.feed_forward(X, UP, DOWN, out="warm.npy")
-    with open("/proc/self/clear_refs", "w") as reset:
-        reset.write("5")
-    before = resident_bytes("VmRSS")
-    cqsa.feed_forward(**files, split_heads=2, out="out.npy", memory=memory)
-    return resident_bytes("VmHWM") - before
+    return added_by(cqsa.feed_forward, **files, split_heads=2, out="out.npy", memory=memory)
 
 
 @pytest.mark.slow
 def test_the_peak_is_within_a_budget_far_below_the_hidden_activations():
     files = in_files(x=rows(30_000, 256), up=rows(1024, 256), gate=rows(1024, 256), down=rows(256, 1024))
     cache_kernels()
-    assert 8 << 20 < in_fresh_process(peak_bytes, files, "28MiB") <= 28 << 20  # at least the weights and two blocks
+    peak = in_fresh_process(peak_bytes, files, "28MiB", steady_heap=False)
+    assert 8 << 20 < peak <= 28 << 20  # at least the weights and two blocks
 
 
 @pytest.mark.parametrize("out", ["out.h5", "out.npy"])

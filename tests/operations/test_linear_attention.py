@@ -8,10 +8,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 from support.fresh_process import in_fresh_process
-from support.peak import cache_kernels
+from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo.peak import PeakMemory
 from cqsa_arrays.operations.linear_attention import api
 
 N = 700
@@ -227,9 +226,7 @@ def added_bytes(paths, memory):
     call = {"causal": True, "decay": 0.999, "device": "cpu"}
     np.save("warm.npy", np.ones((1 << 16, 8), "f4"))  # long enough to load the compiled reader
     cqsa.linear_attention(*["warm.npy"] * 3, **call, out="warm.h5")
-    peak = PeakMemory()
-    cqsa.linear_attention(*paths, **call, out="out.h5", memory=memory)
-    return peak.increase_bytes()
+    return added_by(cqsa.linear_attention, *paths, **call, out="out.h5", memory=memory)
 
 
 @pytest.mark.slow
@@ -237,7 +234,7 @@ def test_the_peak_stays_within_the_budget():
     x = np.ones((1 << 16, 64), "f4")
     x[::500, 0] = np.nan  # which needs the most temporaries
     cache_kernels()
-    assert in_fresh_process(added_bytes, files([x] * 3), 16 << 20) <= 16 << 20
+    assert in_fresh_process(added_bytes, files([x] * 3), 16 << 20, steady_heap=False) <= 16 << 20
 
 
 def test_reads_are_linear_in_the_smallest_budget(monkeypatch):

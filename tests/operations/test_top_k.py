@@ -2,7 +2,6 @@
 
 import os
 from contextlib import suppress
-from pathlib import Path
 from types import SimpleNamespace
 
 import h5py
@@ -11,7 +10,7 @@ import numpy as np
 import pytest
 import xarray as xr
 from support.fresh_process import in_fresh_process
-from support.peak import cache_kernels, resident_bytes
+from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 
@@ -249,10 +248,7 @@ def test_few_queries_under_a_mask(rows):
 
 def peak_bytes(count, memory, options):
     cqsa.top_k(*FILES, 1, score=NEAR, mask=cqsa.window(1, 1), out="first.h5", memory=memory, options=options)
-    Path("/proc/self/clear_refs").write_text("5")
-    before = resident_bytes("VmRSS")
-    cqsa.top_k(*FILES, count, score=NEAR, out="out.h5", memory=memory, options=options)
-    return resident_bytes("VmHWM") - before
+    return added_by(cqsa.top_k, *FILES, count, score=NEAR, out="out.h5", memory=memory, options=options)
 
 
 @pytest.mark.slow
@@ -262,7 +258,8 @@ def test_the_peak_stays_within_the_budget(folder, rows, count, lanes, mebibytes)
     np.save("q.npy", k[:rows])
     np.save("k.npy", k)
     cache_kernels()
-    assert memory / 4 < in_fresh_process(peak_bytes, count, memory, cqsa.Options(lanes=lanes)) <= memory
+    peak = in_fresh_process(peak_bytes, count, memory, cqsa.Options(lanes=lanes), steady_heap=False)
+    assert memory / 4 < peak <= memory
     assert cqsa.verify("out.h5", rows=3).passed
 
 

@@ -14,11 +14,17 @@ PAIRS = [(half, np.dtype(wide)) for half in (np.dtype("f2"), BFLOAT16) for wide 
 PAIRS += [pair[::-1] for pair in PAIRS]
 
 
-@pytest.fixture(scope="module", params=["this processor", "generic"])
+@pytest.fixture(scope="module", params=["as in all tests", "generic", "this processor"])
 def loops(request):
+    """Most x86 processors convert float16 by instructions of their own (F16C), which the other tests leave out."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in (half_loops, machine_code) if request.param == "generic" else ():
-            patch.setattr(module, "target", lambda: target()._replace(processor="generic", features=""))
+        if request.param != "as in all tests":
+            patch.delenv("NUMBA_CPU_NAME", raising=False)
+            patch.delenv("NUMBA_CPU_FEATURES", raising=False)
+            own = target.__wrapped__()
+            chosen = own._replace(processor="generic", features="") if request.param == "generic" else own
+            for module in (half_loops, machine_code):
+                patch.setattr(module, "target", lambda: chosen)
         return half_loops.load_loops()
 
 
@@ -42,11 +48,14 @@ def test_bits_are_those_of_numpy(source, out, loops):
     with np.errstate(all="ignore"):
         numbers = hard_numbers(source, out)
         expected, result = numbers.astype(out), np.zeros(len(numbers), out)
-        flagged = loops[source, out](numbers.ctypes.data, result.ctypes.data, 1, len(numbers), 0, 0)
-        same = bits(result) == bits(expected)
-        if (flagged and source == "f2") or platform.machine() != "x86_64":  # signalling NaN may become quiet
-            same |= np.isnan(result) & np.isnan(expected)
-    assert same.all()
+        loops[source, out](numbers.ctypes.data, result.ctypes.data, 1, len(numbers), 0, 0)
+        differs = bits(result) != bits(expected)
+        assert np.isnan(result[differs]).all()
+        assert np.isnan(expected[differs]).all()
+    # F16C makes a signalling NaN quiet. The loop says so, and NumPy then repeats the block.
+    for nan in bits(numbers)[differs] if platform.machine() == "x86_64" else ():
+        block = np.full(half_loops.LANES, nan)
+        assert loops[source, out](block.ctypes.data, result.ctypes.data, 1, len(block), 0, 0)
 
 
 VIEWS = {

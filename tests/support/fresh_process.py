@@ -11,19 +11,25 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 PR_SET_THP_DISABLE = 41
+# Once glibc has freed a large block, it takes later ones from a heap of each thread, and keeps some when they are
+# freed. What a warm-up leaves there, and which holes arise, depends on the timing of threads: a peak of 4.5 MiB was
+# measured as 1.5 to 6.1. With a fixed threshold, large blocks are resident exactly while they are in use.
+STEADY_HEAP = {"MALLOC_MMAP_THRESHOLD_": str(128 << 10)}
 
 
-def in_fresh_process(function, *arguments):
+def in_fresh_process(function, *arguments, steady_heap=True):
     """Return ``function(*arguments)``, for a function at the top of a module. An error in it fails the test.
 
     The process has no transparent huge pages and at most two processors, so that its resident memory is repeatable.
+    Tests of the budget of a whole call turn ``steady_heap`` off: the budget must hold with the heap that users have.
     """
+    environment = os.environ | (STEADY_HEAP if steady_heap else {})
     with TemporaryDirectory() as folder:
         result = Path(folder, "result")
         child = subprocess.run(
             [sys.executable, "-P", "-m", __name__, result],  # -P: the package of this process, with its cached code
             input=pickle.dumps((function, arguments)),
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            env=environment | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             capture_output=True,
             check=False,
         )

@@ -1,7 +1,8 @@
-"""Run one job in a fresh process and print its plan's bound and the peak of resident memory that it added, as JSON.
+"""Measure the peak of resident memory that a call adds to a fresh process.
 
-As a script: ``python peak.py INPUT OUT.h5 MEMORY [cover]``. Resident means anonymous, shared and mapped pages:
-the high-water mark of the process, reset after a tiny warm-up call that loads the kernels, less what was resident then.
+As a script, ``python -m support.peak INPUT OUT.h5 MEMORY [cover]`` prints that of a job and its plan's bound as JSON.
+Resident means anonymous, shared and mapped pages: the high-water mark of the process, reset after a tiny warm-up call
+that loads the kernels, less what was resident then.
 """
 
 import json
@@ -10,11 +11,20 @@ import sys
 import numpy as np
 
 import cqsa_arrays as cqsa
+from support.cases.storage_files import reset_peak
 
 
 def resident_bytes(field: str) -> int:
     with open("/proc/self/status") as status:
         return next(int(line.split()[1]) * 1024 for line in status if line.startswith(field))
+
+
+def added_by(call, *arguments, **keywords) -> int:
+    """Return the peak of resident memory that a call adds."""
+    reset_peak()
+    before = resident_bytes("VmRSS")
+    call(*arguments, **keywords)
+    return resident_bytes("VmHWM") - before
 
 
 def cache_kernels() -> None:
@@ -36,12 +46,8 @@ def measure(source: str, out: str, memory: str | int, cover: str = "auto", threa
     tiny = np.ones((1, 1, 200, 8), dtype)
     cqsa.attention(tiny, tiny, tiny, out=out, options=options)
     q[(0,) * (q.ndim - 1)]  # loads the filters of compressed data
-    with open("/proc/self/clear_refs", "w") as reset:
-        reset.write("5")
-    before = resident_bytes("VmRSS")
+    peak = added_by(cqsa.attention, q, k, v, memory=memory, out=out, options=options)
     plan = cqsa.plan(q, k, v, memory=memory, out=out, options=options)
-    cqsa.attention(q, k, v, memory=memory, out=out, options=options)
-    peak = resident_bytes("VmHWM") - before
     row = {"plan": plan.memory_bytes, "peak": peak, "budget": plan.budget.memory_bytes, "cover": plan.cover_name}
     row["states_on_disk"] = plan.chosen.states_on_disk
     return {**row, "parts": plan.chosen.query_parts, "heads": plan.chosen.heads * plan.chosen.batches}

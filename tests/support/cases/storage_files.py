@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import gc
+import re
 from pathlib import Path
 
 import h5py
@@ -16,6 +18,7 @@ BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]
 AXES = {"b": 2, "h": 3, "n": 50, "d": 8}
 PAGE = 4096
+MADV_POPULATE_READ = 22
 
 
 def normal(shape: tuple[int, ...], dtype: object = "f4", seed: int = 0) -> np.ndarray:
@@ -86,7 +89,16 @@ def peak_bytes() -> int:
 
 
 def reset_peak() -> None:
-    """Start a measurement, in a fresh process. Free heap pages are returned first: their reuse would not count."""
-    if hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+    """Start a measurement, in a fresh process.
+
+    Garbage and free heap pages are returned first: their reuse would not count. Libraries are made resident: how many
+    of their pages a first call maps depends on the page cache, and no budget includes them.
+    """
+    libc, maps = ctypes.CDLL(None), Path("/proc/self/maps").read_text()
+    for start, stop in re.findall(r"^(\w+)-(\w+) r.* /.*\.so[.\d]*$", maps, re.MULTILINE):
+        size = ctypes.c_size_t(int(stop, 16) - int(start, 16))
+        libc.madvise(ctypes.c_void_p(int(start, 16)), size, MADV_POPULATE_READ)
+    gc.collect()
+    if hasattr(libc, "malloc_trim"):
         libc.malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")
