@@ -190,12 +190,12 @@ def test_the_kernel_reads_no_interleaved_short_or_grouped_heads(streamed, tmp_pa
     assert not any(streamed(cqsa.attention, q, k, v, layout=spec.get("layout")))
 
 
-def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path) -> None:
+def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path, monkeypatch) -> None:
     _, k, v = stored(tmp_path)
-    with prepared(Request(q=np.array(k[..., :2, :]), k=k, v=v, device="cpu")) as job:
-        os.truncate(tmp_path / "in.h5", 500_000)
-        with pytest.raises(cqsa.StorageError, match="truncated"):
-            compute(job)
+    # The last moment before the run: a change before it is noticed without a read.
+    monkeypatch.setattr("cqsa_arrays.calls.job.wait_for_inputs", lambda job: os.truncate(tmp_path / "in.h5", 500_000))
+    with pytest.raises(cqsa.StorageError, match="truncated"):
+        cqsa.attention(np.array(k[..., :2, :]), k, v, device="cpu")
 
 
 @pytest.fixture

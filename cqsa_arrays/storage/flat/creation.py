@@ -67,8 +67,8 @@ def contiguous_offsets(path: str, datasets: Sequence[NewDataset], marks: Mapping
     try:
         found = flat_file(path)
     except StorageError as error:
-        found = str(error).removesuffix(" Copy or write it again.")  # only the job can write it
-        raise StorageError(f"{found} It is not the file of this job. ", START_OVER) from None
+        cause = str(error).removesuffix(" Copy or write it again.")  # only the job can write it
+        raise StorageError(f"{cause} It is not the file of this job. ", START_OVER) from None
     if found is None or any(found.attributes.get(name) != value for name, value in marks.items()):
         raise StorageError(f"{path} is not the file of this job. ", START_OVER)
     offsets = []
