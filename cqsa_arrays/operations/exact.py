@@ -9,11 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from ..kernels.selection import part_of
 from ..planner.reduction import Expected, Sample
-from ..scoring.expressions.integers import values
-from ..scoring.masking.base import joined
-from ..scoring.masking.condition import Condition, intervals_of
+from ..scoring.definitions import base_of, in_intervals, key_intervals, meets_condition, scores_of
+from ..scoring.masking.base import Mask, joined
 from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
 from ..storage import TokenSource
@@ -63,7 +61,7 @@ class ScoreTile:
 @np.errstate(all="ignore")  # NaN and infinities follow the formula
 def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys: np.ndarray) -> ScoreTile:
     """Return the tile of one query head."""
-    inputs, attention = sample.inputs, sample.attention.of(batch, Range(head, head + 1))
+    inputs, attention = sample.inputs, sample.attention
     q = read_tokens(inputs.q, batch, head, queries)
     k = read_tokens(inputs.k, batch, head // (inputs.q.shape[1] // inputs.k.shape[1]), keys)
 
@@ -71,19 +69,13 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
         rows = read_tokens(source, batch, head, queries)
         return rows[:, keys] if rows.shape[1] > 1 else rows
 
-    visible, arrays = np.zeros((len(queries), len(keys)), bool), [pairs(mask) != 0 for mask in inputs.masks]
-    for at, rows in _runs(queries):
-        for low, high in (layer.bounds(rows)[..., None] for layer in intervals_of(attention.mask).layers):
-            visible[at] |= (low <= keys) & (keys < high)
-        if isinstance(attention.mask, Condition) and visible[at].any():
-            for place, run in _runs(keys):
-                visible[at, place] &= (
-                    values(attention.mask.node, rows, run, [part_of(a, at, place) for a in arrays]) != 0
-                )
+    visible = in_intervals(key_intervals(attention.mask, batch, head, queries), keys)
+    visible &= meets_condition(attention.mask, batch, head, queries, keys, list(map(pairs, inputs.masks)))
     score, unit = attention.score, 4 * unit_roundoff("float64" if sample.arithmetic == "float64" else "float32")
-    base = score.of_vectors(q[None], k)
-    sizes = np.abs(score.of_vectors(np.abs(q)[None], np.abs(k))) if isinstance(score, DotProduct) else 2 * base
-    scores, sizes = attention.of_pairs(base, sizes + np.sqrt(q.shape[1]) / 4 * np.abs(base), queries, keys, unit)
+    base = base_of(score, q[None], k)
+    sizes = np.abs(base_of(score, np.abs(q)[None], np.abs(k))) if isinstance(score, DotProduct) else 2 * base
+    sizes += np.sqrt(q.shape[1]) / 4 * np.abs(base)
+    scores, sizes = scores_of(attention, Range(head, head + 1), base, sizes, queries, keys, unit)
     if inputs.bias is not None:
         bias = pairs(inputs.bias)
         scores, visible = scores + bias, visible & (bias != -np.inf)
@@ -98,11 +90,17 @@ def max_queries(sample: Sample) -> int:
     return max(1, MAX_READ_ELEMENTS // max(1, sum(one.shape[3] for one in arrays if one.shape[2] > 1)))
 
 
+def key_runs(mask: Mask, batch: int, head: int, row: int, key_tokens: int) -> tuple[Range, ...]:
+    """Return sorted, disjoint ranges that hold all keys that ``row`` sees."""
+    intervals = key_intervals(mask, batch, head, np.array([row]))[..., 0].clip(0, key_tokens)
+    return joined(Range(*run) for run in intervals.T.tolist())
+
+
 def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
     """Yield tiles with all keys that some ``queries`` see, each with the indices of its own among them."""
-    mask, tokens = intervals_of(sample.attention.mask.of(batch, head)), sample.inputs.k.shape[2]
+    mask, tokens = sample.attention.mask, sample.inputs.k.shape[2]
     for part in Range(0, len(queries)).split(min(256, max_queries(sample))):
-        seen = [mask.keys_of(row, tokens) for row in queries[part.slice].tolist()]
+        seen = [key_runs(mask, batch, head, row, tokens) for row in queries[part.slice].tolist()]
         runs = np.array([(i, run.start, run.stop) for i, own in enumerate(seen, part.start) for run in own]).reshape(
             -1, 3
         )

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..scoring.definitions import base_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..system.maps import allocate
@@ -28,7 +29,7 @@ class Scores(NamedTuple):
 
 
 class BlockSums(threading.local):
-    """The steps whose time grows with the number of pairs. ``CompiledSums`` replaces them in long checks."""
+    """The steps whose time grows with the number of pairs. ``NumbaSums`` has the same steps as loops."""
 
     rows_at_once = 64
 
@@ -41,29 +42,31 @@ class BlockSums(threading.local):
             self._buffers[name] = allocate(length * width, np.float64)
         return self._buffers[name][: length * width].reshape(length, width)
 
-    def of_vectors(
-        self, score: Score, queries: np.ndarray, keys: np.ndarray, with_sizes: bool
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Return ``score.of_vectors``, and the sizes of what is rounded on the way."""
-        base = score.of_vectors(queries, keys)
-        return base, score_sizes(score, queries)(keys, base) if with_sizes else np.zeros(1)
+    def base(self, score: Score, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
+        """Return the scaled products or the squared distances, (g, R, n)."""
+        return base_of(score, queries, keys)
+
+    def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
+        """Return the sizes of what is rounded on the way to ``base``."""
+        return score_sizes(score, queries)(keys, base)
 
     def largest(self, scores: np.ndarray) -> np.ndarray:
         """Return the largest score of each row."""
         return scores.max(axis=2)
 
-    def sums(
-        self, pairs: Scores, shift: np.ndarray, keys: np.ndarray, values: np.ndarray, rounding: ScoreRounding | None
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the sums of weights (g, R) and of weighted values (n / MEASURE_TOKENS, g, R, Dv).
-
-        A weight is ``exp(score - shift)``. The keys are also added to the empty ``rounding``.
-        """
+    def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the weights ``exp(score - shift)``, their sums, and those of values (n / MEASURE_TOKENS, g, R, Dv)."""
         weights = np.exp(np.subtract(pairs.scores, shift[..., None], order="C"))
-        if rounding is not None:
-            rounding.add(pairs.scores, pairs.sizes, weights, keys, values)
-        parts = [part.slice for part in Range(0, len(keys)).split(MEASURE_TOKENS)]
-        return weights.sum(axis=2), np.stack([_weighted_sum(weights, values, pairs.visible, part) for part in parts])
+        parts = [part.slice for part in Range(0, len(values)).split(MEASURE_TOKENS)]
+        value_sums = np.stack([_weighted_sum(weights, values, pairs.visible, part) for part in parts])
+        return weights, weights.sum(axis=2), value_sums
+
+    def add_rounding(
+        self, rounding: ScoreRounding, pairs: Scores, shift: np.ndarray, weights: np.ndarray, keys: np.ndarray,
+        values: np.ndarray,
+    ) -> None:  # fmt: skip
+        """Add the keys to the empty ``rounding``."""
+        rounding.add(pairs.scores, pairs.sizes, weights, keys, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
         """Return ``key_hashes``."""

@@ -13,6 +13,10 @@ from .tolerance import HEADINGS, Verdict, finite, norms, worst_verdict
 
 # Rows are not determined if rounding may change them by this share of their own norm and of the usual one.
 UNDETERMINED_SHARE = 0.5
+# Bounds are for the worst case, and large scores make them wide. So larger relative errors than these never pass, even
+# within the bounds: of all rows together, by the narrowest type of the arithmetic, and so many times as much of one.
+MAX_ERRORS = {"bfloat16": 7e-3, "float16": 2e-3, "float32": 1e-3, "float64": 1e-3}
+ROW_FACTOR = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +41,9 @@ class OutputErrors:
 
     def __str__(self) -> str:
         place = "batch {}, head {}, token {}".format(*self.worst)
+        doubt = f" cannot tell {self.undetermined} from rounding errors," if self.undetermined else ""
         return (
-            f"  /{self.name:<10} {self.verdict}: {self.failed} of {self.rows} rows wrong, relative error"
+            f"  /{self.name:<10} {self.verdict}: {self.failed} of {self.rows} rows wrong,{doubt} relative error"
             f" {self.frobenius:.2g}; worst row {self.worst_share:.2g} of the allowed error ({place})"
         )
 
@@ -71,7 +76,7 @@ class OutputsReport:
 
 @np.errstate(all="ignore")
 def output_errors(
-    name: str, got: np.ndarray, dtype: np.dtype, expected: Expected, tolerance: float | None
+    name: str, got: np.ndarray, dtype: np.dtype, expected: Expected, tolerance: float | None, arithmetic: str
 ) -> OutputErrors:
     """Compare the rows ``got`` of an output of ``dtype``. A ``tolerance`` replaces the allowed relative error."""
     values, sizes, allowed = expected.values, norms(finite(expected.values)), finite(expected.allowed)
@@ -79,7 +84,8 @@ def output_errors(
     undetermined = (allowed > UNDETERMINED_SHARE * np.maximum(sizes, usual)) & (usual > 0) & (tolerance is None)
     if dtype.kind != "i":
         info = ml_dtypes.finfo(dtype)
-        allowed = allowed + sizes * float(info.eps) / 2 + np.sqrt(got.shape[3]) * float(info.smallest_subnormal)
+        underflow = np.sqrt(got.shape[3]) * float(info.smallest_subnormal)
+        allowed = allowed + sizes * float(info.eps) / 2 + underflow
         allowed = allowed if tolerance is None else tolerance * np.maximum(sizes, usual)
         values = np.where(np.isinf(rounded := values.astype(dtype).astype(np.float64)), rounded, values)
     differences = np.where((got == values) | (np.isnan(got) & np.isnan(values)), 0.0, got - values)
@@ -87,5 +93,10 @@ def output_errors(
     shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
     batch, head, row = map(int, np.unravel_index(shares.argmax(), shares.shape))
     frobenius = float(np.nan_to_num(norms(errors.ravel()) / (norms(sizes.ravel()) or 1.0)))
+    if tolerance is None and dtype.kind != "i" and usual > 0:
+        limit = max(MAX_ERRORS[dtype.name], MAX_ERRORS[arithmetic])
+        relative = (errors - underflow) / np.maximum(sizes, usual)
+        is_large = frobenius > limit + underflow / usual
+        undetermined |= (shares <= 1) & (relative > (limit / 2 if is_large else ROW_FACTOR * limit))
     counts = shares.size, int((shares > 1).sum()), int(undetermined.sum())
     return OutputErrors(name, *counts, frobenius, (batch, head, int(expected.rows[row])), float(shares.max()))

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.attention import Attention
+from ..scoring.definitions import scores_of
 from ..scoring.ranges import Range
 from ..system.ordered import in_order
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
@@ -22,7 +23,7 @@ from .rounding import ScoreRounding
 from .tolerance import SCORE_ERROR
 from .visible_keys import KeyBlock, VisibleKeys
 
-# Indices of rows, the results of ``BlockSums.sums``, and their rounding.
+# Indices of rows, their sums of weights and of values, and their rounding.
 _Sums = tuple[np.ndarray, np.ndarray, np.ndarray, ScoreRounding | None]
 
 
@@ -36,9 +37,13 @@ class Vectors(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Passes:
-    """The attention of ``queries`` (g, R, D). ``masks`` and ``bias`` hold these rows; ``advance`` gets shares of 1."""
+    """The attention of ``queries`` (g, R, D) of g ``heads``.
+
+    ``masks`` and ``bias`` hold these rows; ``advance`` gets shares of 1.
+    """
 
     queries: np.ndarray
+    heads: Range
     keys: Vectors
     values: Vectors
     seen: VisibleKeys
@@ -54,18 +59,19 @@ class Passes:
     def results(self) -> tuple[np.ndarray, np.ndarray, Rounding | None]:
         """Return the output (g, R, Dv), the log-sum-exp (g, R), and the rounding in ``arithmetic``."""
         largest, repeats = self._first_pass()
-        nothing = largest == -np.inf
-        shift = np.where(nothing, 0.0, largest)
+        shift = np.where(largest == -np.inf, 0.0, largest)
         weight_sum, value_sum = np.zeros(shift.shape), np.zeros((*shift.shape, self.values.dim))
         rounding = self._rounding(shift, repeats)
 
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> list[_Sums]:
             keys, values = self._read(self.keys, "keys", block), self._read(self.values, "values", block)
-            sums = []
+            sums: list[_Sums] = []
             for rows, pairs in self._scores(block, keys, SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0):
-                own = self._rounding(shift[:, rows], repeats)
-                sums.append((rows, *self.steps.sums(pairs, shift[:, rows], keys, values, own), own))
+                weights, of_weights, of_values = self.steps.sums(pairs, shift[:, rows], values)
+                if (own := self._rounding(shift[:, rows], repeats)) is not None:
+                    self.steps.add_rounding(own, pairs, shift[:, rows], weights, keys, values)
+                sums.append((rows, of_weights, of_values, own))
             return sums
 
         def take(_block: KeyBlock, sums: list[_Sums]) -> None:
@@ -77,7 +83,7 @@ class Passes:
                     rounding.merge(own, rows, running)
 
         in_order(self._blocks(first_pass=False), compute, take, self.threads)
-        out = np.where(nothing[..., None], 0.0, value_sum / weight_sum[..., None])
+        out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
         return out, lse, None if rounding is None else rounding.result(out, lse, weight_sum)
 
@@ -121,12 +127,13 @@ class Passes:
 
     def _scores(self, block: KeyBlock, keys: np.ndarray, unit: float) -> Iterator[tuple[np.ndarray, Scores]]:
         """Yield the indices of a few rows at a time, and their scores. Without a ``unit``, sizes are not computed."""
+        tokens = np.arange(block.tokens.start, block.tokens.stop)
         for part in Range(0, len(block.rows)).split(max(1, self.steps.rows_at_once // len(self.queries))):
             rows = block.rows[part.slice]
-            scores, sizes = self.steps.of_vectors(self.attention.score, self.queries[:, rows], keys, unit > 0)
-            if not self.attention.score.is_product or self.attention.bias is not None:
-                tokens = np.arange(block.tokens.start, block.tokens.stop)
-                scores, sizes = self.attention.of_pairs(scores, sizes, self.seen.rows[rows], tokens, unit)
+            score, queries = self.attention.score, self.queries[:, rows]
+            base = self.steps.base(score, queries, keys)
+            sizes = self.steps.sizes(score, queries, keys, base) if unit else np.zeros(1)
+            scores, sizes = scores_of(self.attention, self.heads, base, sizes, self.seen.rows[rows], tokens, unit)
             visible = None if block.visible is None or block.visible[part.slice].all() else block.visible[part.slice]
             if (added := self.bias) is not None:
                 added = added[..., block.tokens.slice] if added.shape[2] > 1 else added

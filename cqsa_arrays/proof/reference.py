@@ -1,20 +1,21 @@
 """Float64 attention of chosen query rows, straight from the formula: the reference for every other result.
 
 There are two passes over the keys, in blocks: the first finds each row's largest score, the second sums
-``exp(score - largest)``. No state is re-based or merged, so that nothing is shared with the code under test. On
-request, the second pass also finds how far rounded scores move the result (docs/design/exactness.md). Memory is a few
-blocks for each thread plus the chosen rows, however long the sequence.
+``exp(score - largest)``. The Numba loops compute them, or NumPy if the loops are under test. No state is re-based or
+merged. On request, the second pass also finds how far rounded scores move the result (docs/design/exactness.md). Memory
+is a few blocks for each thread plus the chosen rows, however long the sequence.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
 from dataclasses import fields
 from functools import partial
 from itertools import product
-from typing import Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 
@@ -23,6 +24,7 @@ from ..planner import Group
 from ..scoring.attention import Attention
 from ..scoring.masking.base import joined
 from ..scoring.ranges import Range
+from ..storage import unconverted
 from ..storage.contiguous import ContiguousSource
 from ..system.errors import ArgumentError
 from ..system.forks import preload
@@ -32,7 +34,10 @@ from .block_sums import BlockSums
 from .exact_rows import ReferenceRows as ReferenceRows
 from .exact_rows import Rounding
 from .passes import Passes, Vectors
+from .sources import read_exactly
 from .visible_keys import VisibleKeys
+
+logger = logging.getLogger("cqsa_arrays")
 
 # Number of query rows, times query heads of a key head, that share the passes over the keys.
 _ROWS_AT_ONCE = 256
@@ -41,10 +46,13 @@ _ROWS_AT_ONCE = 256
 _BIASES_AT_ONCE = 1 << 22
 
 # Keys in a block. Long checks take more, up to this many elements and pairs, so that threads seldom need the GIL.
-_BLOCK_TOKENS, _LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS, _BLOCK_PAIRS = 4096, 1 << 16, 1 << 20, 1 << 22
+_BLOCK_TOKENS, _LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS, _BLOCK_PAIRS = 4096, 1 << 15, 1 << 20, 1 << 22
 
 LONG_PAIRS = 1 << 24
-"""From this many pairs on, compiled loops and threads repay their start."""
+"""From this many pairs on, threads repay their start."""
+
+# With NUMBA_DISABLE_JIT the loops take minutes for more products than these, so NumPy computes them.
+_MAX_INTERPRETED_PRODUCTS = 1 << 22
 
 
 class TokenBlocks(Protocol):
@@ -89,6 +97,7 @@ def reference_rows(
     arithmetic: str | None = None,
     block_tokens: int | None = None,
     progress: bool = False,
+    loops: bool = True,
 ) -> ReferenceRows:
     """Return the softmax attention of ``rows`` of every batch and head, in float64.
 
@@ -104,7 +113,7 @@ def reference_rows(
     ``arithmetic``, "float32" or "float64", requests ``rounding`` for that precision: a score may be off by
     ``SCORE_ERROR`` times the numbers that are rounded on the way to it. ``progress`` shows a progress bar.
 
-    Only keys that a row may see are read, ``block_tokens`` at a time.
+    Only keys that a row may see are read, ``block_tokens`` at a time. Without ``loops``, NumPy computes the sums.
 
     Raises ArgumentError for invalid shapes or rows.
 
@@ -126,30 +135,29 @@ def reference_rows(
     whole = Group(Range(0, q.shape[0]), Range(0, q.shape[1]), Range(0, k.shape[1]))
     group, keys = only or (whole, [Range(0, k.shape[2])])
     out = np.empty((len(group.batch), len(group.query_heads), len(rows), v.shape[3]))
-    lse, keys = np.empty(out.shape[:3]), joined(keys)
+    lse, keys = np.empty(out.shape[:3]), joined(some & Range(0, k.shape[2]) for some in keys)
     at_once = max(1, min(_ROWS_AT_ONCE, _BIASES_AT_ONCE // max(1, sum(array.shape[3] for array in arrays))) // shared)
     rounding = None if arithmetic is None else Rounding(*(np.empty(lse.shape) for _ in fields(Rounding)))
     together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
     batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
     tasks = list(product(batches, group.query_heads.split(together), parts))
-    steps = numpy_steps = BlockSums()
-    lock = nullcontext() if all(isinstance(x, ContiguousSource) for x in (k, v)) else threading.Lock()
+    steps = _steps(lse.size * sum(map(len, keys)) * (k.shape[3] + v.shape[3])) if loops else BlockSums()
+    is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
+    lock = nullcontext() if is_contiguous else threading.Lock()
     with closing(ShareBar("verify", progress)) as bar:
         for done, (b, heads, part) in enumerate(tasks, 1):
-            seen = VisibleKeys(attention.of(b, heads).mask, rows[part.slice], keys, k.shape[2])
-            head = Range(heads.start // shared, heads.start // shared + 1)
-            if steps is numpy_steps and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
-                steps = _compiled_steps() or steps
+            seen = VisibleKeys(attention.mask, (b, heads.start), rows[part.slice], keys)
+            head = Range(b, b + 1), Range(heads.start // shared, heads.start // shared + 1)
             tokens, threads = _BLOCK_TOKENS, 1  # NumPy's products have threads of their own
-            if steps is not numpy_steps:
+            if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
                 tokens, threads = _long_blocks(seen, len(heads), k.shape[3] + v.shape[3])
-            k_of_head, v_of_head = (Vectors(partial(x.read, Range(b, b + 1), head), x.shape[3], lock) for x in (k, v))
+            k_of_head, v_of_head = (Vectors(partial(read_exactly, x, *head), x.shape[3], lock) for x in (k, v))
             target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
             out[target], lse[target], own_rounding = Passes(
                 queries=_read_rows(q, b, heads, seen.rows), keys=k_of_head, values=v_of_head, seen=seen,
                 masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
                 bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),
-                attention=attention.of(b, heads), arithmetic=arithmetic, steps=steps,
+                attention=attention, heads=heads, arithmetic=arithmetic, steps=steps,
                 block_tokens=block_tokens or tokens, threads=threads,
                 advance=lambda share: bar.advance(share / len(tasks)),
             ).results()  # fmt: skip
@@ -160,8 +168,19 @@ def reference_rows(
     return ReferenceRows(rows, out, lse, rounding, arithmetic)
 
 
-def _compiled_steps() -> BlockSums | None:
-    return preload(f"{__package__}.compiled_sums").CompiledSums() if has_room_for_compiler() else None
+def _steps(products: int) -> BlockSums:
+    """Return the Numba loops, unless they cannot run or would take too long."""
+    if not has_room_for_compiler():
+        return BlockSums()
+    try:
+        if preload("numba").config.DISABLE_JIT and products > _MAX_INTERPRETED_PRODUCTS:
+            return BlockSums()
+        steps = preload(f"{__package__}.numba_sums").NumbaSums()
+    except ImportError as error:
+        logger.warning("Numba cannot be imported (%s): NumPy computes the reference, more slowly", error)
+        return BlockSums()
+    steps.load()
+    return steps
 
 
 def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
@@ -171,7 +190,7 @@ def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
     if seen.longest_run < _BLOCK_TOKENS // 4:  # such blocks spend their time in Python
         return tokens, 1
     # Two blocks in flight share the buffers of a thread.
-    return tokens, threads_for(tokens * (4 * (dims + 2 * max(16, heads)) + len(seen.rows)))
+    return tokens, threads_for(tokens * (4 * (dims + 3 * max(16, heads)) + len(seen.rows)))
 
 
 def _rows_of_pairs(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray:
@@ -184,7 +203,7 @@ def _rows_of_pairs(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarr
 def _read_block(source: TokenBlocks, batch: int, heads: Range, tokens: Range) -> np.ndarray:
     """Return the tokens of one batch entry, (heads, tokens, dim)."""
     block = np.empty((1, len(heads), len(tokens), source.shape[3]))
-    source.read(Range(batch, batch + 1), heads, tokens, block)
+    read_exactly(source, Range(batch, batch + 1), heads, tokens, block)
     return block[0]
 
 

@@ -39,7 +39,7 @@ _ROUNDED_OF_DISTANCE = 4.0
 
 
 def score_sizes(score: Score, queries: np.ndarray) -> Sizes:
-    """Return the function that measures what is rounded on the way to ``score.of_vectors`` of ``queries``."""
+    """Return the function that measures what is rounded on the way to the ``base_of`` ``queries``."""
     if isinstance(score, DotProduct):
         return _ProductSizes(score.scale * queries)
     rounded = _ROUNDED_OF_DISTANCE * (1.5 if getattr(score, "kind", "") == "laplacian" else 1)  # the root halves it
@@ -120,7 +120,7 @@ class ScoreRounding:
         error = np.where(seen, self.score_error * sizes, 0.0)
         grown = weights * (1 + error)
         if not error.max() < 0.5:  # also where it is NaN
-            grown = np.where(seen, np.exp(np.minimum(scores - self._largest + error, 0.0)), 0.0)
+            grown = np.where(error < 0.5, grown, np.exp(np.minimum(scores - self._largest + error, 0.0)))
         self._lse += (grown * error).sum(axis=2)
         values = finite(values)
         self._value_unit = self._value_unit or float(np.abs(values).max())

@@ -28,6 +28,7 @@ from ..system.wording import Call, Phrase
 from .comparison import ErrorReport, compare_rows
 from .outputs_report import OutputsReport, output_errors
 from .reference import TokenBlocks, reference_rows, sample_rows
+from .sources import exact_sources, read_exactly
 
 NOTHING_NAMED: Mapping[str, Any] = MappingProxyType({})
 
@@ -158,14 +159,14 @@ def _verify_outputs(
 
     arithmetic, errors = tolerance_dtype(np.dtype(np.float64), dtype, named.device), []
     bar = stack.enter_context(closing(ShareBar("verify", progress)))
-    sample = Sample(inputs, outputs, named.attention, sampled, arithmetic, bar.reach)
+    sample = Sample(exact_sources(inputs), exact_sources(outputs), named.attention, sampled, arithmetic, bar.reach)
     for name, expected in reduction.reference(sample).items():
         (batch, heads, _, width), shape = expected.values.shape, outputs[name].shape
         if shape != (batch, heads, expected.rows[-1] + 1, width):
             remedy = "It has changed: compute it again."
             raise ArgumentError("path", f"/{name} of logical shape {shape}", "the shape that its inputs give", remedy)
         got = read_rows(arrays[name], expected.rows, stack)
-        errors.append(output_errors(name, got, arrays[name].dtype, expected, tolerance))
+        errors.append(output_errors(name, got, arrays[name].dtype, expected, tolerance, arithmetic))
     bar.reach(1)
     return OutputsReport(str(reduction), tuple(errors))
 
@@ -264,5 +265,5 @@ def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -
     batch, heads = (group.batch, group.query_heads) if group else (Range(0, n) for n in source.shape[:2])
     found = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
     for i, row in enumerate(rows.tolist()):
-        source.read(batch, heads, Range(row, row + 1), found[:, :, i : i + 1])
+        read_exactly(source, batch, heads, Range(row, row + 1), found[:, :, i : i + 1])
     return found

@@ -7,11 +7,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..kernels.selection import part_of
-from ..scoring.expressions.integers import values as condition_values
+from ..scoring.definitions import key_intervals, meets_condition
 from ..scoring.masking.base import Mask, joined
-from ..scoring.masking.condition import Condition, intervals_of
+from ..scoring.masking.condition import Condition
 from ..scoring.ranges import Range
+
+# Pairs for which a condition is evaluated at once, in 64-bit integers.
+_CONDITION_PAIRS = 1 << 16
 
 
 class KeyBlock(NamedTuple):
@@ -27,11 +29,12 @@ class KeyBlock(NamedTuple):
 
 
 class VisibleKeys:
-    """Those of ``keys`` that ``rows`` see under the ``mask`` of one head. ``pairs`` is an upper bound of the pairs."""
+    """Those of ``keys`` that ``rows`` see in one (batch, head). ``pairs`` is an upper bound of the pairs."""
 
-    def __init__(self, mask: Mask, rows: np.ndarray, keys: Sequence[Range], key_tokens: int) -> None:
-        self._mask, self.rows = mask, rows
-        runs = (intervals_of(mask).keys_of(row, key_tokens) for row in rows.tolist())
+    def __init__(self, mask: Mask, head: tuple[int, int], rows: np.ndarray, keys: Sequence[Range]) -> None:
+        self._mask, self._head, self.rows = mask, head, rows
+        intervals = key_intervals(mask, *head, rows).T
+        runs = ([Range(*run) for run in own[own[:, 0] < own[:, 1]].tolist()] for own in intervals)
         seen = [joined(run & some for run in of_row for some in keys) for of_row in runs]
         self._union = joined(run for of_row in seen for run in of_row)
         table = [(i, run.start, run.stop) for i, of_row in enumerate(seen) for run in of_row]
@@ -57,8 +60,11 @@ class VisibleKeys:
         for place, start, stop in zip(places.tolist(), starts.tolist(), stops.tolist(), strict=True):
             visible[place, start:stop] = True
         if isinstance(self._mask, Condition):
-            for place, i in enumerate(rows.tolist()):
-                token, own = int(self.rows[i]), [part_of(array, slice(i, i + 1), tokens.slice) for array in arrays]
-                visible[place, None] &= condition_values(self._mask.node, Range(token, token + 1), tokens, own) != 0
+            columns = np.arange(tokens.start, tokens.stop)
+            arrays = [array[:, tokens.slice] if array.shape[1] > 1 else array for array in arrays]
+            for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(tokens))):
+                some = rows[part.slice]
+                own = [array[some] if len(array) > 1 else array for array in arrays]
+                visible[part.slice] &= meets_condition(self._mask, *self._head, self.rows[some], columns, own)
         sees = visible.any(axis=1)
         return KeyBlock(tokens, rows[sees], visible[sees], pairs)

@@ -74,6 +74,17 @@ def entry_point(function: Any, signature: Any, what: str) -> Callable[..., Any]:
     return in_compiler_thread(lambda: _load(function, signature, what))
 
 
+@once
+def compile_by_calling(call: Callable[[], None], what: str) -> None:
+    """Run ``call``, which calls some Numba functions, so that none is compiled within a budget. Raises MemoryError."""
+
+    def load() -> None:
+        with event.install_listener("numba:compile", _CompileListener(None, what)):
+            call()
+
+    in_compiler_thread(load)
+
+
 def _load(function: Any, signature: Any, what: str) -> Any:
     try:
         with event.install_listener("numba:compile", _CompileListener(function, what)):
@@ -90,13 +101,14 @@ def _load(function: Any, signature: Any, what: str) -> Any:
 class _CompileListener(event.Listener):
     """Called when Numba does not find a function in its cache: logs that it compiles, and checks the free memory.
 
-    The memory for the check is released at once.
+    The memory for the check is released at once. Without a ``function``, it does so for the first one.
     """
 
     def __init__(self, function: Any, what: str) -> None:
         self._function, self._what = function, what
 
     def on_start(self, event: Any) -> None:
+        self._function = self._function or event.data["dispatcher"]
         if event.data["dispatcher"] is self._function:
             allocate(COMPILING_BYTES, np.uint8)
             logger.info("compiling the %s for this processor (once; later runs load it from disk)", self._what)
@@ -139,5 +151,5 @@ class _DiskCache:
             self._file(signature).save(dumps(compiled._reduce()))
 
     def _file(self, signature: Any) -> CodeFile:
-        variant = str(signature.args), sys.implementation.cache_tag
+        variant = str(getattr(signature, "args", signature)), sys.implementation.cache_tag
         return code_file(self._function, variant, (sys.version, numba.__version__))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import logging
 import os
@@ -142,19 +141,3 @@ def _cache_folders(package: Path) -> list[Path]:
         return [Path(named, "cqsa_arrays")]
     users = home_folder(os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "numba", "cqsa_arrays"))
     return [package / "__pycache__", *users]
-
-
-def compile_function(text: str, name: str, arguments: int) -> Callable[..., int]:
-    """Return the function ``name`` of the IR ``text``. It takes 64-bit integers, returns a byte and releases the GIL.
-
-    It is not cached: without optimisation passes, a short function takes hundredths of a second.
-    Call this under ``forks.once``: the code is never freed, because threads may run it until the process ends.
-    """
-    machine = target_machine(target())
-    context = binding.create_context()  # Numba may be using the global one
-    engine = binding.create_mcjit_compiler(binding.parse_assembly(text, context), machine)
-    engine.finalize_object()
-    address = engine.get_function_address(name)
-    engine.detach()
-    context.detach()
-    return ctypes.CFUNCTYPE(ctypes.c_uint8, *[ctypes.c_int64] * arguments)(address)

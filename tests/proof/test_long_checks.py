@@ -1,4 +1,4 @@
-"""Long checks: compiled loops and threads agree with NumPy, little is read, and progress is shown."""
+"""The Numba loops and threads agree with NumPy, little is read, and progress is shown."""
 
 from dataclasses import astuple
 
@@ -10,7 +10,7 @@ from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
 from cqsa_arrays.proof import reference
 from cqsa_arrays.proof.block_sums import BlockSums, Scores
-from cqsa_arrays.proof.compiled_sums import CompiledSums
+from cqsa_arrays.proof.numba_sums import NumbaSums
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
@@ -30,7 +30,10 @@ class Blocks:
         out[:] = self.array[batch.slice, heads.slice, tokens.slice]
 
 
-def results(dims=(5, 3), score=PRODUCT, mask=None, bias=None, k=None, v=None, arithmetic="float32", block_tokens=1100):
+def results(
+    dims=(5, 3), score=PRODUCT, mask=None, bias=None, k=None, v=None, arithmetic="float32", block_tokens=1100,
+    loops=True,
+):  # fmt: skip
     """Output, log-sum-exp and rounding of 3 heads of 7 rows. ``k`` and ``v`` change the random arrays."""
     rng = np.random.default_rng(0)
     q, keys, values = (rng.normal(size=(1, *s)) for s in ((3, 7, dims[0]), (1, KEYS, dims[0]), (1, KEYS, dims[1])))
@@ -38,6 +41,7 @@ def results(dims=(5, 3), score=PRODUCT, mask=None, bias=None, k=None, v=None, ar
         Blocks(q), Blocks(k(keys) if k else keys), Blocks(v(values) if v else values), np.arange(7),
         attention=Attention(Full() if mask is None else mask, score), arithmetic=arithmetic, block_tokens=block_tokens,
         bias=None if bias is None else Blocks(np.where(np.arange(KEYS) % 2, 0.5, bias)[None, None, None]),
+        loops=loops,
     )  # fmt: skip
     return rows.out, rows.lse, *(astuple(rows.rounding) if arithmetic else ())
 
@@ -70,7 +74,7 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_compiled_loops_give_the_results_and_bounds_of_numpy(case, monkeypatch):
-    expected = results(**CASES[case])
+    expected = results(**CASES[case], loops=False)
     monkeypatch.setattr(reference, "LONG_PAIRS", 0)
     for i, (actual, wanted) in enumerate(zip(results(**CASES[case]), expected, strict=True)):
         scale = np.abs(wanted[np.isfinite(wanted)]).max()
@@ -93,12 +97,12 @@ def test_a_bias_of_minus_infinity_hides_nan():
 def test_the_exponential_is_exact_to_the_last_place():
     x = -np.concatenate([np.linspace(0, 750, 20_001), np.logspace(-20, 300, 999), [np.inf]])
     one = np.ones((1, 1))
-    weights, _ = CompiledSums().sums(Scores(x[None, :, None], one, None), np.zeros((1, len(x))), one, one, None)
+    _, weights, _ = NumbaSums().sums(Scores(x[None, :, None], one, None), np.zeros((1, len(x))), one)
     exact = np.exp(x.astype(np.longdouble))
     assert (np.abs(weights[0] - exact) <= np.spacing(exact.astype("f8"))).all()
 
 
-@pytest.mark.parametrize("steps", [BlockSums(), CompiledSums()], ids=["NumPy", "compiled"])
+@pytest.mark.parametrize("steps", [BlockSums(), NumbaSums()], ids=["NumPy", "compiled"])
 @pytest.mark.parametrize("pair", [None, (3, 4000), (3, 19_999), (9000, 12_000)])
 def test_only_equal_float16_keys_count_as_repeats(steps, pair):
     keys = np.random.default_rng(0).normal(size=(20_000, 8)).astype("f2").astype("f8")

@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 
 from ...planner.reduction import Expected, Sample
+from ...scoring.definitions import bandwidths, base_of, key_intervals, slopes_of
 from ...scoring.expressions.derivative import derivative
 from ...scoring.expressions.formula import evaluate
-from ...scoring.masking.condition import intervals_of
 from ...scoring.ranges import Range
-from ...scoring.scores.score import Distance, DotProduct
+from ...scoring.scores.score import DotProduct
 from ..exact import ScoreTile, max_queries, read_tokens, score_tile, tiles_of_queries, unit_roundoff
 
 # The error of a weight and of the sums that it enters, in roundings.
@@ -74,9 +74,11 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
 
 def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
     """Yield tiles with all queries that see some ``keys``, each with the indices of its own among them."""
-    mask = intervals_of(sample.attention.mask.of(batch, head))
     for rows in Range(0, sample.inputs.q.shape[2]).split(min(1024, max_queries(sample))):
-        seen = [i for run in mask.runs(rows) for i in range(*np.searchsorted(keys, (run.start, run.stop)))]
+        intervals = key_intervals(sample.attention.mask, batch, head, np.arange(rows.start, rows.stop))
+        first, stop = np.searchsorted(keys, intervals[:, intervals[0] < intervals[1]])
+        edges = np.bincount(first, minlength=len(keys) + 1) - np.bincount(stop, minlength=len(keys) + 1)
+        seen = np.flatnonzero(edges.cumsum())
         for part in Range(0, len(seen)).split(256):
             at = seen[part.slice]
             yield at, score_tile(sample, batch, head, np.arange(rows.start, rows.stop), keys[at])
@@ -123,10 +125,9 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
     if isinstance(score, DotProduct):
         values, norms = score.scale * terms @ others, abs(score.scale) * np.linalg.norm(others, axis=1)
     else:
-        assert isinstance(score, Distance)
         values, squares = np.empty_like(own), np.zeros_like(terms)
-        for d, factor in enumerate(score.factors(own.shape[1])):
-            steps = 2 * factor**2 * (own[:, d, None] - others[:, d])
+        for d, width in enumerate(bandwidths(score, own.shape[1])):
+            steps = 2 * (own[:, d, None] - others[:, d]) / width / width
             values[:, d], squares = (terms * steps).sum(axis=1), squares + steps**2
         norms = np.sqrt(squares)
     yield "dk" if of_keys else "dq", values, visible(errors) * norms, terms * norms
@@ -135,13 +136,13 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
 def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[Any, Any]:
     """Return the derivatives of the scores by their products or squared distances, and bounds on their errors."""
     score, sizes = sample.attention.score, (2 + np.sqrt(tile.q.shape[1]) / 4) * np.abs(tile.base)
-    if isinstance(slope := derivative(score.node, score.variable), float):
-        return slope, 0.0
+    slopes = slopes_of(score, head, tile.base, tile.queries, tile.keys)
+    if isinstance(steps := derivative(score.node, score.variable), float):  # what a kernel computes, and rounds
+        return slopes, 0.0
     if isinstance(score, DotProduct):
-        sizes += np.abs(score.of_vectors(np.abs(tile.q), np.abs(tile.k)))
+        sizes += np.abs(base_of(score, np.abs(tile.q), np.abs(tile.k)))
     variables = {score.variable: tile.base, "query": tile.queries[:, None], "key": tile.keys, "head": head}
-    slopes, sizes = evaluate(slope, variables, {score.variable: sizes}, unit)
-    return slopes, unit * sizes
+    return slopes, unit * evaluate(steps, variables, {score.variable: sizes}, unit)[1]
 
 
 def _finite(vectors: np.ndarray) -> np.ndarray:

@@ -15,11 +15,11 @@ from numpy.typing import DTypeLike
 
 from ...planner.reduction import Expected, Sample
 from ...scoring.ranges import Range
-from ...storage import TokenSource, copy_elements
+from ...storage import TokenSource
 from ...system.blas import single_threaded_blas
 from ...system.limits import processors
 from ...system.workers import Pool
-from ..exact import read_tokens, unit_roundoff
+from ..exact import key_runs, read_tokens, unit_roundoff
 
 SPAN_ELEMENTS, MAX_THREADS = 1 << 17, 8
 # The error of a sum, in unit roundoffs of the sum of its absolute terms, besides one for every four features.
@@ -79,8 +79,9 @@ class _KeyHead:
 
     @np.errstate(all="ignore")
     def _sum(self, keys: Range) -> np.ndarray:
-        v = self._read(self._v, keys)
-        copy_elements(values := self._buffer("values", v.shape, np.float64), v)
+        values = self._buffer("values", (len(keys), self._v.shape[3]), np.float64)
+        with self._lock:
+            self._v.read(*self._place, keys, values[None, None])
         k = self._read(self._k, keys)
         features = self._buffer("features", k.shape, np.float64)
         if k.itemsize == 2:
@@ -110,7 +111,7 @@ def exact_rows(
         for done, (b, (number, decay)) in enumerate(product(range(batch), enumerate(decays.ravel().tolist()))):
             own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
             for at, row in enumerate(rows.tolist()):
-                for keys in mask.of(b, 0).keys_of(row, tokens):
+                for keys in key_runs(mask, b, 0, row, tokens):
                     seeing[keys].append(at)
             q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[own.slice]])
             features = np.array([q := _FEATURE_MAPS[feature_map](q), np.abs(q)])

@@ -49,10 +49,8 @@ def evaluate(
     size: Array = 0.0
     value: Array = node
     match node:
-        case _ if (tokens := of_tokens(node)) is not None:
-            value = sum(
-                (n * variables[name] for n, name in zip(tokens, ("query", "key"), strict=False) if n), tokens[2]
-            )
+        case _ if unit and of_tokens(node) is not None:  # kernels round only the result
+            value = evaluate(node, variables, {})[0]
         case str():
             return np.asarray(variables[node], float), sizes.get(node, 0.0)
         case ("table", index, table):

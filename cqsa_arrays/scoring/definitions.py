@@ -1,0 +1,179 @@
+"""Masks, scores and biases straight from their definitions, for the references that check kernels.
+
+These functions read only the fields that a record stores. They call none of the methods from which kernels get their
+bounds, factors and formulas, so a fault there cannot cancel. ``rows`` and ``keys`` are arrays of token numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from .attention import Attention
+from .expressions.formula import evaluate
+from .expressions.tree import FUNCTIONS, Array, Node
+from .masking.base import FAR, Mask
+from .masking.condition import Condition
+from .masking.head_masks import HeadMasks
+from .masking.intervals import Causal, Full, Layers, Pieces, Window
+from .ranges import Range
+from .scores.bias import DistanceBias
+from .scores.score import Distance, DotProduct, Score
+
+
+def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
+    """Return ``low`` and ``high``, (2, intervals, R): a row sees no keys but those with ``low <= j < high``."""
+    match mask:
+        case Full():
+            low, high = -FAR, FAR
+        case Causal(offset):
+            low, high = -FAR, rows + offset + 1
+        case Window(left, right, offset):
+            low = -FAR if left is None else rows + offset - left
+            high = FAR if right is None else rows + offset + right + 1
+        case Pieces(table):
+            _, low, low_slope, high, high_slope = table[:, np.searchsorted(table[0], rows, "right") - 1]
+            low, high = low + low_slope * rows, high + high_slope * rows
+        case Layers(layers):
+            return np.concatenate([key_intervals(layer, batch, head, rows) for layer in layers], axis=1)
+        case HeadMasks(masks):
+            return key_intervals(masks[batch % len(masks)][head % len(masks[0])], batch, head, rows)
+        case Condition(_, intervals):
+            return key_intervals(intervals, batch, head, rows)
+        case _:  # the methods of a user's class are its definition
+            seen = [mask.of(batch, head).keys_of(row, FAR) for row in rows.tolist()]
+            intervals = np.zeros((2, max(map(len, seen)), len(rows)), np.int64)
+            for row, runs in enumerate(seen):
+                intervals[:, : len(runs), row] = [run.start for run in runs], [run.stop for run in runs]
+            return intervals
+    return np.array(np.broadcast_arrays(low, high, rows)[:2], np.int64)[:, None]
+
+
+def in_intervals(intervals: Array, keys: Array) -> Array:
+    """Return which ascending ``keys`` lie in the ``key_intervals`` of each row, (R, n)."""
+    first, stop = np.searchsorted(keys, intervals)
+    visible = np.zeros((intervals.shape[2], len(keys)), bool)
+    for interval, row in np.argwhere(first < stop).tolist():
+        visible[row, first[interval, row] : stop[interval, row]] = True
+    return visible
+
+
+def meets_condition(mask: Mask, batch: int, head: int, rows: Array, keys: Array, arrays: Sequence[Array]) -> Array:
+    """Return the pairs that the condition of ``mask`` selects. They broadcast to (R, n), as its ``arrays`` do."""
+    if not isinstance(mask, Condition):
+        return np.True_
+    variables = {"batch": batch, "head": head, "query": rows[:, None], "key": keys[None]}
+    return _integers(mask.node, variables, arrays) != 0
+
+
+def _integers(node: Node, variables: Mapping[str, Any], arrays: Sequence[Array]) -> Array:
+    match node:
+        case str():
+            return np.asarray(variables[node], np.int64)
+        case ("array", number):
+            return arrays[number] != 0
+        case ("table", index, table):
+            return table.numbers[np.clip(_integers(index, variables, arrays), 0, len(table) - 1)].astype(np.int64)
+        case ("within", mask, *indices):
+            query, key, batch, head = (_integers(index, variables, arrays) for index in indices)
+            visible = in_intervals(key_intervals(mask, int(batch), int(head), query.ravel()), key.ravel())
+            return visible if query.shape[1] == key.shape[0] == 1 else visible.T
+        case (name, *arguments):
+            parts = [_integers(argument, variables, arrays) for argument in arguments]
+            is_logical = name in ("and", "or", "not")
+            return FUNCTIONS[name](*(parts if is_logical else (np.asarray(part, np.int64) for part in parts)))
+    return np.asarray(node, np.int64)
+
+
+def base_of(score: Score, queries: Array, keys: Array) -> Array:
+    """Return the scaled products (..., R, n) of vectors (..., R, D) and (n, D), or their squared distances."""
+    if isinstance(score, DotProduct):
+        return (score.scale * queries) @ keys.T
+    total = np.zeros((*queries.shape[:-1], len(keys)))
+    for d, width in enumerate(bandwidths(score, keys.shape[1])):
+        total += np.square((queries[..., d, None] - keys[:, d]) / width)
+    return total
+
+
+def bandwidths(score: Score, dim: int) -> Array:
+    """Return the unit of each coordinate of a distance."""
+    assert isinstance(score, Distance)
+    return np.broadcast_to(np.array(score.bandwidth, np.float64), dim)
+
+
+def scores_of(
+    attention: Attention, heads: Range, base: Array, sizes: Array, rows: Array, keys: Array, unit: float
+) -> tuple[Array, Array]:
+    """Return the scores (heads, R, n) from their ``base``, and their sizes from its ``sizes``.
+
+    Rounding in a kernel moves a number by at most ``unit`` times its size. With a ``unit`` of 0, sizes have no meaning.
+    """
+    score, head, scores = attention.score, np.arange(heads.start, heads.stop), base
+    if score.formula is not None:
+        variables = {"query": rows[:, None], "key": keys, "head": score.first_head + head[:, None, None]}
+        scores, sizes = evaluate(score.formula, variables | {score.variable: base}, {score.variable: sizes}, unit)
+    elif isinstance(score, Distance) and score.kind == "gaussian":
+        scores, sizes = -base / 2, sizes / 2
+    elif isinstance(score, Distance):
+        scores = -np.sqrt(base)
+        sizes = unit and np.where(base > 0, sizes / (-2 * scores) - scores, 0.0)
+    elif isinstance(score, DotProduct) and score.softcap is not None:
+        scores = score.softcap * np.tanh(base / score.softcap)
+        sizes = unit and sizes + np.abs(scores)
+    if attention.bias is not None:
+        added = _bias_by_distance(attention.bias, head, keys - rows[:, None])
+        scores, sizes = scores + added, unit and sizes + np.abs(added)
+    return np.broadcast_to(scores, base.shape) if np.shape(scores) != base.shape else scores, sizes
+
+
+def _bias_by_distance(bias: DistanceBias, head: Array, distances: Array) -> Array:
+    """Return the nearest entry of the table, plus a slope for each token by which a distance lies beyond it."""
+    numbers = bias.numbers[head % len(bias.numbers)]
+    before, after, table = numbers[:, 0, None, None], numbers[:, 1, None, None], numbers[:, 2:]
+    nearest = np.clip(distances - bias.first, 0, table.shape[1] - 1)
+    beyond = distances - bias.first - nearest
+    return table[:, nearest] + np.where(beyond < 0, -before, after) * beyond
+
+
+def slopes_of(score: Score, head: int, base: Array, rows: Array, keys: Array) -> Array:
+    """Return the derivatives of the scores of one head by their ``base`` (R, n)."""
+    if score.formula is not None:
+        variables = {score.variable: base, "query": rows[:, None], "key": keys, "head": score.first_head + head}
+        return _with_slope(score.formula, variables, score.variable)[1]
+    if isinstance(score, DotProduct):
+        return 1.0 if score.softcap is None else 1 - np.tanh(base / score.softcap) ** 2
+    assert isinstance(score, Distance)
+    return -0.5 if score.kind == "gaussian" else np.where(base == 0, 0.0, -0.5 / np.sqrt(base))
+
+
+def _with_slope(node: Node, variables: Mapping[str, Any], variable: str) -> tuple[Array, Array]:
+    """Return the value of a formula and its derivative. A step has slope 0, and a tie the mean of both slopes."""
+    if not isinstance(node, tuple) or node[0] == "table":
+        return evaluate(node, variables, {})[0], np.float64(node == variable)
+    values, slopes = zip(*[_with_slope(argument, variables, variable) for argument in node[1:]], strict=True)
+    value, a, b = np.asarray(FUNCTIONS[node[0]](*values), float), values[0], values[-1]
+    match node[0]:
+        case "add" | "subtract":
+            partials = [1, 1 if node[0] == "add" else -1]
+        case "multiply":
+            partials = [b, a]
+        case "divide":
+            partials = [1 / b, -value / b]
+        case "minimum" | "maximum":
+            partials = [np.where(a == b, 0.5, one == value) for one in values]
+        case "where":
+            partials = [0, a != 0, a == 0]
+        case "negative" | "absolute":
+            partials = [-1 if node[0] == "negative" else np.sign(a)]
+        case "exp" | "log":
+            partials = [value if node[0] == "exp" else 1 / a]
+        case "sqrt":
+            partials = [np.where(a == 0, 0, 0.5 / value)]
+        case "tanh":
+            partials = [1 - value * value]
+        case _:
+            partials = [0] * len(values)
+    terms = zip(partials, slopes, strict=True)
+    return value, sum(np.where((partial == 0) | (slope == 0), 0.0, partial * slope) for partial, slope in terms)
