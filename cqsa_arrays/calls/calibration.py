@@ -107,7 +107,7 @@ def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
 def speed_key(problem: Problem, candidate: Candidate, gpu: Gpu | None) -> str:
     """Return the name under which a speed is kept. On a GPU it holds for one kernel with one hook."""
     if gpu is None:
-        return name_of(None, problem.compute_dtype)
+        return name_of(None, "numba" if problem.reduction.uses_numba else problem.compute_dtype)
     kernel = kernel_of(problem, candidate, gpu)
     if isinstance(kernel, GpuCode):
         return f"{name_of(gpu, problem.rows.dtype)} {kernel.source}"

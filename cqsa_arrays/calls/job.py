@@ -39,6 +39,7 @@ from ..system.gpu_health import cublas_obstacle
 from ..system.gpu_scope import USE_THE_CPU, gpu_scope
 from . import arguments
 from .calibration import learn
+from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import given_arrays
 from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
@@ -83,6 +84,8 @@ def prepared(request: Request) -> Iterator[Job]:
         problem = arguments.build_problem(request.reduction, inputs, result, attention, gpu)
         if request.reduction.needs_pairs:
             arguments.check_visible(problem)
+        if gpu is None:
+            problem = with_cpu_kernel(request, problem)
         as_statistics = request.out is None and not request.reduction.keeps_library
         alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
         job = _planned(request, inputs, problem, gpus[:1] if alone else gpus, began)
@@ -95,6 +98,7 @@ def prepared(request: Request) -> Iterator[Job]:
 def checked_request(request: Request) -> Request:
     """Check what needs no input, and return the request with the true path of its output. Raises ArgumentError."""
     arguments.check_options(request.options)
+    request = with_kernel_device(request)
     arguments.check_durable(request.options, request.out)
     arguments.check_trace(request.options.trace, request.out)
     arguments.check_layout(request.layout)

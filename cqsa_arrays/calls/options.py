@@ -29,6 +29,10 @@ class Options:
         Number of threads. The default is one for each processor that this process may use, or as many as fit the
         budget and speed up the call. The bits of the result depend on the plan, not on the threads; but under a tight
         budget more threads can lead to another plan.
+    kernel : {"auto", "vector", "numba"}, default "auto"
+        The kernel of the CPU. "numba" computes `attention`, `statistics` and `log_sum_exp` with plain loops in float64,
+        several times more slowly. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
+        two imply the device "cpu". An unfinished job keeps its kernel.
     overwrite : bool, default False
         Whether an existing output file may be replaced.
     sync : bool, default True
@@ -93,6 +97,7 @@ class Options:
     check_inputs: str = "sampled"
     trace: str | os.PathLike[str] | None = None
     sync: bool = True
+    kernel: str = "auto"
 
     def __repr__(self) -> str:
         changed = (f for f in fields(self) if getattr(self, f.name) != f.default)

@@ -10,6 +10,7 @@ from functools import partial
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
+from ..planner.reduction import NUMBA
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import USE_THE_CPU
@@ -41,7 +42,7 @@ def plan_for(
     try:
         plan, machine = _with_threads(plan_on, options, gpu, lanes)
         free = options.cover == "auto" and chunks is None and lanes == 1 and not begun
-        if free and (choices := tuned(problem, budget, machine, gpu)):
+        if free and not problem.reduction.uses_numba and (choices := tuned(problem, budget, machine, gpu)):
             reason = "the fastest that cqsa tune has tried"
             plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)
         return with_kernel(calibrated(plan, machine, gpu), gpu)
@@ -69,6 +70,8 @@ def _with_threads(
 
 def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
+    if plan.problem.reduction.uses_numba:
+        return replace(plan, kernel="plain Numba loops in float64", arithmetic=NUMBA)
     if gpu is None:
         return replace(plan, arithmetic=this_instruction_set())
     kernel, (major, minor) = kernel_of(plan.problem, plan.chosen, gpu), gpu.capability

@@ -16,6 +16,7 @@ from .suggesting import Parser
 
 COVERS = ("auto", "cqs", "rectangular")
 DEVICES = ("auto", "cpu", "cuda")
+KERNELS = ("auto", "vector", "numba")
 CHECKS = ("sampled", "full")
 SHELLS = ("bash", "zsh", "fish")
 
@@ -107,7 +108,7 @@ def verify(parser: Parser) -> None:
     _tolerance(parser)
     parser.add_argument(
         "--partial", action="store_true",
-        help="check an unfinished job: each row against the keys that it has seen so far",
+        help="check an unfinished job: its finished rows, and for attention also the partial ones",
     )  # fmt: skip
     parser.add_argument("--quiet", action="store_true", help="show no progress")
     _moved_inputs(parser)
@@ -118,8 +119,8 @@ def verify(parser: Parser) -> None:
 
 def compare(parser: Parser) -> None:
     """Options of ``cqsa compare``."""
-    parser.add_argument("result", metavar="A.h5:/out", help="data set to check; with --against, an output file")
-    parser.add_argument("reference", metavar="B.h5:/out", nargs="?", help="data set with the expected values")
+    parser.add_argument("result", metavar="A.h5", help="output file to check, or a data set such as A.h5:/out")
+    parser.add_argument("reference", metavar="B.h5", nargs="?", help="output file or data set with the expected values")
     parser.add_argument(
         "--against", words=DEVICES[1:], dest="device", metavar="DEVICE",
         help="recompute rows of the output file on this device: cpu, cuda, cuda:1, ... (default: none)",
@@ -244,6 +245,7 @@ def tune(parser: Parser) -> None:
     add_inputs(parser, ("q", "k", "v"))
     _resources(parser, models=False)
     parser.set_defaults(cover="auto", chunks=None, lanes=None, cpu_lanes=0, workers=None, checkpoint_s=None)
+    parser.set_defaults(kernel="auto")
     _planned_out(parser)
     _follow_links(parser)
     _locking(parser)
@@ -293,6 +295,10 @@ def _division(parser: Parser) -> None:
     add(
         "--cover", words=COVERS, default="auto", metavar="COVER",
         help=f"how to divide the work: {listed(COVERS)} (default: auto)",
+    )  # fmt: skip
+    add(
+        "--kernel", words=KERNELS, default="auto", metavar="KERNEL",
+        help="kernel of the CPU: vector, numba (plain loops in float64) or auto (vector if it works) (default: auto)",
     )  # fmt: skip
     add(
         "--chunks", type=values.whole, metavar="N",

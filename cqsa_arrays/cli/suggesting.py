@@ -68,7 +68,8 @@ class Parser(argparse.ArgumentParser):
                 self.error(f"unknown option {typed}{_suggestion(typed, known)}")
 
     def _get_option_tuples(self, option_string: str) -> Any:
-        matches, shortest = super()._get_option_tuples(option_string), RELEASED_ABBREVIATIONS.get(self.prog, {})
+        matches = super()._get_option_tuples(option_string)
+        shortest = {"--key-segments": "--ke", **RELEASED_ABBREVIATIONS.get(self.prog, {})}  # in all commands
         return [one for one in matches if one[1] in shortest and option_string.startswith(shortest[one[1]])] or matches
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:

@@ -14,7 +14,8 @@ from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..storage.halves import load_conversions
 from ..storage.source import PlainRuns
-from ..system.forks import preload
+from ..system.errors import KernelError
+from ..system.forks import once, preload
 
 MIN_BLOCK_BYTES, MIN_RUN_BYTES = 1 << 20, 16 << 10
 _READER = "cqsa_arrays.kernels.cpu.reader"
@@ -24,7 +25,16 @@ def load_reader(plan: Plan) -> None:
     """Compile or load the code, if ``plan`` has large blocks."""
     buffers = map(plan.chosen.buffer, plan.problem.named)
     if any(buffer.size_bytes and buffer.slot_bytes >= MIN_BLOCK_BYTES for buffer in buffers):
+        _has_reader()
+
+
+@once
+def _has_reader() -> bool:
+    try:
         preload(_READER).load()
+    except KernelError:  # the Numba kernel computes
+        return False
+    return True
 
 
 def locate(
@@ -47,7 +57,9 @@ def locate(
 
 def read_compiled(source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray, threads: int) -> bool:
     """Do what ``source.read`` does, or return False; also after any failure, which ``read`` then explains."""
-    if (located := locate(source, where, out)) is None or not preload(_READER).read_runs(*located, threads):
+    if (located := locate(source, where, out)) is None or not _has_reader():
+        return False
+    if not preload(_READER).read_runs(*located, threads):
         return False
     located[0].count_read()
     return True

@@ -53,7 +53,7 @@ def computed_tiles(
     memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
     runs, pairs_at_once = mask.runs(rows), temporary_bytes(len(memory)) // (1 + pair_bytes(mask.node)[1])
     for block in blocks:
-        for keys, live in _live_tiles(block.tokens, runs, width):
+        for keys, live in live_tiles(block.tokens, runs, width):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))
             columns = slice(live.start - first_key, live.stop - first_key)
             shown[:], given = False, [to_host(part_of(array, slice(None), columns)) for array in arrays]
@@ -64,7 +64,7 @@ def computed_tiles(
                 yield block.part(keys), shown
 
 
-def _live_tiles(tokens: Range, runs: Sequence[Range], width: int) -> Iterator[tuple[Range, Range]]:
+def live_tiles(tokens: Range, runs: Sequence[Range], width: int) -> Iterator[tuple[Range, Range]]:
     """Yield the tiles of ``tokens`` that meet ``runs``, each with the range from its first such key to its last."""
     parts = (
         (tile := Range(start, start + width) & tokens, tile & run)

@@ -12,11 +12,13 @@ from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
 from ..planner.groups import COLUMNS
-from ..planner.reduction import GpuCode, Reduction, Slots
+from ..planner.reduction import VECTOR, GpuCode, Reduction, Slots
 from ..planner.sizes import MEMORY, Buffer, Residency
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed
 from ..system.devices import Gpu, describe_gpu
+from ..system.errors import KernelError
+from ..system.forks import preload
 
 _transposed = lru_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
 
@@ -31,6 +33,12 @@ class TiledReduction(Reduction):
     """A reduction whose CUDA kernel is ``cuda_source``. Subclasses add the CPU to ``workspace`` and ``load``."""
 
     cuda_source: ClassVar[str]
+    cpu_kernels = (VECTOR,)
+
+    def require_vector_kernel(self, problem: Problem) -> None:
+        """Test the kernel of attention, from whose parts those of these reductions are built."""
+        if failure := preload("cqsa_arrays.kernels.cpu.self_test").failure_of(problem.compute_dtype):
+            raise KernelError(failure)
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         attention, rows = _attention(problem), sizes.query_chunk

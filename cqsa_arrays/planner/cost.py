@@ -17,6 +17,8 @@ from .sizes import DISK, HOST, Residency
 KEY_FETCH_ROWS = 6
 # The logarithm of a row, and the hidden pairs at the ends of its keys, take as long as merging this many bytes.
 ROW_OVERHEAD_BYTES = 100
+# The time of the Numba kernel beside that of the vector kernel in float64.
+NUMBA_SLOWDOWN = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,8 @@ def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> 
     """Return the seconds in the CPU kernel. ``merged_rows`` counts a row once for each step in which it sees a key."""
     pairs = problem.pairs * (1 + KEY_FETCH_ROWS / problem.query_tokens)
     merge_s = merged_rows * (problem.state.row_bytes + ROW_OVERHEAD_BYTES) / rates.merged_bytes / threads
+    if problem.reduction.uses_numba:
+        return NUMBA_SLOWDOWN * pairs * rates.cpu_s("float64", problem.flops_per_pair, threads) + merge_s
     return pairs * rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s
 
 

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 # Returns the slots of a buffer of ``Reduction.workspace``, by its name.
 Slots = Callable[[str], Sequence[Any]]
+# The kernels of the CPU.
+VECTOR, NUMBA = "vector", "numba"
 _KINDS: dict[str, type[Reduction]] = {}
 
 
@@ -198,6 +200,9 @@ class Reduction(ABC):
     chunk_blocks: ClassVar[int] = 16
     # The rows that keep a thread of the CPU busy, for prices.
     item_rows: ClassVar[int] = 768
+    # The kernels that it has for the CPU, unless it computes with NumPy; and whether it was chosen to use Numba's.
+    cpu_kernels: ClassVar[tuple[str, ...]] = ()
+    uses_numba: ClassVar[bool] = False
 
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
@@ -283,6 +288,14 @@ class Reduction(ABC):
     @abstractmethod
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         """Return the kernel for the CPU."""
+
+    def require_vector_kernel(self, problem: Problem) -> None:
+        """Raise KernelError unless the vector kernel compiles and passes its self-test."""
+        raise NotImplementedError(self.kind)
+
+    def with_numba(self) -> Reduction:
+        """Return the same reduction with the Numba kernel."""
+        raise NotImplementedError(self.kind)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
         """Describe the kernel for ``gpu``, without importing CuPy."""

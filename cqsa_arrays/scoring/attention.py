@@ -6,15 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-import numpy as np
-from numpy.typing import NDArray
-
 from .masking.base import Mask
 from .ranges import Range
 from .scores.bias import DistanceBias
 from .scores.score import Score, score_from_dict
-
-Array = Any  # numpy.ndarray of float32 or float64
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +30,6 @@ class Attention:
     bias: DistanceBias | None = None
     # The names in ``to_dict``.
     facts: ClassVar[tuple[str, ...]] = ("mask", "scale", "softcap", "score", "formula", "distance_bias")
-
-    def of_pairs(
-        self, base: Array, sizes: Array, rows: NDArray[np.int64], keys: NDArray[np.int64], unit: float = 0.0
-    ) -> tuple[Array, Array]:
-        """Return ``Score.of_pairs`` with the bias added: the scores, and the sizes that bound their rounding errors."""
-        scores, sizes = self.score.of_pairs(base, sizes, rows, keys, unit)
-        if self.bias is None:
-            return scores, sizes
-        added = self.bias.at(keys - rows[:, None])
-        return scores + added, sizes + np.abs(added)
 
     def work(self, queries: Range, keys: Range) -> int:
         """Return the work of the rectangle, in (row, key) pairs; see ``Mask.work``."""

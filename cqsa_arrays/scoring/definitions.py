@@ -44,16 +44,16 @@ def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
             return key_intervals(intervals, batch, head, rows)
         case _:  # the methods of a user's class are its definition
             seen = [mask.of(batch, head).keys_of(row, FAR) for row in rows.tolist()]
-            intervals = np.zeros((2, max(map(len, seen)), len(rows)), np.int64)
+            padded = np.zeros((2, max(map(len, seen)), len(rows)), np.int64)
             for row, runs in enumerate(seen):
-                intervals[:, : len(runs), row] = [run.start for run in runs], [run.stop for run in runs]
-            return intervals
+                padded[:, : len(runs), row] = [run.start for run in runs], [run.stop for run in runs]
+            return padded
     return np.array(np.broadcast_arrays(low, high, rows)[:2], np.int64)[:, None]
 
 
 def in_intervals(intervals: Array, keys: Array) -> Array:
     """Return which ascending ``keys`` lie in the ``key_intervals`` of each row, (R, n)."""
-    first, stop = np.searchsorted(keys, intervals)
+    first, stop = keys.searchsorted(intervals)
     visible = np.zeros((intervals.shape[2], len(keys)), bool)
     for interval, row in np.argwhere(first < stop).tolist():
         visible[row, first[interval, row] : stop[interval, row]] = True
@@ -154,6 +154,7 @@ def _with_slope(node: Node, variables: Mapping[str, Any], variable: str) -> tupl
         return evaluate(node, variables, {})[0], np.float64(node == variable)
     values, slopes = zip(*[_with_slope(argument, variables, variable) for argument in node[1:]], strict=True)
     value, a, b = np.asarray(FUNCTIONS[node[0]](*values), float), values[0], values[-1]
+    partials: list[Array]
     match node[0]:
         case "add" | "subtract":
             partials = [1, 1 if node[0] == "add" else -1]

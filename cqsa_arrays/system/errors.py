@@ -57,7 +57,11 @@ class BudgetError(CqsaError, MemoryError):
 
 
 class DeviceError(CqsaError, RuntimeError):
-    """A GPU that is missing, fails or no longer responds."""
+    """A GPU that is missing, fails or no longer responds, or a processor whose kernel fails."""
+
+
+class KernelError(DeviceError):
+    """The vector kernel of the CPU does not compile, or fails its self-test. Calls catch it to use another kernel."""
 
 
 class DeviceMemoryError(DeviceError, MemoryError):

@@ -64,7 +64,8 @@ def test_the_first_process_compiles_and_says_so_the_second_loads(tmp_path):
     [(level, message)] = run_child(tmp_path, "float32")
     assert level == "INFO"
     assert "compiling the kernel" in message
-    assert sorted(path.name.split(".")[0] for path in tmp_path.rglob("*.nbc")) == ["attend", "board", "scores"]
+    names = sorted(path.name.split(".")[0] for path in tmp_path.rglob("*.nbc"))
+    assert names == ["attend", "board", "scores", "self_test"]
     assert run_child(tmp_path, "float32", "float32") == []
 
 

@@ -16,10 +16,7 @@ from support.fresh_process import in_fresh_process
 from support.peak import cache_kernels
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.kernels.base import KeyBlock
-from cqsa_arrays.kernels.cpu.simple import accumulate_simply
 from cqsa_arrays.scoring.attention import Attention
-from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import Distance
 
@@ -82,10 +79,8 @@ def test_log_densities_of_narrow_bandwidths(dim, offset) -> None:
 def test_the_fast_kernel_agrees_with_the_simple_one(kind) -> None:
     rng = np.random.default_rng(0)
     q, k, v = (rng.standard_normal((1, 2, n, 20)).astype("f4") for n in (50, 300, 300))
-    attention = Attention(Full(), KINDS[kind](0.9))
-    state = BlockStatistics.empty((1, 2, 50), 20, np.dtype("f4"))
-    simple = accumulate_simply(q, 0, [KeyBlock(0, k, v)], state, attention=attention)
-    found = cqsa.statistics(q, k, v, score=attention.score)
+    simple = cqsa.statistics(q, k, v, score=KINDS[kind](0.9), options=cqsa.Options(kernel="numba"))
+    found = cqsa.statistics(q, k, v, score=KINDS[kind](0.9))
     np.testing.assert_allclose(found.output(), simple.output(), rtol=1e-4, atol=1e-6)
     np.testing.assert_allclose(found.lse(), simple.lse(), rtol=1e-6, atol=1e-6)
 

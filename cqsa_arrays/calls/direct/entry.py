@@ -10,7 +10,7 @@ from ...scoring.attention import Attention
 from ...scoring.scores.bias import BiasSum
 from ...storage import common_dtype
 from ...storage.libraries.plain import plain_array, plain_like
-from ...system.errors import ArgumentError
+from ...system.errors import ArgumentError, KernelError
 from ...system.gpu_scope import synchronize
 from ...system.units import parse_bytes
 from ..arguments import MAX_HEAD_DIM, MAX_THREADS, resolve_dtype
@@ -57,7 +57,7 @@ def run_directly(
             # Other libraries may reuse the memory of their arrays on other streams.
             if not type(call.q) is type(q) is type(k) is type(k if v is None else v):
                 synchronize(call.q)
-    except (DeclinedError, ArgumentError, MemoryError):  # the general path plans within the limits as they are now
+    except (DeclinedError, ArgumentError, KernelError, MemoryError):  # the general path explains it, or has a remedy
         return None
     if layout is None and call.q.shape[1] >= MANY_HEADS:
         warn_of_many_heads(*call.q.shape[1:3])

@@ -9,6 +9,7 @@ from typing import Any
 
 from llvmlite import ir
 
+from ...system.errors import KernelError
 from ...system.forks import once
 from ...system.llvm_target import target
 from ...system.machine_code import code_file, load_function
@@ -36,9 +37,14 @@ def module_of(body: Callable[..., Any], tile: Tile, *constants: Hashable) -> ir.
 
 @once
 def address_of(body: Callable[..., Any], dtype: str, *constants: Hashable) -> int:
-    """Compile that function, or load it from disk, and return its address. Raises MemoryError.
+    """Compile that function, or load it from disk, and return its address. Raises MemoryError or KernelError.
 
     ``constants`` are told apart by their ``repr``. The cache depends on this folder and on that of ``body``.
     """
     file = code_file(body, (tile := host_tile(dtype), constants), folders=[Path(__file__).parent])
-    return load_function(lambda: module_of(body, tile, *constants), body.__name__, file)
+    try:
+        return load_function(lambda: module_of(body, tile, *constants), body.__name__, file)
+    except MemoryError:
+        raise
+    except Exception as error:  # of LLVM, or of a changed llvmlite
+        raise KernelError(f"the vector kernel does not compile ({error!r:.200})") from error

@@ -15,6 +15,7 @@ from .descriptor import DTYPE_NAMES, Descriptor
 from .driver import compute
 from .rows import suits
 from .segments import LEAST_KEYS
+from .self_test import require_sound
 from .tiles import GROUP_PANELS, room_panels
 
 # An interrupt waits for the work items that have begun. One of this many multiply-adds takes about half a second.
@@ -44,6 +45,7 @@ def attend(
 
     With a ``normalizer``, (out, lse, normalizer) are instead acc, m and l of a state, which is updated. ``done`` is as
     in ``Kernel.accumulate``. A thread takes up to ``tiles.largest_scratch_bytes``, and ``panels.LAYER_BYTES`` a layer.
+    Raises KernelError if the kernel does not compile or fails its self-test.
     """
     if v is None or out is None:
         v, out = k[..., :0], q[..., :0]
@@ -63,6 +65,7 @@ def attend(
     dtype, max_panels = DTYPE_NAMES[q.dtype], 0
     biased = bias is not None or booleans is not None or attention.bias is not None
     by_rows = suits(dtype, rows, head_dim, value_dim, keys, biased) and attention.score.is_product
+    require_sound(dtype, by_rows, attention, head_dim, bias is not None, booleans is not None)
     if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
         tile, row_keys = host_tile(dtype), 1 + mask.work(Range(0, rows), Range(0, keys)) // rows
         max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * row_keys * (head_dim + value_dim))

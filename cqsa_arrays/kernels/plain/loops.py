@@ -114,10 +114,10 @@ def weighted_sums(weights: np.ndarray, visible: np.ndarray, values: np.ndarray, 
             for d in range(len(span)):
                 total = dot(row, span[d])
                 if math.isnan(total):  # perhaps from a hidden key: its weight is 0, but its value may be NaN
-                    total = 0.0
+                    column = np.empty(len(row))
                     for j in range(len(row)):
-                        if visible[i, start + j]:
-                            total += row[j] * span[d, j]
+                        column[j] = span[d, j] if visible[i, start + j] else 0.0
+                    total = dot(row, column)
                 acc[number, i, d] = total
 
 

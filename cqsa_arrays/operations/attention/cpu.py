@@ -1,4 +1,4 @@
-"""Attention by the CPU kernel."""
+"""Attention by the CPU kernels."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from ...kernels.base import KeyBlock, StoredBlock
+from ...kernels.base import Kernel, KeyBlock, StoredBlock
 from ...kernels.cpu.segments import LEAST_KEYS
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
@@ -31,6 +31,14 @@ def load_kernel(problem: Problem, needs_panels: bool) -> None:
         load_scores(problem)
     if problem.key_tokens >= 2 * LEAST_KEYS:
         preload("cqsa_arrays.kernels.cpu.join").load(problem.compute_dtype)
+
+
+def require_vector_kernel(problem: Problem, needs_panels: bool) -> None:
+    """Raise KernelError unless the code for ``problem`` passes its self-test and compiles."""
+    arrays = problem.bias is not None, isinstance(problem.definition.mask, Condition)
+    variant = problem.compute_dtype, not needs_panels and _by_rows(problem), problem.definition, problem.head_dim
+    preload("cqsa_arrays.kernels.cpu.self_test").require_sound(*variant, *arrays)
+    load_kernel(problem, needs_panels)
 
 
 def load_scores(problem: Problem) -> None:
@@ -62,6 +70,27 @@ def _is_biased(problem: Problem) -> bool:
     return attention.bias is not None or problem.bias is not None or isinstance(attention.mask, Condition)
 
 
+class NumbaAttention:
+    """The HostKernel of attention by the plain loops."""
+
+    def __init__(self, threads: int) -> None:
+        self._kernel = preload("cqsa_arrays.kernels.plain.kernel").NumbaKernel(threads)
+
+    def accumulate(self, part: Part, state: State) -> None:
+        _accumulate(self._kernel, part, state)
+
+    def close(self) -> None:
+        self._kernel.close()
+
+
+def _accumulate(kernel: Kernel, part: Part, state: State) -> None:
+    rows = part.rows
+    kernel.accumulate(
+        rows["q"], rows.tokens.start, key_blocks(part), BlockStatistics(**state), attention=part.attention,
+        done=part.done, bias=rows.arrays.get("bias"), masks=rows.masks,
+    )  # fmt: skip
+
+
 class HostAttention:
     """The HostKernel of attention, which is also a ``StreamingKernel``."""
 
@@ -74,11 +103,7 @@ class HostAttention:
         )  # fmt: skip
 
     def accumulate(self, part: Part, state: State) -> None:
-        rows = part.rows
-        self._kernel.accumulate(
-            rows["q"], rows.tokens.start, key_blocks(part), BlockStatistics(**state), attention=part.attention,
-            done=part.done, bias=rows.arrays.get("bias"), masks=rows.masks,
-        )  # fmt: skip
+        _accumulate(self._kernel, part, state)
 
     def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
         from ...kernels.cpu.stream import KeyStream

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 import numpy as np
@@ -10,15 +10,17 @@ import numpy as np
 from ...kernels.cpu.tiles import largest_scratch_bytes
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
+from ...kernels.plain.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
-from ...planner.sizes import MEMORY, Buffer, Residency
+from ...planner.reduction import NUMBA, VECTOR, Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field, State
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
+from ...system.forks import preload
 from ..exact import exact_lse
 from . import cpu, workspace
 
@@ -38,6 +40,14 @@ class SoftmaxAttention(Reduction):
     accumulates_in_output = True
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
+    cpu_kernels: ClassVar[tuple[str, ...]] = VECTOR, NUMBA
+    uses_numba: bool = field(default=False, repr=False)  # type: ignore[misc]
+
+    def with_numba(self) -> SoftmaxAttention:
+        return replace(self, uses_numba=True)
+
+    def require_vector_kernel(self, problem: Problem) -> None:
+        cpu.require_vector_kernel(problem, self.needs_panels)
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -60,6 +70,9 @@ class SoftmaxAttention(Reduction):
         if gpu:
             return workspace.device_workspace(problem, sizes)
         dtype, dims = problem.compute_dtype, (problem.head_dim, problem.value_dim)
+        if self.uses_numba:
+            size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, *dims))
+            return (Buffer("temporaries", "tiles of the kernel", MEMORY, (sizes.threads, size_bytes), "uint8"),)
         elements = (
             largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch) // problem.compute_itemsize
         )
@@ -70,10 +83,14 @@ class SoftmaxAttention(Reduction):
             from .cuda import check_ahead
 
             check_ahead(problem, sizes)
+        elif self.uses_numba:
+            preload("cqsa_arrays.kernels.plain.kernel").loops.load()
         else:
             cpu.load_kernel(problem, self.needs_panels)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        if self.uses_numba:
+            return cpu.NumbaAttention(sizes.threads)
         return cpu.HostAttention(problem, sizes, slots_of, self.needs_panels)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
@@ -98,7 +115,7 @@ class SoftmaxAttention(Reduction):
 
     def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
         statistics = BlockStatistics(**state)
-        if isinstance(statistics.m, np.ndarray):
+        if isinstance(statistics.m, np.ndarray) and not self.uses_numba:
             return cpu.finalized(statistics, name, in_place)
         return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
 

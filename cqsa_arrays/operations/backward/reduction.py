@@ -15,7 +15,7 @@ import numpy as np
 from ...kernels.cuda.tiled.variants import GRADIENTS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.reduction import VECTOR, Expected, HostKernel, Input, Reduction, Sample, Slots
 from ...planner.sizes import Buffer, Residency
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
@@ -39,7 +39,7 @@ class SavedStatistics(Statistics):
     """The forward pass. A rounded log-sum-exp would not do: beside a huge score it loses the number of keys."""
 
     kind = "backward.forward"
-    returns_state, needs_panels = False, True
+    returns_state, needs_panels, cpu_kernels = False, True, (VECTOR,)
 
     @property
     def inputs(self) -> tuple[Input, ...]:

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of, evaluate
+from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of
 from ..expressions.tree import TRANSPOSED, Array, Node, from_json, nodes_of, of_tokens, shifted, substituted, to_json
 from ..ranges import Range
 
@@ -60,15 +60,6 @@ class Score(ABC):
     def transposed(self) -> Self:
         """Return the score with queries and keys exchanged."""
         return replace(self, formula=self.formula and substituted(self.formula, TRANSPOSED))
-
-    def of_pairs(self, base: Array, sizes: Array, rows: Array, keys: Array, unit: float) -> tuple[Array, Array]:
-        """Return the scores (heads, rows, keys) from the ``base`` of ``of_vectors``; see ``formula.evaluate``."""
-        heads = self.first_head + np.arange(base.shape[-3])[:, None, None]
-        variables = {self.variable: base, "query": rows[:, None], "key": keys, "head": heads}
-        value, size = evaluate(self.node, variables, {self.variable: sizes}, unit)
-        if self.formula is None and self.variable == PRODUCT and not self.is_product:
-            size = sizes + np.abs(value)  # a softcap needs no worst case for each of its steps
-        return np.broadcast_to(value, base.shape), size
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-compatible values, which ``score_from_dict`` reads."""

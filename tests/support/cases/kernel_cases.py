@@ -13,8 +13,8 @@ from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cpu.code import host_tile
 from cqsa_arrays.kernels.cpu.kernel import CpuKernel
 from cqsa_arrays.kernels.cpu.scores import Variant
-from cqsa_arrays.kernels.cpu.simple import accumulate_simply
 from cqsa_arrays.kernels.cpu.tiles import PRODUCTS
+from cqsa_arrays.kernels.plain.kernel import NumbaKernel
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Causal
@@ -138,10 +138,13 @@ def run_fast(queries, query_start, blocks, *, diagonal, scale, state=None, threa
 
 
 def run_simply(queries, query_start, blocks, *, diagonal, scale, state=None):
-    """The state of ``accumulate_simply``, likewise."""
+    """The state of the Numba kernel, likewise."""
     if state is None:
         state = BlockStatistics.empty(queries.shape[:3], blocks[0].values.shape[3], queries.dtype)
-    return accumulate_simply(queries, query_start, blocks, state, attention=attention_of(diagonal, scale))
+    state, kernel = BlockStatistics(state.acc.copy(), state.m.copy(), state.l.copy()), NumbaKernel(1)
+    kernel.accumulate(queries, query_start, blocks, state, attention=attention_of(diagonal, scale), done=lambda _: None)
+    kernel.close()
+    return state
 
 
 RUNS = {"fast": run_fast, "simple": run_simply}

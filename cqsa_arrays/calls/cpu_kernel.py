@@ -1,0 +1,82 @@
+"""Choose the kernel that computes a call on the CPU: the vector kernel, or the plain Numba loops."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import lru_cache
+
+from ..durable import JobFolder
+from ..durable.job_record import read_job_record
+from ..planner import Problem
+from ..planner.reduction import NUMBA, VECTOR
+from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError
+from ..system.wording import Choice, Phrase
+from .request import Request, is_begun
+
+logger = logging.getLogger("cqsa_arrays")
+KERNELS = ("auto", VECTOR, NUMBA)
+_REPORT = "Please report this with the output of cqsa doctor."
+
+
+def with_kernel_device(request: Request) -> Request:
+    """Return the request for the CPU, if it names a kernel. Raises ArgumentError if it cannot have that kernel."""
+    if not isinstance(kernel := request.options.kernel, str) or kernel not in KERNELS:
+        raise ArgumentError("kernel", f"{kernel!r:.60}", f"one of {', '.join(KERNELS)}", "Leave it out for 'auto'.")
+    if kernel == "auto":
+        return request
+    if kernel not in request.reduction.cpu_kernels:
+        remedy = "Leave it out. Only attention, statistics and log_sum_exp have both kernels."
+        raise ArgumentError("kernel", repr(kernel), f"'auto': {_operation(request)} has no such kernel", remedy)
+    if request.device not in ("auto", "cpu"):
+        on_cpu = Phrase.of("Leave it out, or pass ", Choice("device", "cpu"), ".")
+        raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", f"'auto' on {request.device}", on_cpu)
+    return replace(request, device="cpu")
+
+
+def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
+    """Return ``problem`` with its kernel: that of its unfinished job, the one asked for, or the fastest sound one.
+
+    A dry run tests no kernel. Raises ArgumentError if the job has another kernel than is asked for, and DeviceError if
+    it needs the vector kernel and cannot use it.
+    """
+    reduction, asked, begun = problem.reduction, request.options.kernel, _kernel_of_job(request)
+    if begun and asked not in ("auto", begun):
+        remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
+        raise ArgumentError("kernel", repr(asked), f"{begun!r}, as in the unfinished job", remedy)
+    kernel = begun or asked
+    if kernel != NUMBA and VECTOR in reduction.cpu_kernels and not request.dry_run:
+        try:
+            reduction.require_vector_kernel(problem)
+        except KernelError as error:
+            cause = str(error)
+            if NUMBA not in reduction.cpu_kernels:
+                raise DeviceError(f"cpu: {cause}, and {_operation(request)} has no Numba kernel. {_REPORT}") from None
+            if begun:
+                text = f"cpu: {cause}, but the job of {request.out} began with it. Continue on another machine. "
+                raise DeviceError(text, START_OVER) from None
+            if kernel == VECTOR:
+                raise DeviceError(f"cpu: {cause}. {_REPORT} Meanwhile pass ", Choice("kernel", NUMBA), ".") from None
+            _warn(cause)
+            kernel = NUMBA
+    return replace(problem, reduction=reduction.with_numba()) if kernel == NUMBA else problem
+
+
+def _kernel_of_job(request: Request) -> str | None:
+    """Return the kernel with which the unfinished job of the request computes on the CPU, if there is one."""
+    if request.options.restart or NUMBA not in request.reduction.cpu_kernels or not is_begun(request):
+        return None
+    if (folder := JobFolder(request.out)).is_old:
+        return VECTOR
+    if (job := read_job_record(folder)) is None or (job.device != "cpu" and not job.cpu_lanes):
+        return None
+    return NUMBA if job.arithmetic == NUMBA else VECTOR
+
+
+def _operation(request: Request) -> str:
+    return request.reduction.kind.partition(".")[0].replace("backward", "attention_backward")
+
+
+@lru_cache  # logs each message once per process
+def _warn(cause: str) -> None:
+    logger.warning("%s. The Numba kernel computes instead, several times more slowly. %s", cause, _REPORT)

@@ -1,0 +1,164 @@
+"""The Numba kernel: threads compute tiles of scores with the plain loops, and merge them into running totals.
+
+Tiles begin at fixed keys of a block, so the bits of a row do not depend on the rows that are computed with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import product
+
+import numpy as np
+
+from ...scoring.attention import Attention
+from ...scoring.block_statistics import BlockStatistics
+from ...scoring.expressions.integers import values as condition_values
+from ...scoring.expressions.tree import FUNCTIONS, Array, Node
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import Condition
+from ...scoring.ranges import Range
+from ...scoring.scores.score import Distance, DotProduct
+from ...system.workers import Workers
+from ..base import KeyBlock, in_token_order
+from ..selection import live_tiles, part_of
+from . import loops
+from .tiles import TILE_ROWS, tile_keys
+
+
+class NumbaKernel:
+    """``Kernel`` on NumPy arrays. It computes in float64, and rounds to the type of the state once in each call."""
+
+    def __init__(self, threads: int) -> None:
+        loops.load()
+        self._workers = Workers(threads, "numba")
+
+    def accumulate(
+        self,
+        queries: np.ndarray,
+        query_start: int,
+        blocks: Sequence[KeyBlock],
+        state: BlockStatistics,
+        *,
+        attention: Attention,
+        done: Callable[[Range], None],
+        bias: np.ndarray | None = None,
+        masks: Sequence[np.ndarray] = (),
+    ) -> None:
+        """See ``Kernel.accumulate``."""
+        batches, heads, count, head_dim = queries.shape
+        all_rows, width = Range(query_start, query_start + count), tile_keys(head_dim, state.acc.shape[3])
+        blocks = in_token_order(blocks)
+
+        @np.errstate(all="ignore")  # NaN and infinities follow the formula
+        def work(item: tuple[Range, int, int]) -> None:
+            rows, b, h = item
+
+            def of_head(array: np.ndarray) -> np.ndarray:
+                return array[b * len(array) // batches, h * array.shape[1] // heads]
+
+            at, own = rows.within(all_rows), attention.of(b, Range(h, h + 1))
+            rows_state = BlockStatistics(state.acc[b, h, at], state.m[b, h, at], state.l[b, h, at])
+            totals, vectors, runs = _Totals(rows_state), _float64(queries[b, h, at]), own.mask.runs(rows)
+            bounds = np.stack([layer.bounds(rows) for layer in own.mask.layers], axis=1)
+            for block in blocks:
+                for keys, _ in live_tiles(block.tokens, runs, width):
+                    arrays = [part_of(of_head(array), at, keys.slice) for array in masks]
+                    visible, tile = _visible(own.mask, bounds, rows, keys, arrays), block.part(keys)
+                    scores = _scores(own, rows, keys, vectors, _float64(of_head(tile.keys)))
+                    if bias is not None:
+                        scores += (added := part_of(of_head(bias), at, keys.slice))
+                        visible &= added != -np.inf
+                    scores[~visible] = -np.inf
+                    totals.add(scores, visible, _float64(of_head(tile.values)))
+            totals.store(rows_state)
+            done(rows)
+
+        # Last rows first: under a causal mask they take longest.
+        self._workers.run(product(all_rows.split(TILE_ROWS)[::-1], range(batches), range(heads)), work)
+
+    def close(self) -> None:
+        """Stop the threads."""
+        self._workers.close()
+
+
+class _Totals:
+    """The statistics of some rows in float64. They keep ``acc / l``, so that large values do not add up to infinity."""
+
+    def __init__(self, state: BlockStatistics) -> None:
+        self.m, self.l = state.m.astype(np.float64), state.l.astype(np.float64)
+        self.mean = np.where(state.saw_no_key[:, None], 0.0, state.acc / self.l[:, None])
+        self.saw_keys = np.zeros(len(self.m), bool)
+
+    def add(self, scores: np.ndarray, visible: np.ndarray, values: np.ndarray) -> None:
+        """Merge a tile, whose ``scores`` are -inf where they are not ``visible``."""
+        largest, weights = np.full_like(self.m, -np.inf), np.empty_like(scores)
+        loops.row_maxima(scores, largest)
+        m = np.maximum(self.m, largest)
+        base = np.where(m == -np.inf, 0.0, m)
+        earlier = self.l * np.exp(self.m - base)
+        self.m, self.l = m, earlier.copy()
+        loops.exponentials(scores, base, weights, self.l)
+        divisor = np.where(self.l == 0, 1.0, self.l)[:, None]
+        mean = _weighted_sum(weights, visible, values) / divisor
+        if not (is_finite := np.isfinite(mean)).all():  # perhaps only the sum has overflowed
+            mean = np.where(is_finite, mean, _weighted_sum(weights / divisor, visible, values))
+        self.mean = self.mean * (earlier[:, None] / divisor) + mean
+        self.saw_keys |= (largest != -np.inf) | np.isnan(self.l)
+
+    def store(self, state: BlockStatistics) -> None:
+        """Round the rows that saw keys to ``state``, with l near 1. It makes up for the rounding of m."""
+        dtype = state.m.dtype
+        rounded = self.m.astype(dtype)
+        largest = np.where(np.abs(self.m - rounded) > 1, rounded, self.m)  # l cannot make up for huge scores
+        m = np.where(np.isfinite(self.l), largest + np.log(self.l), largest).astype(dtype)
+        l = (self.l * np.exp(largest - m)).astype(dtype)  # noqa: E741
+        rows = self.saw_keys & ((m != -np.inf) | np.isnan(self.l))
+        state.acc[state.saw_no_key] = 0
+        state.acc[rows], state.m[rows], state.l[rows] = (self.mean * l[:, None])[rows], m[rows], l[rows]
+
+
+def _weighted_sum(weights: np.ndarray, visible: np.ndarray, values: np.ndarray) -> np.ndarray:
+    acc = np.empty((-(-len(values) // loops.SPAN), len(weights), values.shape[1]))
+    loops.weighted_sums(weights, visible, values, acc)
+    return acc.sum(axis=0)
+
+
+def _visible(mask: Mask, bounds: np.ndarray, rows: Range, keys: Range, arrays: Sequence[np.ndarray]) -> np.ndarray:
+    """Return which pairs of a tile the ``mask`` shows. ``bounds`` (2, layers, rows) are those of its intervals."""
+    low, high = (bounds - keys.start).clip(0, len(keys))
+    visible = np.full((len(rows), len(keys)), is_full := bool((high - low == len(keys)).any(axis=0).all()))
+    for layer, row in () if is_full else np.argwhere(low < high).tolist():
+        visible[row, low[layer, row] : high[layer, row]] = True
+    if isinstance(mask, Condition):
+        visible &= condition_values(mask.node, rows, keys, arrays) != 0
+    return visible
+
+
+def _scores(attention: Attention, rows: Range, keys: Range, q: np.ndarray, k: np.ndarray) -> np.ndarray:
+    """Return the scores of one head for the vectors ``q`` of ``rows`` and ``k`` of ``keys``."""
+    score, scores = attention.score, np.empty((len(rows), len(keys)))
+    if isinstance(score, DotProduct):
+        loops.products(score.scale * q, k, scores)
+    else:
+        assert isinstance(score, Distance)
+        loops.squared_distances(q, k, score.factors(k.shape[1]), scores)
+    query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(keys.start, keys.stop)
+    if not score.is_product:
+        scores[...] = _value(score.node, {score.variable: scores, "query": query, "key": key, "head": score.first_head})
+    if attention.bias is not None:
+        scores += attention.bias.at(key - query)[0]
+    return scores
+
+
+def _value(node: Node, variables: Mapping[str, Array]) -> Array:
+    """Return the value of a score's tree. The reference has its own evaluation."""
+    match node:
+        case ("table", index, table):
+            return table.at(_value(index, variables))
+        case (name, *arguments):
+            return np.asarray(FUNCTIONS[name](*[_value(argument, variables) for argument in arguments]), np.float64)
+    return np.asarray(variables[node] if isinstance(node, str) else node, np.float64)
+
+
+def _float64(array: np.ndarray) -> np.ndarray:
+    return np.array(array, np.float64, order="C")
