@@ -36,10 +36,10 @@ from ..jobs.resumable import processes, require_ended, resumed
 from ..jobs.workers import lane_of, take_lane
 from ..planner import INPUTS, Plan
 from ..proof.comparison import Verdict
-from ..proof.comparison import compare as compare_arrays
 from ..proof.device_check import check_devices
 from ..proof.partial import verify_partial
 from ..proof.recomputation import compare_with_device
+from ..proof.two_outputs import compare_files
 from ..proof.verification import verify as verify_file
 from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file
 from ..system.errors import ArgumentError, StorageError, one_line
@@ -213,17 +213,17 @@ def verify(arguments: Namespace) -> Verdict:
         arguments.path, rows=arguments.rows, seed=arguments.seed, tolerance=arguments.tolerance,
         locking=arguments.locking, check_inputs=arguments.check_inputs, progress=not arguments.quiet,
         **{name: getattr(arguments, name) for name in (*INPUTS, "mask")},
-        **({"inputs": dict(arguments.inputs)} if arguments.inputs and not arguments.partial else {}),
+        inputs=dict(arguments.inputs or ()),
     )  # fmt: skip
     print(report.to_json() if arguments.json else report)
     return report.verdict
 
 
 def compare(arguments: Namespace) -> Verdict:
-    """Print the error report of two data sets, or of an output file and its recomputation on another device."""
+    """Print the report on two outputs or data sets, or on an output and its recomputation on another device."""
     if (arguments.reference is None) == (arguments.device is None):
         found = "both a reference and --against" if arguments.device else "none"
-        remedy = "Pass the data set with the expected values, or a device that computes them again."
+        remedy = "Pass the output or data set with the expected values, or a device that computes them again."
         raise ArgumentError("reference", found, "a data set, or --against cpu", remedy)
     if arguments.device is not None:
         compared = compare_with_device(
@@ -231,17 +231,10 @@ def compare(arguments: Namespace) -> Verdict:
         )
         print(compared.to_json() if arguments.json else compared)
         return compared.verdict
-    result, reference = (
-        dataset(
-            getattr(arguments, name),
-            argument=name,
-            layout=arguments.layout,
-            locking=arguments.locking,
-            follow_links=arguments.follow_links,
-        )
-        for name in ("result", "reference")
-    )
-    report = compare_arrays(result, reference, tolerance=arguments.tolerance)
+    report = compare_files(
+        arguments.result, arguments.reference, tolerance=arguments.tolerance, seed=arguments.seed,
+        layout=arguments.layout, locking=arguments.locking, follow_links=arguments.follow_links,
+    )  # fmt: skip
     print(report.to_json() if arguments.json else report)
     return report.verdict
 

@@ -10,6 +10,7 @@ import os
 import signal
 from argparse import Namespace
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from ..planner import INPUTS
 from ..system.errors import StorageError
@@ -51,6 +52,8 @@ def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], objec
         yield arguments.result, lambda: opened_inputs(arguments.result, arguments.locking, depth="structure")
     elif arguments.command == "compare":
         yield from (first_read(one) for one in (arguments.result, arguments.reference) if one is not None)
+        for one in filter(None, (arguments.result, arguments.reference)):  # an output names further files
+            yield one, partial(opened_inputs, one, arguments.locking, depth="structure")
     elif arguments.command == "convert":
         yield from (first_read(one) for one in (arguments.source, *named.values()) if one is not None)
     elif hasattr(arguments, "arrays"):

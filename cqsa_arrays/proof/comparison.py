@@ -8,6 +8,7 @@ or infinite in one array, and not the same in the other, counts as an infinite e
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -17,6 +18,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
 from ..system.errors import ArgumentError
+from ..system.forks import preload
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .reference import ReferenceRows
 from .tolerance import (
@@ -52,14 +54,16 @@ _BLOCK_ELEMENTS = 1 << 20
 _NO_ROW, _NO_ELEMENT = RowError((), -1.0), ElementError((), -1.0, 0.0, 0.0)
 
 
-def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport:
-    """Return the errors of ``out`` against ``reference``, two arrays of the same shape.
+def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport | Any:
+    """Return the errors of ``out`` against ``reference``: two arrays of the same shape, or two output files.
 
     Parameters
     ----------
-    out, reference : array-like
+    out, reference : array-like, str or path-like
         NumPy or CuPy arrays, memory maps, h5py datasets, arrays of ``cqsa_arrays.open``, or any array with DLPack. They
-        are read block by block, so they may be larger than memory. Rows are the vectors along the last axis.
+        are read block by block, so they may be larger than memory. Rows are the vectors along the last axis. Of two
+        output files of an operation, all results are compared. If they differ by more than the tolerance, the float64
+        reference of their inputs decides whether rounding explains that.
     tolerance : Tolerance or float, optional
         The relative Frobenius error that passes. The default depends on ``out.dtype`` and is for scores of moderate
         size: arrays do not show how large their scores were. ``verify`` takes that into account.
@@ -67,7 +71,8 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     Returns
     -------
     ErrorReport
-        Print it to read it; ``report.passed`` is the verdict.
+        Print it to read it; ``report.passed`` is the verdict. The report on two output files has ``passed``,
+        ``verdict``, ``to_json()``, the ``differences`` of each array, and any ``checks`` against float64.
 
     Raises
     ------
@@ -81,6 +86,8 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     >>> compare((reference * (1 + 1e-7)).astype(np.float32), reference).passed
     True
     """
+    if isinstance(out, (str, os.PathLike)) or isinstance(reference, (str, os.PathLike)):
+        return preload(f"{__package__}.two_outputs").compare_files(out, reference, tolerance=tolerance)
     out, reference = _array(out, "out"), _array(reference, "reference")
     if tolerance is None:
         tolerance = tolerance_of(out.dtype)
@@ -116,7 +123,7 @@ def compare_rows(
     allowed = allowance(reference, name, limits)
     got, expected = as_numpy(_array(out, "out"), "out").astype(np.float64), reference.out
     _check_shape("out", got.shape, expected.shape)
-    difference, mismatch = _difference(got, expected)
+    difference, mismatch = differences(got, expected)
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
     determined, lse_error = allowed.out_determined, None
     if lse is not None:
@@ -216,7 +223,7 @@ class _Tally:
     worst_element: ElementError = _NO_ELEMENT
 
     def add(self, block: _Block, got: np.ndarray, expected: np.ndarray) -> None:
-        difference, mismatch = _difference(got, expected)
+        difference, mismatch = differences(got, expected)
         difference_norms, size_norms = norms(difference), norms(finite(expected))
         self.difference = math.hypot(self.difference, float(norms(difference_norms.ravel())))
         self.size = math.hypot(self.size, float(norms(size_norms.ravel())))
@@ -246,7 +253,7 @@ class _Tally:
         )
 
 
-def _difference(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the absolute differences, and where they are inf: not both finite, and not the same NaN or infinity."""
     alike = (got == expected) | (np.isnan(got) & np.isnan(expected))
     mismatch = ~alike & ~(np.isfinite(got) & np.isfinite(expected))
@@ -257,7 +264,7 @@ def _difference(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.n
 
 def _lse_error(lse: Any, reference: ReferenceRows, allowed: Allowance, tolerance: float) -> RowError:
     _check_shape("lse", lse.shape, reference.lse.shape)
-    difference, mismatch = _difference(as_numpy(lse, "lse").astype(np.float64), reference.lse)
+    difference, mismatch = differences(as_numpy(lse, "lse").astype(np.float64), reference.lse)
     difference = np.where(allowed.lse_determined | mismatch, difference, 0.0)
     return _worst_row(
         difference / np.maximum(1.0, np.abs(finite(reference.lse))), allowed.lse, tolerance, reference.rows

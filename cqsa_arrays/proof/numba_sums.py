@@ -85,4 +85,4 @@ class NumbaSums(BlockSums):
 
 def _matrix(array: np.ndarray) -> np.ndarray:
     """Return ``array`` (g, R, n) as the loops take it: (g * R, n), contiguous and writable."""
-    return np.require(array, np.float64, "CW").reshape(-1, array.shape[2])
+    return np.require(array, np.float64, ["C", "W"]).reshape(-1, array.shape[2])

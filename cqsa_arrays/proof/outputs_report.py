@@ -50,7 +50,7 @@ class OutputErrors:
 
 @dataclass(frozen=True, slots=True)
 class OutputsReport:
-    """What ``verify`` finds in the file of an operation other than attention."""
+    """What ``verify`` finds in the result of an operation other than attention."""
 
     reduction: str
     outputs: tuple[OutputErrors, ...]
@@ -76,22 +76,28 @@ class OutputsReport:
 
 @np.errstate(all="ignore")
 def output_errors(
-    name: str, got: np.ndarray, dtype: np.dtype, expected: Expected, tolerance: float | None, arithmetic: str
-) -> OutputErrors:
-    """Compare the rows ``got`` of an output of ``dtype``. A ``tolerance`` replaces the allowed relative error."""
-    values, sizes, allowed = expected.values, norms(finite(expected.values)), finite(expected.allowed)
+    name: str, got: np.ndarray, dtype: np.dtype, expected: Expected, tolerance: float | None, arithmetic: str,
+    counted: np.ndarray | None = None,
+) -> OutputErrors:  # fmt: skip
+    """Compare the rows ``got`` of an output of ``dtype``, or those that are ``counted`` (batch, heads, R).
+
+    A ``tolerance`` replaces the allowed relative error.
+    """
+    counted = np.broadcast_to(True if counted is None else counted, got.shape[:3])
+    got, values, allowed = got[counted], expected.values[counted], finite(expected.allowed[counted])
+    sizes = norms(finite(values))
     usual = float(norms(sizes.ravel())) / np.sqrt(sizes.size)
     undetermined = (allowed > UNDETERMINED_SHARE * np.maximum(sizes, usual)) & (usual > 0) & (tolerance is None)
     if dtype.kind != "i":
         info = ml_dtypes.finfo(dtype)
-        underflow = np.sqrt(got.shape[3]) * float(info.smallest_subnormal)
+        underflow = np.sqrt(got.shape[1]) * float(info.smallest_subnormal)
         allowed = allowed + sizes * float(info.eps) / 2 + underflow
         allowed = allowed if tolerance is None else tolerance * np.maximum(sizes, usual)
         values = np.where(np.isinf(rounded := values.astype(dtype).astype(np.float64)), rounded, values)
     differences = np.where((got == values) | (np.isnan(got) & np.isnan(values)), 0.0, got - values)
     errors = np.nan_to_num(norms(differences), nan=np.finfo(np.float64).max)
     shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
-    batch, head, row = map(int, np.unravel_index(shares.argmax(), shares.shape))
+    batch, head, row = np.argwhere(counted)[shares.argmax()].tolist()
     frobenius = float(np.nan_to_num(norms(errors.ravel()) / (norms(sizes.ravel()) or 1.0)))
     if tolerance is None and dtype.kind != "i" and usual > 0:
         limit = max(MAX_ERRORS[dtype.name], MAX_ERRORS[arithmetic])

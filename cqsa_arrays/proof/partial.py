@@ -1,11 +1,14 @@
-"""Verify an unfinished job: compare written rows and saved states with attention over the keys seen so far."""
+"""Verify an unfinished job: its written rows, and the saved states of attention over the keys seen so far."""
 
 from __future__ import annotations
 
 import json
 import os
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,18 +16,27 @@ import numpy as np
 from ..calls.arguments import check_depth, whole_number
 from ..calls.job import Job, prepared
 from ..calls.options import Options
-from ..durable import Depth, Listing, Place, SavedJob, SavedLane
+from ..calls.passes import planned_passes, reductions_of
+from ..calls.request import Request
+from ..durable import Depth, JobFolder, Listing, Place, SavedJob, SavedLane, stored_request
+from ..durable.passes import unfinished_passes
+from ..engine import Inputs
 from ..jobs.resumable import output_spec, plan_of, resumed
+from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
-from ..storage import Locking, target_of
+from ..storage import Locking, dataset_in, target_of
+from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import ArgumentError, StorageError
 from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
+from .checks import rows_of, sampled, tolerance_dtype
 from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
+from .in_memory import NO_LIMIT, computation_of
+from .outputs_report import OutputsReport
 from .reference import LONG_PAIRS, reference_rows
-from .verification import require_attention, rows_of, tolerance_dtype
+from .sources import Patch, patched
 
 # Largest number of lanes that are checked, and of places in each lane.
 MAX_LANES, PLACES_PER_LANE = 64, 4
@@ -34,8 +46,6 @@ MAX_ATTEMPTS = 100
 ENDING_S = 0.05
 # A job may have been moved to another device half-way.
 ANY_DEVICE = ""
-# Memory budget for the job's plan, which only tells what was computed and is not run.
-NO_LIMIT = 1 << 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +86,8 @@ class PartialReport:
         return worst_verdict(place.report.verdict for place in self.places)
 
     def __str__(self) -> str:
-        sampled = [f"{MAX_LANES} of {self.lanes:,} lanes were checked"] if self.lanes > MAX_LANES else []
-        return "\n".join([*map(str, self.places), *sampled])
+        note = [f"{MAX_LANES} of {self.lanes:,} lanes were checked"] if self.lanes > MAX_LANES else []
+        return "\n".join([*map(str, self.places), *note])
 
     def __repr__(self) -> str:
         return f"<PartialReport {'PASSED' if self.passed else 'FAILED'}: {len(self.places)} places>"
@@ -111,7 +121,8 @@ def verify_partial(
     bias: Any = None,
     mask: Any = None,
     progress: bool = False,
-) -> PartialReport:
+    inputs: Mapping[str, Any] | None = None,
+) -> PartialReport | OutputsReport:
     """Compare sampled rows of the unfinished job of ``path`` with float64 attention over the keys that they have seen.
 
     A few places of each lane, of at most 64 lanes, are sampled with ``seed``, with about ``rows`` rows per lane.
@@ -119,16 +130,20 @@ def verify_partial(
     output, as in ``verify``, and ``locking`` the setting of the job. Inputs are found, named and compared as in
     ``verify``. Raises ArgumentError if there is no unfinished job or nothing is committed yet, StorageError if its
     files are damaged, or change while they are read. ``progress`` shows a bar for each place that takes long.
+
+    Of other operations, only finished rows are checked, also those of earlier passes. ArgumentError says if none are.
     """
     check_depth(check_inputs)
     if rows is not None:
         rows = whole_number(rows, "rows", 1, "256 find any systematic error.")
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     path = target_of(os.fspath(path))
-    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask}
+    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     depth: Depth = "full" if check_inputs == "full" else "sampled"
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
-    require_attention(request.reduction, path)
+    request = replace(request, dry_run=True)
+    if request.reduction.kind != "attention":
+        return _verify_finished_rows(request, rows or 256, seed, tolerance, progress)
     with prepared(request) as job:
         saved = SavedJob.of(path, lambda fact: plan_of(job, fact))
         rng = np.random.default_rng(seed)
@@ -149,7 +164,7 @@ class _Check:
     tolerance: float | None
     progress: bool
 
-    def check_lanes(self, rng: np.random.Generator) -> tuple[int, list[PlaceReport]]:
+    def check_lanes(self, rng: np.random.Generator) -> tuple[int, list[Any]]:
         """Return the number of lanes with a commit, and reports on places of at most ``MAX_LANES`` of them."""
         try:
             picture = self.saved.look()
@@ -160,7 +175,7 @@ class _Check:
         chosen = lanes if len(lanes) <= MAX_LANES else sorted(rng.choice(lanes, MAX_LANES, replace=False).tolist())
         return len(lanes), [place for lane in chosen for place in self._check_lane(lane, rng, picture)]
 
-    def _check_lane(self, number: int, rng: np.random.Generator, picture: Listing | None) -> list[PlaceReport]:
+    def _check_lane(self, number: int, rng: np.random.Generator, picture: Listing | None) -> list[Any]:
         """Return reports on places of a lane, all of one commit. Start again if the lane commits meanwhile."""
         for _ in range(MAX_ATTEMPTS):
             seen = None
@@ -194,17 +209,17 @@ class _Check:
                 ) from None
             raise
 
-    def _check_places(self, lane: SavedLane, rng: np.random.Generator) -> list[PlaceReport]:
+    def _check_places(self, lane: SavedLane, rng: np.random.Generator) -> list[Any]:
         count = min(PLACES_PER_LANE, len(lane.places))
         places = [lane.places[i] for i in sorted(rng.choice(len(lane.places), count, False))]
-        sampled = [_sampled(place, max(1, self.rows // PLACES_PER_LANE), rng) for place in places]
+        chosen = [_sampled(place, max(1, self.rows // PLACES_PER_LANE), rng) for place in places]
         # All states are read before the slow comparison, because the job may overwrite them.
         states = [
             None if place.finished else BlockStatistics(**lane.state_of(place, rows))
-            for place, rows in zip(places, sampled, strict=True)
+            for place, rows in zip(places, chosen, strict=True)
         ]
         reports = []
-        for place, rows, state in zip(places, sampled, states, strict=True):
+        for place, rows, state in zip(places, chosen, states, strict=True):
             found = self._finished_rows(lane, place, rows) if state is None else (state.output(), state.lse())
             report = self._compared(place, rows, *found)
             keys = sum(map(len, place.keys))
@@ -226,12 +241,79 @@ class _Check:
         inputs, problem = self.job.inputs, self.job.plan.problem
         reference = reference_rows(
             inputs.q, inputs.k, inputs.v, rows, attention=problem.attention, bias=inputs.bias, masks=inputs.masks,
-            only=(place.group, place.keys), arithmetic=problem.compute_dtype,
+            only=(place.group, place.keys), arithmetic=problem.compute_dtype, loops=self.saved.fact.arithmetic != NUMBA,
             progress=self.progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS,
         )  # fmt: skip
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
         return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=self.tolerance)
+
+
+class _FinishedRows(_Check):
+    """Reads finished rows in the place of checking them: each result is the name of an output and a ``Patch``."""
+
+    def _check_places(self, lane: SavedLane, rng: np.random.Generator) -> list[Any]:
+        finished, patches = [place for place in lane.places if place.finished], []
+        count, fields = min(PLACES_PER_LANE, len(finished)), self.job.plan.problem.result.outputs
+        output, sources = self.saved.rows(lane.record, output_spec(self.job, {}))
+        try:
+            for place in (finished[i] for i in rng.choice(len(finished), count, False)):
+                rows = _sampled(place, max(1, self.rows // (count * min(self.saved.fact.lanes, MAX_LANES))), rng)
+                for field, source in zip(fields, sources, strict=True):
+                    values = rows_of(source, rows, place.group).astype(source.dtype)
+                    patches.append((field.name, Patch(place.group.batch, place.group.query_heads, rows, values)))
+        finally:
+            output.keep()
+        return patches
+
+
+def _verify_finished_rows(
+    request: Request, rows: int, seed: int, tolerance: float | None, progress: bool
+) -> OutputsReport:
+    """Check rows that the current pass of an operation has finished, and the outputs of the passes before it."""
+    call = unfinished_passes(request.out) if len(reductions_of(request)) > 1 else None
+    paths, current = (call.outputs, call.current_pass) if call else ([request.out], 0)
+    passes = planned_passes(request, request.out + PASSES_SUFFIX)
+    with ExitStack() as stack:
+        stored_device = stored_request(request.out)[0]["device"]
+        computation = replace(computation_of(stack.enter_context(prepared(passes[-1].request))), device=stored_device)
+        earlier = {
+            one.name: dataset_in(path, f"/{one.name}", locking=request.locking, argument="path")
+            for path, done in zip(paths[:current], passes, strict=False) for one in done.outputs
+        }  # fmt: skip
+        patches: dict[str, list[Patch]] = {}
+        if JobFolder(paths[current]).exists:
+            job = stack.enter_context(
+                prepared(replace(passes[current].request, out=paths[current]).with_arrays(earlier))
+            )
+            reader = _FinishedRows(job, SavedJob.of(paths[current], partial(plan_of, job)), rows, tolerance, progress)
+            for name, patch in reader.check_lanes(np.random.default_rng(seed))[1]:
+                patches.setdefault(name, []).append(patch)
+        shapes = computation.output_shapes()
+        whole = {name: stack.enter_context(closing(one.source())) for name, one in earlier.items() if name in shapes}
+        only: dict[str, Any] = dict.fromkeys(whole, lambda _rows: np.True_)
+        only |= {name: partial(_is_patched, shapes[name], own) for name, own in patches.items() if name in shapes}
+        if not only:
+            remedy = Phrase.of("Try again when more is done, which ", Call("status", request.out), " shows.")
+            raise ArgumentError("path", f"{request.out}, of which no row is finished yet", "finished rows", remedy)
+
+        def chosen(tokens: int) -> np.ndarray:
+            every = [
+                sampled(rows if whole else 1, seed)(tokens),
+                *(one.rows for own in patches.values() for one in own),
+            ]
+            return (unique := np.unique(np.concatenate(every)))[unique < tokens]
+
+        outputs = {name: whole.get(name) or patched(name, shapes[name], patches.get(name, ())) for name in shapes}
+        return computation.check_outputs(Inputs(**outputs), chosen, tolerance=tolerance, progress=progress, only=only)
+
+
+def _is_patched(shape: tuple[int, ...], patches: list[Patch], rows: np.ndarray) -> np.ndarray:
+    """Return which of ``rows`` the ``patches`` hold, (batch, heads, R)."""
+    held = np.zeros((*shape[:2], len(rows)), bool)
+    for patch in patches:
+        held[patch.batch.slice, patch.heads.slice] |= np.isin(rows, patch.rows)
+    return held
 
 
 def require_unfinished(saved: SavedJob) -> None:

@@ -5,24 +5,27 @@ from __future__ import annotations
 import json
 import math
 import os
-from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from ..calls.arguments import compute_dtype, promoted, whole_number
+from ..calls.arguments import compute_dtype, whole_number
 from ..calls.job import prepared
 from ..calls.request import Request
 from ..engine import Inputs
 from ..jobs.resumable import run_job
-from ..operations.attention import SoftmaxAttention
-from ..planner import MASKS
 from ..scoring.ranges import Range
-from ..storage import Locking, TokenSource
+from ..storage import DiskArray, Locking, as_source
 from ..system.tables import html_of_text
+from .checks import Computation, coarsest, tolerance_dtype
 from .comparison import HEADINGS, ErrorReport, Verdict, compare_rows, worst_verdict
-from .reference import reference_rows
-from .verification import opened_inputs, opened_outputs, read_rows, require_attention, tolerance_dtype
+from .outputs_report import OutputErrors, OutputsReport
+from .recomputed_rows import read_tokens, recomputed, reductions_with_rows
+from .sources import Patch, patched
+from .two_outputs import OutputComparison, differences_of
+from .verification import opened_computation, opened_inputs, opened_outputs
 
 # A stored result may have this many times the error of the recomputed one, plus this share of its tolerance. Two
 # correct kernels differ only in the order of their sums and in what they round.
@@ -84,50 +87,76 @@ class PathComparison:
 
 def compare_with_device(
     path: str | os.PathLike[str], device: str, *, rows: int = 256, seed: int = 0, locking: Locking = None
-) -> PathComparison:
+) -> PathComparison | OutputComparison:
     """Recompute ``rows`` consecutive rows of the output file ``path`` on ``device`` and compare both with float64.
 
     The first row is drawn with ``seed`` and is the same in every batch and head. Raises the errors of ``verify`` and
-    ``attention``.
+    the operation.
     """
     rows = whole_number(rows, "rows", 1, "256 find any systematic error.")
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     with ExitStack() as stack:
         found = opened_inputs(os.fspath(path), locking)
-        require_attention(found.reduction, os.fspath(path))
-        sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
-        out, lse = opened_outputs(os.fspath(path), q, v, locking)
-        tokens = q.shape[2]
-        start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))
-        chosen = Range(start, min(start + rows, tokens))
-        indices = np.arange(chosen.start, chosen.stop)
-        arithmetic = compute_dtype(lse.dtype)
-        bias, masks = sources.get("bias"), [sources[name] for name in MASKS if name in sources]
-        reference = reference_rows(
-            q, k, v, indices, attention=found.attention, bias=bias, masks=masks, arithmetic=arithmetic
-        )
-        request = Request(
-            q=_read(q, chosen), k=found.arrays["k"], v=found.arrays["v"],
-            bias=None if bias is None else _read(bias, chosen), mask_arrays=tuple(_read(one, chosen) for one in masks),
-            attention=found.attention.shifted(start), device=device, dtype=out.dtype,
-        )  # fmt: skip
-        with prepared(request) as job:
-            again = run_job(job)[0]["out"]
-        stored_as, again_as = (tolerance_dtype(out.dtype, q.dtype, where) for where in (found.device, device))
-        stored_out, stored_lse = (read_rows(array, indices, stack) for array in (out, lse))
-        return PathComparison(
-            device,
-            chosen,
-            compare_rows(stored_out, stored_lse[..., 0], reference, stored_as, seed=seed),
-            compare_rows(again.astype(np.float64), None, reference, again_as, seed=seed),
-        )
+        computation = opened_computation(found, stack)
+        outputs, arrays = opened_outputs(found.call, computation, locking, stack)
+        if computation.reduction.kind == "attention":
+            return _compare_attention(computation, outputs, found.arrays, device, rows, seed)
+        return _compare_operation(computation, outputs, {**found.arrays, **arrays}, device, rows, seed)
 
 
-def _read(source: TokenSource, tokens: Range) -> np.ndarray:
-    """Return some tokens of all batches and heads, in the element type of ``source``."""
-    batch, heads, rows, dim = source.shape
-    tokens = tokens if rows > 1 else Range(0, 1)  # a broadcast axis
-    found = np.empty((batch, heads, len(tokens), dim), source.dtype)
-    source.read(Range(0, batch), Range(0, heads), tokens, found)
-    return found
+def _chosen(tokens: int, rows: int, seed: int) -> Range:
+    start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))
+    return Range(start, min(start + rows, tokens))
+
+
+def _compare_attention(
+    computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], device: str, rows: int, seed: int
+) -> PathComparison:
+    inputs, dtype = computation.inputs, outputs["out"].dtype
+    chosen = _chosen(inputs.q.shape[2], rows, seed)
+    request = Request(
+        q=read_tokens(inputs.q, chosen), k=arrays["k"], v=arrays["v"],
+        bias=None if inputs.bias is None else read_tokens(inputs.bias, chosen),
+        mask_arrays=tuple(read_tokens(one, chosen) for one in inputs.masks),
+        attention=computation.attention.shifted(chosen.start), device=device, dtype=dtype,
+    )  # fmt: skip
+    with prepared(request) as job:
+        again = run_job(job)[0]["out"]
+    computation = replace(computation, by_numba=computation.by_numba or job.plan.problem.reduction.uses_numba)
+    reference = computation.attention_rows(np.arange(chosen.start, chosen.stop), compute_dtype(outputs["lse"].dtype))
+    stored_as, again_as = (tolerance_dtype(dtype, inputs.q.dtype, where) for where in (computation.device, device))
+    out, lse = (read_tokens(outputs[name], chosen).astype(np.float64) for name in ("out", "lse"))
+    return PathComparison(
+        device,
+        chosen,
+        compare_rows(out, lse[..., 0], reference, stored_as, seed=seed),
+        compare_rows(again.astype(np.float64), None, reference, again_as, seed=seed),
+    )
+
+
+def _compare_operation(
+    computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], device: str, rows: int, seed: int
+) -> OutputComparison:
+    def indices(tokens: int) -> np.ndarray:
+        return np.arange((chosen := _chosen(tokens, rows, seed)).start, chosen.stop)
+
+    stored, on_device = computation.check_outputs(outputs, indices), replace(computation, device=device)
+    differences, errors = list[OutputErrors](), list[OutputErrors]()
+    dtype, arithmetic = (
+        outputs[computation.reduction.returns[0]].dtype,
+        coarsest(computation.arithmetic, on_device.arithmetic),
+    )
+    for reduction in reductions_with_rows(computation.reduction):
+        tokens = computation.inputs[reduction.inputs[0].name].shape[2]
+        chosen, again = _chosen(tokens, rows, seed), {}
+        for name, values in recomputed(computation, reduction, chosen, arrays, device, dtype).items():
+            batch, heads, _, dim = shape = outputs[name].shape
+            patch = Patch(Range(0, batch), Range(0, heads), indices(tokens), values.reshape(batch, heads, -1, dim))
+            again[name] = patched(name, shape, [patch], outputs[name])
+            if name in computation.reduction.returns:
+                got, other = (as_source(array, name) for array in (read_tokens(outputs[name], chosen), patch.values))
+                differences.append(differences_of(name, got, other, arithmetic, None, chosen.start)[0])
+        only = dict.fromkeys(again, lambda _rows: np.True_)
+        errors += on_device.check_outputs(outputs.updated(**again), indices, only=only).outputs
+    checks = {"stored": stored, f"{device} again": OutputsReport(stored.reduction, tuple(errors))}
+    return OutputComparison(f"{stored.reduction}, stored rows against {device}", tuple(differences), checks)

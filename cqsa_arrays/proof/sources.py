@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import unconverted
-from ..storage.converted import ConvertedSource
+from ..storage import LazyArray, TokenSource, as_source, unconverted
+from ..storage.converted import ConvertedSource, RepeatedHeads
 from ..storage.dtypes import BFLOAT16, SUPPORTED
 from ..storage.inputs import Inputs
 
@@ -30,5 +31,43 @@ class _ExactSource(ConvertedSource):
 
 
 def exact_sources(inputs: Inputs) -> Inputs:
-    """Return ``inputs`` as the caller gave them, in their promoted types. They are read by ``read_exactly``."""
+    """Return ``inputs`` as sources that are read by ``read_exactly``."""
     return Inputs(**{name: _ExactSource(unconverted(one), one.dtype) for name, one in inputs.named.items()})
+
+
+def given_sources(inputs: Inputs) -> Inputs:
+    """Return the inputs of a job with the shapes that the caller gave them."""
+    return Inputs(
+        **{name: one.original if isinstance(one, RepeatedHeads) else one for name, one in inputs.named.items()}
+    )
+
+
+class Patch(NamedTuple):
+    """The ``values`` (batch, heads, R, dim) of some ascending ``rows`` of an array."""
+
+    batch: Range
+    heads: Range
+    rows: np.ndarray
+    values: np.ndarray
+
+
+def patched(
+    name: str, shape: tuple[int, ...], patches: Sequence[Patch], base: TokenSource | None = None
+) -> TokenSource:
+    """Return the source of an array that has the ``patches``, and elsewhere the elements of ``base`` or 0."""
+    dtype = base.dtype if base else patches[0].values.dtype if patches else np.dtype(np.float32)
+
+    def read(key: tuple[slice, ...]) -> np.ndarray:
+        batch, heads, tokens = (Range(part.start, part.stop) for part in key[:3])
+        block = np.zeros((len(batch), len(heads), len(tokens), shape[3]), dtype)
+        if base is not None:
+            base.read(batch, heads, tokens, block)
+        for patch in patches:
+            b, h = batch & patch.batch, heads & patch.heads
+            rows = slice(*patch.rows.searchsorted((tokens.start, tokens.stop)))
+            if len(b) and len(h):
+                values = patch.values[b.within(patch.batch), h.within(patch.heads), rows]
+                block[b.within(batch), h.within(heads), patch.rows[rows] - tokens.start] = values
+        return block[..., key[3]]
+
+    return as_source(LazyArray(shape, dtype, read), name)

@@ -1,4 +1,4 @@
-"""Verify an output file: compare sampled rows with float64 attention of the inputs that the file names."""
+"""Verify a result: compare sampled rows with the float64 reference of its inputs, which an output file names."""
 
 from __future__ import annotations
 
@@ -12,30 +12,26 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.arguments import check_depth, compute_dtype, promoted, whole_number
-from ..durable import Depth, Finder, named_inputs, read_inputs, require_finished, upgraded
+from ..calls.arguments import check_depth, promoted, whole_number
+from ..durable import Depth, Finder, KnownInput, named_inputs, read_inputs, require_finished, upgraded
 from ..engine import Inputs
-from ..engine.progress import ShareBar
-from ..operations.attention import SoftmaxAttention
-from ..planner import MASKS, Group
-from ..planner.reduction import Reduction, Sample
+from ..planner.reduction import NUMBA, Reduction
 from ..scoring.attention import Attention
-from ..scoring.ranges import Range
-from ..storage import DiskArray, Locking, TokenSource, dataset_in, describe
+from ..storage import DiskArray, Locking, dataset_in, describe
+from ..storage.dtypes import SUPPORTED
 from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError
-from ..system.wording import Call, Phrase
-from .comparison import ErrorReport, compare_rows
-from .outputs_report import OutputsReport, output_errors
-from .reference import TokenBlocks, reference_rows, sample_rows
-from .sources import exact_sources, read_exactly
+from .checks import Computation, require_shape, sampled
+from .checks import tolerance_dtype as tolerance_dtype
+from .comparison import ErrorReport
+from .in_memory import verify_result
 
 NOTHING_NAMED: Mapping[str, Any] = MappingProxyType({})
 
 
 def verify(
-    path: str | os.PathLike[str],
-    *,
+    path: Any,
+    *arguments: Any,
     rows: int | None = 256,
     seed: int = 0,
     tolerance: float | None = None,
@@ -48,13 +44,18 @@ def verify(
     mask: Any = None,
     inputs: Mapping[str, Any] | None = None,
     progress: bool = False,
+    **keywords: Any,
 ) -> ErrorReport | Any:
-    """Compare sampled rows of an output file with float64 attention of its inputs, computed without the kernels.
+    """Compare sampled rows of a result with a float64 reference, which shares no arithmetic with the kernels.
 
     Parameters
     ----------
-    path : str or path-like
-        A file that ``attention(out=...)`` or another operation wrote. It names its inputs, mask and scale.
+    path : str, path-like or result
+        A file that ``attention(out=...)`` or another operation wrote. It names its inputs, mask and scale. Or what a
+        call has returned: NumPy or CuPy arrays, or ``BlockStatistics``.
+    *arguments
+        For a returned result, the arguments of its call, as in ``verify(out, q, k, v)``. The function of another
+        operation comes first, as in ``verify(result, cqsa.top_k, q, k, 10)``.
     rows : int or None, default 256
         Number of query tokens to check in every batch and head: the first, the last and a random sample. None checks
         all of them.
@@ -77,6 +78,8 @@ def verify(
         Likewise for the inputs of other operations, by name, such as "grad_output".
     progress : bool, default False
         Whether to show a progress bar on standard error; in a log, a line every minute.
+    **keywords
+        For a returned result, the keywords of its call, such as ``causal=True``. So are ``bias`` and ``mask`` then.
 
     Returns
     -------
@@ -88,7 +91,7 @@ def verify(
     Raises
     ------
     ArgumentError
-        If the file is not an output of this package.
+        If the file is not an output of this package, or a returned result does not fit the arguments.
     StorageError
         If an input is not found or has changed.
 
@@ -103,89 +106,75 @@ def verify(
     ...     out = cqsa.attention(arrays.q, arrays.k, arrays.v, out=os.path.join(folder, "out.h5"))
     ...     cqsa.verify(os.path.join(folder, "out.h5")).passed
     True
+    >>> q, k, v = np.random.default_rng(0).random((3, 100, 8), dtype="float32")
+    >>> cqsa.verify(cqsa.attention(q, k, v, causal=True), q, k, v, causal=True).passed
+    True
     """
     if rows is not None:
         rows = whole_number(rows, "rows", 1, "None checks all rows; 256 find any systematic error.")
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
-    path = os.fspath(path)
     check_depth(check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
-    found = opened_inputs(path, locking, named, "full" if check_inputs == "full" else "sampled")
+    chosen, reported_seed = sampled(rows, seed), None if rows is None else seed
+    if not isinstance(path, (str, bytes, os.PathLike)):
+        keywords |= {name: value for name, value in named.items() if value is not None}
+        return verify_result(
+            path, arguments, keywords, chosen, seed=reported_seed, tolerance=tolerance, progress=progress
+        )
+    if arguments or keywords:
+        raise TypeError(f"verify() of a file takes no {next(iter(keywords), 'further')} argument: it names its own")
+    found = opened_inputs(os.fsdecode(path), locking, named, "full" if check_inputs == "full" else "sampled")
     with ExitStack() as stack:
-        sources = {name: stack.enter_context(closing(array.source())) for name, array in found.arrays.items()}
-        if found.reduction != SoftmaxAttention():
-            return _verify_outputs(path, found, Inputs(**sources), (rows, seed), tolerance, locking, stack, progress)
-        q, k, v = map(promoted(Inputs(**sources), SoftmaxAttention()).named.__getitem__, "qkv")
-        out, lse = opened_outputs(path, q, v, locking)
-        tokens = q.shape[2]
-        sampled = np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)
-        arithmetic = compute_dtype(lse.dtype)  # which a formula may have made float64
-        reference = reference_rows(
-            q, k, v, sampled, attention=found.attention, bias=sources.get("bias"), arithmetic=arithmetic,
-            masks=[sources[name] for name in MASKS if name in sources], progress=progress,
-        )  # fmt: skip
-        got_out, got_lse = (read_rows(array, sampled, stack) for array in (out, lse))
-        dtype = tolerance_dtype(out.dtype, q.dtype, found.device)
-        seed_used = None if rows is None else seed
-        return compare_rows(got_out, got_lse[..., 0], reference, dtype, seed=seed_used, tolerance=tolerance)
+        computation = opened_computation(found, stack)
+        outputs, arrays = opened_outputs(found.call, computation, locking, stack)
+        return computation.check(
+            outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StoredCall:
+    """What the output file ``path`` says of its call. ``records`` are those of its ``inputs``, as they are stored."""
+
+    path: str
+    reduction: Reduction
+    attention: Attention
+    inputs: Mapping[str, KnownInput]
+    records: Mapping[str, Any]
+    plan: Mapping[str, Any]
+
+    @property
+    def device(self) -> str:
+        """The device that computed it, or "" if the file does not say."""
+        return str(self.plan.get("device", ""))
+
+    @property
+    def by_numba(self) -> bool:
+        return self.plan.get("arithmetic") == NUMBA
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The type of the inputs."""
+        try:
+            return SUPPORTED[self.plan["problem"][self.reduction.inputs[0].name]["dtype"]]
+        except (KeyError, TypeError):
+            return SUPPORTED["float64"]
+
+    def array(self, name: str, locking: Locking) -> DiskArray:
+        """Open an array of the file."""
+        return dataset_in(self.path, f"/{name}", locking=locking, argument="path")
 
 
 @dataclass(frozen=True, slots=True)
 class NamedInputs:
-    """The inputs of an output file by name, the attention, and the device that computed it."""
+    """The ``call`` of an output file, and its inputs by name."""
 
+    call: StoredCall
     arrays: Mapping[str, DiskArray]
-    attention: Attention
-    device: str
-    reduction: Reduction
 
 
-def _verify_outputs(
-    path: str, named: NamedInputs, inputs: Inputs, sampling: tuple[int | None, int], tolerance: float | None,
-    locking: Locking, stack: ExitStack, progress: bool,
-) -> OutputsReport:  # fmt: skip
-    """Compare every output of the file with the reference of its reduction."""
-    reduction, (rows, seed) = named.reduction, sampling
-    inputs = promoted(inputs, reduction)
-    dtype = inputs[reduction.inputs[0].name].dtype
-    names = [one.name for one in reduction.outputs(inputs, dtype.name, compute_dtype(dtype), in_file=True)]
-    names += [one.name for one in reduction.column_outputs(inputs, dtype.name)]
-    names += [one.name for one in reduction.inputs if one.carried]
-    arrays = {name: dataset_in(path, f"/{name}", locking=locking, argument="path") for name in names}
-    outputs = Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()})
-
-    def sampled(tokens: int) -> np.ndarray:
-        return np.arange(tokens) if rows is None else sample_rows(tokens, rows, seed)
-
-    arithmetic, errors = tolerance_dtype(np.dtype(np.float64), dtype, named.device), []
-    bar = stack.enter_context(closing(ShareBar("verify", progress)))
-    sample = Sample(exact_sources(inputs), exact_sources(outputs), named.attention, sampled, arithmetic, bar.reach)
-    for name, expected in reduction.reference(sample).items():
-        (batch, heads, _, width), shape = expected.values.shape, outputs[name].shape
-        if shape != (batch, heads, expected.rows[-1] + 1, width):
-            remedy = "It has changed: compute it again."
-            raise ArgumentError("path", f"/{name} of logical shape {shape}", "the shape that its inputs give", remedy)
-        got = read_rows(arrays[name], expected.rows, stack)
-        errors.append(output_errors(name, got, arrays[name].dtype, expected, tolerance, arithmetic))
-    bar.reach(1)
-    return OutputsReport(str(reduction), tuple(errors))
-
-
-def require_attention(reduction: Reduction, path: str) -> None:
-    """Raise ArgumentError for the checks that only attention has."""
-    if reduction != SoftmaxAttention():
-        remedy = Phrase.of("Check it with ", Call("verify", path), " once it is finished.")
-        raise ArgumentError("path", f"{path}, which is of {reduction.kind}", "an output of attention", remedy)
-
-
-def opened_inputs(
-    path: str, locking: Locking = None, named: Mapping[str, Any] = NOTHING_NAMED, depth: Depth = "sampled"
-) -> NamedInputs:
-    """Find the inputs of the output file ``path`` and check, to that ``depth``, that they are unchanged.
-
-    ``named`` says where inputs are that have moved. Raises ArgumentError if the file is not an output, StorageError if
-    the inputs are not found or have changed.
-    """
+def stored_call(path: str, locking: Locking = None) -> StoredCall:
+    """Read the record of the output file ``path``. Raises ArgumentError if it has none."""
     require_finished(path)
     attributes = describe(path, locking=locking).attributes
     try:
@@ -204,44 +193,52 @@ def opened_inputs(
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
-    stored, named = upgraded(stored, stored), named_inputs(named, known)
-    arrays = {
-        name: Finder(path, "verify", _locking(stored[name], locking), depth).find(name, one, named.get(name))
-        for name, one in known.items()
-    }
-    return NamedInputs(arrays, attention, _device(attributes.get("plan")), reduction)
+    return StoredCall(path, reduction, attention, known, upgraded(stored, stored), _plan(attributes.get("plan")))
 
 
-def opened_outputs(path: str, q: TokenSource, v: TokenSource, locking: Locking = None) -> tuple[DiskArray, DiskArray]:
-    """Open /out and /lse of the output file ``path``. Raises ArgumentError if their shapes do not fit the inputs."""
-    out, lse = (dataset_in(path, f"/{name}", locking=locking, argument="path") for name in ("out", "lse"))
-    for array, dim in ((out, v.shape[3]), (lse, 1)):
-        shape, expected = array.stored.logical_shape, (*q.shape[:3], dim)
-        if shape != expected:
-            found = f"{array.stored.label} of logical shape {shape}"
-            raise ArgumentError("path", found, f"{expected}, as its inputs give", "It has changed: compute it again.")
-    return out, lse
+def opened_inputs(
+    path: str, locking: Locking = None, named: Mapping[str, Any] = NOTHING_NAMED, depth: Depth = "sampled"
+) -> NamedInputs:
+    """Find the inputs of the output file ``path`` and check, to that ``depth``, that they are unchanged.
 
-
-def _device(plan: object) -> str:
-    """Return the device that computed the file, or "" if the file does not say."""
-    try:
-        found = json.loads(str(plan))
-    except (ValueError, RecursionError):
-        return ""
-    return str(found.get("device", "")) if isinstance(found, dict) else ""
-
-
-def tolerance_dtype(output: np.dtype, inputs: np.dtype, device: str) -> str:
-    """Return the dtype whose tolerance applies: an output is no more exact than the arithmetic that computed it.
-
-    On any ``device`` but a CPU, weights have 16 bits if the inputs have.
+    ``named`` says where inputs are that have moved. Raises ArgumentError if the file is not an output, StorageError if
+    the inputs are not found or have changed.
     """
-    weights = compute_dtype(inputs) if device == "cpu" else inputs.name
-    return min(output.name, compute_dtype(inputs), weights, key=lambda name: _BY_PRECISION.index(name))
+    call = stored_call(path, locking)
+    named = named_inputs(named, call.inputs)
+    arrays = {
+        name: Finder(path, "verify", _locking(call.records[name], locking), depth).find(name, one, named.get(name))
+        for name, one in call.inputs.items()
+    }
+    return NamedInputs(call, arrays)
 
 
-_BY_PRECISION = ("bfloat16", "float16", "float32", "float64")
+def opened_computation(named: NamedInputs, stack: ExitStack) -> Computation:
+    """Return what was computed, with open inputs that ``stack`` closes."""
+    call, sources = named.call, {name: stack.enter_context(closing(one.source())) for name, one in named.arrays.items()}
+    return Computation(
+        call.reduction, promoted(Inputs(**sources), call.reduction), call.attention, call.device, call.by_numba
+    )
+
+
+def opened_outputs(
+    call: StoredCall, computation: Computation, locking: Locking, stack: ExitStack
+) -> tuple[Inputs, dict[str, DiskArray]]:
+    """Open the arrays of an output file, also as sources. Raises ArgumentError if they do not fit the inputs."""
+    shapes = computation.output_shapes()
+    arrays = {name: call.array(name, locking) for name in shapes}
+    for name, array in arrays.items():
+        require_shape(array.stored.label, array.stored.logical_shape, shapes[name])
+    return Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()}), arrays
+
+
+def _plan(text: object) -> Mapping[str, Any]:
+    """Return the stored plan; it is empty if it is missing or damaged."""
+    try:
+        plan = json.loads(str(text))
+    except (ValueError, RecursionError):
+        return {}
+    return plan if isinstance(plan, dict) else {}
 
 
 def _locking(stored: Mapping[str, object], asked: Locking) -> Locking:
@@ -250,20 +247,3 @@ def _locking(stored: Mapping[str, object], asked: Locking) -> Locking:
     if asked is None and (isinstance(remembered, bool) or remembered == "best-effort"):
         return remembered
     return asked
-
-
-def read_rows(array: DiskArray, rows: np.ndarray, stack: ExitStack) -> np.ndarray:
-    """Return the chosen tokens of all batches and heads, (B, H, R, dim), in float64."""
-    if array.stored.chunks is not None:  # in one selection, which reads each chunk once
-        key = tuple(rows if axis == "n" else slice(None) for axis in array.layout.name)
-        return array.layout.logical(array[key]).astype(np.float64)
-    return rows_of(stack.enter_context(closing(array.source())), rows)
-
-
-def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -> np.ndarray:
-    """Return the chosen tokens of any source, as ``read_rows`` does; of the heads of ``group``, if there is one."""
-    batch, heads = (group.batch, group.query_heads) if group else (Range(0, n) for n in source.shape[:2])
-    found = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
-    for i, row in enumerate(rows.tolist()):
-        read_exactly(source, batch, heads, Range(row, row + 1), found[:, :, i : i + 1])
-    return found

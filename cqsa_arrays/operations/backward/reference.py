@@ -119,6 +119,8 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
         yield "delta", terms.sum(axis=1), visible(errors * sizes), terms
     slopes, slope_errors = _slopes(sample, head, tile, 4 * unit)
     differences, noise = products - delta, unit * (4 * sizes + np.sqrt(v.shape[1]) * np.abs(products))
+    if "delta_error" in arrays:  # it is not the delta that the kernel has used
+        noise = noise + of_queries("delta_error")
     errors = np.abs(differences) * (errors * np.abs(slopes) + weights * slope_errors) + weights * noise * np.abs(slopes)
     terms, score = visible(weights * differences * slopes), sample.attention.score
     own, others = map(_finite, (tile.k, tile.q) if of_keys else (tile.q, tile.k))

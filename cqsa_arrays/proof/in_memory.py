@@ -1,0 +1,176 @@
+"""Verify a result in memory against the arguments of the call that computed it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from inspect import signature
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from .. import api
+from ..calls.arguments import gpu_of_arrays
+from ..calls.batches import merged_batches
+from ..calls.cpu_kernel import with_cpu_kernel
+from ..calls.job import Job, checked_request, prepared, wait_for_inputs
+from ..calls.options import Options
+from ..calls.passes import Pass, planned_passes
+from ..calls.placement import placed
+from ..calls.request import Request
+from ..engine import Inputs
+from ..jobs.passes import run_call
+from ..operations.attention import SoftmaxAttention, Statistics
+from ..operations.exact import unit_roundoff
+from ..planner.reduction import NUMBA
+from ..scoring.block_statistics import BlockStatistics
+from ..scoring.ranges import Range
+from ..storage import DiskArray, Layout, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu
+from ..system.devices import resolve_devices
+from ..system.errors import ArgumentError
+from ..system.gpu_scope import synchronize, to_host
+from .checks import Computation, RowChoice
+from .comparison import ErrorReport
+from .outputs_report import OutputsReport
+from .sources import given_sources, read_exactly
+from .tolerance import norms
+
+# Memory budget for plans that only tell what was computed, and are not run.
+NO_LIMIT = 1 << 60
+# The error of the forward pass's output, in roundings of its weights and of its sums.
+_WEIGHT_ROUNDINGS, _SUM_ROUNDINGS = 8, 64
+_ROWS_AT_ONCE = 1 << 12
+
+
+def verify_result(
+    result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any], rows: RowChoice, *, seed: int | None,
+    tolerance: float | None, progress: bool,
+) -> ErrorReport | OutputsReport:  # fmt: skip
+    """Return the errors of the ``result`` of a call. ``arguments`` begin with its function, unless it is attention."""
+    function = api.statistics if isinstance(result, BlockStatistics) else api.attention
+    if arguments and callable(arguments[0]):
+        function, *arguments = arguments
+    asked = checked_request(_request(function, arguments, keywords))
+    arrays = _arrays(result, asked)
+    # Like arrays to fill, results lose their further batch axes together with the inputs.
+    request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
+    options = Options(follow_links=asked.options.follow_links, locking=asked.options.locking)
+    on_cpu = replace(request, out=None, device="cpu", memory=NO_LIMIT, options=options, dry_run=True)
+    passes = planned_passes(on_cpu, None)
+    with ExitStack() as stack:
+        job = stack.enter_context(prepared(passes[-1].request))
+        wait_for_inputs(job)
+        computation = replace(computation_of(job), device=_device(asked, job.inputs, request.out))
+        if computation.device == "cpu":
+            computation = replace(computation, by_numba=_uses_numba(asked, passes[-1]))
+        expected = {output.name: output for one in passes for output in one.outputs}
+        if isinstance(result, BlockStatistics):  # heads before tokens, whatever the layout
+            axes = job.inputs.q.layout.lse_name
+            expected = {"out": replace(expected["acc"], layout=Layout(f"{axes}d")), "lse": expected["m"]}
+        outputs = {
+            name: stack.enter_context(closing(_source(array, name, expected[name], job.request)))
+            for name, array in zip(arrays, request.out, strict=True)
+        }
+        if not any(one.carried for one in request.reduction.inputs):
+            return computation.check(Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
+        statistics = _forward_statistics(passes[0], computation)
+        only = dict.fromkeys(outputs, lambda _rows: np.True_)
+        with_statistics = Inputs(**outputs, **statistics)
+        return computation.check_outputs(with_statistics, rows, tolerance=tolerance, progress=progress, only=only)
+
+
+def computation_of(job: Job) -> Computation:
+    """Return what the call computes whose last pass is ``job``."""
+    reduction = job.request.reduction
+    made = {one.name: None for one in reduction.inputs if one.made_by}
+    return Computation(reduction, given_sources(job.inputs.updated(**made)), job.plan.problem.definition, "cpu")
+
+
+def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:
+    """Return the request of the call, without what says only how its result was stored or sped up."""
+    reductions = {api.attention: SoftmaxAttention(), api.statistics: Statistics()}
+    if not hasattr(function, "request") and function not in reductions:
+        found, expected = f"the function {getattr(function, '__name__', function)}", "an operation, such as cqsa.top_k"
+        raise ArgumentError("arguments", found, expected, "To compare two arrays use compare.")
+    keywords = {name: value for name, value in keywords.items() if name not in ("out", "forward")}
+    try:
+        given = signature(function).bind(*arguments, **keywords).arguments
+    except TypeError as error:
+        remedy = "Pass them after the result, as in verify(out, q, k, v, causal=True)."
+        raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
+    if function in reductions:
+        request = Request(reduction=reductions[function], **given)
+    else:
+        request = function.request(*arguments, **keywords)  # type: ignore[attr-defined]
+    if isinstance(options := request.options, Options):
+        request = replace(request, options=replace(options, durable=False, restart=False, max_time_s=None, trace=None))
+    return request
+
+
+def _arrays(result: Any, request: Request) -> dict[str, Any]:
+    """Return the arrays of ``result`` by name."""
+    names = request.reduction.returns
+    if request.reduction.returns_state and isinstance(result, BlockStatistics):
+        names, result = ("out", "lse"), (result.output(), result.lse())
+    parts = result if isinstance(result, tuple) else (result,)
+    if len(parts) != len(names):
+        found, expected = f"a result of {len(parts)} arrays", f"{len(names)}: {', '.join(names)}"
+        raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
+    arrays = [part if isinstance(part, DiskArray) else as_array(part, "path") for part in parts]
+    for array in filter(is_on_gpu, arrays):
+        synchronize(array)
+    return dict(zip(names, arrays, strict=True))
+
+
+def _source(array: Any, name: str, output: Output, request: Request) -> TokenSource:
+    """Return the source of an array of the result, in the order in which it was computed."""
+    if tuple(array.shape) != output.physical_shape:
+        found, remedy = f"{name} of shape {tuple(array.shape)}", "Pass the arguments of the call that computed it."
+        raise ArgumentError("path", found, f"{output.physical_shape}, as these arguments give", remedy)
+    if array.dtype.kind == "i" != output.dtype.kind or array.dtype.kind in "bu":
+        raise ArgumentError("path", f"{name} of dtype {array.dtype}", f"{output.dtype}", "Pass the result as it is.")
+    for axis, letter in enumerate(output.layout.name):
+        if (positions := request.result_positions.get((name, letter))) is not None:
+            array = array[(slice(None),) * axis + (positions,)]
+    return as_source(MatchedArray(array, output.layout, {}), name)
+
+
+def _device(request: Request, inputs: Inputs, results: Sequence[Any]) -> str:
+    """Return "cuda" if a GPU may have computed the result, else "cpu"."""
+    if request.device != "auto":
+        return "cpu" if request.device == "cpu" else "cuda"
+    if any(map(is_on_gpu, results)) or gpu_of_arrays(inputs, None) is not None:
+        return "cuda"
+    return "cuda" if resolve_devices(placed(request).device, None, planned=True) else "cpu"
+
+
+def _uses_numba(request: Request, last: Pass) -> bool:
+    """Whether the call asks for the Numba kernel, or gets it in this process."""
+    if request.options.kernel != "auto" or NUMBA not in request.reduction.cpu_kernels:
+        return request.options.kernel == NUMBA
+    return with_cpu_kernel(replace(last.request, dry_run=False), last.plan.problem).reduction.uses_numba
+
+
+def _forward_statistics(first: Pass, computation: Computation) -> dict[str, TokenSource]:
+    """Return the numbers of each query that a file would hold for the check of the keys, computed again on the CPU.
+
+    The ``delta`` that the device has used may differ from this one by ``delta_error``.
+    """
+    results = run_call(replace(first.request, memory=None, dry_run=False))
+    arrays = {one.name: one.layout.logical(to_host(as_array(results[one.name], one.name))) for one in first.outputs}
+    if (acc := arrays.pop("acc", None)) is not None:
+        delta, sizes = np.zeros((2, *arrays["l"].shape))
+        for (batch, head), rows in product(np.ndindex(acc.shape[:2]), Range(0, acc.shape[2]).split(_ROWS_AT_ONCE)):
+            at, grad = (batch, head, rows.slice), np.empty((1, 1, len(rows), acc.shape[3]))
+            read_exactly(computation.inputs["grad_output"], Range(batch, batch + 1), Range(head, head + 1), rows, grad)
+            with np.errstate(all="ignore"):
+                out = np.where(arrays["l"][at] == 0, 0.0, acc[at] / arrays["l"][at].astype(np.float64))
+                delta[at] = (grad[0, 0] * out).sum(axis=1, keepdims=True)
+                sizes[at] = (norms(grad[0, 0]) * norms(out))[:, None] / np.sqrt(acc.shape[3])
+        unit = _SUM_ROUNDINGS * unit_roundoff(acc.dtype.name) + _WEIGHT_ROUNDINGS * unit_roundoff(
+            computation.arithmetic
+        )
+        arrays |= {"delta": delta, "delta_error": unit * sizes}
+    return {name: as_source(array, name) for name, array in arrays.items()}
