@@ -1,6 +1,6 @@
 """Attention on one GPU: kernels and whole jobs, ours beside the peers that are installed, measured in one run.
 
-    python benchmarks/gpu.py [--only kernels host flat file rivals] [--results benchmarks/results]
+    python benchmarks/gpu.py [--only kernels host file rivals] [--results benchmarks/results]
 
 Kernels work on arrays that lie on the device, whole jobs on arrays of the host or an HDF5 file under a budget. Rates
 are 4 H N^2 D floating-point operations (half of it for causal) over the median time. Peers need PyTorch.
@@ -29,8 +29,6 @@ from cqsa_arrays.kernels.cuda import kernel
 from cqsa_arrays.kernels.cuda.variants import choose_variant
 
 HEADS = 8
-# After so long a GPU that was at the limit of its power runs at its highest clock again.
-REST_S = 0.5
 # dtype, D, the peer's name and its backend in PyTorch, what is asked of ours: a ratio to the peer, or TFLOP/s
 KERNELS = [
     *((dtype, dim, "FLASH_ATTENTION", "1.00 x") for dtype in ("float16", "bfloat16") for dim in (64, 128)),
@@ -177,13 +175,8 @@ def host_rows(tokens: int, dim: int, dtype: str, budgets: list[str], repeats: in
             }  # fmt: skip
 
 
-def host_job(
-    operands: list, budget: str, cover: str, repeats: int = 3, rest_s: float = 0.0
-) -> tuple[dict, cqsa.Plan, np.ndarray]:
-    """Median seconds and peak bytes of causal attention from host memory to host memory; its plan and result.
-
-    The device rests for ``rest_s`` seconds before each run.
-    """
+def host_job(operands: list, budget: str, cover: str, repeats: int = 3) -> tuple[dict, cqsa.Plan, np.ndarray]:
+    """Median seconds and peak bytes of causal attention from host memory to host memory; its plan and result."""
     result = np.empty_like(operands[0])
     result.fill(0)  # a page that is touched for the first time costs as much as its copy
     call = {"causal": True, "memory": budget, "device": "cuda:0", "options": cqsa.Options(cover=cover), "out": result}
@@ -192,34 +185,12 @@ def host_job(
     cqsa.attention(*(x[:, :, :4096] for x in operands), **smaller)  # context, kernels, page-locked memory
     times = []
     for _ in range(repeats):
-        time.sleep(rest_s)
         start = time.perf_counter()
         cqsa.attention(*operands, **call)
         times.append(time.perf_counter() - start)
     with device_peak() as peak:  # apart: to ask the driver all the time slows a short job by a tenth
         cqsa.attention(*operands, **call)
     return {"s": median(times), "peak": peak["bytes"]}, plan, result
-
-
-def flat_rows(longest: int, dim: int, dtype: str) -> Iterator[dict[str, object]]:
-    """The same job at half the tokens, a quarter ... : its time should fall with their square.
-
-    Each run alone, on a device that has rested, as a job finds it; and one run after the other, when the device is at
-    the limit of its power and runs at a lower clock the longer that lasts.
-    """
-    operands = arrays(longest, dim, dtype)
-    first: dict[str, float] = {}
-    for tokens in (longest >> shift for shift in range(4)):
-        part = [np.ascontiguousarray(x[:, :, :tokens]) for x in operands]
-        kernel_s, _ = resident_run(part)
-        cupy.get_default_memory_pool().free_all_blocks()
-        row = {"N": tokens, "dtype": dtype, "D": dim, "budget": "1GiB", "kernel s": round(kernel_s, 4)}
-        for name, rest_s in (("alone", REST_S), ("in a row", 0.0)):
-            job, plan, _ = host_job(part, "1GiB", "auto", 7 if tokens < longest else 3, rest_s)
-            share = job["s"] / tokens**2
-            flat = share / first.setdefault(name, share)
-            row |= {f"{name} s": round(job["s"], 4), f"{name}: s / N^2": round(flat, 3)}
-        yield {**row, "cover": plan.cover_name, "asked": "0.95 to 1.05"}
 
 
 def rival_rows(tokens: int) -> Iterator[dict[str, object]]:
@@ -309,7 +280,7 @@ def file_rows(tokens: int, dim: int, dtype: str, budget: str, directory: str, re
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="*", default=["kernels", "host", "flat", "file", "rivals"])
+    parser.add_argument("--only", nargs="*", default=["kernels", "host", "file", "rivals"])
     parser.add_argument("--tokens", type=int, default=1 << 20, help="of the whole jobs, and at most of the kernels")
     parser.add_argument("--repeats", type=int, default=3, help="of which the median is taken")
     parser.add_argument("--budgets", nargs="*", default=["4GiB", "1GiB"])
@@ -322,7 +293,6 @@ def main() -> None:
         sections = {
             "kernels": lambda: kernel_rows(arguments.tokens, arguments.repeats),
             "host": lambda: host_rows(arguments.tokens, 64, "float16", arguments.budgets, arguments.repeats),
-            "flat": lambda: flat_rows(arguments.tokens, 64, "float16"),
             "rivals": lambda: rival_rows(arguments.tokens),
             "file": lambda: file_rows(
                 arguments.tokens, 64, "float16", arguments.budgets[0], directory, arguments.repeats

@@ -1,10 +1,10 @@
 """Run all checks, tests and benchmarks of the GPU, and store their results. ``tox -e gpu`` calls this.
 
-    python benchmarks/gpu_all.py [--only doctor tests ...] [--skip many billion] [--directory DIR] [--trial]
+    python benchmarks/gpu_all.py [--only doctor tests ...] [--skip many jobs] [--directory DIR] [--trial]
 
 Each run has a new folder with the log and the results of every step. Its run.json names the commit, the GPUs and the
 driver, and has each step's exit code. A step that fails does not stop the others. To publish a result, copy its file
-to benchmarks/results. Nothing else may use the GPUs. "billion" and "many" need up to 324 GiB in --directory.
+to benchmarks/results. Nothing else may use the GPUs. "many" needs up to 324 GiB in --directory.
 """
 
 from __future__ import annotations
@@ -32,18 +32,15 @@ STEPS = {
     "gpu": ("benchmarks/gpu.py --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),
     "operations": ("benchmarks/gpu_operations.py --results {out}", None),
     "jobs": ("benchmarks/gpu_jobs.py --results {out}", None),
-    "scores": ("benchmarks/scores_gpu.py --json {out}/scores_cuda.json", "--tokens 128 --repeats 1"),
     "masks": (
         "benchmarks/masks.py --device cuda --dtype float16 --json {out}/masks_cuda.json",
         "--tokens 1024 --repeats 1",
     ),
-    "roofline": ("benchmarks/roofline.py --device cuda --json {out}/roofline_cuda.json", None),
     "plans": ("benchmarks/plans.py --device cuda --json {out}/plans_cuda.json", None),
     "durability": (
         "benchmarks/durability.py --device cuda --tokens 4000000 --heads 2 --dtype float16 --results {out}",
         "--tokens 1000 --repeats 1",
     ),
-    "billion": ("benchmarks/billion_dense.py --device cuda --results {out}", None),
     "many": (
         "benchmarks/gpu_many.py --results {out}",
         "--only scaling sharing --tokens 512 --dims 64 --masks causal --rounds 1 --memory 1GiB",

@@ -7,7 +7,7 @@ from pathlib import Path
 import matplotlib
 from matplotlib.axes import Axes
 
-from cqsa_arrays.plotting.figures import ACCENT, FAINT, INK, SECOND, new_figure, save
+from cqsa_arrays.plotting.figures import ACCENT, FAINT, SECOND, new_figure, save
 
 # Text stays text, which keeps the files small enough to commit.
 styled = matplotlib.rc_context(
@@ -76,25 +76,4 @@ def draw_memory(path: Path, cpu: dict, gpu: dict) -> None:
     bottom.suptitle(title, x=0, ha="left", size=11, weight="bold")
     used = {row["what"].removesuffix(", adds up on the GPU"): row["device MiB"] for row in gpu["rows"]}
     bars(bottom.subplots(), used, "", max(used.values()))
-    save(figure, path)
-
-
-@styled
-def draw_time(path: Path, machines: dict[str, dict[int, float]]) -> None:
-    """Draw the measured seconds of each machine by tokens, and their quadratic extrapolation to a billion."""
-    figure = new_figure(WIDTH_IN, 4.2)
-    figure.suptitle("Time for one causal head, D = 64", x=0, ha="left", size=11, weight="bold")
-    axes = figure.subplots()
-    for (name, seconds), color in zip(machines.items(), (SECOND, INK, ACCENT), strict=True):
-        last = max(seconds)
-        axes.loglog(list(seconds), list(seconds.values()), "o-", color=color, label=name)
-        axes.loglog((last, 1e9), (seconds[last], seconds[last] * (1e9 / last) ** 2), "--", color=color, linewidth=1)
-    axes.plot([], [], "--", color="grey", linewidth=1, label="extrapolated, not run")
-    times = {"1 ms": 1e-3, "1 s": 1, "1 min": 60, "1 hour": 3600, "1 day": 86400, "1 year": 365.25 * 86400}
-    axes.set_yticks(list(times.values()), list(times))
-    axes.set_xticks([10**power for power in range(4, 10)], ["10k", "100k", "1M", "10M", "100M", "1 billion"])
-    axes.minorticks_off()
-    axes.set_xlabel("tokens")
-    axes.grid(color=FAINT, linewidth=0.4)
-    axes.legend(framealpha=1, edgecolor="white")
     save(figure, path)

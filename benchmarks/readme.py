@@ -18,20 +18,19 @@ PAGES = (ROOT / "README.md", ROOT / "docs" / "benchmarks.md")
 PART = re.compile(r"<!-- generated:(\w+) -->\n.*?<!-- /generated -->", re.DOTALL)
 NOT_ON_GPUS = "The speed on several GPUs has not been measured: that code has run on simulated GPUs only."
 # Targets and diagnostics, which stay in the stored results.
-HIDDEN = {
-    "asked", "parts", "exit codes", "planned read", "read GB/s", "write GB/s", "alone: s / N^2", "in a row: s / N^2",
-}  # fmt: skip
+HIDDEN = {"asked", "parts", "peers", "exit codes", "planned read", "read GB/s", "write GB/s"}
 # Such a column moves to the caption if all rows agree in it.
-SETTINGS = ("N", "D", "dtype", "budget")
+SETTINGS = ("N", "D", "dtype", "budget", "mask", "causal")
+# Of these results, the page shows some rows.
+SHOWN_ROWS = {
+    "gpu_kernels": lambda row: row["mask"] == "causal" and "16" not in row["dtype"],
+    "gpu_file": lambda row: not row["cover"].startswith("auto"),
+    "backward": lambda row: row["causal"] and row["N"] != 4096,
+    "covers": lambda row: row["mask"] == "causal",
+}
 HEADINGS = {
-    "ours GFLOP/s": "GFLOP/s", "torch GFLOP/s": "PyTorch GFLOP/s", "ours, ms": "ms", "numpy, ms": "NumPy ms",
-    "torch, ms": "PyTorch ms", "torch / ours": "ratio", "ours, GB/s": "GB/s", "numpy, GB/s": "NumPy GB/s",
-    "torch, GB/s": "PyTorch GB/s", "sums, GB/s": "plain sum GB/s", "s": "seconds", "of ours": "relative time",
-    "kernel s": "resident s", "alone s": "after a pause s", "in a row s": "back to back s", "times": "faults",
-    "usual / best": "default / best", "computed s, committed": "committed at the kill, s",
-    "resumed to s": "committed at the stop, s", "left, estimated": "time left, by the first run",
-    "left, measured": "time left, by the second run",
-    "of them baseline MiB": "peak MiB of a tiny job", "of them context MiB": "GPU MiB of a tiny job",
+    "ours, ms": "ms", "torch, ms": "PyTorch ms", "torch / ours": "ratio", "s": "seconds", "of ours": "relative time",
+    "kernel s": "resident s", "times": "faults",
 }  # fmt: skip
 VALUES = {
     None: "-", "flash": "FlashAttention-2", "efficient": "memory-efficient", "cqs: cqs": "cqs",
@@ -81,23 +80,12 @@ def origin(stored: dict) -> str:
 def table(name: str) -> str:
     """Return the stored rows of a benchmark as a table with a caption."""
     stored = load(name)
-    rows = stored["rows"]
+    rows = list(filter(SHOWN_ROWS.get(name), stored["rows"]))
     fixed = [key for key in SETTINGS if key in rows[0] and len({row[key] for row in rows}) == 1]
     columns = [key for key in rows[0] if key not in HIDDEN and key not in fixed]
     settings = ", ".join(f"{key} = {cell(rows[0][key])}" for key in fixed)
     caption = ". ".join(filter(None, [settings, origin(stored)]))
     return f"{grid(columns, ([row.get(key) for key in columns] for row in rows))}\n\n<small>{caption}</small>"
-
-
-def by_device(name: str) -> str:
-    """Return the single rows that a benchmark stored for CPU and GPU as the columns of one table."""
-    results = {"CPU": load(f"{name}_cpu"), "GPU": load(f"{name}_cuda")}
-    results["GPU"].setdefault("gpu", "model not recorded")
-    rows = [stored["rows"][0] for stored in results.values()]
-    labels = dict.fromkeys(key for row in rows for key in row if key not in {*HIDDEN, "device"})
-    body = grid(["", *results], ([HEADINGS.get(key, key), *(row.get(key) for row in rows)] for key in labels))
-    caption = "<br>\n".join(f"{device}: {origin(stored)}" for device, stored in results.items())
-    return f"{body}\n\n<small>{caption}</small>"
 
 
 def gpu_model(name: str) -> str:
@@ -111,11 +99,11 @@ def head_seconds() -> dict[str, dict[int, float]]:
         rows = select(name, dtype="float32", D=64, mask="causal")
         return {row["N"]: 2 * row["N"] ** 2 * row["D"] / (row[column] * unit) for row in rows}
 
-    heads = load("gpu_flat")["heads"]
+    heads, host = load("gpu_host")["heads"], select("gpu_host", budget="1GiB")[0]
     return {
         f"{load('peers')['machine']['cores']} CPU cores, float32": from_rate("peers", "ours GFLOP/s", 1e9),
         f"{gpu_model('gpu_kernels')}, float32": from_rate("gpu_kernels", "TFLOP/s", 1e12),
-        f"{gpu_model('gpu_flat')}, float16": {row["N"]: row["in a row s"] / heads for row in select("gpu_flat")},
+        f"{gpu_model('gpu_host')}, float16": {host["N"]: host["s"] / heads},
     }
 
 
@@ -207,9 +195,8 @@ SPECIAL_PARTS = {
     "estimates": estimates,
     "many_gpus": many_gpus,
     "many_gpus_in_detail": many_gpus_in_detail,
-    "billion": lambda: by_device("billion"),
-    "durability": lambda: by_device("durability"),
-    "roofline_origin": lambda: f"<small>{origin(load('roofline_cpu'))}</small>",
+    "peers_origin": lambda: f"<small>The GPU's rates are [below](#gpu-kernels). CPU: {origin(load('peers'))}</small>",
+    "memory_origin": lambda: f"<small>{origin(load('memory'))}</small>",
     "scaling_origin": lambda: f"<small>Simulated on {origin(load('scaling'))}</small>",
 }
 
@@ -233,7 +220,6 @@ def main() -> int:
     figures = ROOT / "docs" / "figures"
     overview.draw_speed(figures / "speed.svg", load("gpu_peers"), load("peers"))
     overview.draw_memory(figures / "memory.svg", load("memory"), load("gpu_rivals"))
-    overview.draw_time(figures / "time.svg", head_seconds())
     for page, text in after.items():
         page.write_text(text)
     return 0

@@ -51,11 +51,9 @@ draw_biases(
 )
 
 sys.path.insert(0, str(HERE.parent / "benchmarks"))
-import roofline  # noqa: E402
 import scaling  # noqa: E402
 
 RESULTS = HERE.parent / "benchmarks" / "results"
-roofline.draw(HERE / "_generated" / "roofline.svg", RESULTS / "roofline_cpu.json")
 scaling.draw(HERE / "_generated" / "scaling.svg", RESULTS / "scaling.json")
 
 extensions = [
