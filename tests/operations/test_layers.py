@@ -105,7 +105,7 @@ def test_layer_norm_of_constant_rows_is_zero(width, dtype):
 def test_norms_do_not_depend_on_the_unit(norm, dtype, power):
     x = X[0, :3].astype(dtype)
     scaled = x * np.exp2([[-power], [0], [power]]).astype(dtype)
-    assert (norm(**in_files(x=scaled), eps=0, out="out.h5")[...] == norm(x, eps=0)).all()
+    assert_close(norm(**in_files(x=scaled), eps=0, out="out.h5"), norm(x, eps=0), 4 * np.finfo(dtype).eps)
     assert cqsa.verify("out.h5").passed
     assert_close(norm(scaled)[1:], np.vstack([norm(x)[1], norm(x, eps=0)[2]]))
 

@@ -30,7 +30,7 @@ class Norm(Layer):
         return dict.fromkeys(("weight", "bias"), (self.in_width(named),))
 
     def scratch_width(self, named: Shaped) -> int:
-        return 2 + self.centered * self.in_width(named)
+        return 1 + self.centered * self.in_width(named)
 
     def constants(self, problem: Problem) -> dict[str, np.ndarray]:
         # A product sums rows several times as fast as np.sum.
@@ -39,7 +39,9 @@ class Norm(Layer):
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         x, out = self.as_matrix(x), self.as_matrix(out)
-        xp, mean, averaging = scratch.xp, scratch.empty(len(x), 1), weights["averaging"]
+        xp, averaging, half = scratch.xp, weights["averaging"], -(-len(x) // 2)
+        column = scratch.empty(2 * half, 1)
+        mean = column[: len(x)]
         work = scratch.empty(*x.shape) if self.centered else out
         if self.centered:
             # Differences from the first feature make the mean of equal numbers exact.
@@ -49,26 +51,29 @@ class Norm(Layer):
         if xp is np:
             _mean_squares(xp, x, averaging, work, mean)
             mean += self.eps
-        # On a GPU, looking at the sums would cost more than scaling every block.
-        if xp is not np or not _is_in_range(mean):
-            unit = self._row_units(xp, xp.matmul(xp.abs(x, out=work), averaging, out=scratch.empty(len(x), 1)))
-            _mean_squares(xp, xp.divide(x, unit, out=work), averaging, work, mean)
-            x = xp.divide(x, unit, out=out)
-            if self.eps >= float(np.finfo(unit.dtype).tiny):
-                mean += xp.multiply(xp.square(xp.reciprocal(unit, out=unit), out=unit), self.eps, out=unit)
-        xp.multiply(x, xp.reciprocal(xp.sqrt(mean, out=mean), out=mean), out=out)
+        if xp is np and _is_in_range(mean):  # on a GPU, looking would cost more than scaling every block
+            xp.multiply(x, xp.reciprocal(xp.sqrt(mean, out=mean), out=mean), out=out)
+        else:
+            for rows in Range(0, len(x)).split(half):  # each needs two numbers, and the plan counts one
+                columns = column[: len(rows)], column[half : half + len(rows)]
+                self._scale_and_divide(xp, x[rows.slice], out[rows.slice], work[rows.slice], averaging, *columns)
         if "weight" in weights:
             out *= weights["weight"]
         if "bias" in weights:
             out += weights["bias"]
 
-    def _row_units(self, xp: Any, sizes: Any) -> Any:
-        """Round the ``sizes`` of rows down to powers of two, in place. Dividing by them changes no digit."""
-        info = np.finfo(sizes.dtype)
-        xp.clip(sizes, max(float(info.tiny), math.sqrt(self.eps)), float(info.max), out=sizes)
-        bits = sizes.view(f"i{sizes.itemsize}")
+    def _scale_and_divide(self, xp: Any, x: Any, out: Any, work: Any, averaging: Any, mean: Any, unit: Any) -> None:
+        """Divide rows by their root mean square, in a ``unit`` near their size. A power of two changes no digit."""
+        info = np.finfo(unit.dtype)
+        xp.matmul(xp.abs(x, out=work), averaging, out=unit)
+        xp.clip(unit, max(float(info.tiny), math.sqrt(self.eps)), float(info.max), out=unit)
+        bits = unit.view(f"i{unit.itemsize}")
         bits &= -1 << info.nmant
-        return sizes
+        _mean_squares(xp, xp.divide(x, unit, out=work), averaging, work, mean)
+        xp.divide(x, unit, out=out)
+        if self.eps >= float(info.tiny):
+            mean += xp.multiply(xp.square(xp.reciprocal(unit, out=unit), out=unit), self.eps, out=unit)
+        out *= xp.reciprocal(xp.sqrt(mean, out=mean), out=mean)
 
     def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
         x = self.as_matrix(x)
@@ -92,4 +97,4 @@ def _mean_squares(xp: Any, x: Any, averaging: Any, work: Any, out: Any) -> None:
 def _is_in_range(mean_squares: np.ndarray) -> bool:
     """Whether no square has overflowed, and none that matters has underflowed."""
     info = np.finfo(mean_squares.dtype)
-    return bool(mean_squares.min() >= info.tiny / info.eps**2 and mean_squares.max() < np.inf)
+    return not ((mean_squares < info.tiny / info.eps**2) | (mean_squares == np.inf)).any()
