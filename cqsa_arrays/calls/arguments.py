@@ -132,9 +132,11 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
     try:
         found = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name if name in FLOATS else dtype)
     except (TypeError, ValueError, SyntaxError) as error:  # NumPy parses some text as Python
-        raise ArgumentError("dtype", shown(dtype), f"one of {', '.join(FLOATS)}", "Leave it out for q's.") from error
+        raise ArgumentError(
+            "dtype", shown(dtype), f"one of {', '.join(FLOATS)}", "Leave it out for the default."
+        ) from error
     if found.name not in FLOATS or not found.isnative:
-        raise ArgumentError("dtype", str(found), f"one of {', '.join(FLOATS)}", "Leave it out for q's.")
+        raise ArgumentError("dtype", str(found), f"one of {', '.join(FLOATS)}", "Leave it out for the default.")
     return found
 
 

@@ -118,7 +118,7 @@ def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
     is_wide = "q" in inputs.named and inputs.q.shape[3] > arguments.MAX_HEAD_DIM
-    if is_wide and device == "auto":
+    if is_wide and device == "auto" and arguments.gpu_of_arrays(inputs, out) is None:
         device = "cpu"
     gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
     if is_wide and gpus:

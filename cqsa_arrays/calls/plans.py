@@ -52,6 +52,8 @@ def plan_for(
             raise
         if gpu and (error.needed_bytes or problem.result.on_device):  # only the host's budget counts a result
             raise
+        if error.needed_bytes - problem.output_bytes > budget.memory_bytes:  # a file would not help
+            raise
         size = format_bytes(problem.output_bytes)
         place = Choice("out", "out.h5")
         advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")

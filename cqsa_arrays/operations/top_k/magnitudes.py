@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from typing import cast
 
 import numpy as np
 
+from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct, Score
-from ...storage.content import sample_blocks
+from ...storage.content import BLOCK_TOKENS, sample_blocks
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
-from ..exact import read_tokens
 
-SAMPLED_BLOCKS = 16
+# Limits of the sample of each input. Its memory is freed before the job takes its own.
+MAX_BLOCKS, MAX_ELEMENTS = 16, 1 << 14
 
 
 def needs_float64(inputs: Inputs, score: Score) -> bool:
@@ -24,7 +24,7 @@ def needs_float64(inputs: Inputs, score: Score) -> bool:
     dim, keys = inputs.k.shape[3], inputs.k.shape[2]
     # Bits that the scores of the best keys may lie below and above a typical term: neighbours are closer than others.
     below = min(48, 12 + 2 * math.log2(keys) / dim) if isinstance(score, Distance) else 12
-    exponents = np.array(list(_exponents(inputs, score))).reshape(-1, 2)
+    exponents = _exponents(inputs, score)
 
     def is_outside(dtype: str) -> np.ndarray:
         info = np.finfo(dtype)
@@ -39,24 +39,34 @@ def needs_float64(inputs: Inputs, score: Score) -> bool:
     return bool(is_outside("float32").any())
 
 
-def _exponents(inputs: Inputs, score: Score) -> Iterator[tuple[float, float]]:
-    """Yield for some blocks of queries log2 of the largest term of a typical pair, with and without any scale."""
+@np.errstate(all="ignore")
+def _exponents(inputs: Inputs, score: Score) -> np.ndarray:
+    """Return for some blocks of pairs log2 of the largest term of a typical pair, without and with any scale."""
+    q, k = _sampled_pairs(inputs)
+    if isinstance(score, Distance):
+        factors = score.factors(q.shape[2])
+        sizes = np.log2(np.abs((q - k) * (factors / factors.max())).max(axis=2)) + np.log2(factors.max())
+        sizes, scale = 2 * sizes, 1.0
+    else:
+        sizes = np.log2(np.abs(q).max(axis=2)) + np.log2(np.abs(k).max(axis=2))
+        scale = abs(cast(DotProduct, score).scale) or 1.0
+    counts = (is_finite := np.isfinite(sizes)).sum(axis=1)
+    medians = np.sort(np.where(is_finite, sizes, np.inf))[np.arange(len(sizes)), counts // 2][counts > 0]
+    return np.column_stack([medians, medians + math.log2(scale)])
+
+
+def _sampled_pairs(inputs: Inputs) -> np.ndarray:
+    """Return queries and keys of the same heads, (2, blocks, BLOCK_TOKENS, dim). No token is paired with itself."""
     (_, heads, queries, dim), (_, key_heads, keys, _) = inputs.q.shape, inputs.k.shape
     blocks = sample_blocks(inputs.q.shape)
-    for block in blocks[:: -(-len(blocks) // SAMPLED_BLOCKS)]:
-        count, start = len(block.tokens), block.tokens.start * keys // queries
-        own = np.arange(start := max(0, min(start, keys - 16)), min(keys, start + 16))
-        q = read_tokens(inputs.q, block.batch, block.head, np.arange(block.tokens.start, block.tokens.stop))
-        k = read_tokens(inputs.k, block.batch, block.head // (heads // key_heads), own)
-        pairs = np.arange(max(count, len(k)))
-        q, k = q[pairs % count], k[(pairs + 1) % len(k)]  # no point with itself
-        with np.errstate(all="ignore"):
-            if isinstance(score, Distance):
-                sizes, scale = 2 * (np.log2(np.abs(q - k)) + np.log2(score.factors(dim))).max(axis=1), 1.0
-            else:
-                sizes, scale = (
-                    np.log2(np.abs(q).max(axis=1)) + np.log2(np.abs(k).max(axis=1)),
-                    abs(cast(DotProduct, score).scale) or 1.0,
-                )
-        if len(sizes := sizes[np.isfinite(sizes)]):
-            yield (typical := float(np.median(sizes))), typical + math.log2(scale)
+    blocks = blocks[:: -(-len(blocks) // min(MAX_BLOCKS, max(1, MAX_ELEMENTS // (BLOCK_TOKENS * dim))))]
+    pairs, places = np.empty((2, len(blocks), BLOCK_TOKENS, dim)), np.arange(BLOCK_TOKENS)
+    for i, block in enumerate(blocks):
+        start = max(0, min(block.tokens.start * keys // queries, keys - BLOCK_TOKENS))
+        own = Range(start, min(keys, start + BLOCK_TOKENS))
+        sides = (inputs.q, block.head, block.tokens), (inputs.k, block.head // (heads // key_heads), own)
+        for side, (source, head, tokens) in enumerate(sides):
+            read = pairs[side, i, : len(tokens)]
+            source.read(Range(block.batch, block.batch + 1), Range(head, head + 1), tokens, read[None, None])
+            pairs[side, i] = read[(places + side) % len(tokens)]
+    return pairs
