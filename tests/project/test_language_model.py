@@ -224,10 +224,11 @@ def test_variants_agree_with_transformers(config, tmp_path):
 
 @pytest.mark.campaign
 def test_the_pretrained_model_agrees_with_transformers(tmp_path):
-    transformers, torch = map(pytest.importorskip, ("transformers", "torch"))
+    transformers, tokenizers, torch = map(pytest.importorskip, ("transformers", "tokenizers", "torch"))
     text = SCRIPT.parents[2] / "LICENSE"
     printed = subprocess.check_output([sys.executable, SCRIPT, text], cwd=tmp_path, text=True)
-    ids = torch.tensor([transformers.AutoTokenizer.from_pretrained(EXAMPLE["MODEL"]).encode(text.read_text())])
+    # AutoTokenizer of transformers 5 drops the rule of tokenizer.json that splits digits.
+    ids = torch.tensor([tokenizers.Tokenizer.from_pretrained(EXAMPLE["MODEL"]).encode(text.read_text()).ids])
     model = transformers.AutoModelForCausalLM.from_pretrained(EXAMPLE["MODEL"], dtype=torch.float32)
     with torch.inference_mode():
         result = model(ids, labels=ids, output_hidden_states=True)
