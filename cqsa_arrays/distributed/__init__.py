@@ -14,6 +14,7 @@ from ..calls.request import Request
 from ..jobs.control import returned
 from ..system.errors import ArgumentError
 from .cluster import attend_on, default_lanes
+from .copies import Copies, is_lazy
 from .forecast import Forecast, forecast
 
 if TYPE_CHECKING:
@@ -58,9 +59,10 @@ def attend(
     client : distributed.Client or module
         The connection to a cluster of Dask: a ``LocalCluster``, one of dask-cuda, or one that dask-jobqueue has started
         on SLURM. Or the module ``ray``, after ``ray.init()``.
-    q, k, v : str, path-like, DiskArray or dask.array.Array
-        Arrays in files, as "file.h5:/q" or from `cqsa_arrays.open`, which all workers see under the same path. The
-        workers of a Dask cluster first write lazy Dask arrays, block by block, to the folder ``out + ".inputs"``.
+    q, k, v : str, path-like or array_like
+        Arrays in files that all workers see under the same path: names such as "file.h5:/q", or arrays opened by
+        `cqsa_arrays.open`, h5py, zarr or ``np.memmap``. Arrays of Dask and xarray are first copied, block by block, to
+        the folder ``out + ".inputs"``.
     out : str or path-like
         The file to write, as for `attention`.
     memory : int or str
@@ -77,10 +79,11 @@ def attend(
     options : Options
         As for `attention`. ``threads`` should be the number of processors that belong to a worker.
     retries : int, default 3
-        How often a task that fails is started again, perhaps on another worker.
+        How often a task is started again after an error or the death of its worker. Unless this is 0, deaths do not
+        count as long as the job commits work between them.
     resources : mapping, optional
-        What each task needs, such as ``{"GPU": 1}``. If no worker offers it, the call waits for one. With Ray each task
-        takes one processor by default: pass ``{"CPU": 4}`` for tasks of four threads.
+        What each task needs, such as ``{"GPU": 1}``. If no worker offers it, the call waits for one. With Ray, "CPU"
+        defaults to ``options.threads`` or 1, and "memory" to the bytes of the budget and the process.
 
     Returns
     -------
@@ -92,7 +95,7 @@ def attend(
     ArgumentError
         If an input is not in a file, or an argument cannot be used.
     distributed.KilledWorker, ray.exceptions.WorkerCrashedError
-        If several workers have died with the same task, for example for lack of memory.
+        If workers keep dying while the job commits nothing, for example for lack of memory.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 
@@ -132,7 +135,7 @@ def run(
     operation : function
         A function of this package that writes a file, such as `cqsa_arrays.top_k` or `cqsa_arrays.attention_backward`.
     *arguments
-        Its arguments. Arrays must be in files that all workers see, or lazy Dask arrays.
+        Its arguments. Arrays, also weights, must be as for `attend`.
     out, memory, lanes, retries, resources
         As for `attend`. Each pass has ``lanes`` lanes.
     **keywords
@@ -167,12 +170,13 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
     if getattr(client, "__name__", "") == "ray":
         from .ray import run_on_ray
 
-        return returned(attend_on(run_on_ray(client, retries, resources or {}), request))
+        return returned(attend_on(run_on_ray(client, request, resources or {}), request, Copies(), retries))
     if not hasattr(client, "submit") or not hasattr(client, "ncores"):
         expected, remedy = "a distributed.Client, or the module ray", "Connect to a cluster first."
         raise ArgumentError("client", f"type {type(client).__name__}", expected, remedy)
-    from .dask import LazyInputs, is_lazy, lazy_result, run_on_dask
+    from .dask import lazy_result, run_on_dask
 
-    results = attend_on(run_on_dask(client, retries, resources or {}), request, LazyInputs(client).write)
+    copies = Copies(lambda array: client.compute(array, retries=retries).result())
+    results = attend_on(run_on_dask(client, resources or {}), request, copies, retries)
     first = next(iter(request.arrays.values()))
     return returned({name: lazy_result(one, first) if is_lazy(first) else one for name, one in results.items()})

@@ -1,122 +1,167 @@
-"""Runs functions on the workers of a Dask cluster, and takes and returns lazy Dask arrays."""
+"""Runs functions on the workers of a Dask cluster, and returns lazy Dask arrays."""
 
 from __future__ import annotations
 
-import os
-import re
+import logging
 import secrets
-import shutil
 import threading
+import time
 from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Any
+from contextlib import closing
+from dataclasses import replace
+from pickle import PicklingError
+from typing import Any, NamedTuple
 
-import numpy as np
-from distributed import Client, Future
+from distributed import Client, Future, KilledWorker
 
-from ..calls.request import Request
-from ..durable.passes import is_unfinished
-from ..storage import DiskArray, check_target, read_whole
-from .cluster import LOOK_S, Look, Run
+from ..storage import DiskArray
+from .cluster import Run, unsendable
+from .supervision import Supervisor, TaskHistory
+
+logger = logging.getLogger("cqsa_arrays")
+# How soon a new worker gets a task, and after how long the call says that it has no worker.
+POLL_S, PATIENCE_S = 0.5, 30.0
+# No worker has this resource, so tasks that need it only wait.
+ANOTHER_WORKER = {"cqsa-another-worker": 1}
+MAX_PLACEHOLDERS = 4096
 
 
-def run_on_dask(client: Client, retries: int, resources: Mapping[str, float]) -> Run:
+def run_on_dask(client: Client, resources: Mapping[str, float]) -> Run:
     """Return the function that runs others on the workers of ``client``."""
 
-    def run(function: Callable[..., Any], arguments: tuple[Any, ...], count: int, look: Look) -> list[Any]:
-        tasks: list[Future[Any]] = []
-
-        def start() -> Future[Any]:
-            task = client.submit(function, *arguments, pure=False, retries=retries, resources=dict(resources) or None)
-            tasks.append(task)
-            return task
-
-        try:
-            _run_all(client, tasks, start, count, look)
-            return [task.result() for task in tasks]
-        except BaseException:
-            client.cancel(tasks)
-            raise
+    def run(function: Callable[..., Any], arguments: tuple[Any, ...], count: int, supervisor: Supervisor) -> list[Any]:
+        with closing(_Tasks(client, function, arguments, resources, supervisor)) as tasks:
+            return tasks.run(count)
 
     return run
 
 
-def _run_all(
-    client: Client, tasks: list[Future[Any]], start: Callable[[], Future[Any]], count: int, look: Look
-) -> None:
-    """Start ``count`` tasks, one for each worker at a time, and return when all have ended. Raises the first error.
+class _Assignment(NamedTuple):
+    """The idle ``worker`` for which a task was submitted, and whether Dask was told of it."""
 
-    A task that waited for another one in its process would count as running: nobody else could take it over.
-    """
-    ended = threading.Event()  # distributed.wait uses the default client, which may be another one or none
-    while (pending := [task for task in tasks if task.status == "pending"]) or len(tasks) < count:
-        free = max(1, len(client.ncores())) - len(pending)
-        for _ in range(min(count - len(tasks), free)):
-            start().add_done_callback(lambda _: ended.set())
-        ended.wait(LOOK_S)
-        ended.clear()
-        for task in tasks:
-            if task.status not in ("pending", "finished"):
-                task.result()
-        look()
+    worker: str | None
+    is_pinned: bool
+    history: TaskHistory
 
 
-def is_lazy(array: Any) -> bool:
-    """Whether ``array`` is a Dask array, which is not computed yet."""
-    return type(array).__module__.startswith("dask.") and hasattr(array, "to_zarr")
+class _Tasks:
+    """Equal tasks, of which each worker gets one at a time.
 
-
-class LazyInputs:
-    """Has the workers of a cluster write lazy arrays, block by block, to the folder ``out + ".inputs"``.
-
-    An unfinished job goes on with what was written for it. Otherwise arrays are written anew: Dask gives them names,
-    but what a name stands for may have changed since.
+    A process computes one lane at a time, and Dask takes a second task in it for running: no other worker could take
+    that over. So the others are held back. Adaptive clusters count tasks and threads, and see placeholders instead.
     """
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._written: dict[str, str] = {}
+    def __init__(
+        self, client: Client, function: Callable[..., Any], arguments: tuple[Any, ...], resources: Mapping[str, float],
+        supervisor: Supervisor,
+    ) -> None:  # fmt: skip
+        self._client, self._function, self._arguments = client, function, arguments
+        self._resources, self._supervisor = dict(resources), supervisor
+        self._pending: dict[Future[Any], _Assignment] = {}
+        self._successors: list[TaskHistory] = []
+        self._placeholders: list[Future[Any]] = []
+        self._known: set[str] = set()
+        self._threads: dict[str, int] = {}  # of the workers that have the resources
+        self._ended = threading.Event()  # distributed.wait uses the default client, which may be another one or none
 
-    def write(self, array: Any, request: Request) -> Any:
-        """Return the path of the Zarr array with the content of ``array``; other arrays as they are."""
-        if not is_lazy(array):
-            return array
-        if array.name not in self._written:
-            path = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', array.name)}.zarr"
-            goes_on = is_unfinished(request.out) and not request.options.restart
-            if not (goes_on and os.path.exists(path)):
-                self._write(array, path, request)
-            self._written[array.name] = path
-        return self._written[array.name]
+    def run(self, count: int) -> list[Any]:
+        """Return the results of at least ``count`` tasks. Raises the first error."""
+        results, history, warn_at = list[Any](), self._supervisor.new_history(), time.monotonic() + PATIENCE_S
+        while self._pending or len(results) < count:
+            self._dispatch(count - len(results), history)
+            self._signal_demand(count - len(results))
+            if self._threads:
+                warn_at = time.monotonic() + PATIENCE_S
+            elif time.monotonic() > warn_at:
+                having = f" with the resources {self._resources}" if self._resources else ""
+                logger.warning("waiting for a worker: the Dask cluster has none%s", having)
+                warn_at = float("inf")
+            self._ended.wait(POLL_S)
+            self._ended.clear()
+            results += self._collect()
+            self._supervisor.look()
+        return results
 
-    def _write(self, array: Any, path: str, request: Request) -> None:
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        unfinished = f"{path}.{secrets.token_hex(4)}"
+    def close(self) -> None:
+        if tasks := [*self._pending, *self._placeholders]:
+            self._client.cancel(tasks)
+
+    def _dispatch(self, left: int, new_history: TaskHistory) -> None:
+        """Give tasks to idle workers, until ``left`` workers have one."""
+        processing = self._client.processing()
+        if processing.keys() != self._known:
+            self._known, workers = set(processing), self._client.scheduler_info(n_workers=-1)["workers"]
+            self._threads = {address: one["nthreads"] for address, one in workers.items() if self._is_suitable(one)}
+        keys = {task.key for task in self._pending}
+        # Dask gives the task of a dead worker to another one, where it may wait behind a second task.
+        busy = {address for address, assigned in processing.items() if not keys.isdisjoint(assigned)}
+        taken = busy | {one.worker for one in self._pending.values()}
+        idle: list[str | None] = [address for address in self._threads if address not in taken]
+        idle.sort(key=lambda address: len(processing.get(address, ())))
+        unassigned = keys.difference(*processing.values())
+        for task, (worker, is_pinned, history) in list(self._pending.items()):
+            # If no worker was left, Dask keeps the task for the one that has died.
+            if idle and is_pinned and worker not in processing and task.key in unassigned and task.status == "pending":
+                del self._pending[task]
+                unassigned.remove(task.key)
+                self._client.cancel(task)
+                self._successors.append(replace(history, deaths=history.deaths + 1))
+        for address in (idle if idle or self._pending else [None])[: max(0, left - len(busy) - len(unassigned))]:
+            history = self._successors.pop() if self._successors else new_history
+            # Dask counts further deaths only if the task is meant for no particular worker.
+            is_pinned = address is not None and not (history.deaths or self._resources)
+            self._pending[self._submit(address if is_pinned else None)] = _Assignment(address, is_pinned, history)
+
+    def _is_suitable(self, worker: Mapping[str, Any]) -> bool:
+        return all(worker["resources"].get(name, 0) >= amount for name, amount in self._resources.items())
+
+    def _submit(self, address: str | None) -> Future[Any]:
+        # In a large cluster, Dask would choose workers in turn, idle or not. It does choose well for tasks that need
+        # resources, which allow_other_workers would waive.
+        where = (
+            {"workers": [address], "allow_other_workers": True} if address else {"resources": self._resources or None}
+        )
         try:
-            plain = np.empty((0,) * array.ndim, array.dtype)
-            values = array.map_blocks(partial(read_whole, argument="array"), meta=plain)  # Zarr would drop a mask
-            written = values.rechunk(array.chunksize).to_zarr(unfinished, compute=False)  # Zarr needs equal blocks
-            self._client.compute(written).result()
-            if os.path.exists(path) and self._are_equal(path, unfinished):
-                return  # the output may be there already, and name that copy
-            check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
-            shutil.rmtree(path, ignore_errors=True)
-            os.rename(unfinished, path)
-        finally:
-            shutil.rmtree(unfinished, ignore_errors=True)
+            task = self._client.submit(
+                self._function, *self._arguments, key=self._new_key(), retries=self._supervisor.retries, **where
+            )
+        except (PicklingError, TypeError) as error:
+            raise unsendable(error) from error
+        task.add_done_callback(lambda _: self._ended.set())
+        return task
 
-    def _are_equal(self, *paths: str) -> bool:
-        from dask.array import from_zarr, map_blocks
+    def _new_key(self) -> str:
+        """Dask expects the same duration of tasks whose keys have the same prefix."""
+        return f"cqsa{self._function.__name__}-{secrets.token_hex(16)}"
 
-        one, other = map(from_zarr, paths)
-        if (one.shape, one.dtype, one.chunks) != (other.shape, other.dtype, other.chunks):
-            return False
-        return not self._client.compute(map_blocks(_differ, one, other, dtype=bool).any()).result()
+    def _signal_demand(self, left: int) -> None:
+        """Keep a task for every thread of ``left`` workers in the scheduler."""
+        threads = left * max(self._threads.values(), default=1)
+        wanted = min(max(0, threads - len(self._pending)), MAX_PLACEHOLDERS) if left > 1 else 0
+        if surplus := self._placeholders[wanted:]:
+            del self._placeholders[wanted:]
+            self._client.cancel(surplus)
+        if keys := [self._new_key() for _ in range(wanted - len(self._placeholders))]:
+            self._placeholders += self._client.map(int, range(len(keys)), key=keys, resources=ANOTHER_WORKER)
 
-
-def _differ(one: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Return for each element the same: whether any byte differs."""
-    return np.full(one.shape, one.tobytes() != other.tobytes())
+    def _collect(self) -> list[Any]:
+        """Return the results of the tasks that have ended, and note those to be replaced."""
+        results = []
+        for task, (_, _, history) in list(self._pending.items()):
+            if task.status in ("pending", "lost"):
+                continue
+            try:
+                results.append(task.result(timeout=PATIENCE_S))
+            except TimeoutError:
+                if task.status != "error":  # its worker has died with the result, and Dask runs it again
+                    continue
+                raise
+            except KilledWorker as error:
+                if (successor := self._supervisor.after_deaths(history, error.allowed_failures + 1)) is None:
+                    raise
+                self._successors.append(successor)
+            del self._pending[task]
+        return results
 
 
 def lazy_result(found: DiskArray, query: Any) -> Any:

@@ -18,9 +18,8 @@ from ..system.codefiles import write_atomically
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.limits import processors
 from ..system.units import format_seconds, parse_bytes
+from .cluster import process_bytes
 
-# Memory of a process beside its budget: see docs/guide/slurm.md.
-BASE_BYTES, DEVICE_BASE_BYTES, THREAD_BYTES = 300 << 20, 500 << 20, 2 << 20
 # SLURM sends a signal so many seconds before the time limit, give or take half a minute.
 WARNING_S, LEAST_S = 120, 600
 
@@ -60,10 +59,12 @@ class TaskArray:
 
 _BODY = """\
 # Each task takes lanes of the job until none is free. Shortly before the time limit it commits and is queued again.
-trap 'again=yes; [ -z "$worker" ] || kill -TERM $worker' USR1
+trap 'again=yes; [ -z "$worker" ] || [ -n "$told" ] || kill -TERM $worker; told=yes' USR1
+# SLURM sends TERM to the worker too, and kills it once this script ends. A second TERM would cut its commit short.
+trap 'told=yes' TERM
 cqsa resume {out} --quiet &
 worker=$!
-[ -z "$again" ] || kill -TERM $worker  # the signal came before the worker
+[ -z "$told" ] || kill -TERM $worker  # the signal came before the worker
 wait $worker; code=$?
 while kill -0 $worker 2>/dev/null; do wait $worker; code=$?; done  # the signal has ended the first wait
 if [ -n "$again" ] && [ $code -ne 0 ]; then
@@ -99,8 +100,7 @@ def task_array(
         found, remedy = format_seconds(time_s), "Tasks commit some minutes before it."
         raise ArgumentError("time_s", found, f"at least {format_seconds(LEAST_S)}", remedy)
     threads = cpus or options["threads"] or processors()
-    base = DEVICE_BASE_BYTES if gpu else BASE_BYTES
-    memory_bytes = parse_bytes(budget, name) + base + threads * THREAD_BYTES
+    memory_bytes = process_bytes(parse_bytes(budget, name), threads, gpu=gpu)
     return TaskArray(path, max(1, min(tasks, lanes)), threads, memory_bytes, gpu, time_s, directives)
 
 

@@ -97,6 +97,14 @@ def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, p
     assert (task.returncode == 0, task.stdout) == (succeeds, printed), task.stderr
 
 
+def test_after_sigterm_a_task_waits_for_its_worker_and_sends_no_second_signal(stub) -> None:
+    stub("cqsa", "trap 'echo signal' TERM; kill -TERM 0; sleep 0.5; echo committed; exit 143")
+    script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
+    with open("log", "w") as log:  # a pipe would wait for the worker itself
+        task = subprocess.run(["bash", script], stdout=log, start_new_session=True, check=False)
+    assert (task.returncode, Path("log").read_text()) == (143, "signal\ncommitted\n")
+
+
 @pytest.mark.parametrize("out", ["a b.h5", "it's $(echo x).h5", "a\necho wrong\n#.h5"])
 def test_the_name_of_the_output_stays_text(stub, out) -> None:
     stub("cqsa", 'printf %s "$2"')
@@ -136,6 +144,16 @@ def test_tasks_commit_before_their_time_limit_and_are_queued_again(submitted) ->
     _wait_for(lambda: _logs().count("terminated; committed work is kept") == 2)
     _wait_for(_is_finished)
     assert np.array_equal(cqsa.open("out.h5:/out")[...], expected), _logs()
+
+
+@pytest.mark.scheduler
+@NEEDS_SLURM
+def test_cancelled_tasks_commit_and_are_not_queued_again(submitted) -> None:
+    daemons, job, expected = submitted
+    subprocess.run(["scancel", job], check=True)
+    _wait_for(lambda: not daemons.queue())
+    assert _logs().count("terminated; committed work is kept") == 2
+    assert np.array_equal(cqsa.resume("out.h5")[...], expected)
 
 
 @pytest.mark.scheduler

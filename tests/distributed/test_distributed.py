@@ -6,13 +6,20 @@ import os
 import re
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
+import h5py
+import ml_dtypes
 import numpy as np
 import pytest
 from support.cases.durable_cases import AtCommit, die
+from support.cases.operation_calls import CALLS, make_files
 from support.command_line import environment
 
 import cqsa_arrays as cqsa
@@ -43,7 +50,7 @@ def cluster(workers: int, allowed_failures: int = 3) -> Iterator:
         distributed.Client(local, set_as_default=False) as client,
     ):  # fmt: skip
         yield client
-        client.wait_for_workers(workers)  # a worker that is still restarting cannot be closed cleanly
+        client.wait_for_workers(workers or 1)  # a worker that is still restarting cannot be closed cleanly
 
 
 @pytest.fixture(scope="module")
@@ -156,25 +163,101 @@ def test_a_lazy_vector_keeps_its_mask(here, client) -> None:
     np.testing.assert_allclose(out.compute(), [[0], [0.5], [1], [np.nan]])
 
 
-@pytest.mark.parametrize(
-    ("name", "arrays", "keywords"),
-    [
-        ("attention_backward", "qkvq", {}),
-        ("column_sums", "qk", {}),
-        ("top_k", "qk", {"count": 3}),
-        ("log_sum_exp", "qk", {}),
-        ("linear_attention", "qkv", {}),
-    ],
-)
-def test_other_operations_give_the_bits_of_one_process(here, client, name, arrays, keywords) -> None:
-    make_inputs("qkv.h5", InputSpec(tokens=600, heads=2, head_dim=8), overwrite=True)
-    operation, files = getattr(cqsa, name), [INPUTS[one] for one in arrays]
-    call = HOW | keywords | {"options": cqsa.Options(threads=1, lanes=2, durable=True)}
-    alone = operation(*files, out="alone.h5", **call)
-    shared = run(client, operation, *files, out="out.h5", **call)
+@pytest.mark.parametrize("name", [name for name in CALLS if name not in ("neighbours", "layer_norm", "rms_norm")])
+def test_every_operation_gives_the_bits_of_one_process(tmp_path, monkeypatch, client, name) -> None:
+    monkeypatch.chdir(tmp_path)
+    make_files(rows=2000)
+    function, arguments, keywords = CALLS[name]
+    arguments = [(lambda x, y: (x > y).sum(-1)) if callable(one) else one for one in arguments]
+    call = keywords | {"memory": "40MiB", "device": "cpu", "options": cqsa.Options(threads=1, lanes=2, durable=True)}
+    alone = getattr(cqsa, function)(*arguments, out="alone.h5", **call)
+    on_cluster = partial(attend, client) if function == "attention" else partial(run, client, getattr(cqsa, function))
+    shared = on_cluster(*arguments, out="out.h5", **call)
     for one, other in zip(alone, shared, strict=True) if isinstance(alone, tuple) else [(alone, shared)]:
         np.testing.assert_array_equal(one[...], other[...], strict=True)
-    assert sorted(os.listdir()) == ["alone.h5", "out.h5", "qkv.h5"]
+    assert sorted(os.listdir()) == ["alone.h5", "in.h5", "out.h5"]
+
+
+def test_a_function_that_cannot_be_sent_is_refused(here, client) -> None:
+    lock = threading.Lock()
+    with pytest.raises(cqsa.ArgumentError, match="cannot be pickled"):
+        run(client, cqsa.map_rows, lambda x: x + lock.locked(), INPUTS["q"], out="out.h5", memory="40MiB")
+
+
+def test_open_arrays_and_lazy_bfloat16(here, client) -> None:
+    x, lazy = np.random.default_rng(0).standard_normal((3, 50, 8), "f4"), pytest.importorskip("dask.array")
+    np.save("x.npy", x)
+    with h5py.File("x.h5", "w") as file:
+        file["x"] = x[0]
+    k, v = np.load("x.npy", mmap_mode="r")[1], lazy.from_array(x[2].astype(ml_dtypes.bfloat16), chunks=(20, 8))
+    with h5py.File("x.h5") as file:
+        out = attend(client, file["x"], k, v, out="out.h5", memory="1GiB", lanes=1)
+        np.testing.assert_allclose(out, cqsa.attention(file["x"], k, v), atol=1e-6, strict=True)
+
+
+def install(client, fault) -> None:
+    """Call ``fault`` in every worker, also in those that replace others."""
+    from distributed import WorkerPlugin
+
+    def setup(self, worker) -> None:
+        fault()
+
+    client.register_plugin(type("Fault", (WorkerPlugin,), {"setup": setup})(), name="fault")
+
+
+@pytest.mark.scheduler
+def test_deaths_count_only_while_nothing_is_committed(here) -> None:
+    from distributed import KilledWorker
+
+    deaths = Path("deaths").absolute()
+
+    def die_noted() -> None:
+        with deaths.open("a") as file:
+            file.write("x")
+        die()
+
+    with cluster(1, allowed_failures=1) as client:
+        install(client, AtCommit(3, die_noted))
+        check(attend(client, **INPUTS, out="out.h5", lanes=1, **HOW, retries=1), 1)
+        assert deaths.stat().st_size >= 4
+        deaths.unlink()
+        with pytest.raises(KilledWorker):
+            run(client, cqsa.map_rows, lambda x: die_noted() if len(x) > 3 else x, INPUTS["q"], out="b.h5",
+                memory="40MiB", lanes=1, retries=3)  # fmt: skip
+        assert 4 <= deaths.stat().st_size <= 6
+
+
+def test_waiting_lanes_ask_for_workers_and_a_new_worker_takes_one(here) -> None:
+    """Each worker has two threads, but computes one lane."""
+    gate = Path("gate").absolute()
+
+    def held(x):
+        while len(x) > 3 and not gate.exists():
+            time.sleep(0.05)
+        return x
+
+    def wait_for(condition) -> None:
+        while not (job.done() or condition()):
+            time.sleep(0.05)
+        assert not job.done(), job.result()
+
+    def running() -> int:
+        return sum(bool(lane.running) for lane in cqsa.status("out.h5").lanes) if os.path.exists("out.h5.part") else 0
+
+    with cluster(0) as client, ThreadPoolExecutor(1) as pool:
+        local, call = client.cluster, {"out": "out.h5", "memory": "40MiB", "options": cqsa.Options(threads=1)}
+        job = pool.submit(run, client, cqsa.map_rows, held, INPUTS["q"], lanes=3, **call)
+        try:
+            wait_for(lambda: client.sync(client.scheduler.adaptive_target) == 1)
+            for workers in (1, 2):
+                local.scale(workers)
+                wait_for(lambda workers=workers: running() == workers)
+                wait_for(lambda: client.sync(client.scheduler.adaptive_target, target_duration="1ms") == 3)
+        finally:
+            gate.touch()
+        np.testing.assert_array_equal(job.result(), cqsa.open(INPUTS["q"]))
+        while local.scheduler.tasks:  # no placeholder stays
+            time.sleep(0.05)
 
 
 def test_another_operation_of_lazy_arrays(here, client) -> None:

@@ -63,9 +63,10 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
 
     Raises ArgumentError, naming ``argument``, if there is no such array, and StorageError if the file is damaged.
     """
-    found = flat_file(path)
+    found, described = flat_file(path), raw.described(name)
+    if found is not None and found.kind == npy.KIND and described is not None and described.offset:
+        found = None  # a part of the array, as a cluster names a slice of a memory map
     if found is None:
-        described = raw.described(name)
         if described is None or (first_bytes(path) or _HDF5_SIGNATURE).startswith(_HDF5_SIGNATURE):
             return None
         return raw.KIND, raw.checked(described, path, argument)

@@ -19,7 +19,7 @@ from ...system.errors import ArgumentError
 from ..archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..content import BLOCKS
 from ..conventions import describe_encoding, missing_marks
-from ..dtypes import element_dtype
+from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..layout import Layout, stored_layout
 from ..libraries.sliced import SlicedSource, chunks_of, element_type, read_slice
@@ -217,6 +217,21 @@ def source(found: StoredArray) -> TokenSource:
     return sliced if found.ignored_encoding else with_missing(sliced, missing_marks(array, found.label), found.label)
 
 
+class _Bfloat16Array:
+    """A Zarr array of uint16 with the attribute dtype="bfloat16", as in HDF5: Zarr has no such type."""
+
+    dtype = BFLOAT16
+
+    def __init__(self, bits: Any) -> None:
+        self._bits = bits
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._bits, name)
+
+    def __getitem__(self, key: Any) -> np.ndarray:
+        return np.asarray(self._bits[key]).view(BFLOAT16)
+
+
 def open_array(file: str, name: str, argument: str) -> Any:
     """Open the array whose metadata are in ``file``, or the array ``name`` if that is an archive."""
     zipped = os.path.basename(file) not in _METADATA
@@ -235,4 +250,6 @@ def open_array(file: str, name: str, argument: str) -> Any:
         raise damaged(store, error) from error
     if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
         raise damaged(store, "its chunks have an axis of length 0")
+    if array.dtype == np.uint16 and array.attrs.get("dtype") == "bfloat16":
+        return _Bfloat16Array(array)
     return array
