@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ..engine import Inputs
-from ..planner import COVERS, MAX_LANES, Budget, Machine, Operand, Problem, Rates, Result
+from ..planner import COVERS, MAX_LANES, READS, Budget, Machine, Operand, Problem, Rates, Result
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..storage import (
@@ -28,6 +28,7 @@ from ..storage import (
     match_arrays,
     unconverted,
 )
+from ..storage.contiguous import mapping_of
 from ..storage.source import content_key
 from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
@@ -161,6 +162,9 @@ def check_options(options: object) -> None:
     if options.cover not in COVERS:
         remedy = "'auto' lets the planner choose."
         raise ArgumentError("cover", shown(options.cover), f"one of {', '.join(COVERS)}", remedy)
+    if not (isinstance(options.reads, str) and options.reads in READS):
+        remedy = "'auto' lets the planner choose."
+        raise ArgumentError("reads", shown(options.reads), f"one of {', '.join(READS)}", remedy)
     check_locking(options.locking)
     check_depth(options.check_inputs)
     whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
@@ -352,10 +356,12 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         check_copied(source)
     read_as = source.dtype if gpu or source.dtype == np.bool_ else np.dtype(compute)
     in_place = on_gpu if gpu else source.in_place and source.dtype == read_as
+    window_bytes, map_obstacle = mapping_of(source)
     return Operand(
         source.shape, source.dtype.name, source.dtype.itemsize, in_place, source.token_major,
         source.staging_bytes(read_as), source.held_bytes, source.description,
         not isinstance(unconverted(source), HostSource), source.touched_bytes,
+        window_bytes=window_bytes, map_obstacle=map_obstacle,
     )  # fmt: skip
 
 

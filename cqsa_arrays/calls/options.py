@@ -33,6 +33,10 @@ class Options:
         The kernel of the CPU. "numba" computes `attention`, `statistics` and `log_sum_exp` with plain loops in float64,
         several times more slowly. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
         two imply the device "cpu". An unfinished job keeps its kernel.
+    reads : {"auto", "mapped", "positioned"}, default "auto"
+        How contiguous data sets in files are read: through windows of a memory map, or by positioned reads. "auto" maps
+        files on a local disk, unless that would slow a job that is bound by reading. The plan says which is used, and
+        why. The result is the same, and a truncated file raises StorageError either way.
     overwrite : bool, default False
         Whether an existing output file may be replaced.
     sync : bool, default True
@@ -98,6 +102,7 @@ class Options:
     trace: str | os.PathLike[str] | None = None
     sync: bool = True
     kernel: str = "auto"
+    reads: str = "auto"
 
     def __repr__(self) -> str:
         changed = (f for f in fields(self) if getattr(self, f.name) != f.default)

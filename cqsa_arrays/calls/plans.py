@@ -99,6 +99,7 @@ def adopted_plan(
 
 
 def _divided(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
+    plan = replace(plan, reads=options.reads)
     if lanes == 1 and not options.durable:
         return plan
     # Only some devices cut the first and the last group of heads: all workers of a job must divide it alike.
@@ -132,6 +133,6 @@ def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gp
         smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
     except BudgetError:  # its advice, a larger budget, would not help
         raise BudgetError(f"{error} No smaller plan fits {budget.origin}. Free memory there. ", USE_THE_CPU) from None
-    smaller = replace(smaller, lanes=plan.lanes, device=plan.device)
+    smaller = replace(smaller, lanes=plan.lanes, device=plan.device, reads=plan.reads)
     logger.info("%s Going on with a smaller plan of %s.", error, format_bytes(smaller.memory_bytes))
     return smaller

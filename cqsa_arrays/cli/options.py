@@ -15,6 +15,7 @@ from .operations import OPERATIONS, OperationCommand
 from .suggesting import Parser
 
 COVERS = ("auto", "cqs", "rectangular")
+READS = ("auto", "mapped", "positioned")
 DEVICES = ("auto", "cpu", "cuda")
 KERNELS = ("auto", "vector", "numba")
 CHECKS = ("sampled", "full")
@@ -286,6 +287,11 @@ def _resources(parser: Parser, models: bool) -> None:
     add(
         "--threads", type=values.whole, metavar="N",
         help="number of threads (default: one for each processor, or as many as fit the budget)",
+    )  # fmt: skip
+    add(
+        "--reads", words=READS, default="auto", metavar="HOW",
+        help="how to read contiguous data sets: mapped, positioned, or auto, which maps local files unless the job is"
+        " bound by reading (default: auto)",
     )  # fmt: skip
 
 

@@ -29,7 +29,7 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
         lanes=_lanes(arguments), cpu_lanes=arguments.cpu_lanes, checkpoint_s=arguments.checkpoint_s,
         restart=getattr(arguments, "restart", False), follow_links=arguments.follow_links, locking=arguments.locking,
         check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
-        kernel=arguments.kernel,
+        kernel=arguments.kernel, reads=arguments.reads,
     )  # fmt: skip
     if arguments.command in OPERATIONS:
         return _operation_request(OPERATIONS[arguments.command], arguments, options)

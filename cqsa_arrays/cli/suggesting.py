@@ -69,6 +69,7 @@ class Parser(argparse.ArgumentParser):
 
     def _get_option_tuples(self, option_string: str) -> Any:
         matches = super()._get_option_tuples(option_string)
+        matches = [one for one in matches if one[1] != "--reads"] or matches  # it is newer than all that begin alike
         shortest = {"--key-segments": "--ke", **RELEASED_ABBREVIATIONS.get(self.prog, {})}  # in all commands
         return [one for one in matches if one[1] in shortest and option_string.startswith(shortest[one[1]])] or matches
 

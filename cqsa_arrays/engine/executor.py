@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from ..planner import Plan
 from ..scoring.ranges import Range
+from ..storage.contiguous import mapped
 from ..system.trace import span
 from .ahead import ReadAhead
 from .allocation import allocate
@@ -68,7 +69,8 @@ def run(
     with ExitStack() as stack:
         in_place = plan.states_in_result and results.accumulator is not None
         first = next(schedule.works(checkpoint.start), None)
-        resident = allocate(plan, inputs, results, checkpoint.states, first, stack)
+        maps = {name: mapped(inputs[name], stack) for name, method in plan.read_methods.items() if method.mapped}
+        resident = allocate(plan, inputs.updated(**maps), results, checkpoint.states, first, stack)
         works = schedule.works(checkpoint.start)
         ahead = stack.enter_context(closing(ReadAhead(works, resident.operands, resident.read_ahead_bytes)))
         current, pace = None, Pace(plan)

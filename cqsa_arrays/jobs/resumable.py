@@ -195,6 +195,7 @@ def _request_record(job: Job) -> dict[str, object]:
         | {
             "scratch": None if options.scratch is None else os.path.abspath(options.scratch),
             "locking": request.locking,
+            "reads": options.reads,
         },
     }
 
@@ -245,6 +246,7 @@ def resumed(
         kept = {"cpu_lanes": 0, **stored["options"]}  # formats 1 and 3 have no lanes for processors
         chosen = replace(
             options, durable=True, overwrite=overwrite, restart=False, locking=locking,
+            reads=kept.get("reads", "auto"),
             **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
         )  # fmt: skip
         return Request(

@@ -11,6 +11,7 @@ from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
 from .plan import Budget, Plan
 from .problem import INPUTS, MASKS, Operand, Problem, Result
+from .reads import READS
 from .sizes import DISK, HOST, MEMORY, Buffer
 from .threads import fit_threads
 
@@ -25,6 +26,7 @@ __all__ = [
     "MASKS",
     "MAX_LANES",
     "MEMORY",
+    "READS",
     "Budget",
     "Buffer",
     "Candidate",

@@ -22,6 +22,7 @@ from .groups import Groups
 from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
 from .problem import Problem
+from .reads import ReadMethod, read_methods
 from .sizes import DISK, HOST, MEMORY, Buffer
 
 # Workers merge the rows that lanes share in at most this many ranges. Each reads the records of all lanes.
@@ -80,6 +81,13 @@ class Plan:
     rate_source: str = "a typical server core"
     # Why ``device="auto"`` has not looked for a GPU.
     device_reason: str = ""
+    # How contiguous data sets were asked to be read; see ``read_methods``.
+    reads: str = "auto"
+
+    @property
+    def read_methods(self) -> dict[str, ReadMethod]:
+        """For each input that is contiguous in a file, whether it is read through a memory map, and why."""
+        return read_methods(self.problem, self.chosen, self.reads, gpu=self.device != "cpu")
 
     @property
     def rate_is_estimate(self) -> bool:
@@ -210,7 +218,8 @@ class Plan:
     def to_json(self) -> str:
         """Return the plan as JSON text."""
         rate = {"rate_is_estimate": self.rate_is_estimate, "rate_source": self.rate_source}
-        return json.dumps({**self.to_dict(), "expected_s": self.expected_s, **rate}, indent=1)
+        reads = {name: asdict(method) for name, method in self.read_methods.items()}
+        return json.dumps({**self.to_dict(), "reads": reads, "expected_s": self.expected_s, **rate}, indent=1)
 
     def __str__(self) -> str:
         lines = [*self._problem_lines(), "", *self._cover_lines(), "", *self._memory_lines(), "", *self._price_lines()]
@@ -225,7 +234,7 @@ class Plan:
         return html_of_text(str(self))
 
     def _problem_lines(self) -> list[str]:
-        p = self.problem
+        p, methods = self.problem, {name: f", {method}" for name, method in self.read_methods.items()}
         threads = f", {counted(self.chosen.residency.threads, 'thread')}" if self.device == "cpu" else ""
         return [
             f"plan {self.identity} on {self.device}{threads}",
@@ -235,7 +244,7 @@ class Plan:
             self._shapes_line(),
             f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
             *([f"  kernel       {self.kernel}"] if self.kernel else []),
-            *(f"  {name:<12} {one_line(operand.description)}" for name, operand in p.named.items()),
+            *(f"  {name:<12} {one_line(one.description)}{methods.get(name, '')}" for name, one in p.named.items()),
             f"  output       {one_line(p.result.description)}, {p.result.dtype}, {format_bytes(p.output_bytes)}",
         ]
 

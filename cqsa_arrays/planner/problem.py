@@ -20,6 +20,7 @@ from ..storage.inputs import MASKS as MASKS
 from ..storage.inputs import PAIRS
 from ..system.deprecation import warn_deprecated
 from ..system.lazy import lazy_attribute
+from ..system.pickles import defaults_for_new_fields
 from .groups import COLUMNS, WHOLE
 from .reduction import Reduction
 
@@ -27,6 +28,7 @@ from .reduction import Reduction
 INPUTS = ("q", "k", "v", "bias")
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Operand:
     """One input array as the planner sees it; ``storage.TokenSource`` explains the flags."""
@@ -42,6 +44,9 @@ class Operand:
     on_disk: bool = True
     touched_bytes: int = 0
     same_as: str = ""  # an earlier input with the same elements
+    # For contiguous data in a file: the size of a window of its map (0 if it has none), and what speaks against a map.
+    window_bytes: int = 0
+    map_obstacle: str = ""
 
     @property
     def file_bytes(self) -> int:
@@ -311,6 +316,8 @@ class Problem:
     def to_dict(self) -> dict[str, object]:
         """Return the problem as JSON-compatible values."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
+        for fields in operands.values():  # outputs store this, and must not depend on the file system of an input
+            del fields["window_bytes"], fields["map_obstacle"]
         names = [output.name for output in (*self.result.outputs, *self.result.column_outputs)]
         result = {name: value for name, value in asdict(self.result).items() if name != "column_outputs"}
         return {

@@ -1,19 +1,23 @@
-"""Read contiguous data in a file by position, without HDF5 or a lock."""
+"""Read contiguous data in a file through a memory map or by position, without HDF5 or a lock."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing
+from copy import copy
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate, heap_bytes
 from .archives import UnpackedFile
+from .converted import ConvertedSource, unconverted
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
 from .layout import Shape4
+from .mapped import MappedReader, can_map, is_local
 from .rawfile import RawFile, coalesce
 from .rows import Run
-from .source import PlainRuns, no_view
+from .source import PlainRuns, TokenSource, no_view
 from .stored_array import StoredArray
 from .strides import compact_slices
 
@@ -23,6 +27,8 @@ MAX_GAP_BYTES = 32 << 10
 TRANSPOSED_TOKENS = 8192
 # Size of the buffer through which rows are converted.
 STAGE_BYTES = SLICE_BYTES // 2
+# The smallest window of a map. It fits in the memory that plans count for each thread.
+MIN_WINDOW_BYTES = 128 << 10
 
 
 class ContiguousSource:
@@ -32,7 +38,8 @@ class ContiguousSource:
     read through a buffer of at most 1 MiB, or one row if that is longer. If only some heads of a token-major row are
     wanted, the whole row is read and the rest discarded: this is faster than one call per token.
 
-    Several threads may read at the same time, each with its own buffer.
+    Reads are positioned, except in the copy that ``mapped`` returns. Several threads may read at the same time, each
+    with its own buffer.
     """
 
     in_place = False
@@ -41,11 +48,12 @@ class ContiguousSource:
     def __init__(self, stored: StoredArray) -> None:
         member = stored.compressed_member
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
+        self._reader: RawFile | MappedReader = self._file
         self._rows = stored.rows
         self.layout = stored.layout
         self.identity, self.content_key = stored.identity, stored.content_key
         form = "unpacked to a temporary file" if member else "contiguous"
-        self.description = f"{stored.description}, {form}, positioned reads"
+        self.description = f"{stored.description}, {form}"
 
     @property
     def shape(self) -> Shape4:
@@ -69,8 +77,18 @@ class ContiguousSource:
         return self._file.bytes_read
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        """One buffer, for any compute type: the memory order of a block may differ from that of the file."""
+        """A buffer, for any compute type: a block's memory order may differ from the file's. The rest is a window."""
         return self._rows.slice_tokens * self._rows.row_bytes
+
+    def mapping(self) -> tuple[int, str]:
+        """Return the bytes of a window of the file's map, 0 if it cannot be mapped, and what speaks against a map."""
+        if type(self._file) is not RawFile:
+            return 0, "unpacked while it is read"
+        if not can_map():
+            return 0, "this system cannot copy from a map without the risk of SIGBUS"
+        stage_bytes = max(STAGE_BYTES, self._rows.row_bytes)
+        window_bytes = max(MIN_WINDOW_BYTES, self.staging_bytes(self.dtype) - stage_bytes)
+        return window_bytes, "" if is_local(self._file.descriptor) else "on a network or unknown file system"
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)
@@ -78,7 +96,7 @@ class ContiguousSource:
         for run in self._rows.runs(batch, heads, tokens):
             target = run.of(out)
             if self.dtype == out.dtype and self._rows.is_whole_row(run) and target.flags.c_contiguous:
-                self._file.read_into(target, run.position)
+                self._reader.read_into(target, run.position)
                 continue
             if stage is None:
                 stage = self._stage(len(tokens))
@@ -89,7 +107,7 @@ class ContiguousSource:
         runs = list(self._rows.runs(batch, heads, tokens))
         if (
             type(self) is not ContiguousSource
-            or type(self._file) is not RawFile
+            or type(self._reader) is not RawFile
             or not self._rows.is_whole_row(runs[0])
         ):
             return None
@@ -110,7 +128,7 @@ class ContiguousSource:
     def _read_through(self, run: Run, stage: np.ndarray, target: np.ndarray) -> None:
         for tokens in Range(0, len(target)).split(len(stage)):
             rows = stage[: len(tokens)]
-            self._file.read_into(rows, run.position + tokens.start * self._rows.row_bytes)
+            self._reader.read_into(rows, run.position + tokens.start * self._rows.row_bytes)
             copy_elements(target[tokens.slice], rows[:, run.pick])
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
@@ -120,7 +138,7 @@ class ContiguousSource:
         return self._file.read_ahead(coalesce(self._rows.spans(batch, heads, tokens)))
 
     def overlaps(self, array: np.ndarray) -> bool:
-        """No array shares memory with a file that is read by position."""
+        """No array shares memory with a file whose blocks are copied."""
         return False
 
     def close(self) -> None:
@@ -138,6 +156,9 @@ class TransposedSource(ContiguousSource):
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One buffer."""
         return min(SLICE_BYTES, len(self._rows.place))
+
+    def mapping(self) -> tuple[int, str]:
+        return 0, "transposed from many short reads"
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)
@@ -161,3 +182,21 @@ class TransposedSource(ContiguousSource):
 
     def _distance(self, index: Iterable[int]) -> int:
         return sum(i * stride for i, stride in zip(index, self._strides, strict=True))
+
+
+def mapping_of(source: TokenSource) -> tuple[int, str]:
+    """Return ``ContiguousSource.mapping`` of the stored elements; 0 and no text for other sources."""
+    stored = unconverted(source)
+    return stored.mapping() if isinstance(stored, ContiguousSource) else (0, "")
+
+
+def mapped(source: TokenSource, stack: ExitStack) -> TokenSource:
+    """Return a copy of ``source`` that reads the same open file through a map, if it can. ``stack`` unmaps it."""
+    if not (window_bytes := mapping_of(source)[0]):
+        return source
+    twin = copy(source)
+    if isinstance(twin, ConvertedSource):
+        twin.original = mapped(twin.original, stack)
+    elif isinstance(twin, ContiguousSource):
+        twin._reader = stack.enter_context(closing(MappedReader(twin._file, window_bytes)))
+    return twin

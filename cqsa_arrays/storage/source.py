@@ -46,7 +46,7 @@ class TokenSource(Protocol):
 
     @property
     def description(self) -> str:
-        """The name of the input and how it is read, for plans: "qkv.h5:/q, contiguous, positioned reads"."""
+        """The name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"."""
 
     @property
     def identity(self) -> dict[str, object]:

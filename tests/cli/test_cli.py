@@ -176,7 +176,7 @@ def test_plan_json_is_the_plan(command):
     found = json.loads(command("plan in.h5 --memory 4MiB --threads 2 --chunks 3 --cover cqs --json").out)
     keys = {
         "identity", "device", "kernel", "problem", "budget", "memory_bytes", "flops", "reason", "chosen", "alternative",
-        "durability", "lanes", "arithmetic", "expected_s", "rate_is_estimate", "rate_source",
+        "durability", "lanes", "arithmetic", "expected_s", "rate_is_estimate", "rate_source", "device_reason", "reads",
     }  # fmt: skip
     assert set(found) == {*keys, "pairs"}
     assert 0 < found["expected_s"] < 60

@@ -27,6 +27,8 @@ from cqsa_arrays.storage.content import BLOCKS
 
 # Reads of the samples of q, k and v, before the work begins.
 SAMPLED = 3 * BLOCKS
+# Faults are planted in positioned reads. A copy from a map that fails is repeated by one; see test_mapped.py.
+POSITIONED = [*command(CASE), "--reads", "positioned"]
 
 # ---- reads and writes
 
@@ -35,7 +37,7 @@ SAMPLED = 3 * BLOCKS
 def test_a_read_that_fails(here, at) -> None:
     make(CASE)
     expected = unbroken(CASE)
-    assert run(command(CASE), Fault("preadv", at + SAMPLED, broken, always=True)) == 2  # reading ahead is no matter
+    assert run(POSITIONED, Fault("preadv", at + SAMPLED, broken, always=True)) == 2  # reading ahead is no matter
     assert "Input/output error" in log()
     assert "committed work is kept, continue with: cqsa resume out.h5" in log()
     goes_on(expected)
@@ -50,7 +52,7 @@ def test_short_reads_and_writes(here) -> None:
         os.preadv = lambda fd, buffers, at: read(fd, [buffers[0][: max(1, len(buffers[0]) // 3)]], at)
         os.pwrite = lambda fd, data, at: write(fd, data[: max(1, len(data) // 2)], at)
 
-    assert run(command(CASE), short) == 0, log()
+    assert run(POSITIONED, short) == 0, log()
     assert digest() == expected
 
 
@@ -139,7 +141,7 @@ def test_an_input_that_changes_while_it_is_read(here) -> None:
             file.write(b"other" * 10_000)
         return usual(*arguments)
 
-    assert run(command(CASE), Fault("preadv", 14 + SAMPLED, change)) == 2
+    assert run(POSITIONED, Fault("preadv", 14 + SAMPLED, change)) == 2
     assert "has changed while it was read" in log()
     refused("not the input that the unfinished job of out.h5 was begun with")
     shutil.copy2("kept.h5", "qkv.h5")

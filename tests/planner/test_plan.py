@@ -124,7 +124,7 @@ def test_json_keeps_every_number(one, cover) -> None:
     plan = plan_for(one, 5 << 30, cover=cover)
     found = json.loads(plan.to_json())
     rate = {"rate_is_estimate": True, "rate_source": "a typical server core"}
-    assert found == json.loads(json.dumps({**plan.to_dict(), "expected_s": plan.expected_s, **rate}))
+    assert found == json.loads(json.dumps({**plan.to_dict(), "reads": {}, "expected_s": plan.expected_s, **rate}))
     assert found["identity"] == plan.identity
     assert found["memory_bytes"] == plan.memory_bytes == sum(t["size_bytes"] for t in found["chosen"]["terms"])
     assert found["flops"] == one.flops

@@ -1,0 +1,77 @@
+"""Choose how contiguous data sets are read: through windows of a memory map, or by position. The bits are the same."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ..system.units import format_bytes
+from .candidates import Candidate
+from .cost import kernel_s
+from .groups import COLUMNS, ROWS
+from .machine import Rates
+from .problem import Operand, Problem
+
+READS = ("auto", "mapped", "positioned")
+# Beside the reference ``Rates``: copies from a map of the page cache, and mapping and releasing one window.
+MAPPED_BYTES_PER_S, WINDOW_S = 5e9, 15e-6
+# Maps are the default unless they would add more than this share to the time of a run,
+MAX_MAPPING_SHARE = 0.03
+# which for an output file includes at least this long for creating and publishing it.
+MIN_FILE_S = 0.01
+# A GPU does not wait for readers that are busy for less than this share of its time.
+HIDDEN_SHARE = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class ReadMethod:
+    """How an input is read, and why."""
+
+    mapped: bool
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{'memory-mapped' if self.mapped else 'positioned reads'} ({self.reason})"
+
+
+def read_methods(problem: Problem, chosen: Candidate, asked: str, *, gpu: bool) -> dict[str, ReadMethod]:
+    """Return the method of each input that is contiguous in a file, by name. ``asked`` is one of ``READS``.
+
+    Windows take memory that every plan has for staging, so the choice changes neither a plan nor the smallest budget.
+    """
+    files = {name: one for name, one in problem.inputs if one.window_bytes or one.map_obstacle}
+    mappable = {name: one for name, one in files.items() if one.window_bytes}
+    share = _mapping_share(problem, chosen, mappable, gpu=gpu) if mappable and asked == "auto" else 0.0
+
+    def method(operand: Operand) -> ReadMethod:
+        if asked == "positioned" or (asked == "mapped" and operand.window_bytes):
+            return ReadMethod(asked == "mapped", "asked for")
+        if operand.map_obstacle:
+            return ReadMethod(False, operand.map_obstacle)
+        if share > MAX_MAPPING_SHARE:
+            return ReadMethod(False, f"bound by reading: a map would add about {share:.0%} to the time")
+        return ReadMethod(True, f"the default on a local disk; windows of {format_bytes(operand.window_bytes)}")
+
+    return {name: method(operand) for name, operand in files.items()}
+
+
+def _mapping_share(problem: Problem, chosen: Candidate, mappable: dict[str, Operand], *, gpu: bool) -> float:
+    """Return the time that mapping these inputs adds to a run, as a share of it."""
+    rates, sizes, total_bytes = Rates(), chosen.residency, max(1, problem.file_bytes)
+    chunk_tokens = {ROWS: sizes.query_chunk, COLUMNS: sizes.key_chunk}
+    read_bytes = mapped_s = 0.0
+    for name, operand in mappable.items():
+        _, heads, tokens, dim = operand.shape
+        tokens = min(tokens, chunk_tokens.get(problem.axes[name] or "", tokens))
+        run_bytes = max(1, tokens * dim * operand.itemsize * (heads if operand.token_major else 1))
+        read_bytes += (own_bytes := chosen.traffic.input_read_bytes * operand.file_bytes / total_bytes)
+        mapped_s += own_bytes * (1 / MAPPED_BYTES_PER_S + WINDOW_S / min(run_bytes, operand.window_bytes))
+    # Estimates of whole runs assume a cold disk, behind which the copies would hide.
+    if gpu:  # it waits for the blocks that first fill its memory
+        compute_s = problem.pairs * rates.device_s(problem.rows.dtype, problem.flops_per_pair)
+        first_s = mapped_s * min(1.0, chosen.memory_bytes / max(1.0, read_bytes))
+        extra_s = first_s + max(0.0, mapped_s - HIDDEN_SHARE * compute_s)
+    else:  # one thread copies from a map, where all share positioned reads
+        compute_s = kernel_s(problem, rates, sizes.threads, 0)
+        extra_s = mapped_s - read_bytes / rates.cached_bytes / sizes.threads
+    copies_s = read_bytes / (rates.copied_bytes if gpu else rates.cached_bytes * sizes.threads)
+    return extra_s / (compute_s + copies_s + rates.run_s + MIN_FILE_S * (problem.result.place == "file"))
