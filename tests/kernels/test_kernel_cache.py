@@ -13,7 +13,6 @@ import pytest
 
 import cqsa_arrays
 from cqsa_arrays.kernels.cpu import code
-from cqsa_arrays.kernels.cpu.builder import F64, I64, Value, subroutine
 from cqsa_arrays.kernels.cpu.emitter import Emitter
 from cqsa_arrays.kernels.cpu.in_memory import attend
 from cqsa_arrays.scoring.attention import Attention
@@ -21,6 +20,7 @@ from cqsa_arrays.scoring.expressions.tree import Table
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system import machine_code
+from cqsa_arrays.system.ir_builder import F64, I64, Value, subroutine
 
 CHILD = """
 import json, logging, sys

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from cqsa_arrays.kernels.cpu import wide
-from cqsa_arrays.kernels.cpu.builder import Value
 from cqsa_arrays.kernels.cpu.code import address_of, host_tile
 from cqsa_arrays.kernels.cpu.emitter import Emitter
 from cqsa_arrays.system import exponentials
+from cqsa_arrays.system.ir_builder import Value
 
 RNG = np.random.default_rng(0)
 EXPONENTS = np.concatenate(

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from ...system.ir_builder import F64, I64, Value, Variable, subroutine
 from . import wide
 from .board import Work
-from .builder import F64, I64, Value, Variable, subroutine
 from .emitter import Emitter
 from .panels import groups, scored_blocks
 from .records import AttentionCall, Block, Item, Panel, attention_item

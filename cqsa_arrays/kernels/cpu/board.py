@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import time
 
+from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
 from ...system.llvm_target import target
-from .builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
 
 MAX_PARTS, MAX_THREADS, CLOSED = 16, 1024, -(1 << 40)
 # The board's record, then the number of items left in each part, then the seats: all in cache lines of their own.

@@ -11,9 +11,9 @@ from llvmlite import ir
 
 from ...system.errors import KernelError
 from ...system.forks import once
+from ...system.ir_builder import I64, POINTER, VOID, Value
 from ...system.llvm_target import target
 from ...system.machine_code import code_file, load_function
-from .builder import I64, POINTER, VOID, Value
 from .emitter import Emitter
 from .tiles import Tile, instruction_set, tile_for
 

@@ -10,7 +10,7 @@ import numpy as np
 from llvmlite import ir
 
 from ...system.exponentials import LOG2E, ROOT_HALF
-from .builder import F32, F64, I32, I64, Builder, Value
+from ...system.ir_builder import F32, F64, I32, I64, Builder, Value
 from .tiles import Tile
 
 # tanh is a polynomial of these degrees below this angle.

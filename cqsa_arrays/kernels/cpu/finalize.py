@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
+from ...system.ir_builder import Field, Record
 from .addresses import NO_ARRAY, strided
 from .board import Work
-from .builder import Field, Record
 from .code import address_of
 from .descriptor import DTYPE_NAMES
 from .emitter import Emitter

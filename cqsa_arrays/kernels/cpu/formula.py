@@ -11,7 +11,7 @@ import numpy as np
 
 from ...scoring.expressions.formula import PRODUCT
 from ...scoring.expressions.tree import Array, Node, of_tokens
-from .builder import F64, I64, POINTER, Value
+from ...system.ir_builder import F64, I64, POINTER, Value
 from .emitter import Emitter
 
 # Rows past the last query of a panel read as many entries beyond a table.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
+from ...system.ir_builder import F64, Field, Record, Value
 from . import wide
 from .addresses import state_fields
 from .board import Work
-from .builder import F64, Field, Record, Value
 from .code import address_of, host_tile
 from .descriptor import DTYPE_NAMES
 from .emitter import Emitter

@@ -14,8 +14,8 @@ import numpy as np
 
 from ...scoring.masking.base import FAR
 from ...system.exponentials import LOG2E
+from ...system.ir_builder import F64, I32, POINTER, Field, Value, subroutine
 from .board import PATIENCE_NS, Work, _load, _now, _update, _wait
-from .builder import F64, I32, POINTER, Field, Value, subroutine
 from .emitter import Emitter
 from .panels import Group, groups, scored_blocks
 from .records import Block, Call, Item, Keys, Panel, Strided

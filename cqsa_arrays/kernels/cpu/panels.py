@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from ...scoring.masking.base import FAR
-from .builder import F64, Value, subroutine
+from ...system.ir_builder import F64, Value, subroutine
 from .emitter import Emitter
 from .prefetch import Prefetch
 from .records import Block, Call, Item, Layer, Panel, Reach, key_blocks

@@ -5,7 +5,7 @@ With narrow masks, short sequences or few queries, each row is used so briefly t
 
 from __future__ import annotations
 
-from .builder import POINTER, Field, Record, Value
+from ...system.ir_builder import POINTER, Field, Record, Value
 from .emitter import Emitter
 
 LINE_BYTES, MAX_ROW_BYTES = 64, 1024

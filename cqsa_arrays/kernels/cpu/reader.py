@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from ...system.ir_builder import POINTER, Field, Record
 from ..base import StoredBlock
 from .board import Work
-from .builder import POINTER, Field, Record
 from .code import address_of
 from .emitter import Emitter
 from .stream import Source, read_elements

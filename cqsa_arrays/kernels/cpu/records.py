@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from ...system.ir_builder import F64, I64, POINTER, Builder, Field, Record, Value
 from .board import Work
-from .builder import F64, I64, POINTER, Builder, Field, Record, Value
 from .prefetch import Prefetch
 from .stream import Stream, read_elements
 

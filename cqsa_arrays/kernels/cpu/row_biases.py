@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from llvmlite import ir
 
-from .builder import I8, Value, subroutine
+from ...system.ir_builder import I8, Value, subroutine
 from .emitter import Emitter
 from .records import Call, Item, Strided
 from .row_ir import STEP_KEYS, Step

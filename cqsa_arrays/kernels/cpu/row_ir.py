@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from ...system.ir_builder import F64, POINTER, Field, Record, Value, subroutine
 from . import wide
-from .builder import F64, POINTER, Field, Record, Value, subroutine
 from .emitter import Emitter
 from .prefetch import LINE_BYTES
 

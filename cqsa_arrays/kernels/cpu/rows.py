@@ -9,9 +9,9 @@ from __future__ import annotations
 import numpy as np
 
 from ...scoring.masking.base import FAR
+from ...system.ir_builder import F64, Field, Record, Value, subroutine
 from . import wide
 from .board import Work
-from .builder import F64, Field, Record, Value, subroutine
 from .code import host_tile
 from .emitter import Emitter
 from .records import AttentionCall, Block, Item, attention_item, key_blocks

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from .builder import F64, I32, Value
+from ...system.ir_builder import F64, I32, Value
 from .emitter import Emitter
 from .formula import Steps, formula
 from .records import Block, Call, Item, Layer, Panel, Reach

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
 from ..base import StoredBlock
-from .builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
 from .tiles import BLOCK_KEYS
 
 # The widened keys and values of a piece. With their stored form, they fit in the memory that plans count for a thread.

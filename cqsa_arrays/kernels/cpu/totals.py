@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ...system.ir_builder import F64, Value
 from . import wide
-from .builder import F64, Value
 from .emitter import Emitter
 from .records import AttentionCall, Item
 from .transpose_ir import gather, scatter

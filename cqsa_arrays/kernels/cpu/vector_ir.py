@@ -22,7 +22,7 @@ from contextlib import nullcontext
 
 import numpy as np
 
-from .builder import I64, Value, subroutine
+from ...system.ir_builder import I64, Value, subroutine
 from .emitter import Emitter
 from .records import Block
 from .visible import parts, sees

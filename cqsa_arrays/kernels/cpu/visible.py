@@ -10,7 +10,7 @@ from llvmlite import ir
 
 from ...scoring.masking.base import FAR
 from ...scoring.masking.tables import HIGH, LOW, START
-from .builder import I1, I8, I32, I64, Value, subroutine
+from ...system.ir_builder import I1, I8, I32, I64, Value, subroutine
 from .emitter import Emitter
 from .records import Block, Call, Item, Layer, Panel, Reach, Strided
 from .tiles import BLOCK_KEYS, PART_KEYS

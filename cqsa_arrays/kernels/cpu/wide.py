@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...system.exponentials import LN2_HIGH, LN2_LOW, LOG2E, MAX_EXPONENT, MIN_EXPONENT, exp_of_rest, log_of_ratio
-from .builder import F64, I32, I64, Value, subroutine
+from ...system.ir_builder import F64, I32, I64, Value, subroutine
 from .emitter import Emitter
 
 _MANTISSA, _BIAS = 52, 1023

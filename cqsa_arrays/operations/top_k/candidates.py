@@ -9,8 +9,8 @@ from __future__ import annotations
 import numpy as np
 from llvmlite import ir
 
-from ...kernels.cpu.builder import I64, Value, subroutine
 from ...kernels.cpu.emitter import Emitter
+from ...system.ir_builder import I64, Value, subroutine
 
 # Lists of at most this length are sorted by insertion.
 SHORT_LIST = 12

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from ...kernels.cpu.builder import I32, Value
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.prefetch import LINE_BYTES
 from ...kernels.cpu.records import Block, Item, Layer, Panel, Reach
 from ...kernels.cpu.rows import KEYS_AHEAD
 from ...kernels.cpu.visible import find_visible, hide
+from ...system.ir_builder import I32, Value
 from .records import SearchCall
 
 

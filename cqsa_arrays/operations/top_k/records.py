@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...kernels.cpu.builder import POINTER, Field, Value
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.records import Call, Item, Panel, Strided
+from ...system.ir_builder import POINTER, Field, Value
 from .candidates import Entries, decode
 from .sizes import ROW_BYTES
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...kernels.cpu.builder import Value
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.records import Block, Call, Item, Panel
 from ...kernels.cpu.transpose_ir import to_lanes
+from ...system.ir_builder import Value
 from .pairs import key_scores
 from .records import Rows, SearchCall
 
