@@ -98,6 +98,37 @@ def test_workers_that_die_change_nothing(here) -> None:
     assert not os.path.exists("out.h5.job")
 
 
+FAULTS = """
+import os, numpy as np, ray
+import cqsa_arrays as cqsa
+from cqsa_arrays.distributed import run
+
+def negated(x):
+    if len(x) > 3:  # not the trial
+        assert sum(bool(lane.running) for lane in cqsa.status(out).lanes) == 1, "the node has memory for one task"
+        if not os.path.exists(f"{out}.raised"):
+            os.mkdir(f"{out}.raised")
+            raise OSError("once")
+        if cqsa.status(out).share > 0.2 * (deaths := len(os.listdir(f"{out}.deaths"))) + 0.1:
+            os.mkdir(f"{out}.deaths/{deaths}")
+            os.kill(os.getpid(), 9)
+    return -x
+
+out = os.path.abspath("out.h5")
+os.mkdir(f"{out}.deaths")
+ray.init(num_cpus=2, _memory=600 << 20, include_dashboard=False, object_store_memory=80_000_000, log_to_driver=False)
+options = cqsa.Options(threads=1, checkpoint_s=0)
+run(ray, cqsa.map_rows, negated, "qkv.h5:/q", out=out, memory="40MiB", lanes=2, retries=1, options=options)
+"""
+
+
+def test_reserved_memory_errors_and_more_deaths_than_retries(here) -> None:
+    run(FAULTS)
+    assert np.array_equal(cqsa.open("out.h5:/out")[...], -cqsa.open("qkv.h5:/q")[...])
+    assert os.path.exists("out.h5.raised")
+    assert len(os.listdir("out.h5.deaths")) >= 4
+
+
 def test_the_script_of_the_guide(here) -> None:
     page = (Path(__file__).parents[2] / "docs" / "guide" / "ray.md").read_text()
     assert "out.h5:/out" in run(re.search(r"```py\n(.*?)```", page, re.DOTALL)[1])

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 from support.campaigns.campaign import kill_until_done
+from support.campaigns.operations_campaign import survived_kills
 from support.cases.durable_cases import (
     CASES,
     KilledAtCommit,
@@ -23,6 +24,7 @@ from support.cases.durable_cases import (
 )
 from support.cases.durable_steps import first_and_middle, system_calls
 from support.cases.fault_cases import goes_on, killed_after
+from support.cases.operation_calls import CALLS
 
 from cqsa_arrays.durable import status
 from cqsa_arrays.durable.attempt import Attempt
@@ -53,6 +55,13 @@ def test_killed_at_random_instants(here, case) -> None:
     kills, _, right = kill_until_done(case, expected, elapsed_s, random.Random(case.name), 6)
     assert right, log()
     assert kills >= 1
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("lanes", [1, 3])
+@pytest.mark.parametrize("name", CALLS)
+def test_every_operation_is_killed_at_random(here, name, lanes) -> None:
+    assert survived_kills(name, lanes, random.Random(f"{name} {lanes}")) >= 1
 
 
 def killed_halfway(usual, descriptor, data, *position) -> None:
