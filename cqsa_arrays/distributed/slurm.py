@@ -79,11 +79,17 @@ def task_array(
 ) -> TaskArray:
     """Return what the unfinished job of ``out`` needs of SLURM: at most as many tasks as there are lanes to compute.
 
-    Raises ArgumentError if there is no such job, or if it was begun without a memory budget: that of the machine on
-    which it was begun says nothing about the others.
+    Raises ArgumentError if there is no such job, if "cqsa resume" cannot continue it, or if it was begun without a
+    memory budget: that of the machine on which it was begun says nothing about the others.
     """
     path = os.path.abspath(target_of(out))
-    stored, _, _ = stored_request(path)
+    stored, known, _ = stored_request(path)
+    if any(one.dataset is None for one in known.values()):
+        remedy = "Save its arrays to files that all nodes see, and begin the job with these."
+        raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
+    if "fingerprint" in stored.get("reduction", {}):
+        remedy = "Let each task run the script that calls map_rows: they share the job."
+        raise ArgumentError("out", f"a job of map_rows, {out}", "a job that needs no function", remedy)
     options, gpu = stored["options"], stored["device"] != "cpu"
     name = "host_memory" if gpu else "memory"
     budget = options["host_memory"] if gpu else stored["memory"]

@@ -52,6 +52,13 @@ def test_what_cannot_be_submitted(here, capsys, monkeypatch) -> None:
     assert "at least 10 min" in run_command(capsys, *options, "--time", "2min").err
 
 
+@pytest.mark.parametrize(("x", "refusal"), [(np.ones((9, 4)), "arrays in memory"), ("qkv.h5:/q", "a job of map_rows")])
+def test_a_job_that_only_its_script_can_continue_is_refused(here, capsys, x, refusal) -> None:
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.map_rows(np.tanh, x, out="out.h5", memory="64MiB", options=cqsa.Options(durable=True, max_time_s=0))
+    assert refusal in run_command(capsys, "submit", "out.h5", "--slurm", "--tasks", "2").err
+
+
 @pytest.fixture
 def stub(here, tmp_path, monkeypatch):
     """A function that puts a shell script on the PATH, in place of a command."""

@@ -158,6 +158,7 @@ def test_arrays_that_workers_would_read_differently_are_refused(make, advice):
         on_cluster(make())
 
 
+@pytest.mark.filterwarnings("ignore:.*not part in the Zarr format 3")  # zarr 3.0, of labels that are text
 def test_xarray_keeps_its_selection_decoding_and_names():
     times = np.arange(40).astype("M8[D]").astype("M8[ns]")
     whole = xarray.DataArray(X, {"time": times, "head": ["a", "b"]}, ("head", "time", "feature"), "x")

@@ -37,7 +37,8 @@ def in_hdf5(name, array, **options):
 
 
 def in_zarr(name, array):
-    zarr.create_array(f"{name}.zarr", data=array)
+    old_and_big_endian = zarr.__version__.startswith("3.0.") and not array.dtype.isnative  # only in its format 2
+    zarr.create_array(f"{name}.zarr", data=array, zarr_format=2 if old_and_big_endian else 3)
     return f"{name}.zarr"
 
 

@@ -15,7 +15,7 @@ COMMANDS = ("slurmctld", "slurmd", "sbatch", "munged")
 _CONF = """\
 ClusterName=t
 SlurmctldHost={host}(127.0.0.1)
-CommunicationParameters=NoInAddrAny
+CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
 AuthInfo=cred_expire=5
 SlurmUser=root
 SlurmctldPort={port}
