@@ -56,7 +56,9 @@ class Norm(Layer):
         else:
             for rows in Range(0, len(x)).split(half):  # each needs two numbers, and the plan counts one
                 columns = column[: len(rows)], column[half : half + len(rows)]
-                self._scale_and_divide(xp, x[rows.slice], out[rows.slice], work[rows.slice], averaging, *columns)
+                target = out[rows.slice]
+                source = target if x is out else x[rows.slice]  # CuPy copies an operand that is a view of the result
+                self._scale_and_divide(xp, source, target, work[rows.slice], averaging, *columns)
         if "weight" in weights:
             out *= weights["weight"]
         if "bias" in weights:
