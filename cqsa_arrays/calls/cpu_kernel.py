@@ -10,6 +10,7 @@ from ..durable import JobFolder
 from ..durable.job_record import read_job_record
 from ..planner import Problem
 from ..planner.reduction import NUMBA, VECTOR
+from ..storage import is_on_gpu
 from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError
 from ..system.wording import Choice, Phrase
 from .request import Request, is_begun
@@ -31,6 +32,9 @@ def with_kernel_device(request: Request) -> Request:
     if request.device not in ("auto", "cpu"):
         on_cpu = Phrase.of("Leave it out, or pass ", Choice("device", "cpu"), ".")
         raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", f"'auto' on {request.device}", on_cpu)
+    if any(map(is_on_gpu, request.arrays.values())):
+        remedy = "Leave it out, or copy the arrays to the host first."
+        raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", "'auto' for arrays on a GPU", remedy)
     return replace(request, device="cpu")
 
 
@@ -79,4 +83,4 @@ def _operation(request: Request) -> str:
 
 @lru_cache  # logs each message once per process
 def _warn(cause: str) -> None:
-    logger.warning("%s. The Numba kernel computes instead, several times more slowly. %s", cause, _REPORT)
+    logger.warning("%s. The Numba kernel computes instead, about ten times as slowly. %s", cause, _REPORT)

@@ -18,7 +18,7 @@ KEY_FETCH_ROWS = 6
 # The logarithm of a row, and the hidden pairs at the ends of its keys, take as long as merging this many bytes.
 ROW_OVERHEAD_BYTES = 100
 # The time of the Numba kernel beside that of the vector kernel in float64.
-NUMBA_SLOWDOWN = 5
+NUMBA_SLOWDOWN = 6
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from .. import api
-from ..calls.arguments import gpu_of_arrays
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.job import Job, checked_request, prepared, wait_for_inputs
@@ -27,8 +26,7 @@ from ..operations.exact import unit_roundoff
 from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu
-from ..system.devices import resolve_devices
+from ..storage import DiskArray, Layout, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice
@@ -56,15 +54,13 @@ def verify_result(
     arrays = _arrays(result, asked)
     # Like arrays to fill, results lose their further batch axes together with the inputs.
     request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
-    options = Options(follow_links=asked.options.follow_links, locking=asked.options.locking)
-    on_cpu = replace(request, out=None, device="cpu", memory=NO_LIMIT, options=options, dry_run=True)
-    passes = planned_passes(on_cpu, None)
+    options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
+    passes = planned_passes(placed(replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True)), None)
     with ExitStack() as stack:
         job = stack.enter_context(prepared(passes[-1].request))
         wait_for_inputs(job)
-        computation = replace(computation_of(job), device=_device(asked, job.inputs, request.out))
-        if computation.device == "cpu":
-            computation = replace(computation, by_numba=_uses_numba(asked, passes[-1]))
+        device = "cuda" if any(map(is_on_gpu, request.out)) else job.plan.device
+        computation = replace(computation_of(job), device=device, by_numba=_uses_numba(job))
         expected = {output.name: output for one in passes for output in one.outputs}
         if isinstance(result, BlockStatistics):  # heads before tokens, whatever the layout
             axes = job.inputs.q.layout.lse_name
@@ -73,12 +69,9 @@ def verify_result(
             name: stack.enter_context(closing(_source(array, name, expected[name], job.request)))
             for name, array in zip(arrays, request.out, strict=True)
         }
-        if not any(one.carried for one in request.reduction.inputs):
-            return computation.check(Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
-        statistics = _forward_statistics(passes[0], computation)
-        only = dict.fromkeys(outputs, lambda _rows: np.True_)
-        with_statistics = Inputs(**outputs, **statistics)
-        return computation.check_outputs(with_statistics, rows, tolerance=tolerance, progress=progress, only=only)
+        if any(one.carried for one in request.reduction.inputs):
+            outputs |= _forward_statistics(passes[0], computation)
+        return computation.check(Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
 
 
 def computation_of(job: Job) -> Computation:
@@ -98,7 +91,7 @@ def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: M
     try:
         given = signature(function).bind(*arguments, **keywords).arguments
     except TypeError as error:
-        remedy = "Pass them after the result, as in verify(out, q, k, v, causal=True)."
+        remedy = "Pass them after the result, as in verify(out, q, k, v)."
         raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
     if function in reductions:
         request = Request(reduction=reductions[function], **given)
@@ -118,10 +111,17 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
     if len(parts) != len(names):
         found, expected = f"a result of {len(parts)} arrays", f"{len(names)}: {', '.join(names)}"
         raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
-    arrays = [part if isinstance(part, DiskArray) else as_array(part, "path") for part in parts]
+    arrays = list(map(_unlabelled, parts))
     for array in filter(is_on_gpu, arrays):
         synchronize(array)
     return dict(zip(names, arrays, strict=True))
+
+
+def _unlabelled(array: Any) -> Any:
+    """Return the elements of an array of any library. Those of a file stay there."""
+    if hasattr(array, "to_numpy"):  # of xarray or pandas
+        return array.to_numpy()
+    return array if isinstance(array, DiskArray) or is_sliced(array) else as_array(array, "path")
 
 
 def _source(array: Any, name: str, output: Output, request: Request) -> TokenSource:
@@ -129,7 +129,7 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     if tuple(array.shape) != output.physical_shape:
         found, remedy = f"{name} of shape {tuple(array.shape)}", "Pass the arguments of the call that computed it."
         raise ArgumentError("path", found, f"{output.physical_shape}, as these arguments give", remedy)
-    if array.dtype.kind == "i" != output.dtype.kind or array.dtype.kind in "bu":
+    if (array.dtype.kind in "biu") != (output.dtype.kind in "biu"):
         raise ArgumentError("path", f"{name} of dtype {array.dtype}", f"{output.dtype}", "Pass the result as it is.")
     for axis, letter in enumerate(output.layout.name):
         if (positions := request.result_positions.get((name, letter))) is not None:
@@ -137,28 +137,20 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     return as_source(MatchedArray(array, output.layout, {}), name)
 
 
-def _device(request: Request, inputs: Inputs, results: Sequence[Any]) -> str:
-    """Return "cuda" if a GPU may have computed the result, else "cpu"."""
-    if request.device != "auto":
-        return "cpu" if request.device == "cpu" else "cuda"
-    if any(map(is_on_gpu, results)) or gpu_of_arrays(inputs, None) is not None:
-        return "cuda"
-    return "cuda" if resolve_devices(placed(request).device, None, planned=True) else "cpu"
-
-
-def _uses_numba(request: Request, last: Pass) -> bool:
+def _uses_numba(job: Job) -> bool:
     """Whether the call asks for the Numba kernel, or gets it in this process."""
-    if request.options.kernel != "auto" or NUMBA not in request.reduction.cpu_kernels:
-        return request.options.kernel == NUMBA
-    return with_cpu_kernel(replace(last.request, dry_run=False), last.plan.problem).reduction.uses_numba
+    if job.gpus or NUMBA not in job.request.reduction.cpu_kernels:
+        return False
+    return with_cpu_kernel(replace(job.request, dry_run=False), job.plan.problem).reduction.uses_numba
 
 
 def _forward_statistics(first: Pass, computation: Computation) -> dict[str, TokenSource]:
-    """Return the numbers of each query that a file would hold for the check of the keys, computed again on the CPU.
+    """Return the numbers of each query that a file would hold for the check of the keys, computed again.
 
-    The ``delta`` that the device has used may differ from this one by ``delta_error``.
+    They are checked like those of a file. The ``delta`` that the kernel has used may differ by ``delta_error``.
     """
-    results = run_call(replace(first.request, memory=None, dry_run=False))
+    options = replace(first.request.options, host_memory=None, progress=False)
+    results = run_call(replace(first.request, memory=None, options=options, dry_run=False))
     arrays = {one.name: one.layout.logical(to_host(as_array(results[one.name], one.name))) for one in first.outputs}
     if (acc := arrays.pop("acc", None)) is not None:
         delta, sizes = np.zeros((2, *arrays["l"].shape))

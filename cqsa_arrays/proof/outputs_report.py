@@ -88,7 +88,7 @@ def output_errors(
     sizes = norms(finite(values))
     usual = float(norms(sizes.ravel())) / np.sqrt(sizes.size)
     undetermined = (allowed > UNDETERMINED_SHARE * np.maximum(sizes, usual)) & (usual > 0) & (tolerance is None)
-    if dtype.kind != "i":
+    if is_float := dtype.kind not in "biu":
         info = ml_dtypes.finfo(dtype)
         underflow = np.sqrt(got.shape[1]) * float(info.smallest_subnormal)
         allowed = allowed + sizes * float(info.eps) / 2 + underflow
@@ -99,7 +99,7 @@ def output_errors(
     shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
     batch, head, row = np.argwhere(counted)[shares.argmax()].tolist()
     frobenius = float(np.nan_to_num(norms(errors.ravel()) / (norms(sizes.ravel()) or 1.0)))
-    if tolerance is None and dtype.kind != "i" and usual > 0:
+    if tolerance is None and is_float and usual > 0:
         limit = max(MAX_ERRORS[dtype.name], MAX_ERRORS[arithmetic])
         relative = (errors - underflow) / np.maximum(sizes, usual)
         is_large = frobenius > limit + underflow / usual

@@ -176,7 +176,7 @@ def differences_of(
     first_token: int = 0,
 ) -> tuple[OutputErrors, list[int]]:  # fmt: skip
     """Return the differences of all rows of two arrays of one shape, and the tokens that differ most."""
-    (batch, heads, tokens, dim), is_integer = got.shape, got.dtype.kind in "iu"
+    (batch, heads, tokens, dim), is_integer = got.shape, got.dtype.kind in "biu"
     limits = Tolerance(0.0) if is_integer else tolerance_of(coarsest(got.dtype.name, other.dtype.name, arithmetic))
     if tolerance is not None and not is_integer:
         limits = tolerance if isinstance(tolerance, Tolerance) else replace(limits, frobenius=float(tolerance))

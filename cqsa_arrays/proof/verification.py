@@ -116,8 +116,12 @@ def verify(
     check_depth(check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     chosen, reported_seed = sampled(rows, seed), None if rows is None else seed
+    given = {name: value for name, value in named.items() if value is not None}
+    first = path[0] if isinstance(path, tuple) and path else path
+    if isinstance(first, DiskArray) and not (arguments or keywords or given):  # what a call with out= has returned
+        path = first.stored.path
     if not isinstance(path, (str, bytes, os.PathLike)):
-        keywords |= {name: value for name, value in named.items() if value is not None}
+        keywords |= given
         return verify_result(
             path, arguments, keywords, chosen, seed=reported_seed, tolerance=tolerance, progress=progress
         )

@@ -70,6 +70,32 @@ def test_a_result_in_memory_is_verified(name):
         array[...] = right
 
 
+@pytest.mark.parametrize("function", [lambda x, y: np.tanh(x * y).sum(axis=-1), lambda x, y: x > y, np.subtract])
+def test_the_result_of_a_function_is_verified_with_it(function):
+    x, y = np.random.default_rng(0).normal(size=(2, 3, 50, 8)).astype("f4")
+    out = cqsa.map_rows(function, x, y[0])
+    assert cqsa.verify(out, cqsa.map_rows, function, x, y[0]).passed
+    out[1, -1] = ~out[1, -1] if out.dtype == bool else 1.001 * out[1, -1]
+    assert cqsa.verify(out, cqsa.map_rows, function, x, y[0]).verdict == "failed"
+
+
+def test_labelled_gradients_are_verified_in_the_order_of_their_labels():
+    xarray = pytest.importorskip("xarray")
+    arrays = np.random.default_rng(0).normal(size=(4, 30, 4))
+    q, k, v, grad = (
+        xarray.DataArray(x, dims=(n, "d"), coords={n: range(30)}) for x, n in zip(arrays, "tsst", strict=True)
+    )
+    arguments = q, k, v[::-1], grad
+    assert cqsa.verify(cqsa.attention_backward(*arguments), cqsa.attention_backward, *arguments).passed
+
+
+def test_the_arrays_of_an_output_stand_for_their_file():
+    arrays = call("top_k", out="out.h5")
+    assert cqsa.verify(arrays).passed
+    spoil("out.h5", "scores")
+    assert not cqsa.verify(arrays).passed
+
+
 def test_attention_is_the_default_operation():
     q, k, v = np.random.default_rng(0).normal(size=(3, 2, 3, 50, 2, 4)).astype("f2")
     out = cqsa.attention(q, k, v, causal=True, dtype="float32")

@@ -32,13 +32,16 @@ from ...system.blas import single_threaded_blas, single_threaded_blas_here
 from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ...system.gpu_scope import gpu_scope, to_host
+from ...system.wording import Choice, Phrase
 from ..blocks import BlockReduction
-from ..exact import read_tokens
+from ..exact import read_tokens, unit_roundoff
 from ..scratch import ALIGNMENT, Scratch
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
 
 # The function is tried on this many rows, to learn the shape and the type of its results.
 TRIAL_ROWS = 3
+# Another device may have so many times the error that NumPy has.
+ERROR_FACTOR = 16
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,9 +137,27 @@ class RowFunction(BlockReduction):
             raise ArgumentError("function", f"a result of dtype {result.dtype}", "real numbers", remedy)
         return result
 
+    @np.errstate(all="ignore")
     def reference(self, sample: Sample) -> dict[str, Expected]:
-        found, remedy = f"an output of map_rows({self.name})", "Apply the function to some rows, and use compare."
-        raise ArgumentError("path", found, "an output that needs no function: none is stored", remedy)
+        """Apply the function to NumPy arrays of float64. Its error in the call's own types shows what is allowed."""
+        if self.function is None:
+            found, remedy = f"an output of map_rows({self.name})", "Apply the function to some rows, and use compare."
+            raise ArgumentError("path", found, "an output that needs no function: none is stored", remedy)
+        batch, heads, tokens, _ = sample.inputs["array0"].shape
+        rows, exact, rounded = sample.rows(tokens), [], []
+        for one, (dtype, shape) in zip(self.inputs, self.arguments, strict=True):
+            read = [read_tokens(sample.inputs[one.name], b, h, rows) for b, h in np.ndindex(batch, heads)]
+            rounded.append(np.reshape(read, (-1, *shape)).astype(dtype))
+            exact.append(rounded[-1].astype(np.float64 if dtype in FLOATS else dtype))
+        values, plain = (self.call(x, np).astype("f8").reshape(batch, heads, len(rows), -1) for x in (exact, rounded))
+        if self.dtype not in FLOATS:
+            return {"out": Expected(rows, plain, np.zeros(plain.shape[:3]))}
+        errors, sizes = (
+            np.hypot.reduce(np.nan_to_num(x, posinf=0, neginf=0), axis=3) for x in (plain - values, values)
+        )
+        unit = unit_roundoff("float64" if self.dtype == sample.arithmetic == "float64" else "float32")
+        allowed = ERROR_FACTOR * (errors + errors.mean() + unit * (sizes + sizes.mean()))
+        return {"out": Expected(rows, values, allowed)}
 
 
 def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows: int | None, **call: Any) -> Request:
@@ -221,7 +242,7 @@ def _check_range(result: Any, dtype: str) -> None:
     low, high = (0, 1) if dtype == "bool" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
     for value in (int(result.min()), int(result.max())):
         if not low <= value <= high:
-            remedy = f"Pass dtype='{result.dtype}', or an out array of that type."
+            remedy = Phrase.of("Pass ", Choice("dtype", result.dtype.name), ", or an out array of that type.")
             raise ArgumentError("function", f"the result {value}", f"numbers that {dtype} can hold", remedy)
 
 
