@@ -34,6 +34,8 @@ def in_files(request: Request, copies: Copies) -> Request:
         if one.made_by is None or one.name in request.arrays:
             layout = None if one.scalars or one.layouts or one.along == WHOLE else request.layout
             array = inputs[one.name] = opened(request.arrays.get(one.name), one.name, layout)
+            if one.made_by is not None and not isinstance(array, DiskArray):  # only attention_backward takes these
+                raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
             if not isinstance(array, DiskArray):
                 raise not_in_a_file(one.name, type(array).__name__)
     mask = with_arrays(request.mask, lambda array: opened(array, "mask"))

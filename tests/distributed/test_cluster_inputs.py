@@ -13,7 +13,7 @@ import xarray
 import zarr
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.distributed import attend
+from cqsa_arrays.distributed import attend, run
 
 X = np.random.default_rng(0).standard_normal((2, 40, 4), "f4")
 GIB, MIB = 1 << 30, 1 << 20
@@ -170,6 +170,11 @@ def test_xarray_keeps_its_selection_decoding_and_names():
         for other in (whole[::-1], whole[:, ::-1]):  # without a cluster, these are reordered
             with pytest.raises(cqsa.ArgumentError, match="label"):
                 on_cluster(q, k, other, out="other.h5")
+
+
+def test_a_forward_pass_in_memory_is_refused_by_its_name():
+    with pytest.raises(cqsa.ArgumentError, match=r"^forward: found statistics in memory"):
+        run(Ray(), cqsa.attention_backward, *["x.npy"] * 4, forward=cqsa.statistics(X, X, X), out="o.h5", memory="1GiB")
 
 
 def test_lazy_bfloat16_and_fill_values():
