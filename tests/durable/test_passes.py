@@ -215,7 +215,7 @@ def test_commands_between_passes(cli, one_pass):
         assert "2 tasks" in cli("submit", "out.h5", "--slurm", "--tasks", 8)
         cli("lane", "out.h5")
     assert "Name 'out.h5'" in cli("status", "out.h5.passes", code=2)
-    assert "once it is finished" in cli("verify", "out.h5", "--partial", code=2)
+    assert "/dq         passed: 0 of 256 rows wrong" in cli("verify", "out.h5", "--partial")  # its pass is finished
 
 
 def test_a_restart_leaves_a_running_last_pass_alone(cli, expected, one_pass):
