@@ -123,9 +123,9 @@ cqsa plan qkv.h5 --json""",
     ),
     "verify": CommandText(
         "OUT.h5 [options]",
-        "check an output file against float64 attention of its inputs",
+        "check an output file against a float64 reference of its inputs",
         """\
-Compare sampled rows of OUT.h5 with float64 attention of its inputs, which must be unchanged. The exit code is 1 if an
+Compare sampled rows of OUT.h5 with a float64 reference of its inputs, which must be unchanged. The exit code is 1 if an
 error exceeds its tolerance. It is 4 if no error was found but some rows are not determined: their scores are so large
 that rounding alone can change the result by over 1 %.""",
         """\
@@ -135,12 +135,14 @@ cqsa verify out.h5 --rows all --json
 cqsa verify out.h5 --partial""",
     ),
     "compare": CommandText(
-        "A.h5:/out B.h5:/out [options]\n       cqsa compare OUT.h5 --against DEVICE [options]",
-        "compare two data sets, or an output file with its recomputation on another device",
+        "A.h5 B.h5 [options]\n       cqsa compare OUT.h5 --against DEVICE [options]",
+        "compare two outputs, or an output with its recomputation on another device",
         """\
-Compare two data sets of the same shape. With --against, compute rows of an output file again on another device, and
-compare both results with float64. The exit code is 1 if an error exceeds its tolerance.""",
+Compare all results in two output files of an operation, or two data sets of the same shape. With --against, compute
+rows of an output file again on another device, and compare both results with float64. The exit code is 1 if an error
+exceeds its tolerance.""",
         """\
+cqsa compare gpu.h5 cpu.h5
 cqsa compare out.h5:/out reference.h5:/out --tolerance 1e-5
 cqsa compare out.h5 --against cpu""",
     ),

@@ -13,6 +13,7 @@ import numpy as np
 from ..calls.arguments import compute_dtype
 from ..engine import Inputs
 from ..engine.progress import ShareBar
+from ..operations.column_sums.reduction import ColumnSums
 from ..planner import Group
 from ..planner.reduction import Reduction, Sample
 from ..scoring.attention import Attention
@@ -106,20 +107,18 @@ class Computation:
 
     def output_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the logical shape of each array of an output file."""
-        reduction, inputs = self.reduction, self.inputs
-        fields = reduction.outputs(inputs, self.dtype.name, compute_dtype(self.dtype), in_file=True)
-        widths = {one.name: one.width or 1 for one in (*fields, *reduction.column_outputs(inputs, self.dtype.name))}
-        widths |= {one.name: 1 if one.scalars else inputs.q.shape[3] for one in reduction.inputs if one.carried}
-        shapes: dict[str, tuple[int, ...]] = {}
-        for name, width in widths.items():
-            batch, heads, tokens, _ = inputs[reduction.labelled_like(name)[0]].shape
-            shapes[name] = (
-                batch,
-                reduction.mixed_heads or (inputs.q.shape[1] if name == "sums" else heads),
-                tokens,
-                width,
-            )
+        reduction, inputs, shapes = self.reduction, self.inputs, self._row_shapes(self.reduction)
+        for field in reduction.column_outputs(inputs, self.dtype.name):
+            shapes[field.name] = *inputs[reduction.labelled_like(field.name)[0]].shape[:3], field.width or 1
+        for one in filter(lambda one: one.carried, reduction.inputs):
+            shapes[one.name] = self._row_shapes(one.made_by)[one.name] if one.made_by else inputs[one.name].shape
         return shapes
+
+    def _row_shapes(self, reduction: Reduction) -> dict[str, tuple[int, ...]]:
+        batch, heads, tokens, _ = self.inputs[reduction.inputs[0].name].shape
+        heads = self.inputs.q.shape[1] if isinstance(reduction, ColumnSums) else reduction.mixed_heads or heads
+        fields = reduction.outputs(self.inputs, self.dtype.name, compute_dtype(self.dtype), in_file=True)
+        return {field.name: (batch, heads, reduction.row_count(tokens), field.width or 1) for field in fields}
 
 
 def require_shape(label: str, shape: tuple[int, ...], expected: tuple[int, ...]) -> None:
