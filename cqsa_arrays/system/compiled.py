@@ -135,9 +135,11 @@ class _DiskCache:
         """The function for a signature; None if it is not cached."""
         with private_interface(_NO_CACHE):
             from numba.core.compiler import CompileResult
+            from numba.core.runtime import rtsys
 
             signature, context = arguments
-            context.refresh()
+            # Cached code needs only Numba's runtime. Loading all that its compiler knows would take half a second.
+            rtsys.initialize(context)
             if (code := self._file(signature).load()) is not None:
                 return CompileResult._rebuild(context, *pickle.loads(code))
         return None
