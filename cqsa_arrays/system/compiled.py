@@ -135,7 +135,7 @@ class _DiskCache:
         """The function for a signature; None if it is not cached."""
         with private_interface(_NO_CACHE):
             from numba.core.compiler import CompileResult
-            from numba.core.runtime import rtsys
+            from numba.core.runtime.nrt import rtsys
 
             signature, context = arguments
             # Cached code needs only Numba's runtime. Loading all that its compiler knows would take half a second.
