@@ -558,7 +558,7 @@ def test_machine_code_is_compiled_once_and_kept_whole() -> None:
 
         def compiles(text: str, *options: str) -> bool:
             before = nvrtc.compiled
-            assert compiled(text, options, lambda: said.append(text)) == "\n".join(options).encode()
+            assert compiled(text, options, lambda: said.append(text)) == "\n".join(options).encode() + b"\0"
             return nvrtc.compiled > before
 
         assert compiles("attend", "-arch=sm_90a")
@@ -598,7 +598,7 @@ def test_machine_code_that_cannot_be_kept_is_compiled_for_this_time(name, monkey
             (tmp_path / "file").touch()
             os.environ[name] = str(tmp_path / "file" / "below")
         for _ in range(2):
-            assert compiled("attend", ("-arch=sm_90a",), lambda: None) == b"-arch=sm_90a"
+            assert compiled("attend", ("-arch=sm_90a",), lambda: None) == b"-arch=sm_90a\0"
         assert nvrtc.compiled == 2
     (message,) = caplog.messages
     assert message.startswith("compiled code cannot be cached on disk")
