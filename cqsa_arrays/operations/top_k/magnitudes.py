@@ -24,19 +24,15 @@ def needs_float64(inputs: Inputs, score: Score) -> bool:
     dim, keys = inputs.k.shape[3], inputs.k.shape[2]
     # Bits that the scores of the best keys may lie below and above a typical term: neighbours are closer than others.
     below = min(48, 12 + 2 * math.log2(keys) / dim) if isinstance(score, Distance) else 12
-    exponents = _exponents(inputs, score)
-
-    def is_outside(dtype: str) -> np.ndarray:
-        info = np.finfo(dtype)
-        return (exponents.min(axis=1) - below < info.minexp) | (
-            exponents.max(axis=1) + 6 + math.log2(dim) > info.maxexp
-        )
-
-    if is_outside("float64").sum() > len(exponents) / 2:
+    exponents, single, double = _exponents(inputs, score), np.finfo("f4"), np.finfo("f8")
+    lowest, highest = exponents.min(axis=1) - below, exponents.max(axis=1)
+    # Refuse only typical scores that overflow, or subnormal ones with fewer digits than float32 has.
+    is_lost = (lowest < double.minexp - double.nmant + single.nmant) | (highest > double.maxexp)
+    if is_lost.sum() > len(exponents) / 2:
         power = round(float(np.median(exponents)) * math.log10(2))
         remedy = f"Multiply q and k by 1e{-power // 2}, which keeps the order of the keys."
         raise ArgumentError("q", f"scores near 1e{power}", "scores that float64 can hold", remedy)
-    return bool(is_outside("float32").any())
+    return bool(((lowest < single.minexp) | (highest + 6 + math.log2(dim) > single.maxexp)).any())
 
 
 @np.errstate(all="ignore")
