@@ -42,7 +42,8 @@ class ChangeWatch:
             source = unconverted(converted)
             path, array = source.identity.get("path"), getattr(source, "array", None)
             try:
-                if getattr(source, "is_writable", False):
+                # A variable of netCDF4 does not tell whether its file is open for writing.
+                if getattr(source, "is_writable", False) or library_of(array) == "netCDF4":
                     self._watch_samples(name, str(path or "its file"), source)
                 elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:
                     self._watch_name(name, os.path.dirname(path))

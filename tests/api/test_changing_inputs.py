@@ -5,6 +5,7 @@ import shutil
 from functools import partial
 
 import h5py
+import netCDF4
 import numpy as np
 import pytest
 import xarray as xr
@@ -151,3 +152,15 @@ def test_the_caller_may_write_other_data_to_its_open_file(call, during_the_first
         assert_refused(call, k)
     during_the_first_pass(partial(np.copyto, k := np.load("k.npy", mmap_mode="r+"), NEW))
     assert_refused(call, k)
+
+
+@pytest.mark.parametrize("file_format", ["NETCDF3_64BIT_OFFSET", "NETCDF4"])
+def test_a_netcdf_variable_may_be_open_for_writing(file_format, during_the_first_pass):
+    with netCDF4.Dataset("k.nc", "w", format=file_format) as file:
+        dimensions = [file.createDimension(name, size) for name, size in zip("hnd", OLD.shape, strict=True)]
+        k, other = (file.createVariable(name, "f4", dimensions) for name in ("k", "other"))
+        k[:] = OLD
+        during_the_first_pass(lambda: (other.__setitem__(..., NEW), file.sync()))
+        assert np.allclose(cqsa.layer_norm(k), cqsa.layer_norm(OLD))
+        during_the_first_pass(partial(k.__setitem__, ..., NEW))
+        assert_refused(cqsa.layer_norm, k)
