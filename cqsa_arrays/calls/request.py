@@ -219,7 +219,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
     has_large_numbers = score.formula is not None and needs_float64(score.formula, inputs.lengths)
-    if has_large_numbers or request.reduction.needs_float64(inputs, score):
+    is_masked = request.mask is not None or request.bias is not None
+    if has_large_numbers or request.reduction.needs_float64(inputs, score, is_masked=is_masked):
         request, inputs = _in_float64(request, unpromoted, inputs)
 
     def opened(array: Any, name: str, transposed: bool = False) -> TokenSource:

@@ -217,7 +217,7 @@ class Reduction(ABC):
         """Return the open ``inputs`` as kernels read them. Raises ArgumentError if they do not fit together."""
         return inputs
 
-    def needs_float64(self, inputs: Inputs, score: Score) -> bool:
+    def needs_float64(self, inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
         """Whether the values of q and k need float64. Raises ArgumentError if even that is too narrow."""
         return False
 

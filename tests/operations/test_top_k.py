@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 
 import h5py
@@ -198,7 +199,8 @@ def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, in
 @pytest.mark.parametrize("data", ["far from 0", "far clusters", "sphere", "tiny", "huge", "duplicates", "not finite"])
 def test_products_rule_out_no_neighbour(data, dtype, monkeypatch):
     """With a place for every key, none is ruled out."""
-    monkeypatch.setattr("cqsa_arrays.operations.top_k.reduction.needs_float64", lambda *_: False)  # samples can miss
+    # Samples can miss such points.
+    monkeypatch.setattr("cqsa_arrays.operations.top_k.reduction.needs_float64", lambda *_, **_options: False)
     rng, info = np.random.default_rng(3), np.finfo(dtype)
     x = rng.standard_normal((800, 21))
     x = {
@@ -314,6 +316,22 @@ def test_some_huge_keys_and_equal_points_stay_in_float32():
     q = np.random.default_rng(0).standard_normal((300, 4), "float32")
     k, q[:100] = np.where(np.arange(300)[:, None] % 50, q, np.float32(1e30)), 0
     assert cqsa.top_k(q, k, 3, score=cqsa.laplacian(1))[0].dtype == np.float32
+
+
+@pytest.mark.parametrize("score", [None, cqsa.laplacian(1)])
+@pytest.mark.parametrize(("dtype", "padding"), [("float32", 9.97e36), ("float64", 1e300)])
+def test_masked_padding_does_not_decide_the_type(dtype, padding, score):
+    q, k = np.random.default_rng(0).standard_normal((2, 64, 8), dtype)
+    k[20:] = padding
+    scores, indices = cqsa.top_k(q, k, 3, score=score, mask=np.arange(64)[None] < 20)
+    assert scores.dtype == dtype
+    assert (indices == cqsa.top_k(q, k[:20], 3, score=score)[1]).all()
+
+
+def test_tiny_points_are_noticed_under_a_mask():
+    x = np.random.default_rng(0).standard_normal((64, 8), "float32")
+    search = partial(cqsa.top_k, score=cqsa.laplacian(1), mask=np.arange(64)[None] < 20)
+    assert (search(x * 2.0**-100, x * 2.0**-100, 3)[1] == search(x, x, 3)[1]).all()
 
 
 def test_long_vectors_are_searched_on_the_cpu():

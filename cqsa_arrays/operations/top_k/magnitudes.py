@@ -17,14 +17,14 @@ from ...system.errors import ArgumentError
 MAX_BLOCKS, MAX_ELEMENTS = 16, 1 << 14
 
 
-def needs_float64(inputs: Inputs, score: Score) -> bool:
+def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
     """Whether typical scores overflow or underflow in float32. Raises ArgumentError if most do so in float64."""
     if inputs.q.dtype == np.float16 and isinstance(score, DotProduct) and 2.0**-40 < abs(score.scale) < 2.0**40:
         return False
     dim, keys = inputs.k.shape[3], inputs.k.shape[2]
     # Bits that the scores of the best keys may lie below and above a typical term: neighbours are closer than others.
     below = min(48, 12 + 2 * math.log2(keys) / dim) if isinstance(score, Distance) else 12
-    exponents, single, double = _exponents(inputs, score), np.finfo("f4"), np.finfo("f8")
+    exponents, single, double = _exponents(inputs, score, is_masked), np.finfo("f4"), np.finfo("f8")
     lowest, highest = exponents.min(axis=1) - below, exponents.max(axis=1)
     # Refuse only typical scores that overflow, or subnormal ones with fewer digits than float32 has.
     is_lost = (lowest < double.minexp - double.nmant + single.nmant) | (highest > double.maxexp)
@@ -36,7 +36,7 @@ def needs_float64(inputs: Inputs, score: Score) -> bool:
 
 
 @np.errstate(all="ignore")
-def _exponents(inputs: Inputs, score: Score) -> np.ndarray:
+def _exponents(inputs: Inputs, score: Score, is_masked: bool) -> np.ndarray:
     """Return for some blocks of pairs log2 of the largest term of a typical pair, without and with any scale."""
     q, k = _sampled_pairs(inputs)
     if isinstance(score, Distance):
@@ -46,6 +46,8 @@ def _exponents(inputs: Inputs, score: Score) -> np.ndarray:
     else:
         sizes = np.log2(np.abs(q).max(axis=2)) + np.log2(np.abs(k).max(axis=2))
         scale = abs(cast(DotProduct, score).scale) or 1.0
+    if is_masked:  # most keys may be hidden padding of any size, so the least extreme pair stands for all
+        sizes = sizes.flat[np.argmin(np.where(np.isfinite(sizes), np.abs(sizes), np.inf))].reshape(1, 1)
     counts = (is_finite := np.isfinite(sizes)).sum(axis=1)
     medians = np.sort(np.where(is_finite, sizes, np.inf))[np.arange(len(sizes)), counts // 2][counts > 0]
     return np.column_stack([medians, medians + math.log2(scale)])

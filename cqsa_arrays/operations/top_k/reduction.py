@@ -45,8 +45,8 @@ class TopK(TiledReduction):
     def inputs(self) -> tuple[Input, ...]:
         return Input("q", ROWS), Input("k", COLUMNS)
 
-    def needs_float64(self, inputs: Inputs, score: Score) -> bool:
-        return needs_float64(inputs, score)
+    def needs_float64(self, inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
+        return needs_float64(inputs, score, is_masked=is_masked)
 
     def _fields(self, dtype: str) -> tuple[Field, ...]:
         return Field("scores", self.count, dtype, -np.inf), Field("indices", self.count, "int64", -1)
