@@ -14,7 +14,7 @@ from .archives import UnpackedFile
 from .converted import ConvertedSource, unconverted
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
 from .layout import Shape4
-from .mapped import MappedReader, can_map, is_local
+from .mapped import MappedReader, can_map, suits_maps
 from .rawfile import RawFile, coalesce
 from .rows import Run
 from .source import PlainRuns, TokenSource, no_view
@@ -88,7 +88,7 @@ class ContiguousSource:
             return 0, "this system cannot copy from a map without the risk of SIGBUS"
         stage_bytes = max(STAGE_BYTES, self._rows.row_bytes)
         window_bytes = max(MIN_WINDOW_BYTES, self.staging_bytes(self.dtype) - stage_bytes)
-        return window_bytes, "" if is_local(self._file.descriptor) else "on a network or unknown file system"
+        return window_bytes, "" if suits_maps(self._file.descriptor) else "on a network or unknown file system"
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)

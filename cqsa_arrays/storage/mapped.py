@@ -19,7 +19,7 @@ from .rawfile import RawFile
 
 # Linux's numbers of ext4, XFS, Btrfs, F2FS, bcachefs, overlayfs, tmpfs, ramfs, SquashFS and EROFS. On network file
 # systems page faults are slow, and ZFS would cache mapped data twice.
-LOCAL_FILE_SYSTEMS = frozenset(
+MAP_FILE_SYSTEMS = frozenset(
     (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0xCA451A4E, 0x794C7630, 0x01021994, 0x858458F6, 0x73717368, 0xE0F5E1E2)
 )
 _MAP_FIXED, _MAP_FAILED = 0x10, c_void_p(-1).value
@@ -54,10 +54,10 @@ def can_map() -> bool:
     return _c_library() is not None
 
 
-def is_local(descriptor: int) -> bool:
-    """Whether an open file is on a file system that is known to be local."""
+def suits_maps(descriptor: int) -> bool:
+    """Whether an open file is on a file system that is known to page well."""
     libc, status = _c_library(), (ctypes.c_long * 32)()  # a struct statfs, which begins with the type
-    return libc is not None and libc.fstatfs(descriptor, status) == 0 and status[0] & 0xFFFFFFFF in LOCAL_FILE_SYSTEMS
+    return libc is not None and libc.fstatfs(descriptor, status) == 0 and status[0] & 0xFFFFFFFF in MAP_FILE_SYSTEMS
 
 
 class MappedReader:

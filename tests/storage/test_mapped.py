@@ -27,7 +27,7 @@ DATA = np.random.default_rng(0).integers(1, 256, 10 * PAGE + 100, np.uint8)
 @pytest.fixture(autouse=True)
 def local_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(contiguous, "is_local", lambda descriptor: True)  # wherever the tests run
+    monkeypatch.setattr(contiguous, "suits_maps", lambda descriptor: True)  # wherever the tests run
 
 
 @pytest.fixture
@@ -152,7 +152,7 @@ def test_the_plan_says_how_inputs_are_read_and_why(monkeypatch):
     assert json.loads(methods().to_json())["reads"]["q"]["mapped"] is True
     assert "positioned reads (bound by reading: a map would add about" in str(methods(mask=cqsa.window(127, 0)))
     assert "positioned reads (asked for)" in str(methods(reads="positioned"))
-    monkeypatch.setattr(contiguous, "is_local", lambda descriptor: False)
+    monkeypatch.setattr(contiguous, "suits_maps", lambda descriptor: False)
     assert "positioned reads (on a network or unknown file system)" in str(methods())
     assert "memory-mapped (asked for)" in str(methods(reads="mapped"))
     monkeypatch.setattr(contiguous, "can_map", lambda: False)
@@ -175,9 +175,9 @@ def test_maps_change_neither_the_plan_nor_its_memory(memory):
 
 
 def test_the_file_system_of_an_open_file_is_recognized():
-    for path, is_local in (("/dev/shm", True), ("/proc", False)):
+    for path, suits_maps in (("/dev/shm", True), ("/proc", False)):
         descriptor = os.open(path, os.O_RDONLY)
-        assert mapped.is_local(descriptor) == is_local
+        assert mapped.suits_maps(descriptor) == suits_maps
         os.close(descriptor)
 
 
