@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from .system import moved as _moved
+from .compat import moved as _moved
 from .system.forks import preload as _preload
 from .version import __version__
 

@@ -2,10 +2,10 @@
 
 import sys
 
+from .compat.deprecation import warn_deprecated
 from .demo.picture import plot_demo
 from .plotting.cover import draw_cover, main, owners
 from .plotting.figures import PlotError, new_figure
-from .system.deprecation import warn_deprecated
 
 __all__ = ["PlotError", "draw_cover", "main", "new_figure", "owners", "plot_demo"]
 

@@ -2,11 +2,11 @@
 
 import numpy as np
 
+from .compat.deprecation import warn_deprecated
 from .proof import reference
 from .proof.reference import ReferenceRows, TokenBlocks, sample_rows
 from .scoring.attention import Attention
 from .scoring.masking.base import Mask
-from .system.deprecation import warn_deprecated
 
 __all__ = ["ReferenceRows", "TokenBlocks", "reference_rows", "sample_rows"]
 

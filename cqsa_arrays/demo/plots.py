@@ -2,9 +2,9 @@
 
 import sys
 
+from ..compat.deprecation import warn_deprecated
 from ..plotting.cover import draw_cover, main, owners
 from ..plotting.figures import ACCENT, FAINT, INK, SECOND, SUFFIXES, PlotError, fill, new_figure, save, use_agg_backend
-from ..system.deprecation import warn_deprecated
 from .picture import plot_demo
 
 __all__ = [

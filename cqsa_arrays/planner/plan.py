@@ -6,11 +6,11 @@ import hashlib
 import json
 from dataclasses import asdict, dataclass
 
+from ..compat.deprecation import warn_deprecated
+from ..compat.pickles import defaults_for_new_fields
 from ..cover import Cover, set_size
-from ..system.deprecation import warn_deprecated
 from ..system.errors import one_line
 from ..system.gpu_models import MODELS
-from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from ..compat.deprecation import warn_deprecated
+from ..compat.pickles import defaults_for_new_fields
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import intervals_of
@@ -18,9 +20,7 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import Field, StateLayout
 from ..storage.inputs import MASKS as MASKS
 from ..storage.inputs import PAIRS
-from ..system.deprecation import warn_deprecated
 from ..system.lazy import lazy_attribute
-from ..system.pickles import defaults_for_new_fields
 from .groups import COLUMNS, WHOLE
 from .reduction import Reduction
 

@@ -7,7 +7,7 @@ import math
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from ..system.pickles import defaults_for_new_fields
+from ..compat.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted
 from .tolerance import HEADINGS, UNDETERMINED, Tolerance, Verdict

@@ -22,8 +22,8 @@ from typing import Any, Literal, TypeAlias
 import ml_dtypes
 import numpy as np
 
+from ..compat.pickles import defaults_for_new_fields
 from ..system.errors import ArgumentError
-from ..system.pickles import defaults_for_new_fields
 from ..system.wording import Choice, Phrase
 from .exact_rows import ReferenceRows
 

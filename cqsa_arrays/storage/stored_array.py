@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from ..compat.pickles import defaults_for_new_fields
 from ..system.errors import StorageError
-from ..system.pickles import defaults_for_new_fields
 from .layout import Layout, Shape4
 from .rows import Rows
 

@@ -12,7 +12,7 @@ import cqsa_arrays
 ROOT = Path(cqsa_arrays.__file__).parent
 # From the lowest; rooms of one line know nothing of each other.
 LAYERS = (
-    ("version", "system"),
+    ("version", "system", "compat"),
     ("scoring",),
     ("storage", "cover", "kernels"),
     ("planner",),

@@ -109,7 +109,7 @@ def test_attributes_of_options_and_problems():
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_classes_and_functions_are_found_in_their_released_modules(release):
-    """If this fails after a move, add the module to ``system.moved.MOVED``, or import the name in its old module."""
+    """If this fails after a move, add the module to ``compat.moved.MOVED``, or import the name in its old module."""
     never_documented = {"cqsa_arrays.api:causal", "cqsa_arrays.api:open"}
     for path in set((STORED / f"{release}.names").read_text().split()) - never_documented:
         value, name = resolve_name(path), path.partition(":")[2]

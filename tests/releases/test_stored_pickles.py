@@ -35,7 +35,7 @@ def test_statistics_reports_options_and_errors(release):
 
 
 def test_plans():
-    """If this fails after a change of fields, see ``system.pickles.defaults_for_new_fields``."""
+    """If this fails after a change of fields, see ``compat.pickles.defaults_for_new_fields``."""
     values = values_of("68f75de")
     assert "on cpu, 2 threads" in str(values["plan"])
     assert values["plan"].problem.attention.mask == cqsa.causal()

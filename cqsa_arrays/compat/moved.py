@@ -47,6 +47,8 @@ MOVED = {
     "storage.sliced": "storage.libraries.sliced",
     "storage.stored": "storage.h5.stored",
     "storage.zarr_store": "storage.zarr.store",
+    "system.deprecation": "compat.deprecation",
+    "system.moved": "compat.moved",
     "verification": "proof.verification",
 }
 
