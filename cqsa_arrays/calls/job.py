@@ -10,7 +10,8 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from typing import Any
 
-from ..durable import JobFolder, require_hdf5_name, require_job
+from ..compat.format1 import require_hdf5_name
+from ..durable import JobFolder, require_job
 from ..durable.temporary import remove_abandoned
 from ..engine import (
     Inputs,

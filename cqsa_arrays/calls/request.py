@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ..compat.earlier_masks import adopt_mask
 from ..durable import JobFolder
 from ..durable.job_record import JobRecord, read_job_record
 from ..engine import (
@@ -44,7 +45,6 @@ from ..storage.matching import match_rows
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
-from .earlier_masks import adopt_mask
 from .options import Options
 
 

@@ -10,7 +10,6 @@ from .folder import JobFolder, Listing
 from .inputs import KnownInput, describe_inputs, named_inputs, read_inputs, upgraded
 from .job_record import JobRecord
 from .lanes import Ended
-from .migration import require_hdf5_name
 from .opening import require_job, stored_request
 from .running import run_durable
 from .saved import Place, SavedJob, SavedLane
@@ -43,7 +42,6 @@ __all__ = [
     "read_inputs",
     "remove_remains",
     "require_finished",
-    "require_hdf5_name",
     "require_job",
     "run_durable",
     "run_together",

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Never
 
+from ..compat import format1
 from ..storage import PART_SUFFIX, OutputFile, describe
 from ..storage.zarr import output as zarr_output
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from .claims import BEAT_S, STALE_S, Observer, read_worker
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
-from .migration import discard
 from .record_file import GONE, exists_now, link_once, read_record, sync_directory
 from .state_files import remove_states
 from .stop import Stop
@@ -243,7 +243,7 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
         return
     folder.make()  # raises an error if the folder holds other files
     if folder.is_old:
-        discard(folder, stop)
+        format1.discard(folder, stop)
     require_idle(folder, stop, "restart", "True")
     try:
         job = read_job_record(folder)

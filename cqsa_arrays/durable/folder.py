@@ -79,7 +79,7 @@ class JobFolder:
 
     @property
     def is_old(self) -> bool:
-        """Whether the ledger of a job of format 1 is there; see ``migration``."""
+        """Whether the ledger of a job of format 1 is there; see ``compat.format1``."""
         return os.path.isfile(self.ledger)
 
     @property

@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
+from ..compat import format1
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
 from ..storage.zarr import output as zarr_output
@@ -30,7 +31,6 @@ from .ending import (
 from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
-from .migration import VERSION_SUFFIX, locked, migrate, unmigrated
 from .open_job import OpenJob
 from .passes import unfinished_passes
 from .record_file import damaged, exists_now, link_once, sync_directory, write_record, write_record_once
@@ -52,7 +52,7 @@ def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], boo
     if (passes := unfinished_passes(out)) is not None:
         return passes.request, read_known_inputs(passes.inputs, out, passes.request), passes.overwrite
     folder = JobFolder(out)
-    ledger = unmigrated(folder)
+    ledger = format1.unmigrated(folder)
     job = ledger.job if ledger else require_job(folder)
     job.require_scratch(folder)
     return job.request, ledger.inputs() if ledger else read_known_inputs(job.inputs, out, job.request), job.overwrite
@@ -62,7 +62,7 @@ def require_job(folder: JobFolder) -> JobRecord:
     """Read the job of the folder. Raises ArgumentError if there is none, StorageError if its record is invalid."""
     for _ in range(MAX_RETRIES):
         folder.require()
-        if (ledger := unmigrated(folder)) is not None:
+        if (ledger := format1.unmigrated(folder)) is not None:
             return ledger.job
         if (job := read_job_record(folder)) is not None:  # else it has just ended, and another may begin
             return job
@@ -102,7 +102,7 @@ def open_job(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop, stack:
 
 def _migrate(setup: Setup, folder: JobFolder, stop: Stop) -> None:
     """Migrate a job of format 1, if this call can continue it. Raises JobEnded if its output was published."""
-    with locked(folder, stop) as ledger:
+    with format1.locked(folder, stop) as ledger:
         if ledger is None:
             return
         # Format 1 has recorded neither the instruction set nor today's hashes of the inputs.
@@ -112,7 +112,7 @@ def _migrate(setup: Setup, folder: JobFolder, stop: Stop) -> None:
         _check_same(setup, job)
         if os.path.exists(ledger.output) or not was_finished(setup.out, job):
             job.require_scratch(folder)
-            migrate(ledger, setup, job, setup.adopt_plan(job), stop)
+            format1.migrate(ledger, setup, job, setup.adopt_plan(job), stop)
             return
     raise JobEnded
 
@@ -154,7 +154,7 @@ def _open_output(
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
         job = _move(setup, folder, job, plan, claims, stop)
     # Outputs of format 1 name their inputs by absolute paths and times.
-    is_migrated = job.package.endswith(VERSION_SUFFIX)
+    is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
     output = _reopen_output(setup, job, paths, paths.output)
     stack.callback(output.keep)

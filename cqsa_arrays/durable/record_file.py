@@ -19,7 +19,7 @@ from typing import Any
 from ..system.errors import START_OVER, StorageError
 
 FORMAT = 4
-# Format 3 lacks some fields of the job's record. Format 1 has no records: see ``migration``.
+# Format 3 lacks some fields of the job's record. Format 1 has no records: see ``compat.format1``.
 READABLE_FORMATS = (3, FORMAT)
 # The largest number that a record may contain.
 MOST = 1 << 100

@@ -16,6 +16,7 @@ from itertools import takewhile
 
 import numpy as np
 
+from ..compat import format1
 from ..engine.schedule import Position, Schedule
 from ..engine.statefile import StateFile
 from ..planner import Group, Plan
@@ -31,7 +32,6 @@ from .ending import live_workers, was_finished
 from .folder import JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord
-from .migration import Ledger, unmigrated
 from .opening import require_job
 from .setup import OutputSpec
 from .state_files import open_states
@@ -92,13 +92,13 @@ class SavedJob:
     folder: JobFolder
     fact: JobRecord
     plan: Plan
-    ledger: Ledger | None = None
+    ledger: format1.Ledger | None = None
 
     @classmethod
     def of(cls, out: str, plan_of: Callable[[JobRecord], Plan]) -> SavedJob:
         """The job of ``out``; ``plan_of(record)`` returns its plan. Raises as ``require_job`` does."""
         folder = JobFolder(out)
-        ledger = unmigrated(folder)
+        ledger = format1.unmigrated(folder)
         fact = ledger.job if ledger else require_job(folder)
         return cls(folder, fact, plan_of(fact), ledger)
 

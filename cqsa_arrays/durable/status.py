@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from statistics import median
 
+from ..compat import format1
 from ..planner import MAX_LANES
 from ..storage import describe, target_of
 from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
@@ -20,7 +21,6 @@ from .ending import was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
-from .migration import Ledger, unmigrated
 from .opening import require_job
 from .passes import PassesRecord
 from .waiting import POLL_S
@@ -180,7 +180,7 @@ def status(out: str) -> JobStatus:
     folder = JobFolder(out := target_of(out))
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):  # the job has committed or ended meanwhile: look again
-            ledger = unmigrated(folder)
+            ledger = format1.unmigrated(folder)
             job = ledger.job if ledger else require_job(folder)
             paths = job.paths(folder)
             begun = any(map(os.path.exists, (ledger.output if ledger else paths.output, paths.finished)))
@@ -192,7 +192,7 @@ def status(out: str) -> JobStatus:
     raise StorageError(f"{folder.path}: files of the job keep changing while they are read. Check the disk.")
 
 
-def _status(out: str, folder: JobFolder, job: JobRecord, ledger: Ledger | None) -> JobStatus:
+def _status(out: str, folder: JobFolder, job: JobRecord, ledger: format1.Ledger | None) -> JobStatus:
     paths = job.paths(folder)
     picture = ledger.listing() if ledger else paths.look()
 

@@ -29,6 +29,8 @@ LAYERS = (
     ("__main__",),
 )
 HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
+# Any room may call ``compat``. These of its modules work with the parts of a room, and import what that room may.
+SERVES = {"format1": "durable", "earlier_masks": "durable"}
 
 
 def imports(path: Path) -> Iterator[tuple[str, int]]:
@@ -46,10 +48,11 @@ def test_imports_point_downward() -> None:
     seen, wrong = set(), []
     for path in sorted(ROOT.rglob("*.py")):
         own = path.relative_to(ROOT).parts[0].removesuffix(".py")
+        own = SERVES.get(path.stem, own) if own == "compat" else own
         if own != "__init__":  # of the package: it names what is public
             for room, line in imports(path):
                 seen.add((own, room))
-                if room != own and HEIGHT[room] >= HEIGHT[own]:
+                if room not in (own, "compat") and HEIGHT[room] >= HEIGHT[own]:
                     wrong.append(f"{path.relative_to(ROOT)}:{line} imports {room}")
     assert not wrong, "\n".join(wrong)
     assert ("engine", "planner") in seen  # it looks at something

@@ -19,7 +19,8 @@ from support.cases.durable_cases import Killed, log, run, start, wait
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import JobFolder, migration, require_job
+from cqsa_arrays.compat import format1
+from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.proof.partial import verify_partial
 
@@ -167,7 +168,7 @@ def test_another_problem_does_not_take_the_job(unpack):
 
 def test_a_job_that_its_release_still_computes_is_left_alone(unpack, monkeypatch):
     unpack(FORMAT_1, "cqs-1")
-    monkeypatch.setattr(migration, "LOCK_WAIT_S", 0)
+    monkeypatch.setattr(format1, "LOCK_WAIT_S", 0)
     before = files()
     with closing(sqlite3.connect(*Path().glob("out.h5.job/*-0.lock"), isolation_level=None)) as lock:
         lock.execute("BEGIN EXCLUSIVE")
@@ -189,7 +190,7 @@ def test_a_job_that_was_killed_after_it_named_its_output(unpack):
 
 def test_a_commit_that_is_made_while_the_migration_waits_is_kept(unpack, monkeypatch, capsys):
     unpack(FORMAT_1, "cqs-1")
-    path, status, lock = Path("out.h5.job/ledger.sqlite"), cqsa.status("out.h5"), migration._lock
+    path, status, lock = Path("out.h5.job/ledger.sqlite"), cqsa.status("out.h5"), format1._lock
     committed = path.read_bytes()
     with closing(sqlite3.connect(path, isolation_level=None)) as ledger:
         ledger.execute("DELETE FROM facts WHERE name != 'job'")
@@ -199,7 +200,7 @@ def test_a_commit_that_is_made_while_the_migration_waits_is_kept(unpack, monkeyp
             path.write_bytes(committed)
         return lock(name, locks)
 
-    monkeypatch.setattr(migration, "_lock", commit_and_release)
+    monkeypatch.setattr(format1, "_lock", commit_and_release)
     assert json.loads(run_command(capsys, *RESUME, "--json").out)["computed_pairs"] == status.pairs - status.done_pairs
 
 
