@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from .api import attention, log_sum_exp, plan, statistics
     from .biases import alibi, relative_bias
     from .calls.options import Options
+    from .calls.resumable.control import resume, status
+    from .calls.resumable.workers import run_lane
     from .distances import gaussian, laplacian
     from .files import open
     from .formulas import table, visible
-    from .jobs.control import resume, status
-    from .jobs.workers import run_lane
     from .masks import block_sparse, causal, global_tokens, lengths, segments, window
     from .operations.backward.api import attention_backward
     from .operations.column_sums.api import column_sums
@@ -66,8 +66,8 @@ _PUBLIC = {
         "JobStopped",
         "StorageError",
     ),
-    "jobs.control": ("resume", "status"),
-    "jobs.workers": ("run_lane",),
+    "calls.resumable.control": ("resume", "status"),
+    "calls.resumable.workers": ("run_lane",),
     "calls.options": ("Options",),
     "operations.top_k": ("top_k",),
     "operations.layers.api": ("feed_forward", "layer_norm", "linear", "map_rows", "rms_norm", "rotary"),

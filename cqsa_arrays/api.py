@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from .calls.batches import merged_batches
 from .calls.direct import run_directly
-from .calls.job import prepared
 from .calls.options import DEFAULTS, Options
 from .calls.placement import placed
+from .calls.prepare import prepared
 from .calls.request import Request
-from .jobs.passes import run_call
+from .calls.run import run_call
 from .operations.attention import LogSumExp, Statistics
 from .operations.entry import operation
 from .planner import Plan

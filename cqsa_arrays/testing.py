@@ -19,7 +19,7 @@ import numpy as np
 from .api import attention
 from .calls.arguments import compute_dtype, open_source, resolve_dtype
 from .calls.options import Options
-from .jobs.control import resume
+from .calls.resumable.control import resume
 from .proof.verification import verify
 from .scoring.ranges import Range
 from .storage import LAYOUTS, Layout, TokenSource, sampled_hash

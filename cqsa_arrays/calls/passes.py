@@ -15,8 +15,8 @@ from ..system.devices import resolve_devices
 from ..system.errors import BudgetError
 from ..system.gpu_scope import is_cupy
 from .arguments import check_options
-from .job import prepared
 from .out_arrays import dtype_of, given_arrays
+from .prepare import prepared
 from .request import Pending, Request
 from .results import outputs_of
 

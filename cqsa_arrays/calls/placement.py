@@ -13,9 +13,9 @@ from ..system import devices
 from ..system.errors import BudgetError
 from ..system.gpu_health import has_cupy
 from . import arguments
-from .job import checked_request
 from .out_arrays import given_arrays
 from .passes import plan_passes, reductions_of
+from .prepare import checked_request
 from .request import Request, open_inputs
 from .results import describe_result
 

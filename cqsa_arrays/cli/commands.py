@@ -14,11 +14,17 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import resolve_dtype
-from ..calls.job import prepared
 from ..calls.options import Options
 from ..calls.placement import placed
+from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.results import stored_results
+from ..calls.resumable.control import finished
+from ..calls.resumable.control import status as job_status
+from ..calls.resumable.share import processes, require_ended, resumed
+from ..calls.resumable.work import work_on
+from ..calls.resumable.workers import lane_of, take_lane
+from ..calls.run import plan_call
 from ..diagnostics.doctor import examine
 from ..diagnostics.reading import reading_cost
 from ..diagnostics.tuning import try_plans
@@ -28,12 +34,6 @@ from ..durable import Ended, JobStatus, Share, Stop
 from ..durable.conversion import convert as copy_arrays
 from ..durable.setup import BEGIN
 from ..engine import RunReport
-from ..jobs.control import finished
-from ..jobs.control import status as job_status
-from ..jobs.durable_passes import work_on
-from ..jobs.passes import plan_call
-from ..jobs.resumable import processes, require_ended, resumed
-from ..jobs.workers import lane_of, take_lane
 from ..planner import INPUTS, Plan
 from ..proof.comparison import Verdict
 from ..proof.device_check import check_devices

@@ -11,13 +11,19 @@ _PREFIX = "cqsa_arrays."
 MOVED = {
     "block_statistics": "scoring.block_statistics",
     "calls.doctor": "diagnostics.doctor",
-    "calls.jobs": "jobs.control",
+    "calls.job": "calls.prepare",
+    "calls.jobs": "calls.resumable.control",
     "calls.reading": "diagnostics.reading",
-    "calls.resumable": "jobs.resumable",
     "calls.tuning": "diagnostics.tuning",
     "comparison": "proof.comparison",
     "demo.mask_plot": "plotting.masks",
     "demo.timeline_plot": "plotting.timeline",
+    "jobs": "calls.resumable",
+    "jobs.control": "calls.resumable.control",
+    "jobs.durable_passes": "calls.resumable.work",
+    "jobs.passes": "calls.run",
+    "jobs.resumable": "calls.resumable.share",
+    "jobs.workers": "calls.resumable.workers",
     "options": "calls.options",
     "scoring.band": "scoring.masking.band",
     "scoring.condition": "scoring.masking.condition",
@@ -68,5 +74,5 @@ class _AliasImporter:
 
 
 def install() -> None:
-    """Add the importer after all others, so that it sees only names that no file has."""
-    sys.meta_path.append(_AliasImporter())
+    """Add the importer before all others, which would load the files of a moved package again under its old name."""
+    sys.meta_path.insert(0, _AliasImporter())

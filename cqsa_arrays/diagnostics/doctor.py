@@ -15,7 +15,7 @@ import numpy as np
 
 from ..calls import arguments
 from ..calls.calibration import DISK_READ, DISK_WRITE, FOLDER, remember, speed_key, speed_of
-from ..calls.job import compute, prepared
+from ..calls.prepare import compute, prepared
 from ..calls.request import Request
 from ..kernels.cpu.processor import processor_name, this_instruction_set
 from ..planner import Rates

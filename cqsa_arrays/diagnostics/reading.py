@@ -12,7 +12,7 @@ from statistics import median
 
 import numpy as np
 
-from ..calls.job import prepared
+from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..scoring.ranges import Range
 from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource, dataset_in, split_reference

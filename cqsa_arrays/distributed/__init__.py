@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..calls.options import Options
 from ..calls.request import Request
-from ..jobs.control import returned
+from ..calls.resumable.control import returned
 from ..system.errors import ArgumentError
 from .cluster import attend_on, default_lanes
 from .copies import Copies, is_lazy

@@ -12,18 +12,18 @@ from dataclasses import replace
 from string import digits
 from typing import Any
 
-from ..calls.job import Job, prepared
 from ..calls.options import Options
+from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.results import stored_results
+from ..calls.resumable.control import finished, output_path, status
+from ..calls.resumable.share import plan_of
+from ..calls.resumable.work import work_on
+from ..calls.resumable.workers import take_lane
+from ..calls.run import plan_call
 from ..durable import SavedJob, Share, Stop
 from ..durable.passes import is_unfinished
 from ..durable.setup import BEGIN
-from ..jobs.control import finished, output_path, status
-from ..jobs.durable_passes import work_on
-from ..jobs.passes import plan_call
-from ..jobs.resumable import plan_of
-from ..jobs.workers import take_lane
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError

@@ -10,9 +10,9 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+from ..calls.resumable.control import status
 from ..durable import stored_request
 from ..durable.passes import unfinished_passes
-from ..jobs.control import status
 from ..storage import target_of
 from ..system.codefiles import write_atomically
 from ..system.errors import ArgumentError, StorageError, one_line

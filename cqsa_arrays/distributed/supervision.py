@@ -6,8 +6,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
+from ..calls.resumable.control import status
 from ..engine import ProgressBar
-from ..jobs.control import status
 from ..system.errors import CqsaError
 
 # How often the progress bar reads the job's records.

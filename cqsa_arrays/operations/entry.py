@@ -8,8 +8,8 @@ from functools import wraps
 from typing import Any, ParamSpec, Protocol, cast
 
 from ..calls.request import Request
-from ..jobs.control import returned
-from ..jobs.passes import plan_call, run_call
+from ..calls.resumable.control import returned
+from ..calls.run import plan_call, run_call
 from ..planner import Plan
 
 Arguments = ParamSpec("Arguments")

@@ -14,13 +14,13 @@ from typing import Any, Literal
 import numpy as np
 
 from ..calls.arguments import FLOATS
-from ..calls.job import prepared
 from ..calls.options import Options
+from ..calls.prepare import prepared
 from ..calls.request import Request
+from ..calls.resumable.share import resumed, run_job
+from ..calls.run import plan_call, run_call
 from ..diagnostics.doctor import examine
 from ..durable import Stop
-from ..jobs.passes import plan_call, run_call
-from ..jobs.resumable import resumed, run_job
 from ..operations.attention import SoftmaxAttention
 from ..operations.backward.reduction import KeyGradients
 from ..operations.column_sums.reduction import ColumnSums

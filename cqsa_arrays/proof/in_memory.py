@@ -14,13 +14,13 @@ import numpy as np
 from .. import api
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
-from ..calls.job import Job, checked_request, prepared, wait_for_inputs
 from ..calls.options import Options
 from ..calls.passes import Pass, planned_passes
 from ..calls.placement import placed
+from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
+from ..calls.run import run_call
 from ..engine import Inputs
-from ..jobs.passes import run_call
 from ..operations.attention import SoftmaxAttention, Statistics
 from ..operations.exact import unit_roundoff
 from ..planner.reduction import NUMBA

@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import check_depth, whole_number
-from ..calls.job import Job, prepared
 from ..calls.options import Options
 from ..calls.passes import planned_passes, reductions_of
+from ..calls.prepare import Job, prepared
 from ..calls.request import Request
+from ..calls.resumable.share import output_spec, plan_of, resumed
 from ..durable import Depth, JobFolder, Listing, Place, SavedJob, SavedLane, stored_request
 from ..durable.passes import unfinished_passes
 from ..engine import Inputs
-from ..jobs.resumable import output_spec, plan_of, resumed
 from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from ..calls.arguments import compute_dtype, whole_number
-from ..calls.job import prepared
+from ..calls.prepare import prepared
 from ..calls.request import Request
+from ..calls.resumable.share import run_job
 from ..engine import Inputs
-from ..jobs.resumable import run_job
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source
 from ..system.tables import html_of_text

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.job import compute, prepared
 from ..calls.passes import planned_passes
+from ..calls.prepare import compute, prepared
 from ..calls.request import Request
 from ..operations.backward.reduction import Gradients, KeyGradients, QueryGradients
 from ..operations.layers.rotation import Rotary

@@ -12,7 +12,7 @@ import pytest
 from support import tiny_library
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import job
+from cqsa_arrays.calls import prepare as job
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]

@@ -27,10 +27,10 @@ from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.calls.resumable.share import resumed
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.engine.pace import parts
 from cqsa_arrays.engine.schedule import BEGIN, Position, Schedule
-from cqsa_arrays.jobs.resumable import resumed
 from cqsa_arrays.planner.deal import Dealt
 from cqsa_arrays.planner.groups import Group, Groups
 from cqsa_arrays.scoring.attention import Attention

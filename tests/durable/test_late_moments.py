@@ -17,11 +17,11 @@ import pytest
 from support.cases.durable_cases import CASES, Fault, KilledAtCommit, command, digest, log, make, run, start, unbroken
 from support.cases.durable_steps import expire_claims
 
+from cqsa_arrays.calls.resumable import share as resumable
 from cqsa_arrays.durable import attempt, claims
 from cqsa_arrays.durable.claims import ProcessInfo, _start_ticks, this_process
 from cqsa_arrays.durable.folder import JobFolder
 from cqsa_arrays.durable.job_record import read_job_record
-from cqsa_arrays.jobs import resumable
 
 CASE = CASES[0]
 

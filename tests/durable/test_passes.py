@@ -15,10 +15,10 @@ from support.cases.fault_cases import killed_after
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.resumable import work as durable_passes
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import running
 from cqsa_arrays.durable.record_file import read_record, write_record
-from cqsa_arrays.jobs import durable_passes
 from cqsa_arrays.storage import InputSpec, make_inputs
 
 COMMAND = "backward qkv.h5 --grad-output grad.npy -o out.h5 --causal --threads 1 --device cpu --quiet"

@@ -86,7 +86,7 @@ def test_parts_and_the_commit_are_within_the_time(here, monkeypatch, limit_s, pa
     monkeypatch.setattr(checkpoint, "Rates", lambda: SimpleNamespace(saved_bytes=700 * 10 * 4 / 1.5))
     q = np.ones((1, 700, 8), "float32")
     call = {"out": "out.h5", "device": "cpu"}
-    monkeypatch.setattr("cqsa_arrays.calls.job.time", clock)
+    monkeypatch.setattr("cqsa_arrays.calls.prepare.time", clock)
     options = Options(chunks=7, durable=True, checkpoint_s=100.0, max_time_s=limit_s)
     with pytest.raises(cqsa.JobStopped, match="time limit reached"):
         cqsa.attention(q, q, q, **call, options=options)
@@ -125,7 +125,7 @@ def test_asked_while_finished_rows_are_checked(here) -> None:
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(RawFile, "checksum", checksum)
-        patched.setattr("cqsa_arrays.jobs.resumable.Stop", lambda *_: stop)
+        patched.setattr("cqsa_arrays.calls.resumable.share.Stop", lambda *_: stop)
         with pytest.raises(cqsa.JobStopped, match="terminated"):
             cqsa.resume("out.h5")
     assert len(looked) == 1

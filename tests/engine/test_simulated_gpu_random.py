@@ -16,7 +16,7 @@ from test_simulated_gpu import exact
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.job import Request, compute, prepared
+from cqsa_arrays.calls.prepare import Request, compute, prepared
 from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
 
 RANDOM = examples(80)

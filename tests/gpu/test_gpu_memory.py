@@ -85,7 +85,7 @@ def check_bound(operands, call, as_statistics: bool) -> int:
 
 
 def statistics_plan(operands, call) -> cqsa.Plan:
-    from cqsa_arrays.calls.job import Request, prepared
+    from cqsa_arrays.calls.prepare import Request, prepared
 
     q, k, v = operands
     with prepared(Request(q=q, k=k, v=v, **call, reduction=Statistics())) as job:

@@ -276,7 +276,7 @@ def test_what_cuda_reports_becomes_an_error_that_names_the_device(monkeypatch):
 
 def test_progress_reaches_all_pairs(monkeypatch):
     """The executor tells of every pair once, although it runs ahead of the device."""
-    from cqsa_arrays.calls.job import Request, prepared
+    from cqsa_arrays.calls.prepare import Request, prepared
     from cqsa_arrays.engine import executor
 
     class Counter:

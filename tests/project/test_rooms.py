@@ -19,7 +19,7 @@ LAYERS = (
     ("engine",),
     ("durable",),
     ("calls",),
-    ("jobs", "diagnostics", "plotting"),
+    ("diagnostics", "plotting"),
     ("operations",),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support.command_line import run_command
 
-from cqsa_arrays.jobs.passes import plan_call
+from cqsa_arrays.calls.run import plan_call
 from cqsa_arrays.kernels.cuda.source import HERE
 from cqsa_arrays.proof import device_check
 from cqsa_arrays.proof.device_check import CASES

@@ -12,7 +12,7 @@ from support.cases.operation_calls import CALLS, call
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.jobs.control import results_in
+from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 ARCHIVE = "68f75de-operations"

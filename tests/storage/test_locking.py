@@ -18,12 +18,12 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
-from cqsa_arrays.calls.job import Request, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.resumable.share import resumed, run_job
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.durable.ending import was_finished
 from cqsa_arrays.durable.folder import JobFolder
 from cqsa_arrays.durable.job_record import read_job_record
-from cqsa_arrays.jobs.resumable import resumed, run_job
 from cqsa_arrays.proof.partial import verify_partial
 
 X = normal((2, 300, 8))

@@ -6,7 +6,7 @@ import ml_dtypes
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import job
+from cqsa_arrays.calls import prepare as job
 from cqsa_arrays.calls.direct import entry
 
 DTYPES = "f4", "f4", "f8", "f2", ml_dtypes.bfloat16

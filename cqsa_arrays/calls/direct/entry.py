@@ -14,8 +14,8 @@ from ...system.errors import ArgumentError, KernelError
 from ...system.gpu_scope import synchronize
 from ...system.units import parse_bytes
 from ..arguments import MAX_HEAD_DIM, MAX_THREADS, resolve_dtype
-from ..job import MANY_HEADS, warn_of_many_heads
 from ..options import DEFAULTS, Options
+from ..prepare import MANY_HEADS, warn_of_many_heads
 from ..request import Request
 from .call import ATTENTION, FLOAT32, FLOAT64, FLOAT_NAMES, KINDS, LOG_SUM_EXP, Call, DeclinedError, logical
 from .cpu import run_on_cpu

@@ -14,7 +14,7 @@ import numpy as np
 
 from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
-from ...calls.job import checked_request
+from ...calls.prepare import checked_request
 from ...calls.request import Request, open_inputs
 from ...durable import describe_inputs, read_inputs, require_finished, upgraded
 from ...durable.inputs import differences

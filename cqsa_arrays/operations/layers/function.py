@@ -16,8 +16,8 @@ import numpy as np
 
 from ...calls.arguments import FLOATS, compute_dtype, computing_devices
 from ...calls.batches import merged_batches
-from ...calls.job import checked_request
 from ...calls.out_arrays import given_arrays
+from ...calls.prepare import checked_request
 from ...calls.request import Request, is_begun, open_inputs
 from ...durable import JobFolder
 from ...durable.job_record import read_job_record

@@ -14,9 +14,9 @@ from numpy.typing import ArrayLike
 
 from ...calls.arguments import shown
 from ...calls.batches import merged_batches
-from ...calls.job import checked_request
 from ...calls.masks import checked_mask
 from ...calls.options import DEFAULTS, Options
+from ...calls.prepare import checked_request
 from ...calls.request import Request, open_inputs
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import causal_offsets

@@ -3,9 +3,9 @@
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.job import Request, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share
-from cqsa_arrays.jobs.resumable import run_share
 from cqsa_arrays.proof.recomputation import compare_with_device
 
 

@@ -13,25 +13,18 @@ from typing import Any
 
 import numpy as np
 
-from .. import durable
-from ..calls.calibration import learn
-from ..calls.job import Job, compute, wait_for_inputs
-from ..calls.options import Options
-from ..calls.origins import input_paths, known_inputs, output_attributes
-from ..calls.plans import adopted_plan, smaller_plan, with_lanes
-from ..calls.request import Request
-from ..calls.results import file_outputs, stored_results
-from ..durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
-from ..durable.inputs import read_known_inputs
-from ..durable.passes import PassesRecord
-from ..durable.temporary import remove_abandoned
-from ..engine import Progress, ProgressBar, RunReport, Silent, make_ready
-from ..planner import Plan
-from ..planner.reduction import Reduction
-from ..scoring.attention import Attention
-from ..storage import target_of
-from ..system.devices import Gpu, gpus
-from ..system.errors import (
+from ... import durable
+from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
+from ...durable.inputs import read_known_inputs
+from ...durable.passes import PassesRecord
+from ...durable.temporary import remove_abandoned
+from ...engine import Progress, ProgressBar, RunReport, Silent, make_ready
+from ...planner import Plan
+from ...planner.reduction import Reduction
+from ...scoring.attention import Attention
+from ...storage import target_of
+from ...system.devices import Gpu, gpus
+from ...system.errors import (
     START_OVER,
     ArgumentError,
     CqsaError,
@@ -40,8 +33,15 @@ from ..system.errors import (
     JobStopped,
     StorageError,
 )
-from ..system.trace import recorded
-from ..system.units import parse_seconds
+from ...system.trace import recorded
+from ...system.units import parse_seconds
+from ..calibration import learn
+from ..options import Options
+from ..origins import input_paths, known_inputs, output_attributes
+from ..plans import adopted_plan, smaller_plan, with_lanes
+from ..prepare import Job, compute, wait_for_inputs
+from ..request import Request
+from ..results import file_outputs, stored_results
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
 JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")

@@ -10,16 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.arguments import resolve_budget
-from ..calls.batches import merged_batches
-from ..calls.direct import run_request_directly
-from ..calls.job import checked_request, compute, prepared
-from ..calls.origins import input_paths
-from ..calls.out_arrays import check_arrays, given_arrays
-from ..calls.passes import fused, plan_passes, reductions_of
-from ..calls.placement import placed
-from ..calls.request import Request
-from ..calls.results import stored_results
 from ..durable import Share
 from ..durable.temporary import temporary_folder
 from ..planner import Plan
@@ -31,8 +21,18 @@ from ..storage.output import copy_output
 from ..system.errors import StorageError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.trace import recorded
-from .durable_passes import work_on
-from .resumable import require_ended, run_job
+from .arguments import resolve_budget
+from .batches import merged_batches
+from .direct import run_request_directly
+from .origins import input_paths
+from .out_arrays import check_arrays, given_arrays
+from .passes import fused, plan_passes, reductions_of
+from .placement import placed
+from .prepare import checked_request, compute, prepared
+from .request import Request
+from .results import stored_results
+from .resumable.share import require_ended, run_job
+from .resumable.work import work_on
 
 
 def run_call(request: Request) -> dict[str, Any]:

@@ -8,19 +8,14 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
-from ..calls.job import checked_request, prepared
-from ..calls.origins import input_paths
-from ..calls.passes import Pass, planned_passes, reductions_of
-from ..calls.placement import placed
-from ..calls.request import Pending, Request
-from ..durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
-from ..durable.ending import drop, remove_remains
-from ..durable.finished import is_result_of
-from ..durable.inputs import read_known_inputs
-from ..durable.job_record import read_job_record
-from ..durable.lanes import NO_WORK
-from ..durable.opening import check_same_problem, other_device_error
-from ..durable.passes import (
+from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
+from ...durable.ending import drop, remove_remains
+from ...durable.finished import is_result_of
+from ...durable.inputs import read_known_inputs
+from ...durable.job_record import read_job_record
+from ...durable.lanes import NO_WORK
+from ...durable.opening import check_same_problem, other_device_error
+from ...durable.passes import (
     PassesRecord,
     PassSize,
     drop_passes,
@@ -29,16 +24,21 @@ from ..durable.passes import (
     remove_ended_passes,
     unfinished_passes,
 )
-from ..durable.record_file import damaged, exists_now
-from ..durable.setup import BEGIN, problem_fields
-from ..durable.waiting import Wait
-from ..engine import Inputs
-from ..planner import Plan
-from ..storage import dataset_in
-from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
-from ..system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
-from ..system.trace import recorded
-from .resumable import JOB_OPTIONS, NO_SIGNALS, run_share, setup_of, stopping
+from ...durable.record_file import damaged, exists_now
+from ...durable.setup import BEGIN, problem_fields
+from ...durable.waiting import Wait
+from ...engine import Inputs
+from ...planner import Plan
+from ...storage import dataset_in
+from ...storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
+from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
+from ...system.trace import recorded
+from ..origins import input_paths
+from ..passes import Pass, planned_passes, reductions_of
+from ..placement import placed
+from ..prepare import checked_request, prepared
+from ..request import Pending, Request
+from .share import JOB_OPTIONS, NO_SIGNALS, run_share, setup_of, stopping
 
 # How often a waiting worker looks for the output of a pass. It looks ever more rarely for lanes that others have left,
 # because that opens and hashes the inputs.

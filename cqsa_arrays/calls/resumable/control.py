@@ -8,20 +8,20 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ..calls.arguments import check_depth
-from ..calls.options import Options
-from ..calls.results import stored_results
-from ..durable import JobFolder, JobStatus, finished_status, remove_remains
-from ..durable import status as unfinished_status
-from ..durable.passes import is_unfinished, remove_ended_passes, unfinished_passes
-from ..durable.status import passes_status
-from ..planner.reduction import Reduction
-from ..storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
-from ..storage.partfile import PASSES_SUFFIX
-from ..system.errors import ArgumentError, StorageError
-from ..system.units import parse_seconds
-from .passes import run_call
-from .resumable import resumed
+from ...durable import JobFolder, JobStatus, finished_status, remove_remains
+from ...durable import status as unfinished_status
+from ...durable.passes import is_unfinished, remove_ended_passes, unfinished_passes
+from ...durable.status import passes_status
+from ...planner.reduction import Reduction
+from ...storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
+from ...storage.partfile import PASSES_SUFFIX
+from ...system.errors import ArgumentError, StorageError
+from ...system.units import parse_seconds
+from ..arguments import check_depth
+from ..options import Options
+from ..results import stored_results
+from ..run import run_call
+from .share import resumed
 
 
 def status(out: str | os.PathLike[str]) -> JobStatus:

@@ -6,16 +6,16 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from ..calls.arguments import check_depth
-from ..calls.options import Options
-from ..calls.request import Request
-from ..durable import Ended, Share, Stop
-from ..engine import RunReport
-from ..system.errors import ArgumentError, JobBusyError, StorageError
-from ..system.units import parse_seconds
+from ...durable import Ended, Share, Stop
+from ...engine import RunReport
+from ...system.errors import ArgumentError, JobBusyError, StorageError
+from ...system.units import parse_seconds
+from ..arguments import check_depth
+from ..options import Options
+from ..request import Request
 from .control import finished, output_path
-from .durable_passes import work_on
-from .resumable import NO_INPUTS, NO_SIGNALS, processes, resumed
+from .share import NO_INPUTS, NO_SIGNALS, processes, resumed
+from .work import work_on
 
 # What is left of a job that is finished.
 FINISHED = Ended(RunReport(0.0, 0, 0, 0))
@@ -103,7 +103,7 @@ def take_lane(
     out: str, share: Share, *, device: str | None, memory: int | str | None, options: Options,
     named: Mapping[str, Any] = NO_INPUTS, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS,
 ) -> Ended:  # fmt: skip
-    """Compute ``share`` of the job that writes ``out``. See ``resumable.run_share``."""
+    """Compute ``share`` of the job that writes ``out``. See ``share.run_share``."""
     if finished(out) is not None:
         return FINISHED
     try:
