@@ -88,6 +88,15 @@ class RepeatedHeads(ConvertedSource):
         for at, head in enumerate(heads.split(1)):
             self.original.read(batch, self._stored(head), tokens, out[:, at : at + 1])
 
+    @property
+    def is_on_gpu(self) -> bool:
+        """Whether a GPU can copy each head from its ``view``."""
+        return isinstance(self.original, DeviceSource) and self.original.in_order
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+        assert len(heads) == 1, "no stride leads through repeated heads"
+        return self.original.view(batch, self._stored(heads), tokens)
+
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self.original.prefetch(batch, self._stored(heads), tokens)
 

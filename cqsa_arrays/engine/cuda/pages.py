@@ -15,7 +15,8 @@ from cupy.cuda import runtime
 
 from ...planner import Buffer, Group
 from ...scoring.ranges import Range
-from ...storage import DeviceSource, HostSource, TokenSource
+from ...storage import DeviceSource, HostSource, TokenSource, unconverted
+from ...storage.converted import RepeatedHeads
 from ..pages import block_bytes
 from .arena import Arena
 from .transfer import BlockCopy
@@ -32,7 +33,7 @@ class Access(Enum):
 
     IN_PLACE = "they are on the device already"
     PINNED = "the device copies them from page-locked memory itself"
-    PEER = "the device copies them from another GPU"
+    PEER = "the device copies them from another GPU, or repeats heads of its own array"
     COPIED = "copy threads pass them through staging buffers in compiled code"
     READ = "Python reads them into staging buffers"
 
@@ -199,7 +200,7 @@ class DevicePages:
 
     def _copy_directly(self, slot: Slot, part: Part) -> None:
         """Have the device copy a part, whose vectors may have gaps between them; all heads at once if contiguous."""
-        if isinstance(self._source, DeviceSource):
+        if self._access is Access.PEER:
             block, kind = self._source.view(part.batch, part.heads, part.tokens)[0], runtime.memcpyDefault
         else:
             assert isinstance(self._source, HostSource), "only arrays are page-locked"
@@ -219,7 +220,7 @@ class DevicePages:
                 runtime.memcpy2DAsync(
                     to + h * step, row_bytes, _address(head), pitch, vector_bytes, tokens, kind, stream
                 )
-        self._source.bytes_read += block.nbytes
+        unconverted(self._source).bytes_read += block.nbytes
 
     def _parts(self, place: Place, max_bytes: int) -> Iterator[Part]:
         """Yield the parts of a block, each of at most ``max_bytes``."""
@@ -236,7 +237,7 @@ class DevicePages:
                         yield Part(batch, some, part, (row + some.start - heads.start) * vector_bytes)
                 continue
             # Heads are adjacent in the slot only if the block has the full length.
-            full = len(tokens) == self._tokens
+            full = len(tokens) == self._tokens and not _repeats_on_gpu(self._source)
             together = max(1, max_bytes // (self._tokens * vector_bytes)) if full else 1
             for some in heads.split(together):
                 for part in tokens.split(max(1, max_bytes // (vector_bytes * len(some)))):
@@ -258,11 +259,15 @@ def access_to(source: TokenSource, *, in_place: bool) -> Access:
     """Return how blocks of ``source`` get to the device; ``in_place``: they are there already."""
     if in_place or not source.shape[3]:  # nothing to copy: values of a log-sum-exp
         return Access.IN_PLACE
-    if isinstance(source, DeviceSource):
+    if isinstance(source, DeviceSource) or _repeats_on_gpu(source):
         return Access.PEER
     if not isinstance(source, HostSource) or not source.vectors_together:
         return Access.READ
     return Access.PINNED if _page_locked(source.array) else Access.COPIED
+
+
+def _repeats_on_gpu(source: TokenSource) -> bool:
+    return isinstance(source, RepeatedHeads) and source.is_on_gpu
 
 
 def _address(array: Any) -> int:

@@ -70,28 +70,26 @@ class Launcher:
     def _launch(
         self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention, tile: Any = None
     ) -> object:
-        """Launch each layer of the mask, whose array ``tile`` replaces. Keys meet their query heads one by one."""
+        """Launch each layer of the mask, whose array ``tile`` replaces."""
         shape = max((self._vectors(block).keys.shape for block in (rows, columns[0])), key=lambda shape: shape[1])
         numbers, *copied = score_numbers(self._variant, attention, shape, self._numbers)
-        group = shape[1] // state[0].shape[1]
         for layer in live_layers(attention.mask, rows.tokens, list(map(self._vectors, columns))):
             seen, bounds = seen_keys(layer, rows.tokens, self._bounds)
             copied.append(bounds)
-            for at in (np.s_[:, first::group] for first in range(group)):
-                own = numbers and replace(numbers, heads=numbers.heads[at])
-                scoring = {"seen": seen, "scale": getattr(attention.score, "scale", 1.0), "numbers": own}
-                self._start(rows, [_heads(block, *at) for block in columns], state, tile, scoring)
+            scoring = {"seen": seen, "scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
+            self._start(rows, columns, state, tile, scoring)
         return copied
 
     def _start(
         self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: Any, scoring: dict[str, Any]
     ) -> None:
         variant, own, blocks = self._variant, self._vectors(rows), list(map(self._vectors, columns))
-        batches, heads, count, dim = own.keys.shape
+        (batches, heads, count, dim), column_heads = own.keys.shape, blocks[0].keys.shape[1]
+        pairs = batches, max(heads, column_heads), count
         queries = [block.arrays for block in (columns if variant.transposed else [rows])]
         bias, mask = (self._oriented(queries[0].get(name), rows) for name in ("bias", "mask1"))
         bias, mask = (
-            None if array is None else cupy.broadcast_to(array, (batches, heads, count, array.shape[-1]))
+            None if array is None else cupy.broadcast_to(array, (*pairs, array.shape[-1]))
             for array in (bias, mask if tile is None else tile)
         )
         call = pack_call(
@@ -101,7 +99,7 @@ class Launcher:
         call["aligned"] &= is_aligned(own.values)
         if variant.transposed:
             _set_steps(call, bias, mask, blocks[0].tokens)
-        arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, heads // blocks[0].keys.shape[1])
+        arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, column_heads)
         grid = batches * heads * -(-count // variant.block_rows) * variant.slices(dim, own.values.shape[3])
         arguments = tuple(one.view((np.void, one.itemsize)) for one in (call, arrays))
         self._function((grid,), (variant.threads,), arguments, shared_mem=variant.shared_bytes)

@@ -54,7 +54,8 @@ struct Arrays {
     Array values, acc;   // of the rows: what multiplies the values of the columns, and the sums of the forward pass
     Scalars scalars[3];  // m, l and delta: of each piece of columns if TRANSPOSED, else of the rows
     int64 width;         // of a row of the first state
-    int64 heads_per_key;
+    int heads_per_key;   // heads of rows that share a head of columns
+    int heads_per_row;   // if TRANSPOSED: heads of columns that a head of rows meets, one after the other
 };
 
 template <int WIDTH>
@@ -71,21 +72,38 @@ struct Tile : Walk<BLOCK_KEYS> {
 struct Block {
     const Call& call;
     const Arrays& arrays;
-    const Place place, columns;  // the latter has the head of the columns
+    const Place place;
+    mutable Place pairs, columns;  // with the head of the scores, and that of the columns
     const BlockView& view;
 
     __device__ __forceinline__ Block(const Call& call, const Arrays& arrays)
         : call(call), arrays(arrays), place(place_of<BLOCK_ROWS>(call)),
-          columns{place.batch, place.head / int(arrays.heads_per_key)}, view(view_of_rows<THREADS>(call, place, BLOCK_ROWS)) {}
+          pairs{place.batch, place.head * (TRANSPOSED ? arrays.heads_per_row : 1), place.row, place.part},
+          columns{place.batch, pairs.head / arrays.heads_per_key}, view(view_of_rows<THREADS>(call, pairs, BLOCK_ROWS)) {}
 
     // Whether this thread's row `i` exists, and its number in the launch; the last row stands in for those that do not.
     __device__ __forceinline__ bool has(int i) const { return place.row + row_of(i) < call.query_tokens; }
     __device__ __forceinline__ int64 row(int i) const { return least(place.row + row_of(i), call.query_tokens - 1); }
 
+    // `walk_head` for each head of columns that the rows meet.
+    template <typename... Steps>
+    __device__ __forceinline__ void walk(Steps... steps) const {
+#pragma unroll 1
+        for (;;) {
+            walk_head(steps...);
+            if (!TRANSPOSED || ++pairs.head == (place.head + 1) * arrays.heads_per_row) return;
+            ++columns.head;
+            __syncthreads();
+#ifdef SELECTS
+            map_keys<THREADS>(call, pairs, BLOCK_ROWS, view.outer);
+#endif
+        }
+    }
+
     // Call `compute(tile, next)` for each tile in view. Before, `fetch(tile)` starts its copies, and in `arrived(tile)` a
     // thread may change what it has copied itself.
     template <typename Fetch, typename Arrived, typename Compute>
-    __device__ __forceinline__ void walk(Fetch fetch, Arrived arrived, Compute compute) const {
+    __device__ __forceinline__ void walk_head(Fetch fetch, Arrived arrived, Compute compute) const {
         Tile next = {{call, view}, 0}, tile = next;
 #pragma unroll 1
         for (bool first = true;; first = false) {  // the first round only fetches
@@ -105,7 +123,7 @@ struct Block {
         const int64 token = tile.token(call) + first_key();
         if (!SCORED) each_pair([&](int i, int n) { x[i][n] = multiply_by(x[i][n], REAL(call.scale)); });
         score_pairs<REAL, ROWS, KEYS>(
-            call, place, token, BLOCK_KEYS, REAL(1), [](int i) { return row_of(i); }, [](int n) { return key_step(n); },
+            call, pairs, token, BLOCK_KEYS, REAL(1), [](int i) { return row_of(i); }, [](int n) { return key_step(n); },
             [&](int i, int n) -> REAL& { return x[i][n]; });
         if (tile.full(call, view)) return;
 #pragma unroll

@@ -14,13 +14,13 @@ _SCALARS = np.dtype([("pieces", "u8", TILED_PIECES), ("strides", "i8", 3)])
 ARRAYS = np.dtype(
     [
         ("state", _ARRAY, 2), ("values", _ARRAY), ("acc", _ARRAY), ("scalars", _SCALARS, 3), ("width", "i8"),
-        ("heads_per_key", "i8"),
+        ("heads_per_key", "i4"), ("heads_per_row", "i4"),
     ]
 )  # fmt: skip
 
 
 def pack_arrays(
-    state: Sequence[Any], values: Any, acc: Any, queries: Sequence[Mapping[str, Any]], heads_per_key: int
+    state: Sequence[Any], values: Any, acc: Any, queries: Sequence[Mapping[str, Any]], column_heads: int
 ) -> np.ndarray:
     """Return an array of one ``ARRAYS``. ``queries`` has the named arrays of each block, with equal strides."""
     arrays = np.zeros(1, ARRAYS)
@@ -32,7 +32,8 @@ def pack_arrays(
         if name in queries[0]:
             to["pieces"][: len(queries)] = [block[name].data.ptr for block in queries]
             [to["strides"]] = {_strides(block[name]) for block in queries}
-    entry["width"], entry["heads_per_key"] = state[0].shape[-1], heads_per_key
+    entry["width"], heads = state[0].shape[-1], state[0].shape[1]
+    entry["heads_per_key"], entry["heads_per_row"] = max(1, heads // column_heads), max(1, column_heads // heads)
     return arrays
 
 

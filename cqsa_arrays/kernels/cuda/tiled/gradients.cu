@@ -115,7 +115,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
             keys.multiply(p, tile), values.multiply(w, tile);
             const bool careful = irregular(p, w);
             Block::each_pair([&](int i, int n) {
-                const REAL slope = slope_of(p[i][n], {call, block.place, block.row(i), tile.token(call) + first_key(), key_step(n)});
+                const REAL slope = slope_of(p[i][n], {call, block.pairs, block.row(i), tile.token(call) + first_key(), key_step(n)});
                 w[i][n] = (w[i][n] - scalar(DELTA, i, n)) * slope;
             });
             block.score(p, tile);
