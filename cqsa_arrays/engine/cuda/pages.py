@@ -220,7 +220,8 @@ class DevicePages:
                 runtime.memcpy2DAsync(
                     to + h * step, row_bytes, _address(head), pitch, vector_bytes, tokens, kind, stream
                 )
-        unconverted(self._source).bytes_read += block.nbytes
+        if isinstance(original := unconverted(self._source), (DeviceSource, HostSource)):
+            original.bytes_read += block.nbytes
 
     def _parts(self, place: Place, max_bytes: int) -> Iterator[Part]:
         """Yield the parts of a block, each of at most ``max_bytes``."""
