@@ -16,6 +16,7 @@ MOVED = {
     "calls.reading": "diagnostics.reading",
     "calls.tuning": "diagnostics.tuning",
     "comparison": "proof.comparison",
+    "cover.report": "compat.retired",
     "demo.mask_plot": "plotting.masks",
     "demo.timeline_plot": "plotting.timeline",
     "jobs": "calls.resumable",

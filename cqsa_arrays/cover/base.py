@@ -73,14 +73,6 @@ class Cover(Protocol):
     def task_count(self) -> int:
         """Number of tasks; some may have no step."""
 
-    @property
-    def longest_query_range(self) -> int:
-        """Upper bound on the tokens of a query range."""
-
-    @property
-    def longest_key_range(self) -> int:
-        """Upper bound on the tokens of a key range."""
-
     def task(self, index: int) -> Task:
         """Return task ``index``, or raise IndexError."""
 

@@ -23,7 +23,7 @@ from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
 from .base import Step, check_cut, check_index
-from .difference import difference_set, set_size
+from .difference import difference_set
 
 # Number of chunk pairs that are processed together, so that their arrays stay in cache.
 PAIRS_AT_ONCE = 1 << 15
@@ -115,19 +115,6 @@ class CqsCover:
     @property
     def task_count(self) -> int:
         return len(self.queries)
-
-    @property
-    def quorum_size(self) -> int:
-        """l, the number of query chunks that a task holds, and of key chunks."""
-        return set_size(self.task_count)
-
-    @property
-    def longest_query_range(self) -> int:
-        return self.queries.longest
-
-    @property
-    def longest_key_range(self) -> int:
-        return self.keys.longest
 
     @lazy_attribute
     def marks(self) -> NDArray[np.int64]:

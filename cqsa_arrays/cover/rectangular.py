@@ -77,14 +77,6 @@ class RectangularCover:
     def task_count(self) -> int:
         return len(self.queries)
 
-    @property
-    def longest_query_range(self) -> int:
-        return self.queries.longest
-
-    @property
-    def longest_key_range(self) -> int:
-        return self.keys.longest
-
     def task(self, index: int) -> TileTask:
         check_index(index, self.task_count)
         return TileTask(index, self._tile(index), self.keys, self.mask, self.at_once)

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.covers.check import check_cover
 from support.effort import examples
 
-from cqsa_arrays.cover import CqsCover, RectangularCover, Step, check_cover, set_size
+from cqsa_arrays.cover import CqsCover, RectangularCover, Step, set_size
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.system.errors import ArgumentError
@@ -77,8 +78,8 @@ def test_rows_are_finished_once_and_not_used_after(cover) -> None:
             assert (index in handed_out) == bool(steps or list(cover.finished_by(index)))
         assert steps == (list(handed_out[index].steps()) if index in handed_out else [])
         for step in steps:
-            assert len(step.queries) <= cover.longest_query_range
-            assert all(len(keys) <= cover.longest_key_range for keys in step.keys)
+            assert len(step.queries) <= cover.queries.longest
+            assert all(len(keys) <= cover.keys.longest for keys in step.keys)
             assert (finished[step.queries.slice] == 0).all()
         for rows in cover.finished_by(index):
             assert len(rows) > 0
@@ -98,7 +99,7 @@ def test_cqs_work_is_even(c: int) -> None:
         steps = list(full.task(index).steps())
         assert sum(len(step.keys) for step in steps) == c
         chunks = {step.queries for step in steps}.union(*(step.keys for step in steps))
-        assert len(chunks) == full.quorum_size == set_size(c)
+        assert len(chunks) == set_size(c)
         pairs = {(step.queries, keys) for step in steps for keys in step.keys}
         alone = [(a, b) for a, b in pairs if (b, a) not in pairs]
         assert len(alone) == (1 if c % 2 == 0 else 0)  # c/2 is its own opposite
@@ -146,7 +147,7 @@ def test_a_tile_meets_all_of_its_blocks_at_once_where_they_are_resident(mask) ->
 def test_a_million_tasks_are_computed_from_their_index() -> None:
     c = 1009**2 + 1009 + 1
     cover = CqsCover(Cut(1 << 40, c, 128), Cut(1 << 41, c, 256), Full())
-    assert cover.quorum_size == 1010
+    assert set_size(cover.task_count) == 1010
     assert "owned" not in vars(cover)
     assert "marks" not in vars(cover)
     task = next(islice(cover.tasks(), 3, None))

@@ -39,7 +39,7 @@ def test_tokens_outside_heads(name, outside):
 )
 def test_log_sum_exp_has_tokens_last(name, shape):
     logical = tuple(AXES[axis] if axis in name else 1 for axis in "bhnd")
-    assert Layout(name).lse_shape(logical) == shape
+    assert Layout(Layout(name).lse_name).order(logical) == shape
 
 
 @pytest.mark.parametrize(

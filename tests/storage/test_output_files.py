@@ -57,7 +57,7 @@ def test_what_is_written_in_place_is_what_h5py_reads(tmp_path, layout, dtype):
         assert stored.dtype == dtype
         assert np.array_equal(Layout(layout).logical(stored), out.astype(dtype))
         assert file["out"].attrs["layout"] == layout
-        assert file["lse"].shape == Layout(layout).lse_shape(shape)
+        assert file["lse"].shape == Layout(Layout(layout).lse_name).order(shape)
         assert np.array_equal(file["lse"][...].reshape(shape[:3]), lse)
         assert file["lse"].attrs["layout"] == "".join(axis for axis in layout if axis in "bhn").replace("nh", "hn")
     assert np.array_equal(Layout(layout).logical(dataset(f"{tmp_path}/out.h5:/out")[...]), out.astype(dtype))
@@ -68,7 +68,7 @@ def test_an_array_sink_holds_what_is_written(layout):
     shape = _logical_shape(layout)
     out, lse = normal(shape), normal(shape[:3], seed=1)
     into = np.zeros(Layout(layout).physical_shape(shape), "f2")
-    into_lse = np.zeros(Layout(layout).lse_shape(shape), "f4")
+    into_lse = np.zeros(Layout(Layout(layout).lse_name).order(shape), "f4")
     sink = ArraySink({"out": Layout(layout).logical(into), "lse": into_lse.reshape(lse.shape)})
     _fill(sink, out, lse)
     assert np.array_equal(Layout(layout).logical(into), out.astype("f2"))

@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 
-from ..scoring.ranges import Range
-from .base import Cover, Step, Task
-from .cqs import CqsCover
-from .report import CoverError, CoverReport, raise_pair
-from .residues import check_residues
+from cqsa_arrays.cover.base import Cover, Step, Task
+from cqsa_arrays.cover.cqs import CqsCover
+from cqsa_arrays.scoring.ranges import Range
+from support.covers.report import CoverError, CoverReport, raise_pair
+from support.covers.residues import check_residues
 
 # Largest number of CQS chunks whose c^2 pairs are counted one by one, which takes 1 to 2 microseconds each.
 COUNTED_CHUNKS = 5000
@@ -34,11 +34,6 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
     ``rows`` limits the counting to the query ranges that overlap it; the steps of all tasks are still visited. Time is
     O(all chunk pairs), memory O(chunks). Without ``rows``, a ``CqsCover`` of more than ``COUNTED_CHUNKS`` chunks is
     checked by residues instead, in O(chunks) time.
-
-    >>> from cqsa_arrays.scoring.masking.intervals import Causal
-    >>> from cqsa_arrays.scoring.ranges import Cut
-    >>> check_cover(CqsCover(Cut(100, 7, 4), Cut(100, 7, 4), Causal()))
-    CoverReport(cover='cqs', tasks=7, counted_tasks=7, visible_pairs=5050, counted_pairs=5050)
     """
     finished = _finishing_tasks(cover)
     if rows is None and isinstance(cover, CqsCover) and cover.task_count > COUNTED_CHUNKS:

@@ -5,20 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NoReturn
 
-from ..scoring.masking.base import Mask
-from ..scoring.ranges import Range
-from ..system.errors import CqsaError
-
-
-class CoverError(CqsaError):
-    """A cover is wrong; ``pair`` is the first (query row, key) that it does not hold exactly once, if there is one."""
-
-    def __init__(self, problem: str, pair: tuple[int, int] | None = None) -> None:
-        self.problem, self.pair = problem, pair
-        super().__init__(problem, pair)
-
-    def __str__(self) -> str:
-        return self.problem
+from cqsa_arrays.compat.retired import CoverError
+from cqsa_arrays.scoring.masking.base import Mask
+from cqsa_arrays.scoring.ranges import Range
 
 
 @dataclass(frozen=True, slots=True)

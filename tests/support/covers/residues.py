@@ -12,9 +12,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from ..scoring.ranges import Cut, Range
-from .cqs import CqsCover
-from .report import CoverError, CoverReport, raise_pair
+from cqsa_arrays.cover.cqs import CqsCover
+from cqsa_arrays.scoring.ranges import Cut, Range
+from support.covers.report import CoverError, CoverReport, raise_pair
 
 
 def check_residues(cover: CqsCover) -> CoverReport:

@@ -1,0 +1,1 @@
+"""Proof that a cover holds every visible pair exactly once."""
