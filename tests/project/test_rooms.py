@@ -12,7 +12,8 @@ import cqsa_arrays
 ROOT = Path(cqsa_arrays.__file__).parent
 # From the lowest; rooms of one line know nothing of each other.
 LAYERS = (
-    ("version", "system", "compat"),
+    ("version", "system"),
+    ("compat",),
     ("scoring",),
     ("storage", "cover", "kernels"),
     ("planner",),
@@ -68,7 +69,5 @@ def test_no_modules_import_each_other() -> None:
                 for name in (alias.name for alias in node.names):
                     places = (*base, name), (*base, name, "__init__"), base, (*base, "__init__")
                     graph[module].add(next(place for place in places if place in paths))
-    # The operators of the base class of masks return its subclasses.
-    graph["scoring", "masking", "base"].remove(("scoring", "masking", "condition"))
     graph["planner", "reduction"].remove(("planner", "problem"))  # for annotations alone
     assert len(list(TopologicalSorter(graph).static_order())) == len(paths)

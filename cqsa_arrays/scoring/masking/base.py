@@ -10,10 +10,10 @@ from __future__ import annotations
 import sys
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, fields
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,6 +47,15 @@ def building_mask() -> Iterator[None]:
         ) from error
 
 
+class Operators(NamedTuple):
+    """What the operators of ``Mask`` call. They return any kind of mask, so ``condition``, the last, defines them."""
+
+    as_mask: Callable[[object], Mask]
+    combined: Callable[[str, Mask, object], Mask]
+    inverted: Callable[[Mask], Mask]
+    transposed: Callable[[Mask], Mask]
+
+
 class Mask(ABC):
     """The keys that each row sees: the union of its ``layers``, within which a ``Condition`` selects pairs.
 
@@ -57,6 +66,7 @@ class Mask(ABC):
 
     kind: ClassVar[str]
     kinds: ClassVar[dict[str, type[Mask]]] = {}
+    operators: ClassVar[Operators]
     # Whether batch entries, or heads, have masks of their own. The planner then uses the whole mask, which shows at
     # least the pairs that any of them shows, in as many layers; code that computes uses ``of``.
     by_batch: ClassVar[bool] = False
@@ -89,31 +99,31 @@ class Mask(ABC):
 
     def transposed(self) -> Mask:
         """Return the mask in which key j sees the queries that see it."""
-        return _conditions().transposed(self)
+        return Mask.operators.transposed(self)
 
     @keeps_labels()
     @building_mask()
     def __and__(self, other: object) -> Mask:
         """Return the mask of the pairs that both show."""
-        return _conditions().combined("and", self, other)
+        return Mask.operators.combined("and", self, other)
 
     @keeps_labels()
     @building_mask()
     def __or__(self, other: object) -> Mask:
         """Return the mask of the pairs that at least one of the two shows."""
-        return _conditions().combined("or", self, other)
+        return Mask.operators.combined("or", self, other)
 
     def __rand__(self, other: object) -> Mask:
-        return _conditions().as_mask(other) & self
+        return Mask.operators.as_mask(other) & self
 
     def __ror__(self, other: object) -> Mask:
-        return _conditions().as_mask(other) | self
+        return Mask.operators.as_mask(other) | self
 
     @keeps_labels()
     @building_mask()
     def __invert__(self) -> Mask:
         """Return the mask of the pairs that this one hides."""
-        return _conditions().inverted(self)
+        return Mask.operators.inverted(self)
 
     def __bool__(self) -> bool:
         caller = sys._getframe().f_back
@@ -161,7 +171,6 @@ class Mask(ABC):
     @staticmethod
     def from_dict(stored: object) -> Mask:
         """Return the mask that ``to_dict`` described. Raises ValueError for anything else, and for unknown kinds."""
-        _conditions()  # which imports all built-in kinds
         if isinstance(stored, dict) and isinstance(kind := stored.get("kind"), str) and kind in Mask.kinds:
             return Mask.kinds[kind].from_fields({name: value for name, value in stored.items() if name != "kind"})
         raise ValueError(f"not a mask: {str(stored)[:200]}")
@@ -202,13 +211,6 @@ class IntervalMask(Mask):
             low, high = np.clip(self.bounds(rows), keys.start, keys.stop)
             total += int(np.maximum(high - low, 0).sum())
         return total
-
-
-def _conditions() -> Any:
-    """Return the module with the operators, which builds on all other masks."""
-    from . import condition
-
-    return condition
 
 
 def runs_of_ranges(mask: Mask, borders: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -20,7 +20,7 @@ from ..expressions.tracing import trace_condition
 from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, nodes_of, substituted, to_json, variables_of
 from ..ranges import Range
 from . import algebra
-from .base import IntervalMask, Mask, Sizes, joined
+from .base import IntervalMask, Mask, Operators, Sizes, joined
 from .head_masks import HeadMasks
 from .intervals import Causal, Full
 
@@ -233,3 +233,6 @@ def transposed(mask: Mask) -> Mask:
 def inverted(mask: Mask) -> Mask:
     """Return the mask of the pairs that ``mask`` hides. A call finds its intervals."""
     return Condition(("not", tree_of(mask)))
+
+
+Mask.operators = Operators(as_mask, combined, inverted, transposed)
