@@ -17,7 +17,7 @@ from cqsa_arrays.system import disks
 X = np.ones((50, 8), "float32")
 KILLED = """
 import os, numpy as np, cqsa_arrays as cqsa
-from cqsa_arrays.jobs import passes
+from cqsa_arrays.calls import run as passes
 passes.dataset_in = lambda *_, **__: os._exit(9)
 cqsa.column_sums(np.ones((50, 8), "float32"), np.ones((50, 8), "float32"), out="out.h5")
 """
