@@ -23,6 +23,7 @@ class ChunkGrid:
     """
 
     chunk: Shape4
+    cell: Shape4  # a chunk, cut to the shape of the array
     box: Shape4
     row_bytes: int
 
@@ -31,9 +32,10 @@ class ChunkGrid:
         """The grid of an array of ``shape``. Without chunks it is read as if each row were a chunk."""
         _, h, n, d = shape
         chunk = chunk or (1, h if token_major else 1, 1, d)
-        batch_step, head_step, token_step, _ = (min(pair) for pair in zip(chunk, shape, strict=True))
+        batch_step, head_step, token_step, width = (min(pair) for pair in zip(chunk, shape, strict=True))
         chunks_at_once = block_rows(batch_step * head_step * token_step * d * itemsize)
-        return cls(chunk, (batch_step, head_step, max(1, min(n, token_step * chunks_at_once)), d), d * itemsize)
+        box = batch_step, head_step, max(1, min(n, token_step * chunks_at_once)), d
+        return cls(chunk, (batch_step, head_step, token_step, width), box, d * itemsize)
 
     @property
     def box_bytes(self) -> int:

@@ -13,11 +13,10 @@ from ..system.maps import allocate, heap_bytes
 from .archives import UnpackedFile
 from .converted import ConvertedSource, unconverted
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
-from .layout import Shape4
 from .mapped import MappedReader, can_map, suits_maps
 from .rawfile import RawFile, coalesce
 from .rows import Run
-from .source import PlainRuns, TokenSource, no_view
+from .source import PlainRuns, TokenSource
 from .stored_array import StoredArray
 from .strides import compact_slices
 
@@ -31,7 +30,7 @@ STAGE_BYTES = SLICE_BYTES // 2
 MIN_WINDOW_BYTES = 128 << 10
 
 
-class ContiguousSource:
+class ContiguousSource(TokenSource):
     """A TokenSource over a ``stored`` array that has an offset.
 
     A block is read directly into memory if its element type and memory order are those of the file. Otherwise it is
@@ -42,35 +41,16 @@ class ContiguousSource:
     with its own buffer.
     """
 
-    in_place = False
-    held_bytes = touched_bytes = 0
-
     def __init__(self, stored: StoredArray) -> None:
         member = stored.compressed_member
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
         self._reader: RawFile | MappedReader = self._file
         self._rows = stored.rows
-        self.layout = stored.layout
+        self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
+        self.token_major, self.cell = stored.token_major, (1, self._rows.row_shape[0], 1, self.shape[3])
         self.identity, self.content_key = stored.identity, stored.content_key
         form = "unpacked to a temporary file" if member else "contiguous"
         self.description = f"{stored.description}, {form}"
-
-    @property
-    def shape(self) -> Shape4:
-        return self._rows.shape
-
-    @property
-    def dtype(self) -> np.dtype:
-        return self._rows.dtype
-
-    @property
-    def token_major(self) -> bool:
-        return self._rows.token_major
-
-    @property
-    def cell(self) -> Shape4:
-        heads, head_dim = self._rows.row_shape
-        return 1, heads, 1, head_dim
 
     @property
     def bytes_read(self) -> int:
@@ -131,15 +111,8 @@ class ContiguousSource:
             self._reader.read_into(rows, run.position + tokens.start * self._rows.row_bytes)
             copy_elements(target[tokens.slice], rows[:, run.pick])
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        raise no_view(self)
-
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self._file.read_ahead(coalesce(self._rows.spans(batch, heads, tokens)))
-
-    def overlaps(self, array: np.ndarray) -> bool:
-        """No array shares memory with a file whose blocks are copied."""
-        return False
 
     def close(self) -> None:
         self._file.close()

@@ -14,15 +14,13 @@ from .chunk_grid import ChunkGrid
 from .dtypes import copy_elements
 from .layout import Layout
 from .libraries.device import DeviceSource
-from .source import TokenSource, content_key, no_view
+from .source import TokenSource, content_key
 
 logger = logging.getLogger("cqsa_arrays")
 
 
-class ConvertedSource:
+class ConvertedSource(TokenSource):
     """A TokenSource with the elements of ``original`` as ``dtype``. Finite numbers stay finite if that is narrower."""
-
-    in_place = False
 
     def __init__(self, original: TokenSource, dtype: np.dtype) -> None:
         self.original, self.dtype = original, dtype
@@ -58,9 +56,6 @@ class ConvertedSource:
             wide = stage[tuple(map(slice, target.shape))]
             self.original.read(*box, wide)
             copy_elements(target, _narrowed(wide, out.dtype))
-
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        raise no_view(self)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self.original.prefetch(batch, heads, tokens)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
@@ -11,62 +12,32 @@ from ..scoring.ranges import Range
 from .layout import Layout, Shape4
 
 
-class TokenSource(Protocol):
-    """An attention input of logical shape (batch, heads, tokens, head_dim), read block by block.
+class TokenSource(ABC):
+    """An input that is read block by block. ``read`` and ``prefetch`` may run in different threads at the same time."""
 
-    ``read`` and ``prefetch`` may run in different threads at the same time.
-    """
-
-    @property
-    def shape(self) -> Shape4:
-        """(batch, heads, tokens, head_dim)."""
-
-    @property
-    def dtype(self) -> np.dtype:
-        """Element type as the user sees it: floats, integers or booleans. The engine gets no integers."""
-
-    @property
-    def layout(self) -> Layout:
-        """The order of the axes of the original array."""
-
-    @property
-    def token_major(self) -> bool:
-        """Whether the token axis comes before the head axis. Blocks should then be (batch, tokens, heads, head_dim)."""
-
-    @property
-    def cell(self) -> Shape4:
-        """Shape of the smallest unit that can be read: a chunk, all heads of a token, or one vector.
-
-        The axes are (batch, heads, tokens, head_dim). Units form a grid that begins at index 0 of every axis.
-        """
-
-    @property
-    def in_place(self) -> bool:
-        """Whether ``view`` works: a native float32, float64 or boolean array in memory with contiguous vectors."""
-
-    @property
-    def description(self) -> str:
-        """The name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"."""
-
-    @property
-    def identity(self) -> dict[str, object]:
-        """Values that distinguish this input from others, ready for JSON."""
+    shape: Shape4  # (batch, heads, tokens, head_dim)
+    dtype: np.dtype  # as the user sees it: floats, integers or booleans. The engine gets no integers
+    layout: Layout  # the order of the axes of the original array
+    token_major: bool  # tokens come before heads, so blocks should be (batch, tokens, heads, head_dim)
+    # The smallest unit that can be read: a chunk, all heads of a token, or one vector. Units form a grid that begins at
+    # index 0 of every axis.
+    cell: Shape4
+    description: str  # the name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"
+    identity: dict[str, object]  # what distinguishes this input from others, ready for JSON
+    in_place = False  # whether ``view`` works: native float32, float64 or booleans in memory, with contiguous vectors
+    held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
+    touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
 
     @property
     def bytes_read(self) -> int:
         """Bytes read from the file or array so far, including gaps between the wanted elements."""
-
-    @property
-    def held_bytes(self) -> int:
-        """Bytes that stay in memory between reads, such as HDF5's cache of chunks; 0 for most sources."""
-
-    @property
-    def touched_bytes(self) -> int:
-        """Bytes that HDF5 allocates during a read for the chunks that it touches; 0 for most sources."""
+        return 0
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """Maximum bytes that one ``read`` into a ``compute_dtype`` block uses besides that block and held_bytes."""
+        return 0
 
+    @abstractmethod
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Read a block into ``out``, a float32 or float64 view with axes (batch, heads, tokens, head_dim).
 
@@ -76,14 +47,17 @@ class TokenSource(Protocol):
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         """Return this block as a view of the array, in ``dtype``. Works only if ``in_place``."""
+        raise TypeError(f"{self.description} cannot be used in place: use read() instead of view()")
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         """Read this block into the system's page cache, a part in each iteration, without mapping it."""
+        return iter(())
 
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether writing to ``array`` could change this input."""
+        return False
 
-    def close(self) -> None:
+    def close(self) -> None:  # noqa: B027 - the caller owns arrays in memory
         """Close files. Nothing can be read afterwards."""
 
 
@@ -102,8 +76,3 @@ class PlainRuns(NamedTuple):
 def content_key(source: TokenSource) -> Hashable | None:
     """Return a key that only sources with the same elements have in common; None if the source offers none."""
     return getattr(source, "content_key", None)
-
-
-def no_view(source: TokenSource) -> TypeError:
-    """The error for a call of ``view`` on a source that is not ``in_place``, which is a bug of the caller."""
-    return TypeError(f"{source.description} cannot be used in place: use read() instead of view()")

@@ -19,9 +19,8 @@ from ...system.maps import allocate
 from ...system.workers import reusable_workers
 from ..chunk_grid import ChunkGrid
 from ..dtypes import check_widening, copy_elements
-from ..layout import Shape4
 from ..rawfile import RawFile, coalesce
-from ..source import no_view
+from ..source import TokenSource
 from ..stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
 from .deflate import chunk_inflater
@@ -37,10 +36,10 @@ FILTER_COPIES = 4
 CHUNKS_PER_BATCH = 512
 
 
-class ChunkedSource:
+class ChunkedSource(TokenSource):
     """A TokenSource over an open h5py ``dataset``, described by ``stored``. Closes its file if ``owns_file``."""
 
-    in_place = False
+    bytes_read = 0
 
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
         self._dataset, self._stored, self._owns_file = dataset, stored, owns_file
@@ -53,37 +52,12 @@ class ChunkedSource:
         self.description = f"{stored.description}, {how}, block reads through h5py"
         self.layout, self.is_writable = stored.layout, not owns_file and dataset.file.mode != "r"
         self.identity, self.content_key = stored.identity, stored.content_key
-        self.bytes_read = 0
-
-    @property
-    def shape(self) -> Shape4:
-        return self._stored.logical_shape
-
-    @property
-    def dtype(self) -> np.dtype:
-        return self._stored.dtype
-
-    @property
-    def token_major(self) -> bool:
-        return self._stored.token_major
-
-    @property
-    def cell(self) -> Shape4:
-        b, h, n, d = (min(pair) for pair in zip(self._grid.chunk, self.shape, strict=True))
-        return b, h, n, d
-
-    @property
-    def held_bytes(self) -> int:
-        """Memory that HDF5 keeps between reads, including its larger caches if the caller opened the file."""
-        if self._owns_file or not self._stored.chunks:
-            return LIBRARY_BYTES
-        chunk_cache = self._dataset.id.get_access_plist().get_chunk_cache()[1]
-        return chunk_cache + LIBRARY_BYTES + INDEX_ENTRY_BYTES * chunk_count(self._dataset)
-
-    @property
-    def touched_bytes(self) -> int:
-        """Memory that HDF5 allocates for the chunks touched by one read."""
-        return CHUNKS_AT_ONCE * CHUNK_BYTES if self._stored.chunks else 0
+        self.shape, self.dtype, self.token_major = stored.logical_shape, stored.dtype, stored.token_major
+        self.cell = self._grid.cell
+        self.held_bytes, self.touched_bytes = LIBRARY_BYTES, CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
+        if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
+            chunk_cache_bytes = dataset.id.get_access_plist().get_chunk_cache()[1]
+            self.held_bytes += chunk_cache_bytes + INDEX_ENTRY_BYTES * chunk_count(dataset)
 
     def use_threads(self, threads: int, allowed_bytes: int) -> None:
         """Decode gzip on at most ``threads`` threads: as many as fit in ``allowed_bytes``, or in what HDF5 needs."""
@@ -155,17 +129,10 @@ class ChunkedSource:
         self.bytes_read += block.nbytes
         return layout.logical(block)
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        raise no_view(self)
-
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         if self._file is None or not self._dataset:  # closed: ``read`` will raise the error
             return iter(())
         return self._file.read_ahead(self._spans(batch, heads, tokens))
-
-    def overlaps(self, array: np.ndarray) -> bool:
-        """No array shares memory with a file that is read through h5py."""
-        return False
 
     def close(self) -> None:
         if self._owns_file:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -12,15 +11,15 @@ from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy, scope_of, synchronize
 from ..chunk_grid import ChunkGrid
 from ..dtypes import copy_elements
-from ..layout import Layout, Shape4
+from ..layout import Layout
+from ..source import TokenSource
 from .overlap import share_elements
 
 
-class DeviceSource:
+class DeviceSource(TokenSource):
     """A TokenSource over the CuPy ``array`` in ``layout``. Only GPUs can use it."""
 
     in_place = True
-    held_bytes = touched_bytes = 0
     bytes_read = 0
 
     def __init__(self, array: Any, layout: Layout, label: str) -> None:
@@ -30,23 +29,11 @@ class DeviceSource:
             found = "a GPU array whose vectors are not contiguous"
             remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
             raise ArgumentError(label, found, "contiguous vectors", remedy)
+        self.shape, self.dtype, self.cell = self._array.shape, np.dtype(array.dtype), (1, 1, 1, self._array.shape[3])
         self.device_index: int = array.device.id
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
         self.description = f"{label}, on cuda:{self.device_index}"
-        self.identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
-
-    @property
-    def shape(self) -> Shape4:
-        b, h, n, d = self._array.shape
-        return b, h, n, d
-
-    @property
-    def dtype(self) -> np.dtype:
-        return np.dtype(self._array.dtype)
-
-    @property
-    def cell(self) -> Shape4:
-        return 1, 1, 1, self.shape[3]
+        self.identity = {"shape": list(array.shape), "dtype": array.dtype.name}
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box on the host if the elements are converted. Otherwise nothing is read."""
@@ -74,15 +61,8 @@ class DeviceSource:
     def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
         return self._array[batch.slice, heads.slice, tokens.slice]
 
-    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        """Nothing to do: it is in memory."""
-        return iter(())
-
     def overlaps(self, array: Any) -> bool:
         return is_cupy(array) and share_elements(self._array, array)
-
-    def close(self) -> None:
-        """Nothing to do: the caller owns the array."""
 
 
 def with_usual_strides(array: Any) -> Any:

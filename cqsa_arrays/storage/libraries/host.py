@@ -10,8 +10,8 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ..dtypes import block_rows, check_widening, copy_elements
-from ..layout import Layout, Shape4
-from ..source import PlainRuns, no_view
+from ..layout import Layout
+from ..source import PlainRuns, TokenSource
 from ..strides import compact_slices
 from .overlap import share_elements
 
@@ -23,21 +23,21 @@ ADVICE_BYTES = 128 << 10
 """Bytes per call of madvise for read-ahead. Linux reads at most one read-ahead window (128 KiB by default) per call."""
 
 
-class HostSource:
+class HostSource(TokenSource):
     """A TokenSource over a NumPy ``array`` in memory, in ``layout``. Only the blocks that are read are copied."""
 
-    held_bytes = touched_bytes = 0
+    bytes_read = 0
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str) -> None:
-        self.layout = layout
+        self.layout, self.shape, self.dtype = layout, layout.logical_shape(array.shape), array.dtype
         self._array = layout.logical(array)
         self._label = label
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
+        self.cell = 1, 1, 1, self.shape[3]
         self.vectors_together = self._array.shape[3] == 1 or self._array.strides[3] == array.itemsize
         self.in_place = array.dtype in ("f4", "f8", "?") and self._array.flags.aligned and self.vectors_together
         self.description = f"{label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
-        self.identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
-        self.bytes_read = 0
+        self.identity = {"shape": list(array.shape), "dtype": array.dtype.name}
 
     @property
     def array(self) -> np.ndarray:
@@ -47,23 +47,6 @@ class HostSource:
     @property
     def content_key(self) -> tuple[object, ...]:
         return self._array.ctypes.data, self._array.strides, self.shape, self.dtype, self.token_major
-
-    @property
-    def shape(self) -> Shape4:
-        b, h, n, d = self._array.shape
-        return b, h, n, d
-
-    @property
-    def dtype(self) -> np.dtype:
-        return self._array.dtype
-
-    @property
-    def cell(self) -> Shape4:
-        return 1, 1, 1, self.shape[3]
-
-    def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        """0: NumPy converts directly into the block."""
-        return 0
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
@@ -85,21 +68,14 @@ class HostSource:
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         if not self.in_place:
-            raise no_view(self)
+            return super().view(batch, heads, tokens)
         return self._array[batch.slice, heads.slice, tokens.slice]
-
-    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        """Nothing to do: it is in memory."""
-        return iter(())
 
     def overlaps(self, array: np.ndarray) -> bool:
         return isinstance(array, np.ndarray) and share_elements(self._array, array)
 
-    def close(self) -> None:
-        """Nothing to do: the caller owns the array."""
 
-
-class MemmapSource:
+class MemmapSource(TokenSource):
     """A TokenSource over ``array``, which is any view of the np.memmap ``owner``.
 
     Blocks are copied out of the map in slices of about 1 MiB, and the pages of each slice are released afterwards, so
@@ -107,32 +83,18 @@ class MemmapSource:
     that are stored nowhere else. If the file is truncated while it is mapped, the system ends the process.
     """
 
-    in_place = False
-    held_bytes = touched_bytes = 0
+    bytes_read = 0
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str, owner: np.memmap) -> None:
-        self.layout = layout
+        self.layout, self.shape, self.dtype = layout, layout.logical_shape(array.shape), array.dtype
         self._array = layout.logical(array)
         self._label = label
         self._pages = _Pages(owner)
         self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
+        self.cell = 1, self.shape[1] if self._heads_adjacent else 1, 1, self.shape[3]
         kept = "" if self._pages.shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
         self.identity, self.is_writable = _map_identity(array, owner), owner.mode in ("r+", "w+")
-        self.bytes_read = 0
-
-    @property
-    def shape(self) -> Shape4:
-        b, h, n, d = self._array.shape
-        return b, h, n, d
-
-    @property
-    def dtype(self) -> np.dtype:
-        return self._array.dtype
-
-    @property
-    def cell(self) -> Shape4:
-        return 1, self.shape[1] if self._heads_adjacent else 1, 1, self.shape[3]
 
     @property
     def _row_bytes(self) -> int:
@@ -158,9 +120,6 @@ class MemmapSource:
             self._pages.release(elements)
             self.bytes_read += elements.nbytes
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        raise no_view(self)
-
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         for _, elements in self._slices(batch, heads, tokens):
             self._pages.read_ahead(elements)
@@ -168,9 +127,6 @@ class MemmapSource:
 
     def overlaps(self, array: np.ndarray) -> bool:
         return isinstance(array, np.ndarray) and share_elements(self._array, array)
-
-    def close(self) -> None:
-        """Nothing to do: the caller owns the map."""
 
     def _slices(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], np.ndarray]]:
         """Yield slices of a block that are adjacent in the map, each with its position in the block."""

@@ -21,8 +21,8 @@ from ..archives import READ_ERRORS
 from ..chunk_grid import ChunkGrid
 from ..conventions import check_zero_fill, decode_missing, library_of, missing_marks
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
-from ..layout import Layout, Shape4
-from ..source import no_view
+from ..layout import Layout
+from ..source import TokenSource
 from .frames import FrameArray, is_frame
 
 # Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
@@ -138,15 +138,14 @@ def read_errors(label: str, key: object) -> Iterator[None]:
         raise StorageError(f"{label}: its slice {key} cannot be read: {error}") from error
 
 
-class SlicedSource:
+class SlicedSource(TokenSource):
     """A TokenSource over an ``array`` that is read by slicing, of elements ``dtype``. Only slices are ever computed.
 
     ``identity`` says where it is in a file, if that is known. ``positions`` reorders axes of an array of xarray or
     pandas: it has the indices to read, by the letter of the axis.
     """
 
-    in_place = False
-    touched_bytes = 0
+    bytes_read = 0
 
     def __init__(
         self,
@@ -172,19 +171,13 @@ class SlicedSource:
         chunks = chunks_of(self._array)
         chunk = None if chunks is None else layout.logical_shape(chunks)
         self._grid = ChunkGrid.of(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
-        kind = type(array)
+        self.cell, kind = self._grid.cell, type(array)
         how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
         self.description = f"{label}, {kind.__module__.partition('.')[0]}.{kind.__name__}{how}, sliced block by block"
         self.description += ", reordered by its labels" if positions else ""
-        self.identity: dict[str, object] = identity or {"shape": list(shape), "dtype": dtype.name}
+        self.identity = identity or {"shape": list(shape), "dtype": dtype.name}
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
             self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
-        self.bytes_read = 0
-
-    @property
-    def cell(self) -> Shape4:
-        b, h, n, d = (min(pair) for pair in zip(self._grid.chunk, self.shape, strict=True))
-        return b, h, n, d
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """The slice, and what the library needs to make it: another copy, and a chunk in several stages of decoding."""
@@ -209,13 +202,6 @@ class SlicedSource:
         self.bytes_read += block.nbytes
         return self.layout.logical(block)
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        raise no_view(self)
-
-    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        """Nothing to do: only the library knows where the elements are."""
-        return iter(())
-
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
         unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
@@ -223,9 +209,6 @@ class SlicedSource:
         while isinstance(owner.base, np.ndarray):
             owner = owner.base
         return np.may_share_memory(owner, array)
-
-    def close(self) -> None:
-        """Nothing to do: the caller owns the array."""
 
 
 def chunks_of(array: Any) -> tuple[int, ...] | None:
