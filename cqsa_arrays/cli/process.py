@@ -22,7 +22,7 @@ def limit_reservations() -> None:
     OpenBLAS, which NumPy loads, reserves 40 MiB for every processor. Jobs do not use it: they have their own kernels.
     If NumPy is already loaded, the process belongs to somebody else, and nothing is changed.
     """
-    if "numpy" not in sys.modules and os.name == "posix":
+    if "numpy" not in sys.modules:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         threading.stack_size(STACK_BYTES)
         mmap.mmap(-1, LIBRARIES_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS).close()

@@ -25,9 +25,8 @@ CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.
 
 def try_inputs(arguments: Namespace) -> None:
     """Raise StorageError, naming the file, if reading an input of the command would crash or hang this process."""
-    if hasattr(os, "fork"):
-        for place, read in _first_reads(arguments):
-            run_in_child(place, read)
+    for place, read in _first_reads(arguments):
+        run_in_child(place, read)
 
 
 def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], object]]]:

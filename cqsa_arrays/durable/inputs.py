@@ -148,21 +148,11 @@ def with_location(known: KnownInput, source: TokenSource, out: str, given: objec
     path, dataset = source.identity.get("path"), source.identity.get("dataset")
     if not isinstance(path, str) or not isinstance(dataset, str):
         return known
-    relative = _relative(path, os.path.dirname(os.path.abspath(out)))
+    relative = os.path.relpath(path, os.path.dirname(os.path.abspath(out)))
     typed = split_reference(os.fspath(given))[0] if isinstance(given, (str, os.PathLike)) else None
     if typed is not None and os.path.abspath(typed) != path:  # the given path leads to another file by now
         typed = None
-    if typed is None and relative is None:
-        typed = path
     return replace(known, dataset=dataset, relative=relative, given=typed, path=path)
-
-
-def _relative(path: str, folder: str) -> str | None:
-    """``path`` relative to ``folder``; None if there is none, as between two drives on Windows."""
-    try:
-        return os.path.relpath(path, folder)
-    except ValueError:
-        return None
 
 
 # ---- reading back

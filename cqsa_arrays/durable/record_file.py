@@ -69,11 +69,11 @@ def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]
 def create_own(path: str) -> int:
     """Create and open a file with a unique name."""
     try:
-        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | getattr(os, "O_BINARY", 0), 0o666)
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
     except FileExistsError:
         if os.stat(path).st_size:
             raise
-        return os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0))  # the call succeeded, but its reply was lost
+        return os.open(path, os.O_RDWR)  # the call succeeded, but its reply was lost
 
 
 def _rename(temporary: str, path: str, data: bytes) -> None:

@@ -22,7 +22,7 @@ from .claims import ProcessInfo, this_process
 from .folder import KEY, MAX_RETRIES
 
 OWNER_SUFFIX = ".owner"
-_USER = os.getuid() if hasattr(os, "getuid") else 0
+_USER = os.getuid()
 
 
 @contextmanager

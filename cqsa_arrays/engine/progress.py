@@ -57,8 +57,7 @@ def _bar_class() -> Any:
         Bar.set_lock(threading.RLock())
 
     renew_lock()
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=renew_lock)
+    os.register_at_fork(after_in_child=renew_lock)
     return Bar
 
 

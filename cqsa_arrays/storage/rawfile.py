@@ -26,7 +26,7 @@ CHECKSUM_BYTES = 64 << 10
 
 
 class RawFile:
-    """An open file, accessed without HDF5. Thread-safe, without a shared file position if the system allows that.
+    """An open file, accessed without HDF5. Any thread may use it.
 
     ``label`` names the file and data set in errors. One that ``is_temporary`` is never flushed; another that
     ``flushes_early`` is flushed while it is being written, too.
@@ -35,9 +35,8 @@ class RawFile:
     is_temporary = flushes_early = False
 
     def __init__(self, path: str, label: str, *, write: bool = False) -> None:
-        flags = (os.O_RDWR if write else os.O_RDONLY) | getattr(os, "O_BINARY", 0)
         try:
-            self._attach(os.open(path, flags), label)
+            self._attach(os.open(path, os.O_RDWR if write else os.O_RDONLY), label)
         except OSError as error:
             raise StorageError(f"{label}: cannot open {path}: {error.strerror}") from error
 
@@ -51,7 +50,6 @@ class RawFile:
     def _attach(self, descriptor: int, label: str) -> None:
         self._fd, self._closed, self.label = descriptor, False, label
         self._flusher = Flusher(descriptor)
-        self._lock = threading.Lock()  # guards the file position on systems without positioned reads
         # One counter per thread, without a lock: one held by another thread would stay locked in a forked child.
         self._bytes_by_thread: dict[int, int] = {}
 
@@ -106,7 +104,7 @@ class RawFile:
         done = 0
         while done < len(source):
             try:
-                done += self._write_some(source[done:], position + done)
+                done += os.pwrite(self._fd, source[done:], position + done)
             except OSError as error:
                 raise StorageError(f"{self.label}: writing at byte {position + done}: {error.strerror}") from error
         self._start_writeback(position, done)
@@ -182,18 +180,9 @@ class RawFile:
             # With one byte more, Linux already reads the next part of the file while this one is used.
             more = 1 if len(target) >= READ_AHEAD_BYTES else 0
             return min(len(target), os.preadv(self._fd, [target, memoryview(bytearray(more))], position))
-        with self._lock:
-            os.lseek(self._fd, position, os.SEEK_SET)
-            data = os.read(self._fd, min(len(target), SLICE_BYTES))
+        data = os.pread(self._fd, min(len(target), SLICE_BYTES), position)
         target[: len(data)] = data
         return len(data)
-
-    def _write_some(self, source: memoryview, position: int) -> int:
-        if hasattr(os, "pwrite"):
-            return os.pwrite(self._fd, source, position)
-        with self._lock:
-            os.lseek(self._fd, position, os.SEEK_SET)
-            return os.write(self._fd, source)
 
 
 def _bytes_of(array: np.ndarray) -> memoryview:

@@ -21,8 +21,7 @@ from typing import Any, TypeVar
 Answer = TypeVar("Answer")
 # Held during every load, and during a fork.
 _LOADING = threading.RLock()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_LOADING.acquire, after_in_parent=_LOADING.release, after_in_child=_LOADING.release)
+os.register_at_fork(before=_LOADING.acquire, after_in_parent=_LOADING.release, after_in_child=_LOADING.release)
 
 
 def once(load: Callable[..., Answer]) -> Callable[..., Answer]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import math
 import mmap
-import os
 from typing import Any
 
 import numpy as np
@@ -28,8 +27,6 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     """
     count = int(math.prod(shape) if isinstance(shape, (tuple, list)) else shape)
     size_bytes = max(1, count * np.dtype(dtype).itemsize)
-    if os.name != "posix":
-        return np.frombuffer(mmap.mmap(-1, size_bytes), dtype, count).reshape(shape)
     try:
         pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except OSError as error:
@@ -56,8 +53,6 @@ def check_address_space(size_bytes: int) -> None:
     Nothing stays allocated. Shared libraries, and what allocators reserve for threads, count towards this limit but are
     not requested through ``allocate``.
     """
-    if os.name != "posix":
-        return
     try:
         mmap.mmap(-1, size_bytes, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ).close()
     except OSError as error:

@@ -57,8 +57,7 @@ def _forget_after_fork() -> None:
     _Active.recorders, _Active.changing = (), threading.Lock()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_after_fork)
+os.register_at_fork(after_in_child=_forget_after_fork)
 
 
 @contextmanager

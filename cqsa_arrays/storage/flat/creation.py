@@ -35,7 +35,7 @@ def create_contiguous(
     new_file = _NEW_FILE[extension](arrays, record_text(attributes, layouts))
     try:
         with ExitStack() as undo:
-            descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR | getattr(os, "O_BINARY", 0), 0o666)
+            descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
             undo.callback(os.remove, path)  # also after an interrupt; O_EXCL ensures that the file is ours
             try:
                 _write(descriptor, datasets, new_file)

@@ -164,7 +164,7 @@ def _name_dimensions(file: h5py.File, new: NewDataset) -> None:
 
 def _reserve(path: str, spans: list[tuple[int, int]], sync: bool) -> None:
     """Allocate disk space for the byte ranges ``spans``, so that writing in place cannot fail on a full disk."""
-    descriptor = os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0))
+    descriptor = os.open(path, os.O_RDWR)
     try:
         for start, stop in spans:
             reserve(descriptor, start, stop)

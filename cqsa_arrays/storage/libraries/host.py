@@ -149,16 +149,15 @@ class _Pages:
         The page cache keeps their contents, including changes made through the map. Other users of the pages around
         them have at most one more page fault.
         """
-        if self.shared and hasattr(mmap, "MADV_DONTNEED"):
+        if self.shared:
             start, stop = self._span(array, WINDOW_BYTES)
             self._map.madvise(mmap.MADV_DONTNEED, start, stop - start)
 
     def read_ahead(self, array: np.ndarray) -> None:
         """Ask the system to read the pages that hold ``array`` into the page cache, without mapping them."""
-        if hasattr(mmap, "MADV_WILLNEED"):
-            start, stop = self._span(array, mmap.PAGESIZE)
-            for position in range(start, stop, ADVICE_BYTES):
-                self._map.madvise(mmap.MADV_WILLNEED, position, min(ADVICE_BYTES, stop - position))
+        start, stop = self._span(array, mmap.PAGESIZE)
+        for position in range(start, stop, ADVICE_BYTES):
+            self._map.madvise(mmap.MADV_WILLNEED, position, min(ADVICE_BYTES, stop - position))
 
     def _span(self, array: np.ndarray, unit: int) -> tuple[int, int]:
         """First and past-the-last byte of ``array`` in the map, rounded outward to multiples of ``unit`` bytes."""

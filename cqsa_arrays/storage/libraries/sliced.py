@@ -30,10 +30,8 @@ from .frames import FrameArray, is_frame
 LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
 NETCDF_LOCK = threading.RLock()
-if hasattr(os, "register_at_fork"):  # a lock held by another thread would stay locked in the child
-    os.register_at_fork(
-        before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release
-    )
+# A lock held by another thread would stay locked in the child.
+os.register_at_fork(before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release)
 
 
 @dataclass(frozen=True, slots=True)

@@ -202,7 +202,7 @@ def _write_metadata(folder: str, metadata: Mapping[str, object], staging: str) -
 def _new_file(path: str, staging: str) -> Iterator[RawFile]:
     """Yield a temporary file outside the store, then sync it and rename it to ``path``."""
     temporary = os.path.join(staging, f"chunk.new-{secrets.token_hex(4)}")
-    descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o666)
+    descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT, 0o666)
     try:
         with closing(RawFile.of_descriptor(descriptor, path)) as file:
             yield file
