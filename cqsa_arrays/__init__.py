@@ -25,11 +25,10 @@ if TYPE_CHECKING:
     from .files import open
     from .formulas import table, visible
     from .masks import block_sparse, causal, global_tokens, lengths, segments, window
-    from .operations.backward.api import attention_backward
-    from .operations.column_sums.api import column_sums
+    from .operations.backward.api import attention_backward, column_sums
     from .operations.layers.api import feed_forward, layer_norm, linear, map_rows, rms_norm, rotary
     from .operations.linear_attention.api import linear_attention
-    from .operations.top_k import top_k
+    from .operations.top_k.api import top_k
     from .planner import Plan
     from .proof.comparison import ErrorReport, Tolerance, compare
     from .proof.verification import verify
@@ -49,8 +48,7 @@ if TYPE_CHECKING:
 # would replace the function.
 _PUBLIC = {
     "api": ("attention", "log_sum_exp", "plan", "statistics"),
-    "operations.backward.api": ("attention_backward",),
-    "operations.column_sums.api": ("column_sums",),
+    "operations.backward.api": ("attention_backward", "column_sums"),
     "biases": ("alibi", "relative_bias"),
     "distances": ("gaussian", "laplacian"),
     "files": ("open",),
@@ -69,7 +67,7 @@ _PUBLIC = {
     "calls.resumable.control": ("resume", "status"),
     "calls.resumable.workers": ("run_lane",),
     "calls.options": ("Options",),
-    "operations.top_k": ("top_k",),
+    "operations.top_k.api": ("top_k",),
     "operations.layers.api": ("feed_forward", "layer_norm", "linear", "map_rows", "rms_norm", "rotary"),
     "operations.linear_attention.api": ("linear_attention",),
     "planner": ("Plan",),

@@ -12,7 +12,7 @@ from .calls.placement import placed
 from .calls.prepare import prepared
 from .calls.request import Request
 from .calls.run import run_call
-from .operations.attention import LogSumExp, Statistics
+from .operations.attention.reduction import LogSumExp, Statistics
 from .operations.entry import operation
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics

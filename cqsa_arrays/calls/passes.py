@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ..durable.passes import pass_path
+from ..durable.call_record import pass_path
 from ..planner import Plan
 from ..planner.reduction import Reduction
 from ..storage import Output

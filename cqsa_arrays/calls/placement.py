@@ -7,8 +7,8 @@ from dataclasses import replace
 from math import prod
 
 from ..durable import JobFolder
+from ..durable.call_record import unfinished_passes
 from ..durable.job_record import read_job_record
-from ..durable.passes import unfinished_passes
 from ..system import devices
 from ..system.errors import BudgetError
 from ..system.gpu_health import has_cupy

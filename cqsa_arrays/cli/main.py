@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, one_line
 from ..system.limits import own_limits
-from .operations import OPERATIONS
+from .options import OPERATIONS
 from .parser import build_parser, check_not_empty, parsed
 from .process import limit_reservations, memory_was_refused, refusal_message
 from .reasons import INTERRUPTED_BY, TERMINATED_BY
@@ -104,7 +104,7 @@ def _resume_hint(arguments: argparse.Namespace) -> str:
     if arguments.command not in RUNS_JOBS or out is None:
         return ""
     try:
-        from ..durable.passes import is_unfinished  # slow to import, as the commands are
+        from ..durable.call_record import is_unfinished  # slow to import, as the commands are
 
         unfinished = is_unfinished(os.path.realpath(out))
     except MemoryError:  # possibly the error that is being reported

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from ..operations import Command, collect
 from ..system.gpu_models import MODELS
 from . import values
 from .input_options import FLOATS, LAYOUT_DEFAULT, LAYOUTS, add_inputs, listed
-from .operations import OPERATIONS, OperationCommand
 from .suggesting import Parser
 
 COVERS = ("auto", "cqs", "rectangular")
@@ -20,6 +20,7 @@ DEVICES = ("auto", "cpu", "cuda")
 KERNELS = ("auto", "vector", "numba")
 CHECKS = ("sampled", "full")
 SHELLS = ("bash", "zsh", "fish")
+OPERATIONS: dict[str, Command] = {command.name: command for command in collect("command", "COMMANDS")}
 
 
 def attend(parser: Parser) -> None:
@@ -28,9 +29,11 @@ def attend(parser: Parser) -> None:
     _job(parser, "/out, and the log-sum-exp as /lse")
 
 
-def operation(parser: Parser, command: OperationCommand) -> None:
+def operation(parser: Parser, command: Command) -> None:
     """Options of the command of another operation."""
-    command.add_options(parser)
+    for flag, settings in command.options.items():
+        converter = {"type": getattr(values, settings["type"])} if "type" in settings else {}
+        parser.add_argument(flag, **{**settings, **converter})
     add_inputs(parser, command.arrays, has_scores=command.has_scores, has_dtype=command.has_dtype)
     _resources(parser, models=False)
     _division(parser)

@@ -12,12 +12,13 @@ from .. import biases, distances, masks
 from ..calls.arguments import whole_number
 from ..calls.options import Options
 from ..calls.request import Request
+from ..operations import Command
 from ..planner import LANES_OF_WORKER, MAX_LANES
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import as_mask
 from ..scoring.scores.score import Distance
 from ..system.errors import ArgumentError
-from .operations import OPERATIONS, OperationCommand
+from .options import OPERATIONS
 from .parser import input_references
 
 
@@ -42,7 +43,7 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
     )  # fmt: skip
 
 
-def _operation_request(command: OperationCommand, arguments: Namespace, options: Options) -> Request:
+def _operation_request(command: Command, arguments: Namespace, options: Options) -> Request:
     build = getattr(sys.modules["cqsa_arrays"], command.function).request
     in_mask = arguments.causal and command.has_scores  # where it may have an offset
     given = vars(arguments) | input_references(arguments) | {"options": options, "causal": arguments.causal != in_mask}

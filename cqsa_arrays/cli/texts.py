@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .operations import OPERATIONS
+from .options import OPERATIONS
 
 DESCRIPTION = "Exact attention over HDF5 arrays larger than memory, within the memory budget you set."
 
@@ -239,7 +239,7 @@ COMMANDS |= {
 {command.summary.capitalize()}. Write {command.outputs}.
 
 It is a job like those of "cqsa attend": status, resume, lane and verify work on its output.""",
-        f"{command.example}\n{command.example} --plan",
+        f"cqsa {name} {command.example}\ncqsa {name} {command.example} --plan",
     )
     for name, command in OPERATIONS.items()
 }

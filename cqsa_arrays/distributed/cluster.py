@@ -22,7 +22,7 @@ from ..calls.resumable.work import work_on
 from ..calls.resumable.workers import take_lane
 from ..calls.run import plan_call
 from ..durable import SavedJob, Share, Stop
-from ..durable.passes import is_unfinished
+from ..durable.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS

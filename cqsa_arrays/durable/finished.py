@@ -12,9 +12,9 @@ from ..storage import describe, target_of
 from ..storage.zarr import output as zarr_output
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
+from .call_record import unfinished_passes
 from .folder import JobFolder
 from .inputs import KnownInput, differences, read_inputs, upgraded
-from .passes import unfinished_passes
 from .setup import Setup
 from .status import passes_status, status
 

@@ -18,6 +18,7 @@ from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
+from .call_record import unfinished_passes
 from .claims import Claims
 from .ending import (
     JobEnded,
@@ -32,7 +33,6 @@ from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_fil
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
 from .open_job import OpenJob
-from .passes import unfinished_passes
 from .record_file import damaged, exists_now, link_once, sync_directory, write_record, write_record_once
 from .setup import Setup, mark_of, problem_fields
 from .state_files import require_space

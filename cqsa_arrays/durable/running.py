@@ -9,6 +9,7 @@ from dataclasses import replace
 from ..storage import check_target
 from ..storage.zarr import output as zarr_output
 from ..system.errors import START_OVER, ArgumentError, CqsaError, DeviceMemoryError, StorageError
+from .call_record import drop_passes, other_job_error, remove_ended_passes, unfinished_passes
 from .claims import Claims, Observer, Worker
 from .ending import (
     JobEnded,
@@ -27,7 +28,6 @@ from .lanes import NO_WORK, Ended, run_lanes
 from .merge import last_checkpoints, merge_rows, merged_records
 from .open_job import OpenJob
 from .opening import open_job
-from .passes import drop_passes, other_job_error, remove_ended_passes, unfinished_passes
 from .record_file import GONE, damaged
 from .setup import Setup, Share
 from .stop import Stop

@@ -16,13 +16,13 @@ from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
 from ..system.tables import html_table
 from ..system.units import format_seconds
 from .attempt import newest_checkpoint_now
+from .call_record import PassesRecord
 from .claims import BEAT_S, Observer, ProcessInfo, claim_path, claimed_by, holder, read_worker
 from .ending import was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
 from .job_record import JobRecord
 from .lane_record import LaneRecord, Moment
 from .opening import require_job
-from .passes import PassesRecord
 from .waiting import POLL_S
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.

@@ -1,1 +1,36 @@
-"""What the engine computes: a folder for each operation, with its reductions, kernels and reference."""
+"""A folder for each operation, with its function, command, reductions, kernels and reference."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ..system.forks import preload
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A subcommand of ``cqsa`` that runs the public ``function`` on the data sets ``arrays``, as a durable job.
+
+    ``options`` has the keywords of ``add_argument`` for each flag of its own, which sets the argument of that name. A
+    "type" names a function of ``cli/values.py``. The parser is built before NumPy may be imported, so ``command.py``
+    and ``__init__.py`` of an operation import nothing but this class.
+    """
+
+    name: str
+    function: str
+    arrays: tuple[str, ...]
+    outputs: str
+    summary: str
+    example: str
+    options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    has_scores: bool = True
+    has_dtype: bool = True
+
+
+def collect(module: str, name: str) -> Iterator[Any]:
+    """Yield the entries of the sequence ``name`` in ``module`` of each operation that has this module."""
+    for path in sorted(path for folder in __path__ for path in Path(folder).glob(f"*/{module}.py")):
+        yield from getattr(preload(f"{__name__}.{path.parent.name}.{module}"), name)

@@ -1,4 +1,4 @@
-"""The GPU side of the reductions that a kernel of ``kernels/cuda/tiled`` computes."""
+"""The GPU side of the reductions whose CUDA kernel is built on ``kernels/cuda/tiled``."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def _attention(problem: Problem) -> Attention:
 
 @dataclass(frozen=True)
 class TiledReduction(Reduction):
-    """A reduction whose CUDA kernel is ``cuda_source``. Subclasses add the CPU to ``workspace`` and ``load``."""
+    """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``."""
 
-    cuda_source: ClassVar[str]
+    cuda_family: ClassVar[type[TiledVariant]]
     cpu_kernels = (VECTOR,)
 
     def require_vector_kernel(self, problem: Problem) -> None:
@@ -62,7 +62,7 @@ class TiledReduction(Reduction):
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
         similar = "half.cu" if variant.tensor else "single.cu"
-        return GpuCode(variant.source.removeprefix("tiled/"), str(variant), similar, variant.block_rows)
+        return GpuCode(variant.source, str(variant), similar, variant.block_rows)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         from ..engine.cuda.tiled import TiledKernel
@@ -76,6 +76,6 @@ class TiledReduction(Reduction):
 
             gpu = describe_gpu(cupy.cuda.runtime.getDevice())
         return tiled_variant(
-            self.cuda_source, problem.q.dtype, (problem.head_dim, problem.value_dim), gpu.capability,
+            self.cuda_family, problem.q.dtype, (problem.head_dim, problem.value_dim), gpu.capability,
             _attention(problem), problem.bias_dtype, transposed=problem.axes["q"] == COLUMNS,
         )  # fmt: skip

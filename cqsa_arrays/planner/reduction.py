@@ -364,8 +364,8 @@ class Reduction(ABC):
         """Return the reduction that ``to_dict`` described; ``stored`` may have other entries. Raises ValueError."""
         match entry := stored.get("reduction", {"kind": "attention"}):
             case {"kind": str(kind), **parameters} if (folder := kind.partition(".")[0]).isidentifier():
-                if kind not in _KINDS and find_spec(module := f"cqsa_arrays.operations.{folder}"):
-                    preload(module)
+                if kind not in _KINDS and find_spec(package := f"cqsa_arrays.operations.{folder}"):
+                    preload(f"{package}.reduction")
                 try:
                     return _KINDS[kind](**{str(name): value for name, value in parameters.items()})
                 except (KeyError, TypeError):

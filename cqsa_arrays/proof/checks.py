@@ -13,7 +13,7 @@ import numpy as np
 from ..calls.arguments import compute_dtype
 from ..engine import Inputs
 from ..engine.progress import ShareBar
-from ..operations.column_sums.reduction import ColumnSums
+from ..operations.backward.column_sums import ColumnSums
 from ..planner import Group
 from ..planner.reduction import Reduction, Sample
 from ..scoring.attention import Attention

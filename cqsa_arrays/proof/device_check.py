@@ -21,12 +21,12 @@ from ..calls.resumable.share import resumed, run_job
 from ..calls.run import plan_call, run_call
 from ..diagnostics.doctor import examine
 from ..durable import Stop
-from ..operations.attention import SoftmaxAttention
+from ..operations.attention.reduction import SoftmaxAttention
+from ..operations.backward.column_sums import ColumnSums
 from ..operations.backward.reduction import KeyGradients
-from ..operations.column_sums.reduction import ColumnSums
-from ..operations.layers import FeedForward
-from ..operations.linear_attention import LinearAttention
+from ..operations.layers.reduction import FeedForward
 from ..operations.linear_attention.api import chunk_tokens
+from ..operations.linear_attention.reduction import LinearAttention
 from ..operations.top_k.reduction import TopK
 from ..planner.reduction import Reduction
 from ..scoring.scores.score import Distance

@@ -21,7 +21,7 @@ from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
 from ..calls.run import run_call
 from ..engine import Inputs
-from ..operations.attention import SoftmaxAttention, Statistics
+from ..operations.attention.reduction import SoftmaxAttention, Statistics
 from ..operations.exact import unit_roundoff
 from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics

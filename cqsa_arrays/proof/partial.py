@@ -20,7 +20,7 @@ from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.resumable.share import output_spec, plan_of, resumed
 from ..durable import Depth, JobFolder, Listing, Place, SavedJob, SavedLane, stored_request
-from ..durable.passes import unfinished_passes
+from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
 from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics

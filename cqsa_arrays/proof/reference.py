@@ -33,7 +33,7 @@ from ..system.ordered import threads_for
 from .block_sums import BlockSums
 from .exact_rows import ReferenceRows as ReferenceRows
 from .exact_rows import Rounding
-from .passes import Passes, Vectors
+from .head_reference import Passes, Vectors
 from .sources import read_exactly
 from .visible_keys import VisibleKeys
 

@@ -11,7 +11,7 @@ import pytest
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.cli.operations import OPERATIONS
+from cqsa_arrays.cli.options import OPERATIONS
 from cqsa_arrays.cli.parser import build_parser
 
 Q, GRAD = np.random.default_rng(0).standard_normal((2, 400, 2, 8), "f4")

@@ -17,7 +17,7 @@ from test_simulated_gpu import exact
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, compute, prepared
-from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
+from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
 
 RANDOM = examples(80)
 TOLERANCE = {"float16": 6e-4, "float32": 1e-6, "float64": 1e-13}

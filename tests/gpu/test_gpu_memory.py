@@ -24,7 +24,7 @@ from support.cases.gpu_cases import (
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.operations.attention import Statistics
+from cqsa_arrays.operations.attention.reduction import Statistics
 from cqsa_arrays.system.errors import DeviceMemoryError
 
 # On the mock, tokens and budgets are smaller by this factor.

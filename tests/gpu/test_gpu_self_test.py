@@ -5,6 +5,7 @@ import os
 import re
 import tempfile
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -53,9 +54,10 @@ def probes(monkeypatch, tmp_path_factory):
 def sabotage(monkeypatch, old, new, source=None):
     """Replace ``old`` in the text of ``source``, or of all kernels."""
 
-    def broken(name):
-        assert old in flattened(name) or source not in (None, name)
-        return flattened(name).replace(old, new) if source in (None, name) else flattened(name)
+    def broken(path):
+        is_meant = source in (None, Path(path).name)
+        assert old in flattened(path) or not is_meant
+        return flattened(path).replace(old, new) if is_meant else flattened(path)
 
     monkeypatch.setattr(cubin, "flattened", broken)
 
@@ -156,7 +158,7 @@ def test_a_kernel_that_is_chosen_at_the_launch_is_tested(probes, monkeypatch):
     ],
 )
 def test_the_kernels_of_other_reductions_are_tested(probes, monkeypatch, source, old, new, call):
-    sabotage(monkeypatch, old, new, f"tiled/{source}.cu")
+    sabotage(monkeypatch, old, new, f"{source}.cu")
     with pytest.raises(cqsa.DeviceError, match=rf"{source}\.cu for float16 fails its self-test"):
         call(*ARRAYS)
 

@@ -12,7 +12,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
 from cqsa_arrays.kernels.cuda.source import flattened
-from cqsa_arrays.kernels.cuda.tiled.variants import COLUMN_SUMS, GRADIENTS, TOP_K, tiled_variant
+from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
 from cqsa_arrays.kernels.cuda.variant import SIMPLE
 from cqsa_arrays.kernels.cuda.variants import (
     choose_variant,
@@ -21,6 +21,8 @@ from cqsa_arrays.kernels.cuda.variants import (
     simple_variant,
     variant_for,
 )
+from cqsa_arrays.operations.backward.cuda import ColumnSumsVariant, GradientsVariant
+from cqsa_arrays.operations.top_k.cuda import TopKVariant
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.expressions.tracing import trace
 from cqsa_arrays.scoring.masking.intervals import Full
@@ -164,7 +166,7 @@ def everything(product, query, key, head):
 
 
 def tiled(*cases):
-    """Source, whether keys own the rows, type, dimension and architecture."""
+    """Kernel, whether keys own the rows, type, dimension and architecture."""
     plain = Attention(Full(), DotProduct(0.1))
     return [
         (tiled_variant(name, dtype, (dim, dim), capability(arch), plain, transposed=transposed), arch)
@@ -172,7 +174,9 @@ def tiled(*cases):
     ]
 
 
-TILED = BY_QUERIES, BY_KEYS, SUMS, BEST = (GRADIENTS, False), (GRADIENTS, True), (COLUMN_SUMS, True), (TOP_K, False)
+BY_QUERIES, BY_KEYS = (GradientsVariant, False), (GradientsVariant, True)
+SUMS, BEST = (ColumnSumsVariant, True), (TopKVariant, False)
+TILED = BY_QUERIES, BY_KEYS, SUMS, BEST
 COMMON_TILED = tiled(
     (BY_KEYS, "float16", 128, "sm_90"), (SUMS, "float64", 300, "sm_80"), (BEST, "float32", 64, "sm_120")
 )
@@ -197,7 +201,7 @@ def case_id(case):
 
 def compile_variant(variant, arch, *options, text=None):
     """``text``, by default the variant's source, and what the host takes for granted of its constants."""
-    text = flattened(variant.source) if text is None else text
+    text = flattened(variant.path) if text is None else text
     text += f"static_assert(BLOCK_ROWS == {variant.block_rows} && BLOCK_KEYS == {variant.block_keys});\n"
     text += f"static_assert(THREADS == {variant.threads});\n"
     arch = variant.architecture or arch

@@ -10,7 +10,7 @@ from cqsa_arrays.calls.prepare import Request, compute, prepared
 from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.kernels.cuda.variants import variant_for
-from cqsa_arrays.operations.attention import Statistics
+from cqsa_arrays.operations.attention.reduction import Statistics
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.condition import FIRST_ARRAY, Condition
 from cqsa_arrays.scoring.ranges import Range

@@ -13,8 +13,8 @@ from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine import pace
-from cqsa_arrays.operations.layers import Linear
 from cqsa_arrays.operations.layers.activations import ACTIVATIONS
+from cqsa_arrays.operations.layers.reduction import Linear
 
 X, R = rows(2, 2, 300, WIDTH)
 WIDE = X.astype("f8")

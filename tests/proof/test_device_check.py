@@ -27,7 +27,9 @@ def test_the_cases_reach_every_kernel():
         for dtype in case.dtypes:
             plans = plan_call(replace(device_check._request(case, dtype, None), device="cuda:h200"))
             sources.add(plans[-1].arithmetic.split()[1])
-    assert sources - {"linear_attention", "layers.feed_forward"} == {path.name for path in HERE.rglob("*.cu")}
+    assert sources - {"linear_attention", "layers.feed_forward"} == {
+        path.name for path in HERE.parents[1].rglob("*.cu")
+    }
 
 
 def test_the_table_says_that_no_gpu_was_checked(capsys, monkeypatch):

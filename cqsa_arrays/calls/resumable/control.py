@@ -10,7 +10,7 @@ from typing import Any
 
 from ...durable import JobFolder, JobStatus, finished_status, remove_remains
 from ...durable import status as unfinished_status
-from ...durable.passes import is_unfinished, remove_ended_passes, unfinished_passes
+from ...durable.call_record import is_unfinished, remove_ended_passes, unfinished_passes
 from ...durable.status import passes_status
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of

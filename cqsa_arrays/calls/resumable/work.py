@@ -9,13 +9,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
-from ...durable.ending import drop, remove_remains
-from ...durable.finished import is_result_of
-from ...durable.inputs import read_known_inputs
-from ...durable.job_record import read_job_record
-from ...durable.lanes import NO_WORK
-from ...durable.opening import check_same_problem, other_device_error
-from ...durable.passes import (
+from ...durable.call_record import (
     PassesRecord,
     PassSize,
     drop_passes,
@@ -24,6 +18,12 @@ from ...durable.passes import (
     remove_ended_passes,
     unfinished_passes,
 )
+from ...durable.ending import drop, remove_remains
+from ...durable.finished import is_result_of
+from ...durable.inputs import read_known_inputs
+from ...durable.job_record import read_job_record
+from ...durable.lanes import NO_WORK
+from ...durable.opening import check_same_problem, other_device_error
 from ...durable.record_file import damaged, exists_now
 from ...durable.setup import BEGIN, problem_fields
 from ...durable.waiting import Wait

@@ -18,7 +18,6 @@ from ...kernels.cuda.kernel import copy_to_next, download, score_numbers, seen_k
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.tiled.call import TILED_PIECES, pack_arrays
-from ...kernels.cuda.tiled.probe import tiled_probe
 from ...kernels.cuda.tiled.variants import TiledVariant
 from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from ...planner import Group, Problem
@@ -179,7 +178,7 @@ def require_sound(problem: Problem, variant: TiledVariant, attention: Attention)
 
 def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tuple[str, bool]:
     probe, _ = make_probe(variant, problem.head_dim, problem.value_dim, attention, problem.bias_dtype, divided=False)
-    case, numbers = tiled_probe(variant, probe), layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
+    case, numbers = variant.probe(probe), layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
     slots = np.zeros((1, 2, probe.q.shape[2]), np.int64), np.zeros((1, 1, numbers), probe.real)
     copies = iter(self_test.upload(*slots, *case.queries.values(), *case.keys.values(), *case.state))
     launcher = Launcher(variant, next(copies), next(copies), ())

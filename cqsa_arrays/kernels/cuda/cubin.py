@@ -45,7 +45,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
 
     arch = variant.architecture or architecture(describe_gpu(device_index).capability)
     options = (*variant.options, "-ftz=true", f"-arch={arch}")  # CuPy also passes -ftz=true
-    code = compiled(flattened(variant.source), options, log_compilation)
+    code = compiled(flattened(variant.path), options, log_compilation)
     digest = hashlib.sha256(code).hexdigest()
     for folder in _TEMPORARY_FOLDERS:
         try:

@@ -13,22 +13,24 @@ _INCLUDE = re.compile(r'\s*#include "([^"]+)"\s*')
 _ONCE = re.compile(r"\s*#pragma once\s*")
 
 
-def flattened(name: str) -> str:
-    """Return the text of ``name``, a file in this folder, with each header inserted at its first ``#include``.
+def flattened(path: str | Path) -> str:
+    """Return the text of a file, with each header inserted at its first ``#include``.
 
-    ``#line`` directives make the compiler's messages refer to the original files and lines.
+    Files are looked for in this folder, headers first beside the file that includes them. ``#line`` directives make the
+    compiler's messages refer to the original files and lines.
     """
-    return "\n".join(_lines(name, {name})) + "\n"
+    return "\n".join(_lines(HERE / path, set())) + "\n"
 
 
-def _lines(name: str, included: set[str]) -> list[str]:
-    """Return the lines of ``name``; headers that it includes are added to ``included``."""
-    lines = [f'#line 1 "{name}"']
-    for number, line in enumerate((HERE / name).read_text(encoding="utf-8").splitlines(), start=1):
+def _lines(path: Path, included: set[str]) -> list[str]:
+    """Return the lines of ``path``; headers that it includes are added to ``included``."""
+    lines = [f'#line 1 "{path.name}"']
+    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1):
         include = _INCLUDE.fullmatch(line)
         if include and include[1] not in included:
             included.add(include[1])
-            lines += [*_lines(include[1], included), f'#line {number + 1} "{name}"']
+            header = beside if (beside := path.parent / include[1]).exists() else HERE / include[1]
+            lines += [*_lines(header, included), f'#line {number + 1} "{path.name}"']
         else:
             lines.append("" if include or _ONCE.fullmatch(line) else line)
     return lines

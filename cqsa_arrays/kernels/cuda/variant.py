@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 
 from .call import ELEMENT_KINDS
 
@@ -59,6 +60,11 @@ class Variant:
         """Describe the kernel, as plans show it."""
         method = _METHODS[self.source]
         return f"{self.source}, {method}, {self.block_rows} rows x {self.block_keys} keys at once"
+
+    @property
+    def path(self) -> str | Path:
+        """The argument of ``source.flattened``."""
+        return self.source
 
     @property
     def span_keys(self) -> int:

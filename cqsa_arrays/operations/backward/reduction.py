@@ -12,7 +12,6 @@ from typing import ClassVar
 
 import numpy as np
 
-from ...kernels.cuda.tiled.variants import GRADIENTS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import VECTOR, Expected, HostKernel, Input, Reduction, Sample, Slots
@@ -25,8 +24,9 @@ from ...scoring.state_layout import Field, State
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ...system.forks import preload
-from ..attention import Statistics
+from ..attention.reduction import Statistics
 from ..tiled import TiledReduction
+from .cuda import GradientsVariant
 from .reference import exact_sums
 from .workspace import ITEM_ROWS, host_workspace
 
@@ -97,7 +97,7 @@ class Gradients(WeightedSums):
     """A pass of the backward computation. ``normalized`` statistics, those of an output file, have no l: it is 1."""
 
     returns: ClassVar[tuple[str, ...]] = "dq", "dk", "dv"
-    cuda_source = GRADIENTS
+    cuda_family = GradientsVariant
     normalized: bool = False
 
     def statistics(self, along: str, *, carried: bool) -> tuple[Input, ...]:

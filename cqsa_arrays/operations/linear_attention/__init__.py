@@ -1,5 +1,1 @@
 """Linear attention. docs/design/linear-attention.md explains its three passes."""
-
-from .reduction import LinearAttention
-
-__all__ = ["LinearAttention"]

@@ -24,11 +24,11 @@ from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..entry import operation
+from .command import FEATURE_MAPS
 from .products import SUMMED_KEYS
 from .reduction import LinearAttention
 from .segments import diagonal_offset, segments_of
 
-FEATURE_MAPS = ("elu", "relu", "identity")
 # Elements of a chunk of one head: enough to repay the calls of NumPy. Up to four times as many are faster, and are
 # taken if there are still so many chunks.
 CHUNK_ELEMENTS, MANY_CHUNKS = 1 << 16, 128

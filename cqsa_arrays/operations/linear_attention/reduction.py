@@ -22,10 +22,10 @@ from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu
 from ...system.forks import preload
 from ..blocks import HostTasks, Tasks, cupy_code
-from .passes import Passes
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows
 from .segments import last_keys, segments_of
+from .tasks import Passes
 
 
 @dataclass(frozen=True)

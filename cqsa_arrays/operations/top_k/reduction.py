@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ...kernels.cuda.tiled.variants import TOP_K
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Expected, HostKernel, Input, Sample, Slots
@@ -17,6 +16,7 @@ from ...scoring.state_layout import Field, State
 from ...storage.inputs import Inputs
 from ...system.forks import preload
 from ..tiled import TiledReduction
+from .cuda import TopKVariant
 from .magnitudes import needs_float64
 from .ranking import best_of
 from .reference import expected_keys
@@ -32,7 +32,7 @@ class TopK(TiledReduction):
     """The ``count`` best keys of each query, in the order of ``ranking``. States are sorted between kernel calls."""
 
     kind = "top_k"
-    cuda_source = TOP_K
+    cuda_family = TopKVariant
     returns = "scores", "indices"
     needs_pairs = False
     count: int

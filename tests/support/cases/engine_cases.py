@@ -11,7 +11,7 @@ from functools import lru_cache
 import numpy as np
 
 from cqsa_arrays.engine import Inputs, OutputResults, executor
-from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
+from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
 from cqsa_arrays.planner import Budget, Group, Machine, Operand, Plan, Problem, Rates, Result
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.machine import TILE_TOKENS

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
-from cqsa_arrays.operations.attention import SoftmaxAttention, Statistics
+from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
 from cqsa_arrays.planner import Budget, Candidate, Machine, Operand, Plan, Problem, Rates, Result, choose
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.enumeration import KEY_BLOCK_TOKENS, chunk_counts, head_groups

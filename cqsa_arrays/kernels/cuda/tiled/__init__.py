@@ -1,1 +1,1 @@
-"""The CUDA kernels that share one tile of scores: gradients, column sums and top-k."""
+"""The tile of scores that the CUDA kernels of gradients, column sums and top-k share."""

@@ -9,7 +9,7 @@
 // Sums stay in registers for a span of `span_keys` columns, at fixed places of a piece. Then they are added to the state,
 // and what that rounds off begins the next span. If they do not fit the registers, each slice of coordinates has thread
 // blocks of its own (`Place::part`), which compute the weights again.
-#include "tiled/weights.cuh"
+#include "weights.cuh"
 
 #ifndef SLOPE
 #define SLOPE REAL(at.call.scale)

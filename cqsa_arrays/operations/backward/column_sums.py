@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from ...kernels.cuda.tiled.variants import COLUMN_SUMS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Input
@@ -12,7 +11,8 @@ from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
 from ..attention.reduction import statistics_fields
-from ..backward.reduction import SavedStatistics, WeightedSums
+from .cuda import ColumnSumsVariant
+from .reduction import SavedStatistics, WeightedSums
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class ColumnSums(WeightedSums):
     """The sum of ``exp(score - m) / l`` over the queries that see a key. Kernels get k once for each query head."""
 
     kind = "column_sums"
-    cuda_source = COLUMN_SUMS
+    cuda_family = ColumnSumsVariant
     returns = ("sums",)
 
     @property

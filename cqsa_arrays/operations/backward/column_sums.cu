@@ -1,7 +1,7 @@
 // The attention that each key receives:  state[0] += sum exp(score - m) / l  over the queries, which are the columns.
 //
 // Each lane adds its part of each tile to a compensated total, so the error does not grow with the number of queries.
-#include "tiled/weights.cuh"
+#include "weights.cuh"
 
 struct Shared {
     Vectors<HEAD_DIM> vectors;
