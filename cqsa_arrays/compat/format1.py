@@ -15,7 +15,7 @@ import re
 import shlex
 import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -28,7 +28,7 @@ from ..durable.inputs import KnownInput, read_inputs
 from ..durable.job_record import JobRecord, parse_job
 from ..durable.journal import Journal, PagedFile
 from ..durable.lane_record import LaneRecord, parse_lane_record
-from ..durable.record_file import Fields, damaged, exists_now, link_once, sync_directory, write_record
+from ..durable.record_file import Fields, damaged, exists_now, link_once, write_record
 from ..durable.setup import Setup
 from ..durable.state_files import make_states, open_states, remove_states
 from ..durable.stop import Stop
@@ -40,6 +40,7 @@ from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
 from ..storage.partfile import names_other_format
+from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 
 logger = logging.getLogger("cqsa_arrays")
@@ -190,7 +191,7 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
                 raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
         yield None if exists_now(folder.record) else _read_ledger(folder)  # the last holder may have committed since
         sync_directory(folder.path)  # the new record must be on the disk before the old files go
-        _remove(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
+        remove_if_present(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
         _remove_old_files(folder)
 
 
@@ -223,7 +224,7 @@ def discard(folder: JobFolder, stop: Stop) -> None:
     except StorageError as error:
         logger.info("dropping a job whose record cannot be read: %s", error)
         _remove_old_files(folder)
-    _remove(folder.out + PART_SUFFIX)
+    remove_if_present(folder.out + PART_SUFFIX)
 
 
 def migrate(ledger: Ledger, setup: Setup, job: JobRecord, plan: Plan, stop: Stop) -> None:
@@ -333,11 +334,5 @@ def _clear(paths: JobPaths) -> None:
 def _remove_old_files(folder: JobFolder) -> None:
     """Remove the files of format 1 from the folder: the ledger after its states, and the setup lock last."""
     names = sorted(filter(OLD_FILE.fullmatch, os.listdir(folder.path)))
-    _remove(*(os.path.join(folder.path, name) for name in names))
+    remove_if_present(*(os.path.join(folder.path, name) for name in names))
     sync_directory(folder.path)
-
-
-def _remove(*paths: str) -> None:
-    for path in paths:
-        with suppress(FileNotFoundError):
-            os.remove(path)

@@ -11,10 +11,11 @@ from typing import Self
 from ..engine.schedule import Schedule
 from ..engine.statefile import StateFile
 from ..planner import Plan
+from ..system.disks import remove_if_present, sync_directory
 from .folder import MAX_RETRIES, JobPaths, Listing
 from .journal import Extent, Journal
 from .lane_record import LaneRecord, parse_lane_record
-from .record_file import damaged, link_once, read_record, sync_directory, write_record
+from .record_file import damaged, link_once, read_record, write_record
 from .state_files import attempts_with_states, heirs_of, make_states, open_states, remove_states_of
 
 MOST_STATE_BYTES = 1 << 60
@@ -107,9 +108,7 @@ class Attempt:
     def _remove_states(self) -> None:
         """Remove the states of this attempt, which has committed nothing, so that another can adopt the old file."""
         heir = f"{self._paths.states(self._before.lane, self._before.attempt)}.heir"
-        for name in (self._path, *([heir] if self._is_heir else [])):
-            with suppress(FileNotFoundError):
-                os.remove(name)
+        remove_if_present(self._path, *([heir] if self._is_heir else []))
 
     def journals(self, extent: Extent) -> tuple[Extent, ...]:
         """The journals that a checkpoint must list if ``extent`` of this attempt's own journal is committed."""
@@ -128,9 +127,7 @@ class Attempt:
         old = [path] if at_end else []
         if self._number:
             old.append(self._paths.checkpoint(record.lane, self.name, self._number))
-        for name in old:
-            with suppress(FileNotFoundError):
-                os.remove(name)
+        remove_if_present(*old)
         if first and self._is_heir:
             remove_attempts(self._paths, record.lane, self._paths.look(), [self._before.attempt])
         if at_end:
@@ -156,8 +153,7 @@ def remove_attempts(paths: JobPaths, lane: int, picture: Listing, attempts: Iter
     """Remove the checkpoints and states of ended ``attempts``, which another attempt has passed."""
     for attempt in attempts:
         for _, number in filter(lambda found: found[0] == attempt, picture.checkpoints.get(lane, ())):
-            with suppress(FileNotFoundError):
-                os.remove(paths.checkpoint(lane, attempt, number))
+            remove_if_present(paths.checkpoint(lane, attempt, number))
         remove_states_of(paths, lane, attempt)
 
 

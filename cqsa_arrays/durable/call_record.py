@@ -14,11 +14,12 @@ from glob import escape, glob
 from typing import Any, NamedTuple
 
 from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX
+from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from .ending import drop, remove_job
 from .folder import KEY, MAX_RETRIES, NAME, JobFolder, remove_files
 from .job_record import read_job_record
-from .record_file import exists_now, read_record, sync_directory, write_record, write_record_once
+from .record_file import exists_now, read_record, write_record, write_record_once
 from .stop import Stop
 
 
@@ -155,8 +156,7 @@ def drop_passes(out: str, stop: Stop) -> None:
         for job in _jobs(directory):
             drop(job, stop, overwrite=True)
     if os.path.isfile(record_path(out)):
-        with suppress(FileNotFoundError):
-            os.remove(record_path(out))
+        remove_if_present(record_path(out))
     remove_ended_passes(out)
 
 

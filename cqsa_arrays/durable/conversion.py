@@ -33,10 +33,11 @@ from ..storage import (
     write_rows,
 )
 from ..storage.zarr import output as zarr_output
+from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
 from .inputs import describe_input
-from .record_file import read_record, sync_directory, write_record
+from .record_file import read_record, write_record
 
 BLOCK_BYTES = 8 << 20
 COMMIT_S = 2.0
@@ -110,8 +111,7 @@ def convert(
         part.finish()
     finally:
         part.keep()
-    with suppress(FileNotFoundError):
-        os.remove(record)
+    remove_if_present(record)
 
 
 def _new_dataset(name: str, source: TokenSource, dtype: np.dtype) -> NewDataset:

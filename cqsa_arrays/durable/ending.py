@@ -12,11 +12,12 @@ from typing import Never
 from ..compat import format1
 from ..storage import PART_SUFFIX, OutputFile, describe
 from ..storage.zarr import output as zarr_output
+from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from .claims import BEAT_S, STALE_S, Observer, read_worker
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
-from .record_file import GONE, exists_now, link_once, read_record, sync_directory
+from .record_file import GONE, exists_now, link_once, read_record
 from .state_files import remove_states
 from .stop import Stop
 from .waiting import FOR_WORKER, NameWait, Wait
@@ -88,8 +89,7 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
             raise StorageError(f"{folder.out} has appeared meanwhile. Move it away, and resume the job.")
         else:
             sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed
-            with suppress(FileNotFoundError):
-                os.remove(paths.finished)
+            remove_if_present(paths.finished)
     except FileNotFoundError:
         if not (exists_now(folder.out) and was_finished(folder.out, job)):
             raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
@@ -180,8 +180,7 @@ def remove_unused_folder(folder: JobFolder, observer: Observer) -> None:
     _remove_ended_jobs(folder)
     for name in names:
         if (found := WORKER.fullmatch(name)) and observer.is_gone(found[1]):
-            with suppress(FileNotFoundError):
-                os.remove(os.path.join(folder.path, name))
+            remove_if_present(os.path.join(folder.path, name))
     if (
         not any(name in ("job", LEDGER) or WORKER.fullmatch(name) for name in _names(folder))
         and not folder.directories()
@@ -281,8 +280,7 @@ def _remove_record(folder: JobFolder, key: str) -> None:
             found = ""
         if found != key:
             link_once(aside, folder.record)
-        with suppress(FileNotFoundError):
-            os.remove(aside)
+        remove_if_present(aside)
 
 
 def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: str = "") -> None:

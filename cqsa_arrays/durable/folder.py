@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
 from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
+from ..system.disks import remove_if_present
 from ..system.errors import ArgumentError, StorageError
 from ..system.wording import Call, Phrase
 from .record_file import refresh_names
@@ -233,8 +234,7 @@ def remove_files(directory: str, own: re.Pattern[str]) -> None:
     for name in names:
         path = os.path.join(directory, name)
         if own.fullmatch(name) and (os.path.islink(path) or not os.path.isdir(path)):
-            with suppress(FileNotFoundError):
-                os.remove(path)
+            remove_if_present(path)
         elif own.fullmatch(name) and name in (NEW_STORE, REPLACED_STORE):
             shutil.rmtree(path, ignore_errors=True)  # other processes may be removing it too
     with suppress(OSError):  # it contains foreign files

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from ..engine import Progress, RunReport, run
 from ..engine.schedule import Position, Schedule
 from ..planner import Plan
+from ..system.disks import sync_directory
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from .attempt import Attempt, link_done, newest_checkpoint, remove_attempts, remove_unneeded_states
@@ -16,7 +17,7 @@ from .ending import JobEnded, require_active
 from .folder import MAX_RETRIES, Listing
 from .journal import PagedFile
 from .open_job import OpenJob
-from .record_file import exists_now, sync_directory
+from .record_file import exists_now
 from .state_files import attempts_with_states, ended_attempts, heirs_of
 from .stop import Stop
 from .waiting import FOR_WORKER, Wait

@@ -16,6 +16,7 @@ from ..engine.schedule import Schedule
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import RawFile
+from ..system.disks import sync_directory
 from ..system.errors import START_OVER, StorageError
 from .attempt import new_attempt_name, newest_checkpoint
 from .claims import this_process
@@ -23,7 +24,7 @@ from .folder import JobPaths, Listing
 from .journal import Journal, PagedFile
 from .lane_record import LaneRecord, parse_lane_record
 from .open_job import OpenJob
-from .record_file import damaged, read_record, sync_directory, write_record_once
+from .record_file import damaged, read_record, write_record_once
 from .state_files import open_states
 from .stop import Stop
 

@@ -14,6 +14,7 @@ from ..compat import format1
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
 from ..storage.zarr import output as zarr_output
+from ..system.disks import sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
@@ -33,7 +34,7 @@ from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_fil
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
 from .open_job import OpenJob
-from .record_file import damaged, exists_now, link_once, sync_directory, write_record, write_record_once
+from .record_file import damaged, exists_now, link_once, write_record, write_record_once
 from .setup import Setup, mark_of, problem_fields
 from .state_files import require_space
 from .stop import Stop

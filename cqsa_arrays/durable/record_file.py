@@ -170,16 +170,6 @@ def exists_now(path: str) -> bool:
     return True
 
 
-def sync_directory(path: str) -> None:
-    """Sync the names in a directory to the disk, on systems that support it."""
-    if os.name == "posix":
-        directory = os.open(path or ".", os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-
-
 @dataclass(frozen=True, slots=True)
 class Fields:
     """A JSON object from the file ``path``. Its methods raise StorageError if a value is invalid."""

@@ -13,6 +13,7 @@ from ..engine.schedule import Schedule
 from ..engine.statefile import Places, StateFile, by_rows
 from ..planner import Plan, state_rows
 from ..storage import RawFile, reserve
+from ..system.disks import remove_if_present
 from ..system.errors import START_OVER, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Choice
@@ -43,8 +44,7 @@ def make_states(path: str, plan: Plan, lane: int) -> StateFile:
         reserve(descriptor, 0, made.size_bytes)
     except OSError as error:
         made.close()
-        with suppress(FileNotFoundError):  # the reply was lost
-            os.remove(path)
+        remove_if_present(path)
         raise _no_space_error(path, made.size_bytes, error) from error
     return made
 
@@ -70,8 +70,7 @@ def remove_states(directory: str, key: str) -> None:
     with suppress(FileNotFoundError, NotADirectoryError):
         for name in os.listdir(directory):
             if own.fullmatch(name):
-                with suppress(FileNotFoundError):
-                    os.remove(os.path.join(directory, name))
+                remove_if_present(os.path.join(directory, name))
 
 
 def attempts_with_states(paths: JobPaths, lane: int) -> list[str]:
@@ -111,9 +110,7 @@ def heirs_of(paths: JobPaths, lane: int, attempt: str, attempts: Iterable[str]) 
 def remove_states_of(paths: JobPaths, lane: int, attempt: str) -> None:
     """Remove the states of one attempt, with their ".heir" and ".over" files."""
     path = paths.states(lane, attempt)
-    for name in (path, f"{path}.heir", f"{path}.over"):  # in this order: ``heirs_of`` asks for ".heir"
-        with suppress(FileNotFoundError):
-            os.remove(name)
+    remove_if_present(path, f"{path}.heir", f"{path}.over")  # in this order: ``heirs_of`` asks for ".heir"
 
 
 def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:

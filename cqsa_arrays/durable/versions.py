@@ -11,9 +11,10 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 
+from ..system.disks import sync_directory
 from ..version import __version__
 from .folder import JobPaths
-from .record_file import Fields, damaged, exists_now, read_record, sync_directory, write_record_once
+from .record_file import Fields, damaged, exists_now, read_record, write_record_once
 
 logger = logging.getLogger("cqsa_arrays")
 VERSION = r"[\w.+!-]{1,64}"

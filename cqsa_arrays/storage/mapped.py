@@ -14,14 +14,14 @@ from ctypes import c_int, c_int64, c_size_t, c_ssize_t, c_ulong, c_void_p
 
 import numpy as np
 
+from ..system.disks import file_system
 from ..system.forks import once
 from .rawfile import RawFile
 
-# Linux's numbers of ext4, XFS, Btrfs, F2FS, bcachefs, overlayfs, tmpfs, ramfs, SquashFS and EROFS. On network file
-# systems page faults are slow, and ZFS would cache mapped data twice.
-MAP_FILE_SYSTEMS = frozenset(
-    (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0xCA451A4E, 0x794C7630, 0x01021994, 0x858458F6, 0x73717368, 0xE0F5E1E2)
-)
+# On network file systems page faults are slow, and ZFS would cache mapped data twice.
+MAP_FILE_SYSTEMS = frozenset((
+    "bcachefs", "btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "squashfs", "tmpfs", "xfs",
+))  # fmt: skip
 _MAP_FIXED, _MAP_FAILED = 0x10, c_void_p(-1).value
 
 
@@ -56,8 +56,7 @@ def can_map() -> bool:
 
 def suits_maps(descriptor: int) -> bool:
     """Whether an open file is on a file system that is known to page well."""
-    libc, status = _c_library(), (ctypes.c_long * 32)()  # a struct statfs, which begins with the type
-    return libc is not None and libc.fstatfs(descriptor, status) == 0 and status[0] & 0xFFFFFFFF in MAP_FILE_SYSTEMS
+    return file_system(f"/proc/self/fd/{descriptor}") in MAP_FILE_SYSTEMS
 
 
 class MappedReader:

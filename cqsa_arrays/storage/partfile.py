@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from ..system.disks import is_in_use, mark_in_use
+from ..system.disks import is_in_use, mark_in_use, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.forks import preload
 from ..system.wording import Call, Choice, Phrase
@@ -112,8 +112,6 @@ class PartFile:
         Raises StorageError, leaving the ``.part`` file, if another run has replaced that file, or if ``path`` exists by
         now and must not be overwritten.
         """
-        from .h5.create import sync_directory
-
         self.file.sync()
         self._require_own_part()
         if is_zarr_name(self.path):
@@ -128,7 +126,7 @@ class PartFile:
             raise StorageError(f"{self.part} cannot be renamed to {self.path}: {error.strerror}.") from error
         self._close()
         if not self.file.is_temporary:
-            sync_directory(self.path)
+            sync_directory(os.path.dirname(self.path))
 
     def _require_own_part(self) -> None:
         if not self.file.is_at(self.part):
@@ -136,8 +134,6 @@ class PartFile:
 
     def _finish_store(self) -> None:
         """Copy the file to a Zarr store, publish that, and remove the file. It stays if the disk fails or is full."""
-        from .h5.create import sync_directory
-
         staging = f"{self.part}.new-{secrets.token_hex(4)}"
         try:
             os.makedirs(os.path.join(staging, zarr_output.NEW_STORE))
@@ -145,7 +141,7 @@ class PartFile:
             self._require_own_part()
             if not zarr_output.publish_store(staging, self.path, overwrite=self._overwrite):
                 raise StorageError("something else was put there during the run")
-            sync_directory(self.path)
+            sync_directory(os.path.dirname(self.path))
         except OSError as error:
             self._require_own_part()
             self._close()

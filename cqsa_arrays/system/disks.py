@@ -1,7 +1,8 @@
-"""Tell local disks from shared ones, and mark files on local disks as in use."""
+"""File systems: tell their kinds apart, sync and remove names, and mark files on local disks as in use."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import struct
@@ -16,15 +17,36 @@ LOCAL_FILE_SYSTEMS = frozenset((
 _FLOCK = struct.Struct("hhqqi4x")
 
 
-def is_local(path: str) -> bool:
-    """Whether ``path`` is known to lie on a disk of this machine."""
+def file_system(path: str) -> str:
+    """Return the type of the file system of ``path``, which need not exist, such as "ext4"; "" if it is unknown."""
     path, longest, kind = os.path.join(os.path.realpath(path), ""), "", ""
     with suppress(OSError, ValueError), open("/proc/self/mounts", errors="surrogateescape") as mounts:
         for _, escaped, own_kind, *_ in map(str.split, mounts):
             point = os.path.join(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped), "")
             if path.startswith(point) and len(point) >= len(longest):
                 longest, kind = point, own_kind
-    return kind in LOCAL_FILE_SYSTEMS
+    return kind
+
+
+def is_local(path: str) -> bool:
+    """Whether ``path`` is known to lie on a disk of this machine."""
+    return file_system(path) in LOCAL_FILE_SYSTEMS
+
+
+def sync_directory(path: str) -> None:
+    """Make the names in the directory ``path`` survive a power loss."""
+    directory = os.open(path or ".", os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def remove_if_present(*paths: str) -> None:
+    """Remove files in this order. Another process may have been first, or the reply of a file server lost."""
+    for path in paths:
+        with suppress(FileNotFoundError):
+            os.remove(path)
 
 
 def mark_in_use(descriptor: int, path: str) -> bool:
@@ -32,9 +54,7 @@ def mark_in_use(descriptor: int, path: str) -> bool:
 
     This kind of lock is seen by other threads and containers, and does not keep HDF5 from opening the file.
     """
-    with suppress(OSError, ImportError, AttributeError):
-        import fcntl
-
+    with suppress(OSError, AttributeError):
         if is_local(path):
             fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 1, 0))
             return True
@@ -43,9 +63,7 @@ def mark_in_use(descriptor: int, path: str) -> bool:
 
 def is_in_use(path: str) -> bool | None:
     """Whether a live process has called ``mark_in_use`` for the file; None if that cannot be known."""
-    with suppress(OSError, ImportError, AttributeError):
-        import fcntl
-
+    with suppress(OSError, AttributeError):
         if is_local(path):
             with open(path, "rb") as file:
                 holder = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 1, 0))

@@ -22,9 +22,9 @@ from support.disks.power_loss import Recorder, Recording, ToFile, lay_out
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import attempt
 from cqsa_arrays.durable.journal import Journal
-from cqsa_arrays.durable.record_file import sync_directory
 from cqsa_arrays.engine.statefile import StateFile
 from cqsa_arrays.storage import RawFile
+from cqsa_arrays.system.disks import sync_directory
 
 ELSEWHERE = replace(CASES[1], name="cqs on disk, states elsewhere", options=(*CASES[1].options, "--scratch", "scratch"))
 LONG = Case(  # each tile against 7 blocks of keys

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 
 from ...system.errors import START_OVER, StorageError
-from ..h5.create import no_room, sync_directory
-from ..reserve import reserve
+from ..reserve import new_file, reserve
 from ..stored_array import NewDataset
 from . import flat_file, npy, safetensors
 from .array import NewArray, NewFile, record_text
@@ -32,31 +30,15 @@ def create_contiguous(
     """
     layouts = {_plain(new.name): str(new.attributes["layout"]) for new in datasets}
     arrays = [(_plain(new.name), new.shape, new.dtype) for new in datasets]
-    new_file = _NEW_FILE[extension](arrays, record_text(attributes, layouts))
-    try:
-        with ExitStack() as undo:
-            descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
-            undo.callback(os.remove, path)  # also after an interrupt; O_EXCL ensures that the file is ours
-            try:
-                _write(descriptor, datasets, new_file)
-                if sync:
-                    os.fsync(descriptor)
-                    sync_directory(path)
-            finally:
-                os.close(descriptor)
-            undo.pop_all()
-    except OSError as error:
-        raise no_room(path, sum(new.nbytes for new in datasets), error) from error
-    return new_file.offsets
-
-
-def _write(descriptor: int, datasets: Sequence[NewDataset], new_file: NewFile) -> None:
-    for new, offset in zip(datasets, new_file.offsets, strict=True):
-        reserve(descriptor, offset, offset + new.nbytes)
-    for position, piece in new_file.pieces:
-        os.lseek(descriptor, position, os.SEEK_SET)
-        while piece:
-            piece = piece[os.write(descriptor, piece) :]
+    content = _NEW_FILE[extension](arrays, record_text(attributes, layouts))
+    with new_file(path, sum(new.nbytes for new in datasets), sync=sync) as descriptor:
+        for new, offset in zip(datasets, content.offsets, strict=True):
+            reserve(descriptor, offset, offset + new.nbytes)
+        for position, piece in content.pieces:
+            os.lseek(descriptor, position, os.SEEK_SET)
+            while piece:
+                piece = piece[os.write(descriptor, piece) :]
+    return content.offsets
 
 
 def contiguous_offsets(path: str, datasets: Sequence[NewDataset], marks: Mapping[str, object]) -> list[int]:

@@ -7,18 +7,15 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 from collections.abc import Mapping
-from contextlib import ExitStack
 
 import h5py
 import numpy as np
 from h5py import h5d, h5f, h5p, h5s, h5t
 
 from ...system.errors import START_OVER, StorageError
-from ...system.units import format_bytes
 from ..dtypes import BFLOAT16
-from ..reserve import reserve
+from ..reserve import new_file, reserve
 from ..stored_array import NewDataset
 
 DATA_ALIGNMENT = 4096
@@ -40,31 +37,16 @@ def create_contiguous(
     disk if ``sync``, and the elements are undefined. If the disk is full, raises StorageError with the size needed, and
     leaves no file.
     """
-    try:
-        with ExitStack() as undo:
-            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o666))
-            undo.callback(os.remove, path)  # also after an interrupt; O_EXCL ensures that the file is ours
-            offsets = _create(path, datasets, attributes, links, sync)
-            undo.pop_all()
-    except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
-        raise no_room(path, sum(new.nbytes for new in datasets), error) from error
-    return offsets
-
-
-def _create(
-    path: str, datasets: list[NewDataset], attributes: Mapping[str, object], links: Mapping[str, str], sync: bool
-) -> list[int]:
-    with _new_file(path) as file:
-        offsets = [_create_dataset(file, new) for new in datasets]
-        for new in datasets:
-            _name_dimensions(file, new)
-        for name, target in links.items():
-            file[name] = file[target]
-        write_attributes(file, attributes)
-    spans = [(offset, offset + new.nbytes) for offset, new in zip(offsets, datasets, strict=True)]
-    _reserve(path, spans, sync)
-    if sync:
-        sync_directory(path)
+    with new_file(path, sum(new.nbytes for new in datasets), sync=sync) as descriptor:
+        with _open_empty(path) as file:
+            offsets = [_create_dataset(file, new) for new in datasets]
+            for new in datasets:
+                _name_dimensions(file, new)
+            for name, target in links.items():
+                file[name] = file[target]
+            write_attributes(file, attributes)
+        for new, offset in zip(datasets, offsets, strict=True):
+            reserve(descriptor, offset, offset + new.nbytes)
     return offsets
 
 
@@ -112,17 +94,7 @@ def stored_form(dtype: np.dtype) -> tuple[np.dtype, dict[str, object]]:
     return (np.dtype("u2"), {"dtype": "bfloat16"}) if dtype == BFLOAT16 else (dtype, {})
 
 
-def sync_directory(path: str) -> None:
-    """Flush the directory that contains ``path``, so that its name survives a crash, on systems that support it."""
-    if os.name == "posix":
-        directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-
-
-def _new_file(path: str) -> h5py.File:
+def _open_empty(path: str) -> h5py.File:
     """Truncate the file ``path`` and open it. Unlike those of h5py before 3.15, its root group has no times."""
     creation, access = h5p.create(h5p.FILE_CREATE), h5p.create(h5p.FILE_ACCESS)
     creation.set_obj_track_times(False)  # so that the same job gives the same bytes
@@ -160,25 +132,3 @@ def _name_dimensions(file: h5py.File, new: NewDataset) -> None:
             h5d.create(file.id, place.encode(), h5t.IEEE_F32BE, h5s.create_simple((length,)), properties)
             file[place].make_scale(f"{DIMENSION_MARK} {length:10d}")
         made.dims[axis].attach_scale(file[place])
-
-
-def _reserve(path: str, spans: list[tuple[int, int]], sync: bool) -> None:
-    """Allocate disk space for the byte ranges ``spans``, so that writing in place cannot fail on a full disk."""
-    descriptor = os.open(path, os.O_RDWR)
-    try:
-        for start, stop in spans:
-            reserve(descriptor, start, stop)
-        if sync:
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def no_room(path: str, needed_bytes: int, error: Exception) -> StorageError:
-    """The error for a file of ``needed_bytes`` that cannot be allocated."""
-    folder = os.path.dirname(path) or "."
-    free = shutil.disk_usage(folder).free
-    return StorageError(
-        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}; {format_bytes(free)} are free"
-        f" on the disk of {os.path.abspath(folder)}. Free some space, or write to another disk."
-    )

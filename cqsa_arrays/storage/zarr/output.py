@@ -20,12 +20,14 @@ from pathlib import Path
 
 import numpy as np
 
+from ...system.disks import sync_directory
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..content import Check, never_stop
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, npy
 from ..rawfile import CHECKSUM_BYTES, RawFile
+from ..reserve import no_room
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE, REPLACED_STORE = "store", "replaced"
@@ -94,8 +96,6 @@ def _written(path: str) -> set[str]:
 
 def require_space(part: str, size_bytes: int) -> None:
     """Raise StorageError unless the disk has room for the file ``part`` of ``size_bytes``, and for its copy."""
-    from ..h5.create import no_room
-
     if shutil.disk_usage(os.path.dirname(part) or ".").free < 2 * size_bytes:
         raise no_room(part, 2 * size_bytes, OSError("a Zarr output takes twice its size until it is finished"))
 
@@ -191,11 +191,9 @@ def _array_metadata(array: FlatArray, chunk: list[int], dimensions: list[str]) -
 
 def _write_metadata(folder: str, metadata: Mapping[str, object], staging: str) -> None:
     """Write the last file of ``folder``, and sync all its names."""
-    from ..h5.create import sync_directory
-
-    with _new_file(path := os.path.join(folder, METADATA), staging) as file:
+    with _new_file(os.path.join(folder, METADATA), staging) as file:
         file.write_from(np.frombuffer(json.dumps(metadata, indent=2).encode(), "u1"), 0)
-    sync_directory(path)
+    sync_directory(folder)
 
 
 @contextmanager
@@ -222,8 +220,6 @@ def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
 
     Raises FileNotFoundError if the store is gone, as after another process has published it.
     """
-    from ..h5.create import sync_directory
-
     replaced = os.path.join(staging, REPLACED_STORE)
     if overwrite and _why_kept(out) is None:
         with suppress(FileNotFoundError):
@@ -231,7 +227,7 @@ def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
     # From here on that name is taken, so no late process can move the new store away in place of an old one.
     with suppress(FileExistsError):
         os.close(os.open(replaced, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
-    sync_directory(replaced)
+    sync_directory(staging)
     return _rename_once(os.path.join(staging, NEW_STORE), out)
 
 
