@@ -64,6 +64,8 @@ def run(
     If several lanes see keys of the same rows (``plan.lanes_share_rows``), the states stay in the file of
     ``checkpoint`` instead, to be merged later.
     """
+    if (order := plan.problem.order) is not None:
+        inputs = order.inputs
     start, before = time.perf_counter(), inputs.bytes_read
     schedule = Schedule.of(plan, lane)
     with ExitStack() as stack:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any, ClassVar
 
 from ..kernels.cuda.bounds import diagonals_of
@@ -19,8 +18,9 @@ from ..scoring.masking.condition import is_computed
 from ..system.devices import Gpu, describe_gpu
 from ..system.errors import KernelError
 from ..system.forks import preload
+from ..system.lazy import plan_cache
 
-_transposed = lru_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
+_transposed = plan_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
 
 
 def _attention(problem: Problem) -> Attention:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
 
 from ..scoring.masking.condition import is_computed
 from ..system.errors import ArgumentError, BudgetError
+from ..system.lazy import plan_cache
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
 from .candidates import Candidate, cqs_candidate, rectangular_candidate
@@ -38,7 +39,7 @@ MAX_INTERVAL_S = 900.0
 MAX_SLOWDOWN_OF_LANES = 1.01
 
 
-@lru_cache(maxsize=64)  # the search takes 4 ms, and a call of several passes plans each twice
+@plan_cache(maxsize=64)  # the search takes 4 ms, and a call of several passes plans each twice
 def choose(
     problem: Problem,
     budget: Budget,
@@ -198,7 +199,7 @@ def _candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any
     return rectangular_candidate(problem, machine, group, key_block, parts, keys_stay=stay)
 
 
-@lru_cache(maxsize=64)
+@plan_cache(maxsize=64)
 def expected_s(problem: Problem, candidate: Candidate, machine: Machine) -> float:
     """Return the seconds that ``machine`` is expected to take for the choices of ``candidate``."""
     return _candidate_like(problem, machine, choices_of(candidate)).estimated_s

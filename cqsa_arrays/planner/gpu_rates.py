@@ -6,11 +6,11 @@ Plans are chosen by the fixed ``Rates``, so that their bits do not depend on est
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import lru_cache
 
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, SIMPLE, Variant
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
+from ..system.lazy import plan_cache
 from .buffers import keys_of_block
 from .candidates import DEVICE_PART_S, Candidate
 from .choose import expected_s
@@ -86,7 +86,7 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     return max(compute_s, read_bytes / (BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb))
 
 
-@lru_cache(maxsize=64)
+@plan_cache(maxsize=64)
 def priced_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine, speed: float = 1.0) -> Candidate:
     """Return ``candidate`` with its times on ``gpu``, if that computes ``speed`` times as fast as is estimated.
 

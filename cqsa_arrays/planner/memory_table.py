@@ -17,6 +17,8 @@ OUTPUT_PIECE_BYTES = 1 << 19
 STREAMED_PIECE_BYTES = 2 << 20
 # Stack and heap touched by each thread that we start: for the kernel, for the output, and one that reads ahead.
 THREAD_BYTES = 256 << 10
+# The terms that several devices have in common.
+_SHARED = "result", "skipping"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,7 @@ def host_terms(problem: Problem, residency: Residency, buffers: Sequence[Buffer]
 
 def for_devices(terms: Iterable[MemoryTerm], devices: int) -> tuple[MemoryTerm, ...]:
     """Return the memory table of a host that feeds several ``devices``, from that for one. They share the result."""
-    return tuple(MemoryTerm(term.name, term.size_bytes * (1 if term.name == "result" else devices)) for term in terms)
+    return tuple(MemoryTerm(term.name, term.size_bytes * (1 if term.name in _SHARED else devices)) for term in terms)
 
 
 def needed_bytes(problem: Problem, residency: Residency, *, gpu: bool) -> int:
@@ -109,6 +111,7 @@ def _input_terms(problem: Problem) -> tuple[MemoryTerm, ...]:
     """Return the terms for reading inputs. HDF5 serves one thread at a time, for all files, and reuses chunk memory."""
     return (
         MemoryTerm("earlier passes", problem.result.earlier_bytes),
+        MemoryTerm("skipping", problem.skipping.held_bytes if problem.skipping else 0),
         MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in problem.operands)),
         MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in problem.operands)),
     )

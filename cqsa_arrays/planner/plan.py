@@ -83,6 +83,8 @@ class Plan:
     device_reason: str = ""
     # How contiguous data sets were asked to be read; see ``read_methods``.
     reads: str = "auto"
+    # What a run may skip after its first pass over the inputs. The plan counts every pair, so its time is a bound.
+    may_skip: str = ""
 
     @property
     def read_methods(self) -> dict[str, ReadMethod]:
@@ -191,6 +193,8 @@ class Plan:
         }
         if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic deal keep their identity
             facts["deal"] = self.deal
+        if p.skipping is not None:
+            facts["skipping"] = p.skipping.to_dict()
         if self.cpu_lanes:
             facts["lanes for processors"] = [self.cpu_lanes, self.cpu_arithmetic]
         return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:16]
@@ -213,6 +217,8 @@ class Plan:
             "alternative": _candidate_dict(self.alternative) if self.alternative else None,
             "lanes": self.lanes,
             "durability": {**asdict(self.durability), "lanes": self.lanes} if self.durability else None,
+            **({"skipped": self.problem.skipping.to_dict()} if self.problem.skipping else {}),
+            **({"may_skip": self.may_skip} if self.may_skip else {}),
         }
 
     def to_json(self) -> str:
@@ -228,7 +234,10 @@ class Plan:
     def __repr__(self) -> str:
         c = self.chosen
         memory = f"{format_bytes(self.memory_bytes)} of {format_bytes(self.budget.memory_bytes)}"
-        return f"<Plan {self.identity}: {c.cover} on {self.device}, {memory}, about {format_seconds(self.expected_s)}>"
+        bound = "at most" if self.may_skip else "about"
+        return (
+            f"<Plan {self.identity}: {c.cover} on {self.device}, {memory}, {bound} {format_seconds(self.expected_s)}>"
+        )
 
     def _repr_html_(self) -> str:
         return html_of_text(str(self))
@@ -243,6 +252,8 @@ class Plan:
             *([f"  reduction    {p.reduction}"] if p.reduction.to_dict() else []),
             self._shapes_line(),
             f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
+            *([f"  skipped      {p.skipping}"] if p.skipping else []),
+            *([f"  may skip     {self.may_skip}"] if self.may_skip else []),
             *([f"  kernel       {self.kernel}"] if self.kernel else []),
             *(f"  {name:<12} {one_line(one.description)}{methods.get(name, '')}" for name, one in p.named.items()),
             f"  output       {one_line(p.result.description)}, {p.result.dtype}, {format_bytes(p.output_bytes)}",
@@ -256,7 +267,7 @@ class Plan:
         grouped, values = f", key heads {key_heads}" * (key_heads < heads), f", Dv {p.value_dim}" * ("v" in p.named)
         return (
             f"  attention    batch {p.batch}, heads {heads}{grouped}, queries {queries:,}, keys {keys:,},"
-            f" D {dim}{values}, {p.definition}"
+            f" D {dim}{values}, {p.asked}"
         )
 
     def _model_lines(self) -> list[str]:
@@ -322,6 +333,8 @@ class Plan:
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
             rows.append(self._price_row(self.alternative, seconds, "not chosen"))
+        if self.may_skip:
+            rows.append("  time         an upper bound, with every pair computed")
         if self.kernel:
             basis = "an estimate from" if self.rate_is_estimate else "measured with"
             rows.append(f"  rate         {basis} {self.rate_source}")

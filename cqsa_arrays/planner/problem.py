@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import asdict, dataclass, replace
 from fractions import Fraction
-from functools import lru_cache
 from itertools import product
 from typing import Any
 
@@ -18,9 +17,11 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import intervals_of
 from ..scoring.ranges import Range
 from ..scoring.state_layout import Field, StateLayout
+from ..skipping.order import Order
+from ..skipping.verdict import Verdict
 from ..storage.inputs import MASKS as MASKS
 from ..storage.inputs import PAIRS
-from ..system.lazy import lazy_attribute
+from ..system.lazy import lazy_attribute, plan_cache
 from .groups import COLUMNS, WHOLE
 from .reduction import Reduction
 
@@ -97,6 +98,8 @@ class Problem:
     result: Result
     compute_dtype: str
     definition: Attention
+    # If pairs are skipped, the mask of the definition shows only the others.
+    skipping: Verdict | None = None
 
     @lazy_attribute
     def named(self) -> dict[str, Operand]:
@@ -311,7 +314,17 @@ class Problem:
     @property
     def facts(self) -> dict[str, Any]:
         """What is computed from the inputs, as JSON-compatible values."""
-        return self.definition.to_dict() | self.reduction.to_dict()
+        return self.asked.to_dict() | self.reduction.to_dict()
+
+    @property
+    def asked(self) -> Attention:
+        """The definition with the caller's mask."""
+        return self.definition if self.skipping is None else replace(self.definition, mask=self.skipping.asked)
+
+    @property
+    def order(self) -> Order | None:
+        """The order of the tokens, if they are sorted in space."""
+        return None if self.skipping is None else self.skipping.order
 
     def to_dict(self) -> dict[str, object]:
         """Return the problem as JSON-compatible values."""
@@ -328,7 +341,7 @@ class Problem:
         }
 
 
-@lru_cache(maxsize=64)  # needed by every price estimate of a problem
+@plan_cache(maxsize=64)  # needed by every price estimate of a problem
 def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
     """Return the number of pairs in the intervals of ``mask``, of all heads."""
     masks = batch if mask.by_batch else 1, heads if mask.by_head else 1

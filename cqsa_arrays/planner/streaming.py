@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
 
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
+from ..system.lazy import plan_cache
 from .groups import COLUMNS, ROWS
 from .machine import Machine
 from .problem import Problem
@@ -54,7 +54,7 @@ def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: 
     return total * query_parts / (min(query_parts, SAMPLED_TILES) * keys.tokens)
 
 
-@lru_cache(maxsize=64)
+@plan_cache(maxsize=64)
 def short_tiles(problem: Problem, machine: Machine, heads: int) -> int | None:
     """Return the number of short query tiles for groups of ``heads``; None if they would read the keys too often."""
     if machine.gpu or not problem.along(COLUMNS) or problem.reduction.block_rows(problem, gpu=False):

@@ -1,8 +1,9 @@
-"""Attributes that are computed on first access, without a lock."""
+"""Attributes that are computed on first access, without a lock, and the caches of plans."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -22,3 +23,22 @@ class lazy_attribute(Generic[T]):
     def __get__(self, instance: Any, owner: type | None = None) -> T:
         value: T = self._compute(instance)
         return instance.__dict__.setdefault(self._name, value)  # found there on later accesses
+
+
+_PLAN_CACHES: list[Any] = []
+
+
+def plan_cache(maxsize: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
+    """``functools.lru_cache`` for a function whose arguments hold a mask or a problem."""
+
+    def decorate(function: Callable[..., T]) -> Callable[..., T]:
+        _PLAN_CACHES.append(cached := lru_cache(maxsize)(function))
+        return cached
+
+    return decorate
+
+
+def clear_plan_caches() -> None:
+    """Let go of all cached problems, after one that holds large arrays."""
+    for cached in _PLAN_CACHES:
+        cached.cache_clear()

@@ -16,6 +16,7 @@ LAYERS = (
     ("compat",),
     ("scoring",),
     ("storage", "cover", "kernels"),
+    ("skipping",),
     ("planner",),
     ("engine",),
     ("durable",),

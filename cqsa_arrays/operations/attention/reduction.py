@@ -18,6 +18,7 @@ from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field, State
+from ...skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.forks import preload
@@ -38,6 +39,7 @@ class SoftmaxAttention(Reduction):
 
     kind = "attention"
     accumulates_in_output = True
+    relevance: ClassVar[Relevance] = WEIGHTS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
     cpu_kernels: ClassVar[tuple[str, ...]] = VECTOR, NUMBA
@@ -143,6 +145,7 @@ class LogSumExp(SoftmaxAttention):
     """Attention without values."""
 
     kind = "attention.log_sum_exp"
+    relevance = NORMALIZER
     returns, finishes_in_field = ("lse",), "m"
     accumulates_in_output = keeps_library = needs_pairs = False
 

@@ -7,7 +7,7 @@ gradient ``P * (grad_output . v - delta)``, where ``delta = grad_output . acc / 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import lru_cache, reduce
+from functools import reduce
 from typing import ClassVar
 
 import numpy as np
@@ -21,9 +21,11 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import intervals_of
 from ...scoring.masking.head_masks import HeadMasks, head_masks
 from ...scoring.state_layout import Field, State
+from ...skipping.verdict import WEIGHTS
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ...system.forks import preload
+from ...system.lazy import plan_cache
 from ..attention.reduction import Statistics
 from ..tiled import TiledReduction
 from .cuda import GradientsVariant
@@ -51,6 +53,7 @@ class WeightedSums(TiledReduction):
     """Sums over pairs whose weights are known, of which queries or keys own the rows."""
 
     needs_pairs = False
+    relevance = WEIGHTS  # kernels count the others as 0 also in the sums of a key
     item_rows = ITEM_ROWS[0]
 
     def oriented(self, problem: Problem) -> Attention:
@@ -83,7 +86,7 @@ class WeightedSums(TiledReduction):
         return exact_sums(sample)
 
 
-@lru_cache(maxsize=4)  # a call plans each pass more than once
+@plan_cache(maxsize=4)  # a call plans each pass more than once
 def _queries_of_keys(mask: Mask, group: int) -> Mask:
     """Return intervals with all queries that see a key, in any of the ``group`` heads that use it."""
     if isinstance(mask := intervals_of(mask.transposed()), HeadMasks) and mask.by_head:

@@ -10,7 +10,7 @@ from typing import NamedTuple, cast
 import numpy as np
 
 from ...kernels.base import KeyBlock
-from ...kernels.cpu.addresses import strided
+from ...kernels.cpu.addresses import NO_ARRAY, strided
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.descriptor import Descriptor
 from ...kernels.cpu.driver import ITEMS_PER_THREAD, ItemProgress, work_items
@@ -24,8 +24,9 @@ from ...planner import Problem
 from ...planner.reduction import Block, Part
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
+from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, is_computed
-from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.masking.intervals import Layers, PiecewiseMask
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, rows_of_state
@@ -83,7 +84,7 @@ class HostTopK:
 
     def __init__(self, problem: Problem, sizes: Residency, scratch: Scratch, memory: Sequence[np.ndarray]) -> None:
         self._scratch, self._chunk_rows, self._code = scratch, sizes.query_chunk, load_kernel(problem, scratch)
-        self._memory, self._workers = list(memory), Workers(len(memory), "condition")
+        self._memory, self._workers, self._order = list(memory), Workers(len(memory), "condition"), problem.order
         self._tile, score = host_tile(problem.compute_dtype), problem.attention.score
         factors = score.factors(problem.head_dim) if isinstance(score, Distance) else cast(DotProduct, score).scale
         self._factors = np.full(problem.head_dim, factors, problem.compute_dtype)
@@ -92,29 +93,37 @@ class HostTopK:
         attention = _by_products(part.attention) if self._code.screens else part.attention
         mask, blocks, all_rows, free = attention.mask, key_blocks(part), part.rows.tokens, deque(self._memory)
 
-        def describe(rows: Block, keys: Sequence[KeyBlock], shown: np.ndarray | None, first_key: int) -> Descriptor:
+        group, order = part.group, self._order
+        indices = NO_ARRAY if order is None else strided(order.keys[group.batch.slice, group.key_heads.slice, :, None])
+
+        def describe(
+            rows: Block, keys: Sequence[KeyBlock], shown: np.ndarray | None, first_key: int, mask: Mask = mask
+        ) -> Descriptor:
             arrays, bias = [(one.start, one.keys, one.values) for one in keys], rows.arrays.get("bias")
             start, by_rows = rows.tokens.start, bool(self._code.score_rows)
-            return Descriptor(rows["q"], start, arrays, attention, bias, shown, first_key, by_rows)
+            return Descriptor(rows["q"], start, arrays, replace(attention, mask=mask), bias, shown, first_key, by_rows)
 
         def by_tiles(tokens: Range) -> None:
             rows, own, memory = part.rows.part(tokens), rows_of_state(state, tokens.within(all_rows)), free.popleft()
             if blocks and isinstance(mask, Condition):
                 arrays = [array[0, 0] for array in rows.masks]
                 for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=self._chunk_rows):
-                    self._search(describe(rows, [block], shown, block.start), own, [memory], lambda rows: None)
+                    self._search(describe(rows, [block], shown, block.start), own, indices, [memory], lambda rows: None)
             free.append(memory)
             for _ in np.ndindex(rows["q"].shape[:2]):
                 part.done(tokens)
 
         def at_once(tokens: Range) -> None:
             rows, start = part.rows.part(tokens), tokens.start
-            inputs, own = (
-                describe(rows, blocks, next(iter(rows.masks), None), 0),
-                rows_of_state(state, tokens.within(all_rows)),
-            )
+            own, layers = rows_of_state(state, tokens.within(all_rows)), mask
+            if order is not None and isinstance(mask, Layers):  # the first has the nearest keys, which raise the floors
+                self._search(
+                    describe(rows, blocks, None, 0, mask.layers[0]), own, indices, self._memory, lambda _: None
+                )
+                layers = Layers(mask.layers[1:])
+            inputs = describe(rows, blocks, next(iter(rows.masks), None), 0, layers)
             self._search(
-                inputs, own, self._memory, lambda some: part.done(Range(start + some.start, start + some.stop))
+                inputs, own, indices, self._memory, lambda some: part.done(Range(start + some.start, start + some.stop))
             )
 
         if is_computed(mask) or not blocks:  # NumPy computes the booleans, so Python's threads share the work
@@ -125,12 +134,15 @@ class HostTopK:
             at_once(tokens)
 
     def _search(
-        self, inputs: Descriptor, state: State, memory: list[np.ndarray], done: Callable[[Range], None]
-    ) -> None:
+        self, inputs: Descriptor, state: State, key_indices: tuple[int, ...], memory: list[np.ndarray],
+        done: Callable[[Range], None],
+    ) -> None:  # fmt: skip
         (batches, heads, rows, count), keys, threads = state["scores"].shape, inputs.key_tokens, len(memory)
         panels = min(GROUP_PANELS, -(-self._scratch.rows // self._tile.rows))
         item_rows = min(self._scratch.rows, work_items(inputs.dtype, inputs.shape, threads, panels)[0])
         items, segments = batches * heads * -(-rows // item_rows), _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
+        if self._order is not None:  # most would be empty
+            segments = 1
         # If there are few rows, each item takes a share of the segments.
         shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))
         shares = _power_of_2(min(shares, ITEMS_PER_THREAD * (threads - 1) // items))
@@ -141,7 +153,7 @@ class HostTopK:
             item_rows, panels, -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS, *fields,
             *strided(state["scores"]), *strided(state["indices"]), count, self._scratch.capacity,
             segments, int(segments * SEGMENT_STEP) | 1, segments // shares, mutex.ctypes.data if shares > 1 else 0,
-            self._factors.ctypes.data,
+            self._factors.ctypes.data, *key_indices,
         )  # fmt: skip
         progress = ItemProgress(done, batches * heads, rows, item_rows)
         run_items(

@@ -17,6 +17,7 @@ class SearchCall(Call):
     # have the same rows, and a ``mutex`` guards the state.
     segments, segment_step, item_segments, mutex = Field(), Field(), Field(), Field(POINTER)
     coordinate_factors = Field(POINTER)  # for ``pairs``: the scale, or those of a distance
+    key_indices = Field(Strided)  # int32 (batch, key heads, keys), if the keys are sorted: the caller's index of each
 
 
 class Rows:

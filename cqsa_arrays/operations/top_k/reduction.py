@@ -13,6 +13,7 @@ from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Score
 from ...scoring.state_layout import Field, State
+from ...skipping.verdict import Relevance
 from ...storage.inputs import Inputs
 from ...system.forks import preload
 from ..tiled import TiledReduction
@@ -44,6 +45,10 @@ class TopK(TiledReduction):
     @property
     def inputs(self) -> tuple[Input, ...]:
         return Input("q", ROWS), Input("k", COLUMNS)
+
+    @property
+    def relevance(self) -> Relevance:
+        return Relevance(None, self.count)
 
     def needs_float64(self, inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
         return needs_float64(inputs, score, is_masked=is_masked)

@@ -118,8 +118,9 @@ def _add_block(
     rows, offset, scores = Rows(e, call, item, panel, lists, bits), block.offset, block.scores
     start, words, zero = block.start + offset, e.stack(e.words, e.tile.vectors), e.splat(0).view(e.integer)
     all_limits, vectors = e.stack(e.vector, e.tile.vectors), range(e.tile.vectors)
+    is_sorted = call.key_indices.data.is_set
     with e.loop(e.tile.vectors) as vector:
-        e.store(limit := _limit(e, rows, vector, start, distance), all_limits, 0, vector)
+        e.store(limit := _limit(e, rows, vector, e.where(is_sorted, 0, start), distance), all_limits, 0, vector)
         has_no_floor = e.reduce("or", (limit == -np.inf) & e.below(panel.rows - vector * e.lanes))
         with e.when(has_no_floor & (call.count < block.count)):
             first_limit = _first_limit(e, call, rows, vector, block, key_terms if distance else None)
@@ -152,7 +153,11 @@ def _add_block(
                     score = pair_score(e, call, query, point, distance)
                 else:
                     score = (e.at(scores, first + bit) + row * e.itemsize).load(e.scalar)
-                entries[size.value] = entry = encode(e, score, start + first + bit, bits)
+                index = e.variable(start + first + bit)
+                with e.when(is_sorted):
+                    place = call.key_indices.row(item.batch, item.head // call.heads_per_key, index.value)
+                    index.value = place.load(I32).astype(I64)
+                entries[size.value] = entry = encode(e, score, index.value, bits)
                 size.value += (entry > entries[-1]).astype(I64)
             with e.when(size.value >= call.capacity - PART_KEYS):
                 partial_sort(e, entries.pointer, 0, size.value, call.count - 1, call.count, bits=bits)

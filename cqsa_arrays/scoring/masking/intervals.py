@@ -231,5 +231,9 @@ class Layers(Mask):
 def layered(layers: Iterable[PiecewiseMask]) -> Mask:
     """Return the mask of the pairs that any of ``layers`` shows. No two of them show the same pair."""
     every = tuple(layers)
-    some = tuple(layer for layer in every if len(every) == 1 or layer.runs(ANY)) or every[:1]
+    some = tuple(layer for layer in every if len(every) == 1 or _shows_keys(layer)) or every[:1]
     return some[0] if len(some) == 1 else Layers(some)
+
+
+def _shows_keys(layer: PiecewiseMask) -> bool:
+    return tables.shows_keys(layer.table) if isinstance(layer, Pieces) else bool(layer.runs(ANY))

@@ -95,6 +95,11 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     return _layers(np.arange(blocks[0]) * size[0], counts, *bounds, tuple(tokens))
 
 
+def of_intervals(starts: Integers, counts: Integers, low: Integers, high: Integers) -> Mask:
+    """Return the mask in which rows from ``starts[i]`` on see the next ``counts[i]`` of the intervals low to high."""
+    return _layers(starts, counts, low, high, (ANY, ANY))
+
+
 def runs_of(ids: Integers) -> tuple[Integers, Integers]:
     """Return the first token and the id of each run of equal ids."""
     starts = np.flatnonzero(np.append(True, ids[1:] != ids[:-1]))[: len(ids)]

@@ -79,6 +79,11 @@ def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
     return tuple(Range(*run) for run in every.tolist())
 
 
+def shows_keys(table: Table) -> bool:
+    """Whether any row sees a key."""
+    return any((rectangles([table], some)[1][1] > 0).any() for some in _slices([table], ANY))
+
+
 def _slices(layers: Sequence[Table], rows: Range) -> Iterator[Range]:
     """Split ``rows`` so that the layer with the most pieces has at most ``SLICE_PIECES`` in each part."""
     starts = max((table[START] for table in layers), key=len)[SLICE_PIECES::SLICE_PIECES].tolist()

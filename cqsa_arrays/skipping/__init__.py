@@ -1,0 +1,1 @@
+"""Proves that pairs cannot matter, and hides them with an ordinary mask. See docs/design/skipping.md."""

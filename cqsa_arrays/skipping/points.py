@@ -1,0 +1,165 @@
+"""Scores of distances: finds the keys near each block of queries, and makes a mask of them."""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass
+
+import numpy as np
+
+from ..scoring.masking import algebra
+from ..scoring.masking.base import Mask
+from ..scoring.masking.head_masks import head_masks
+from ..scoring.masking.intervals import Full, Window
+from ..scoring.masking.patterns import of_intervals
+from ..scoring.ranges import Range
+from ..scoring.scores.score import Distance
+from ..system.lazy import lazy_attribute
+from .boxes import MAX_NODES, Tree, boxes_of
+from .order import CELL
+from .reading import MIN_SLICE_BYTES, Resources, Side, read_block
+from .verdict import Relevance
+
+# Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
+RUN_BYTES = 224
+SAMPLE_POINTS = 64
+
+
+@dataclass(frozen=True)
+class Search:
+    """The search for the keys that matter. ``is_square``: in each head, the queries are the keys."""
+
+    queries: Side
+    keys: Side
+    score: Distance
+    relevance: Relevance
+    mask: Mask
+    resources: Resources
+    is_square: bool = False
+
+    @lazy_attribute
+    def factors(self) -> np.ndarray:
+        with np.errstate(all="ignore"):
+            return self.score.factors(self.keys.points.shape[3]).astype(self.keys.dtype)
+
+    @property
+    def heads(self) -> list[tuple[int, int]]:
+        batch, heads, *_ = self.queries.points.shape
+        return [(b, h) for b in range(batch) for h in range(heads)]
+
+    def key_head(self, head: tuple[int, int]) -> tuple[int, int]:
+        return head[0], head[1] * self.keys.points.shape[1] // self.queries.points.shape[1]
+
+    @lazy_attribute
+    def hides_nothing(self) -> bool:
+        return self._hidden(Full()) == {0}
+
+    @lazy_attribute
+    def hides_only_own(self) -> bool:
+        """Whether each point sees all others, as in leave-one-out estimates."""
+        return self.is_square and self._hidden(Window(0, 0)) == self._hidden(Full()) == {self.keys.tokens}
+
+    def _hidden(self, among: Mask) -> set[int]:
+        """Return the numbers of the pairs of ``among`` that the masks of the heads hide."""
+        tokens = Range(0, self.queries.tokens), Range(0, self.keys.tokens)
+        masks = {self.mask.of(*head) for head in self.heads}
+        return {among.pairs(*tokens) - (among & mask).pairs(*tokens) for mask in masks}
+
+    def radii(self, anchors: np.ndarray) -> np.ndarray:
+        """Return the distances beyond which no key matters, for rows that have enough keys within ``anchors``.
+
+        They allow for the rounding of these bounds and of the kernel's scores, also where squares underflow.
+        """
+        gap, info = self.relevance.score_gap(self.keys.dtype, self.keys.tokens), np.finfo(self.keys.dtype)
+        radii = anchors + gap if self.score.kind == "gaussian" else np.square(np.sqrt(anchors) + gap)
+        roundings = 4 * (len(self.factors) + 8)
+        return radii * (1 + roundings * info.eps) + roundings * info.tiny
+
+    def far_share(self, looseness: float) -> float:
+        """Estimate the share of the pairs that can be skipped, if boxes multiply distances by ``looseness``."""
+        head = self.heads[-1]
+        queries, keys = _sample(self.queries, head, 1), _sample(self.keys, self.key_head(head), 3)
+        with np.errstate(all="ignore"):
+            squares = np.square((queries[::2, None] - keys) * self.factors) @ np.ones_like(self.factors)
+            nearest = np.fmin.reduce(squares, axis=1, keepdims=True)
+            return float(np.mean(squares > self.radii(nearest * looseness**2)))
+
+    def live_mask(self, leaf: int, room_bytes: int) -> tuple[Mask, int, int] | None:
+        """Return the mask in which each ``leaf`` queries see the keys near them, its memory and its checksum.
+
+        Return None if that takes more than ``room_bytes``.
+        """
+        cell = max(CELL, leaf // 8)
+        room_bytes -= Tree.size_bytes(self.keys.tokens, cell, self.factors.nbytes)
+        masks, held_bytes, checksum = [], 0, 0
+        for head in self.heads:
+            if (runs := self._runs(head, leaf, cell, (room_bytes - held_bytes) // RUN_BYTES)) is None:
+                return None
+            held_bytes, checksum = held_bytes + RUN_BYTES * runs.shape[1], zlib.crc32(runs.data, checksum)
+            starts = np.arange(0, self.queries.tokens, leaf)
+            live = of_intervals(starts, np.bincount(runs[0], minlength=len(starts)), runs[1], runs[2])
+            masks.append(algebra.combined("and", live, self.mask.of(*head)).intervals)
+        heads = self.queries.points.shape[1]
+        return head_masks([masks[at : at + heads] for at in range(0, len(masks), heads)]), held_bytes, checksum
+
+    def _runs(self, head: tuple[int, int], leaf: int, cell: int, max_runs: int) -> np.ndarray | None:
+        if max_runs < self.queries.tokens // leaf:
+            return None
+        tree, counts = Tree(self.keys, self.key_head(head), cell, self.factors, self.resources), list[int]()
+        lowest = (leaf // 2 // cell).bit_length() - 1
+        leaves_at_once = max(1, self.resources.slice_bytes // (MAX_NODES * max(8, self.factors.nbytes)))
+
+        def search(rows: Range) -> list[np.ndarray]:
+            if sum(counts) > max_runs:
+                return []
+            points, _, special = self.queries.read(head, rows)
+            anchors = np.maximum.reduceat(self._anchors(tree, head, rows, points), np.arange(0, len(rows), leaf))
+            boxes, has_special = boxes_of(points, special, leaf)
+            radii, found = np.where(has_special, np.inf, self.radii(anchors)), []
+            homes = np.arange(rows.start, rows.stop, leaf) if self.is_square else tree.descend(points[::leaf], 0) * cell
+            for some in Range(0, len(radii)).split(leaves_at_once):
+                runs = tree.within(boxes[:, some.slice], radii[some.slice], lowest)
+                home = homes[some.slice][runs[0]]
+                runs[0] += rows.start // leaf + some.start
+                found.append(runs[:, np.argsort(2 * runs[0] - ((runs[1] <= home) & (home < runs[2])), kind="stable")])
+                counts.append(runs.shape[1])
+            return found
+
+        found = self.resources.map(
+            search, self.resources.slices(self.queries.tokens, max(16, self.queries.token_bytes), leaf)
+        )
+        return (
+            None if sum(counts) > max_runs else np.ascontiguousarray(np.hstack([one for some in found for one in some]))
+        )
+
+    @lazy_attribute
+    def _own_key_suffices(self) -> bool:
+        return self.is_square and self.relevance.rank == 1 and self._hidden(Window(0, 0)) == {0}
+
+    def _anchors(self, tree: Tree, head: tuple[int, int], rows: Range, points: np.ndarray) -> np.ndarray:
+        """Return for each row a distance within which it sees ``rank`` keys: that of a visible node near it."""
+        if self._own_key_suffices:
+            return np.zeros(len(rows), points.dtype)
+        level = ((self.relevance.rank + self.hides_only_own - 1) // tree.cell).bit_length()
+        size, anchors = tree.cell << level, np.full(len(rows), np.inf, points.dtype)
+        if level >= len(tree.levels) or size > tree.tokens:
+            return anchors
+        homes = [] if self.is_square else [tree.descend(points, level)]
+        if self.is_square or not self.hides_nothing:  # in stored order, tokens that are near often are so in space
+            homes.append(np.arange(rows.start, rows.stop) // size)
+        last_node, coordinates = tree.tokens // size - 1, np.ascontiguousarray(points.T)
+        for layer in [None] if self.hides_nothing or self.hides_only_own else self.mask.of(*head).layers:
+            low, high = (0, tree.tokens) if layer is None else layer.bounds(rows).clip(0, tree.tokens)
+            first, last = -(-low // size), high // size - 1
+            for nodes in (home + step for home in homes for step in (-1, 0, 1)):
+                bounds = tree.farthest(coordinates, level, nodes.clip(first, last).clip(0, last_node))
+                np.fmin(anchors, bounds, out=anchors, where=first <= last)
+        return anchors
+
+
+def _sample(side: Side, head: tuple[int, int], phase: int) -> np.ndarray:
+    """Return points from all over a head. Each ``phase``, from 0 to 3, gives other tokens."""
+    places = (4 * np.arange(SAMPLE_POINTS) + phase) * side.tokens // (4 * SAMPLE_POINTS)
+    reads = np.split(places, np.flatnonzero(np.diff(places * side.token_bytes // MIN_SLICE_BYTES)) + 1)
+    blocks = (read_block(side.points, head, Range(int(at[0]), int(at[-1]) + 1), side.dtype)[at - at[0]] for at in reads)
+    return np.concatenate(list(blocks))
