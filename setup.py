@@ -51,7 +51,7 @@ setup(
     python_requires=">=3.11",
     packages=[*find_packages(include=["cqsa_arrays", "cqsa_arrays.*"]), "cqsa_arrays.data"],
     package_dir={"cqsa_arrays.data": "data"},
-    package_data={"cqsa_arrays": ["py.typed", "**/*.cu", "**/*.cuh"], "cqsa_arrays.data": ["*"]},
+    package_data={"cqsa_arrays": ["py.typed", "*.pyi", "**/*.cu", "**/*.cuh"], "cqsa_arrays.data": ["*"]},
     install_requires=NEEDS,
     extras_require={
         # "ctk" brings all of CUDA but the driver. The upper bound is for system/cupy_internals.py.

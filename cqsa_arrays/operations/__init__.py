@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from ..system.forks import preload
 
@@ -28,6 +28,22 @@ class Command:
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_scores: bool = True
     has_dtype: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A problem with which ``cqsa doctor --check`` tests a family of kernels; see ``check.py`` of each operation.
+
+    ``build`` gets random q, k and v of two heads, and returns a ``Request``.
+    """
+
+    name: str
+    dtypes: tuple[str, ...]
+    dim: int
+    build: Callable[[Any, Any, Any], Any]
+    route: Literal["memory", "file", "resume"] = "memory"
+    queries: int = 270
+    keys: int = 270
 
 
 def collect(module: str, name: str) -> Iterator[Any]:

@@ -9,11 +9,10 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
-from ..calls.arguments import FLOATS
 from ..calls.options import Options
 from ..calls.prepare import prepared
 from ..calls.request import Request
@@ -21,15 +20,8 @@ from ..calls.resumable.share import resumed, run_job
 from ..calls.run import plan_call, run_call
 from ..diagnostics.doctor import examine
 from ..durable import Stop
+from ..operations import Case, collect
 from ..operations.attention.reduction import SoftmaxAttention
-from ..operations.backward.column_sums import ColumnSums
-from ..operations.backward.reduction import KeyGradients
-from ..operations.layers.reduction import FeedForward
-from ..operations.linear_attention.api import chunk_tokens
-from ..operations.linear_attention.reduction import LinearAttention
-from ..operations.top_k.reduction import TopK
-from ..planner.reduction import Reduction
-from ..scoring.scores.score import Distance
 from ..storage import as_numpy
 from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
@@ -43,39 +35,7 @@ from .verification import verify
 logger = logging.getLogger("cqsa_arrays")
 # For its rate, a problem is doubled until it takes this long, or until an input has this size.
 RATE_S, MAX_INPUT_BYTES = 0.05, 128 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class Case:
-    """A problem of two heads whose shape and score select one family of kernels."""
-
-    name: str
-    dtypes: tuple[str, ...]
-    dim: int
-    score: Literal["product", "distance", "bias"] = "product"
-    route: Literal["memory", "file", "resume"] = "memory"
-    queries: int = 270
-    keys: int = 270
-    reduction: Reduction | None = None  # instead of attention
-
-
-CASES = (
-    Case("causal", FLOATS, 64),
-    Case("long vectors", FLOATS, 192),
-    Case("few queries", FLOATS, 64, queries=3, keys=1600),
-    Case("distances, 3-D", FLOATS, 3, "distance"),
-    Case("distances, 40-D", FLOATS, 40, "distance", queries=140, keys=140),
-    Case("additive mask", FLOATS, 64, "bias"),
-    Case("streamed file", ("float16",), 64, route="file", queries=400, keys=400),
-    Case("resumed job", ("float32",), 64, route="resume", queries=400, keys=400),
-    Case("gradients", FLOATS, 64, reduction=KeyGradients()),
-    Case("column sums", ("float16", "float32"), 64, reduction=ColumnSums()),
-    Case("top-k", ("float16", "float32"), 64, reduction=TopK(10)),
-    Case(
-        "linear attention", ("float16", "float32"), 16, reduction=LinearAttention("elu", (0.99,), True, 0, (0, 0, 0, 0))
-    ),
-    Case("feed-forward", ("float16", "float32"), 64, reduction=FeedForward(given=("up", "down"), activation="gelu")),
-)
+CASES: tuple[Case, ...] = tuple(collect("check", "CASES"))
 
 
 def check_devices(*, measure: bool = True) -> DeviceReport:
@@ -88,7 +48,7 @@ def check_devices(*, measure: bool = True) -> DeviceReport:
 
 def _check(case: Case, dtype: str, models: list[Gpu], measure: bool) -> Iterator[CaseResult]:
     logger.info("checking %s, %s", case.name, dtype)
-    reference = None if case.reduction else _reference(case, dtype)
+    reference = _reference(case, dtype)
     cpu, on_cpu = _measurement(case, dtype, None, reference, measure)
     if not models:
         yield CaseResult(case.name, dtype, cpu)
@@ -98,8 +58,10 @@ def _check(case: Case, dtype: str, models: list[Gpu], measure: bool) -> Iterator
         yield CaseResult(case.name, dtype, cpu, gpu, difference)
 
 
-def _reference(case: Case, dtype: str) -> ReferenceRows:
-    with prepared(_request(case, dtype, None)) as job:
+def _reference(case: Case, dtype: str) -> ReferenceRows | None:
+    if not isinstance((request := _request(case, dtype, None)).reduction, SoftmaxAttention):
+        return None
+    with prepared(request) as job:
         inputs, problem = job.inputs, job.plan.problem
         return reference_rows(
             inputs.q, inputs.k, inputs.v, np.arange(case.queries), attention=problem.attention, bias=inputs.bias,
@@ -159,7 +121,7 @@ def _rate(case: Case, dtype: str, gpu: Gpu | None, run: _Run) -> float:
 def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
     with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
         request = _request(case, dtype, gpu)
-        if case.reduction:
+        if not isinstance(request.reduction, SoftmaxAttention):
             plans, began = plan_call(request), time.perf_counter()
             (out, *_), elapsed_s = run_call(request).values(), time.perf_counter() - began
             rate = sum(plan.problem.flops for plan in plans) / elapsed_s
@@ -178,33 +140,14 @@ def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
 
 def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
     """Return the request of ``case``. Its arrays are on ``gpu``, unless they are to be written to a file."""
-    rng, reduction = np.random.default_rng(0), case.reduction or SoftmaxAttention()
-    if isinstance(reduction, LinearAttention):  # three chunks or more, so that all passes run
-        shape = case.queries, case.keys, case.dim, case.dim
-        reduction = replace(
-            reduction, shape=shape, chunk=min(chunk_tokens(*shape[1:]), 1 << case.keys.bit_length() - 2)
-        )
-    arrays: dict[str, Any] = {
-        name: rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype)
-        for name, tokens in {"q": case.queries, "k": case.keys, "v": case.keys, "grad_output": case.queries}.items()
-        if any(one.name == name for one in reduction.inputs)
-    }
-    if isinstance(reduction, FeedForward):
-        shapes = {"x": (2, case.queries, case.dim), "up": (4 * case.dim, case.dim), "down": (case.dim, 4 * case.dim)}
-        arrays = {name: rng.standard_normal(shape, "f4").astype(dtype) for name, shape in shapes.items()}
-    if case.score == "bias":  # padding on the left, so that whole tiles are hidden before the first visible key
-        arrays["bias"] = np.where(np.arange(case.keys) < case.keys // 2, -1e9, 0).astype("f4")[None]
+    rng, lengths = np.random.default_rng(0), (case.queries, case.keys, case.keys)
+    request = case.build(*(rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype) for tokens in lengths))
     if gpu is not None and case.route == "memory":
         import cupy
 
         with gpu_scope(gpu.index):
-            arrays = {name: cupy.asarray(array) for name, array in arrays.items()}
-    return Request(
-        reduction=reduction,
-        causal=case.score == "product" and case.queries == case.keys,
-        device=gpu.name if gpu else "cpu",
-        score=Distance("gaussian", (case.dim**0.25,)) if case.score == "distance" else None,
-    ).with_arrays(arrays)
+            request = request.with_arrays({name: cupy.asarray(array) for name, array in request.arrays.items()})
+    return replace(request, device=gpu.name if gpu else "cpu")
 
 
 def _through_files(request: Request, folder: str) -> Request:
