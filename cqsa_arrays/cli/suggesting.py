@@ -7,21 +7,8 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from typing import Any, NoReturn
 
+from ..compat.flags import released_meaning
 from ..system.errors import one_line
-
-# The shortest abbreviations that a release has accepted, of options whose beginning a later one shares.
-RELEASED_ABBREVIATIONS = {
-    "cqsa attend": {
-        "--threads": "--t",
-        "--checkpoint": "--che",
-        "--restart": "--r",
-        "--max-time": "--ma",
-        "--window": "--w",
-    },
-    "cqsa resume": {"--max-time": "--ma"},
-    "cqsa plan": {"--memory": "--m", "--window": "--w"},
-    "cqsa make": {"--key-tokens": "--k", "--layout": "--l"},
-}
 
 
 class Parser(argparse.ArgumentParser):
@@ -69,9 +56,8 @@ class Parser(argparse.ArgumentParser):
 
     def _get_option_tuples(self, option_string: str) -> Any:
         matches = super()._get_option_tuples(option_string)
-        matches = [one for one in matches if one[1] != "--reads"] or matches  # it is newer than all that begin alike
-        shortest = {"--key-segments": "--ke", **RELEASED_ABBREVIATIONS.get(self.prog, {})}  # in all commands
-        return [one for one in matches if one[1] in shortest and option_string.startswith(shortest[one[1]])] or matches
+        meant = released_meaning(self.prog, option_string, [match[1] for match in matches])
+        return [match for match in matches if match[1] in meant]
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is not None and value not in action.choices:

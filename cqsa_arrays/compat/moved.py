@@ -6,6 +6,9 @@ import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
+
+from .deprecation import warn_deprecated
 
 _PREFIX = "cqsa_arrays."
 MOVED = {
@@ -18,6 +21,7 @@ MOVED = {
     "comparison": "proof.comparison",
     "cover.report": "compat.retired",
     "demo.mask_plot": "plotting.masks",
+    "demo.plots": "compat.plots",
     "demo.timeline_plot": "plotting.timeline",
     "jobs": "calls.resumable",
     "jobs.control": "calls.resumable.control",
@@ -29,6 +33,8 @@ MOVED = {
     "operations.column_sums.api": "operations.backward.api",
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
+    "plots": "compat.plots",
+    "reference": "compat.reference",
     "scoring.band": "scoring.masking.band",
     "scoring.condition": "scoring.masking.condition",
     "scoring.distance": "scoring.scores.bias",
@@ -61,6 +67,12 @@ MOVED = {
     "system.moved": "compat.moved",
     "verification": "proof.verification",
 }
+# These warn, and name what to use instead.
+DEPRECATED = {
+    "demo.plots": "cqsa_arrays.plotting.cover",
+    "plots": "cqsa_arrays.plotting.cover",
+    "reference": "cqsa_arrays.verify, or attention of float64 arrays",
+}
 
 
 class _AliasImporter:
@@ -74,7 +86,15 @@ class _AliasImporter:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(_PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)])
+        if (name := module.__name__.removeprefix(_PREFIX)) in DEPRECATED:
+            warn_deprecated(module.__name__, DEPRECATED[name])
+        sys.modules[module.__name__] = import_module(_PREFIX + MOVED[name])
+
+    def get_code(self, name: str) -> Any:
+        """Return the code that ``python -m`` runs."""
+        import_module(name)  # warns
+        spec = sys.modules[name].__spec__
+        return spec.loader.get_code(spec.name)  # type: ignore[union-attr]
 
 
 def install() -> None:

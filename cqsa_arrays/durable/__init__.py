@@ -5,9 +5,9 @@ Start reading at ``running.run_durable``; ``docs/design/durability.md`` lists wh
 
 from .ending import remove_remains
 from .finding import Depth, Finder
-from .finished import require_finished
+from .finished import read_call, require_finished
 from .folder import JobFolder, Listing
-from .inputs import KnownInput, describe_inputs, named_inputs, read_inputs, upgraded
+from .inputs import KnownInput, describe_inputs, named_inputs, read_inputs
 from .job_record import JobRecord
 from .lanes import Ended
 from .opening import require_job, stored_request
@@ -39,6 +39,7 @@ __all__ = [
     "describe_inputs",
     "finished_status",
     "named_inputs",
+    "read_call",
     "read_inputs",
     "remove_remains",
     "require_finished",
@@ -48,5 +49,4 @@ __all__ = [
     "status",
     "stopped_by",
     "stored_request",
-    "upgraded",
 ]

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
+from ..compat.records import ignored_encodings
 from ..storage import DiskArray, Layout, Locking, dataset_in, describe, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call
@@ -22,8 +22,6 @@ from .job_record import read_job_record
 from .watch import other_input_error, samples_only_error
 
 logger = logging.getLogger("cqsa_arrays")
-# The releases that ignored scales and fill values, in a job's record or in the attribute "creator" or "versions".
-_UNDECODING_VERSION = re.compile(r'(cqsa_arrays |\[")?0\.1\.0\b')
 
 Depth = Literal["structure", "sampled", "full"]
 """How much of an input is compared with its record: nothing but the structure, sampled blocks, or everything."""
@@ -102,10 +100,10 @@ class Finder:
     def _begun_without_decoding(self) -> bool:
         if not self._unfinished:
             attributes = describe(self.out, locking=self.locking).attributes
-            return bool(_UNDECODING_VERSION.match(str(attributes.get("versions", attributes.get("creator")))))
+            return ignored_encodings(str(attributes.get("versions", attributes.get("creator"))))
         if (folder := JobFolder(self.out)).is_old:
             return True
-        return (job := read_job_record(folder)) is not None and bool(_UNDECODING_VERSION.match(job.package))
+        return (job := read_job_record(folder)) is not None and ignored_encodings(job.package)
 
     def _named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""

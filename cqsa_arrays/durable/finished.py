@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from ..compat.records import upgraded
 from ..scoring.attention import Attention
 from ..storage import describe, target_of
 from ..storage.zarr import output as zarr_output
@@ -14,7 +15,7 @@ from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
 from .call_record import unfinished_passes
 from .folder import JobFolder
-from .inputs import KnownInput, differences, read_inputs, upgraded
+from .inputs import KnownInput, differences, read_inputs
 from .setup import Setup
 from .status import passes_status, status
 
@@ -34,6 +35,16 @@ def require_finished(out: str) -> None:
     raise ArgumentError("path", f"{out}, whose job is unfinished: {share:.2%} done", "a finished output", remedy)
 
 
+def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:
+    """Return the records of the inputs, and the mask, score and reduction, that an output of any release names.
+
+    Raises KeyError, ValueError or RecursionError if ``attributes`` are not those of an output.
+    """
+    names = (name for name in (*Attention.facts, "reduction") if name in attributes)
+    inputs, facts = json.loads(str(attributes["inputs"])), {name: json.loads(str(attributes[name])) for name in names}
+    return upgraded(inputs, inputs) if isinstance(inputs, dict) else inputs, upgraded(facts, inputs)
+
+
 def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     """Whether the file ``setup.out`` is the result of this job: the same package version, problem and inputs.
 
@@ -45,9 +56,9 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     last_written = os.path.join(setup.out, zarr_output.METADATA) if os.path.isdir(setup.out) else setup.out
     try:
         found, written = describe(setup.out, locking=setup.watch.locking), os.stat(last_written)
-        stored = read_inputs(inputs := json.loads(str(found.attributes.get("inputs"))))
-        mask = upgraded({"mask": json.loads(str(found.attributes.get("mask")))}, inputs)
-    except (OSError, ValueError, RecursionError):
+        inputs, facts = read_call(found.attributes)
+        stored, mask = read_inputs(inputs), {"mask": facts["mask"]}
+    except (OSError, KeyError, ValueError, RecursionError):
         return False
     named: Any = setup.output.attributes["inputs"]
     now = {name: setup.watch.known[name] for name in named}

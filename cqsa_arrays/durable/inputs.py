@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields, replace
 from string import digits
 from typing import Any
 
+from ..compat.records import upgraded
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS
 from ..planner.reduction import Reduction
@@ -30,9 +31,11 @@ from ..storage import (
 )
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.wording import Choice
+from .record_file import Fields
 
 # Limit for sizes in HDF5, and for inodes and times of file systems.
 LARGEST = 2**64
+_HASH = r"[0-9a-f]{64}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +167,7 @@ def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None
     Raises StorageError if they are invalid.
     """
     try:
-        known = read_inputs(found)
+        known = read_inputs(upgraded(found, found) if isinstance(found, dict) else found)
         needed = [one.name for one in Reduction.from_dict(request or {}).inputs if not one.made_by]
         if not known.keys() >= set(needed):
             raise ValueError(f"it does not name {', '.join(needed)}")
@@ -179,26 +182,13 @@ def read_inputs(found: object) -> dict[str, KnownInput]:
     """Read the inputs from a job's record or an output. Raises ValueError if there are none, or one is invalid."""
     if not isinstance(found, dict) or not found or not all(isinstance(one, dict) for one in found.values()):
         raise ValueError("it does not name its inputs")
-    known, found = {}, upgraded(found, found)
+    known = {}
     for name in found:
         try:
             known[name] = read_known(found[name])
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from error
     return known
-
-
-def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
-    """Return a stored problem, request, attention or the ``inputs`` themselves in today's form.
-
-    Releases stored the array of a mask as a boolean bias.
-    """
-    match inputs:
-        case {"bias": {"dtype": "bool"}}:
-            facts = {MASKS[0] if name == "bias" else name: value for name, value in facts.items()}
-            if isinstance(facts.get("mask"), dict) and facts["mask"].get("kind") != "condition":
-                facts["mask"] = {"kind": "condition", "node": ["array", 0], "intervals": facts["mask"]}
-    return dict(facts)
 
 
 def named_inputs(named: Mapping[str, Any], known: Mapping[str, KnownInput]) -> dict[str, Any]:
@@ -220,7 +210,7 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
 
     Raises ValueError, which names the field, if a value is missing, of another type, out of range or inconsistent.
     """
-    said = _Fields(found)
+    said = _InputFields(found, "")
     layout, shape = said.text("layout"), said.shape("shape")
     if not len(set(layout) & set("bhnd")) == len(layout) == len(shape):
         raise said.wrong("layout")
@@ -229,18 +219,19 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
     earlier = "sample" not in found
     if earlier and found.keys() & {"relative", "given", "inode"}:
         raise said.wrong("sample")
-    relative, given, path = (said.path(name) for name in ("relative", "given", "path"))
+    relative, given, path = (said.place(name) for name in ("relative", "given", "path"))
     if relative is not None and os.path.isabs(relative):
         raise said.wrong("relative")
     has_file = any(place is not None for place in (relative, given, path))
     hints = None
     if "inode" in found or "ctime_ns" in found:
-        hints = Hints(*(said.number(name, least=0 if name == "inode" else -LARGEST) for name in _HINTS))
+        hints = Hints(*(said.whole(name, 0 if name == "inode" else -LARGEST, LARGEST - 1) for name in _HINTS))
     return KnownInput(
         layout=layout, shape=shape, dtype=said.text("dtype"),
-        size=said.number("size") if found.get("size") is not None else None,
-        sample=None if earlier else said.hash("sample"), full=said.hash("full") if "full" in found else None,
-        dataset=said.path("dataset") if has_file else None, relative=relative, given=given, path=path,
+        size=said.whole("size", 0, LARGEST - 1) if found.get("size") is not None else None,
+        sample=None if earlier else said.text("sample", _HASH),
+        full=said.text("full", _HASH) if "full" in found else None,
+        dataset=said.place("dataset") if has_file else None, relative=relative, given=given, path=path,
         hints=hints,
     )  # fmt: skip
 
@@ -248,49 +239,18 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
 _HINTS = tuple(one.name for one in fields(Hints))
 
 
-class _Fields:
-    """The fields of a JSON object, each validated when it is read."""
-
-    def __init__(self, found: Mapping[str, Any]) -> None:
-        self._found = found
+class _InputFields(Fields):
+    """Raises ValueError: the caller knows whether the fields are those of a job or of an output."""
 
     def wrong(self, name: str) -> ValueError:
-        """The error for an invalid value of the field ``name``."""
-        return ValueError(f"{name} is {self._found.get(name)!a:.80}")
+        return ValueError(f"{name} is {self.found.get(name)!a:.80}")
 
-    def text(self, name: str) -> str:
-        value = self._found.get(name)
-        if not isinstance(value, str):
-            raise self.wrong(name)
-        return value
-
-    def path(self, name: str) -> str | None:
-        """A valid path or data set name; None if the field is missing."""
-        if self._found.get(name) is None:
-            return None
-        value = self.text(name)
-        try:
-            possible = value != "" and b"\0" not in os.fsencode(value)
-        except UnicodeEncodeError:
-            possible = False
-        if not possible:
-            raise self.wrong(name)
-        return value
-
-    def hash(self, name: str) -> str:
-        value = self.text(name)
-        if len(value) != 64 or not set(value) <= set("0123456789abcdef"):
-            raise self.wrong(name)
-        return value
-
-    def number(self, name: str, least: int = 0) -> int:
-        value = self._found.get(name)
-        if not isinstance(value, int) or isinstance(value, bool) or not least <= value < LARGEST:
-            raise self.wrong(name)
-        return value
+    def place(self, name: str) -> str | None:
+        """The name of a file or data set; None if the field is missing."""
+        return None if self.found.get(name) is None else self.file_name(name, r"[^\0]+")
 
     def shape(self, name: str) -> tuple[int, ...]:
-        value = self._found.get(name)
+        value = self.found.get(name)
         if not isinstance(value, list) or not 1 <= len(value) <= 4:
             raise self.wrong(name)
         if not all(type(one) is int and 0 < one < LARGEST for one in value):

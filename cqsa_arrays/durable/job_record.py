@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from ..compat.records import upgraded
 from ..planner import DISK, HOST, MAX_LANES, MEMORY, Plan
 from ..planner.deal import BALANCED, CYCLIC
 from ..storage import Locking
 from ..system.errors import START_OVER, StorageError
 from ..version import __version__
 from .folder import KEY, JobFolder, JobPaths
-from .inputs import upgraded
 from .record_file import Fields, read_record
 from .versions import VERSION
 

@@ -177,7 +177,7 @@ class Fields:
     found: Mapping[str, Any]
     path: str
 
-    def wrong(self, name: str) -> StorageError:
+    def wrong(self, name: str) -> Exception:
         return damaged(self.path, f"the value of {name!r} is invalid: {_shown(self.found.get(name))}")
 
     def whole(self, name: str, least: int = 0, most: int = MOST) -> int:
@@ -199,6 +199,14 @@ class Fields:
         value = self.found.get(name)
         if not isinstance(value, str) or not re.fullmatch(pattern, value, re.DOTALL):
             raise self.wrong(name)
+        return value
+
+    def file_name(self, name: str, pattern: str) -> str:
+        """Like ``text``, but the system must be able to encode it."""
+        try:
+            os.fsencode(value := self.text(name, pattern))
+        except UnicodeEncodeError:  # a lone surrogate
+            raise self.wrong(name) from None
         return value
 
     def flag(self, name: str) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import check_depth, promoted, whole_number
-from ..durable import Depth, Finder, KnownInput, named_inputs, read_inputs, require_finished, upgraded
+from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
 from ..engine import Inputs
 from ..planner.reduction import NUMBA, Reduction
 from ..scoring.attention import Attention
@@ -182,13 +182,8 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     require_finished(path)
     attributes = describe(path, locking=locking).attributes
     try:
-        stored = json.loads(str(attributes["inputs"]))
-        known = read_inputs(stored)
-        facts = {
-            name: json.loads(str(attributes[name])) for name in (*Attention.facts, "reduction") if name in attributes
-        }
-        attention = Attention.from_dict(upgraded(facts, stored))
-        reduction = Reduction.from_dict(facts)
+        stored, facts = read_call(attributes)
+        known, attention, reduction = read_inputs(stored), Attention.from_dict(facts), Reduction.from_dict(facts)
         needed = {one.name for one in reduction.inputs if not one.made_by}
         if not needed <= known.keys() <= {*needed, *PAIRS}:
             raise ValueError(f"it does not name {', '.join(sorted(needed))}")
@@ -197,7 +192,7 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
-    return StoredCall(path, reduction, attention, known, upgraded(stored, stored), _plan(attributes.get("plan")))
+    return StoredCall(path, reduction, attention, known, stored, _plan(attributes.get("plan")))
 
 
 def opened_inputs(

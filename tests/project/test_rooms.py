@@ -25,14 +25,14 @@ LAYERS = (
     ("operations",),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),
-    ("reference", "testing"),
+    ("testing",),
     ("demo",),
-    ("cli", "plots"),
+    ("cli",),
     ("__main__",),
 )
 HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
 # Any room may call ``compat``. These of its modules work with the parts of a room, and import what that room may.
-SERVES = {"format1": "durable", "earlier_masks": "durable"}
+SERVES = {"format1": "durable", "earlier_masks": "durable", "records": "storage", "reference": "proof"}
 
 
 def imports(path: Path) -> Iterator[tuple[str, int]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from contextlib import ExitStack, closing
@@ -16,7 +15,7 @@ from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
 from ...calls.prepare import checked_request
 from ...calls.request import Request, open_inputs
-from ...durable import describe_inputs, read_inputs, require_finished, upgraded
+from ...durable import describe_inputs, read_call, read_inputs, require_finished
 from ...durable.inputs import differences
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -62,9 +61,8 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
     require_finished(path)
     attributes = describe(path, locking=request.locking).attributes
     try:
-        records = read_inputs(stored := json.loads(str(attributes["inputs"])))
-        facts = {name: json.loads(str(attributes[name])) for name in Attention.facts if name in attributes}
-        facts = Attention.from_dict(upgraded(facts, stored)).to_dict()
+        stored, facts = read_call(attributes)
+        records, facts = read_inputs(stored), Attention.from_dict(facts).to_dict()
     except (KeyError, ValueError, RecursionError):
         records = {}
     if not records or "reduction" in attributes:

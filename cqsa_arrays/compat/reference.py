@@ -1,16 +1,13 @@
-"""Deprecated: the float64 reference for a mask and a scale. ``cqsa_arrays.verify`` checks outputs against it."""
+"""The names of ``cqsa_arrays.reference``: the float64 reference for a mask and a scale."""
 
 import numpy as np
 
-from .compat.deprecation import warn_deprecated
-from .proof import reference
-from .proof.reference import ReferenceRows, TokenBlocks, sample_rows
-from .scoring.attention import Attention
-from .scoring.masking.base import Mask
+from ..proof import reference
+from ..proof.reference import ReferenceRows, TokenBlocks, sample_rows
+from ..scoring.attention import Attention
+from ..scoring.masking.base import Mask
 
 __all__ = ["ReferenceRows", "TokenBlocks", "reference_rows", "sample_rows"]
-
-warn_deprecated("cqsa_arrays.reference", "cqsa_arrays.verify, or attention of float64 arrays")
 
 
 def reference_rows(

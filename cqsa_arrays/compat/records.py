@@ -1,0 +1,27 @@
+"""Translate what earlier releases have stored, in the records of jobs and in outputs, to today's form."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from ..storage.inputs import MASKS
+
+
+def ignored_encodings(version: str) -> bool:
+    """Whether ``version`` read scales and fill values as plain numbers. It may be the text of an output's attribute."""
+    return bool(re.match(r'(cqsa_arrays |\[")?0\.1\.0\b', version))
+
+
+def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
+    """Return a stored problem, request, attention or the ``inputs`` themselves in today's form.
+
+    Commit 2f2028e stored the array of a mask as a boolean bias.
+    """
+    match inputs:
+        case {"bias": {"dtype": "bool"}}:
+            facts = {MASKS[0] if name == "bias" else name: value for name, value in facts.items()}
+            if isinstance(facts.get("mask"), dict) and facts["mask"].get("kind") != "condition":
+                facts["mask"] = {"kind": "condition", "node": ["array", 0], "intervals": facts["mask"]}
+    return dict(facts)
