@@ -40,9 +40,9 @@ from ..system.wording import Choice, Phrase
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
-MAX_HEAD_DIM = 1024
-# Of calls without values, on the CPU: embeddings and hidden states are longer than heads.
-MAX_SCORED_DIM = 1 << 14
+# The longest vectors of operations on pairs, and of linear attention, whose state is a matrix.
+MAX_HEAD_DIM, MAX_LINEAR_DIM = 1 << 15, 1024
+MAX_GPU_DIM = 1024
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5
@@ -78,21 +78,21 @@ def check_layout(layout: object) -> None:
         raise ArgumentError("layout", shown(layout), f"one of {', '.join(LAYOUTS)}", remedy)
 
 
-def check_shapes(inputs: Inputs) -> None:
-    """Raise ArgumentError unless the shapes of q, k and v match."""
+def check_shapes(inputs: Inputs, max_dim: int) -> None:
+    """Raise ArgumentError unless the shapes of q, k and v match, and no vector is longer than ``max_dim``."""
     axes = ("batch", "heads", "tokens", "head_dim")
     shapes = {name: inputs.named.get(name, inputs.k).shape for name in "qkv"}  # without values, keys stand in
     for name, shape in shapes.items():
         for axis, length in zip(axes, shape, strict=True):
             if length < 1:
                 raise ArgumentError(name, f"0 {axis}", f"at least 1 {axis}", "Pass arrays without empty axes.")
-        if shape[3] > (limit := MAX_HEAD_DIM if "v" in inputs.named else MAX_SCORED_DIM):
+        if shape[3] > max_dim:
             remedy = "Check which axis holds the tokens, or project q and k to fewer dimensions."
             if name == "v":
                 remedy = "Make a call for each slice of its last axis, and join the results."
             elif "v" in inputs.named:
                 remedy = f"Split the vectors if they are joined heads. {remedy}"
-            raise ArgumentError(name, f"head_dim {shape[3]}", f"at most {limit}", remedy)
+            raise ArgumentError(name, f"head_dim {shape[3]}", f"at most {max_dim}", remedy)
     for name, other in ("qk", "kq"):
         if "d" not in inputs[name].layout.name and shapes[name][2] == shapes[other][3] > 1:
             found = f"1 dimension, which is read as {shapes[name][2]} tokens"

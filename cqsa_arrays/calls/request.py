@@ -215,7 +215,9 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     if positions := _result_positions(request, arrays):
         request = replace(request, result_positions=positions)
     inputs = _open_sources(request, arrays, stack)
-    arguments.check_shapes(inputs)
+    arguments.check_shapes(
+        inputs, arguments.MAX_HEAD_DIM if request.reduction.cpu_kernels else arguments.MAX_LINEAR_DIM
+    )
     unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
     has_large_numbers = score.formula is not None and needs_float64(score.formula, inputs.lengths)

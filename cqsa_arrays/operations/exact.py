@@ -16,8 +16,8 @@ from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
 from ..storage import TokenSource
 
-# Pairs of a tile, and elements of a bias or mask array that are read at once.
-TILE_PAIRS, MAX_READ_ELEMENTS = 1 << 18, 1 << 22
+# Pairs of a tile, elements of its queries or keys, and elements of a bias or mask array that are read at once.
+TILE_PAIRS, TILE_ELEMENTS, MAX_READ_ELEMENTS = 1 << 18, 1 << 21, 1 << 22
 
 
 def unit_roundoff(dtype: str) -> float:
@@ -84,10 +84,16 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
     return ScoreTile(queries, keys, q, k, base[0], scores, visible, errors)
 
 
+def max_tokens(sample: Sample) -> int:
+    """Return how many queries or keys a tile may have for the length of their vectors."""
+    return TILE_ELEMENTS // max(sample.inputs.named.get(name, sample.inputs.k).shape[3] for name in "kv")
+
+
 def max_queries(sample: Sample) -> int:
     """Return how many queries a tile may have: their rows of bias and mask arrays are read whole."""
     arrays = filter(None, (sample.inputs.bias, *sample.inputs.masks))
-    return max(1, MAX_READ_ELEMENTS // max(1, sum(one.shape[3] for one in arrays if one.shape[2] > 1)))
+    row_elements = sum(one.shape[3] for one in arrays if one.shape[2] > 1)
+    return max(1, min(max_tokens(sample), MAX_READ_ELEMENTS // max(1, row_elements)))
 
 
 def key_runs(mask: Mask, batch: int, head: int, row: int, key_tokens: int) -> tuple[Range, ...]:
@@ -105,7 +111,7 @@ def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray)
             -1, 3
         )
         for run in joined(run for own in seen for run in own):
-            for keys in run.split(TILE_PAIRS // max(16, len(part))):
+            for keys in run.split(min(max_tokens(sample), TILE_PAIRS // max(16, len(part)))):
                 at = np.unique(runs[(runs[:, 1] < keys.stop) & (runs[:, 2] > keys.start), 0])
                 yield at, score_tile(sample, batch, head, queries[at], np.arange(keys.start, keys.stop))
 

@@ -19,6 +19,8 @@ KEY_FETCH_ROWS = 6
 ROW_OVERHEAD_BYTES = 100
 # The time of the Numba kernel beside that of the vector kernel in float64.
 NUMBA_SLOWDOWN = 6
+# With values, a panel of longer vectors leaves the second-level cache, and pairs take this much longer.
+WIDE_ROW_BYTES, WIDE_SLOWDOWN = 16 << 10, 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,9 @@ def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> 
     merge_s = merged_rows * (problem.state.row_bytes + ROW_OVERHEAD_BYTES) / rates.merged_bytes / threads
     if problem.reduction.uses_numba:
         return NUMBA_SLOWDOWN * pairs * rates.cpu_s("float64", problem.flops_per_pair, threads) + merge_s
+    if problem.reduction.cpu_kernels and problem.value_dim:
+        is_wide = (problem.head_dim + problem.value_dim) * problem.compute_itemsize > WIDE_ROW_BYTES
+        pairs *= WIDE_SLOWDOWN if is_wide else 1
     return pairs * rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s
 
 

@@ -14,8 +14,8 @@ from .sizes import MEMORY
 
 # Larger inputs that need a conversion are left to the search, which reuses one small buffer for all heads.
 MAX_COPIED_ELEMENTS = 1 << 24
-# No thread needs more scratch and stack, whatever the shapes.
-MAX_THREAD_BYTES = 8 << 20
+# No thread needs more scratch and stack for vectors of up to this length.
+MAX_THREAD_BYTES, MAX_DIRECT_DIM = 8 << 20, 1024
 
 
 def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:

@@ -42,6 +42,9 @@ logger = logging.getLogger("cqsa_arrays")
 # Number of query rows, times query heads of a key head, that share the passes over the keys.
 _ROWS_AT_ONCE = 256
 
+# Long vectors take fewer rows and keys at once, with at most so many elements.
+_MAX_ROW_ELEMENTS, _MAX_KEY_ELEMENTS = 1 << 19, 1 << 23
+
 # Number of biases that are read at once, unless a single row has more.
 _BIASES_AT_ONCE = 1 << 22
 
@@ -136,21 +139,25 @@ def reference_rows(
     group, keys = only or (whole, [Range(0, k.shape[2])])
     out = np.empty((len(group.batch), len(group.query_heads), len(rows), v.shape[3]))
     lse, keys = np.empty(out.shape[:3]), joined(some & Range(0, k.shape[2]) for some in keys)
-    at_once = max(1, min(_ROWS_AT_ONCE, _BIASES_AT_ONCE // max(1, sum(array.shape[3] for array in arrays))) // shared)
+    dims, at_once = k.shape[3] + v.shape[3], _BIASES_AT_ONCE // max(1, sum(array.shape[3] for array in arrays))
+    at_once = max(1, min(at_once, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // max(k.shape[3], v.shape[3])) // shared)
     rounding = None if arithmetic is None else Rounding(*(np.empty(lse.shape) for _ in fields(Rounding)))
     together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
     batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
     tasks = list(product(batches, group.query_heads.split(together), parts))
-    steps = _steps(lse.size * sum(map(len, keys)) * (k.shape[3] + v.shape[3])) if loops else BlockSums()
+    steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()
     with closing(ShareBar("verify", progress)) as bar:
         for done, (b, heads, part) in enumerate(tasks, 1):
             seen = VisibleKeys(attention.mask, (b, heads.start), rows[part.slice], keys)
             head = Range(b, b + 1), Range(heads.start // shared, heads.start // shared + 1)
-            tokens, threads = _BLOCK_TOKENS, 1  # NumPy's products have threads of their own
+            tokens, threads = (
+                min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims),
+                1,
+            )  # NumPy's products have threads of their own
             if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
-                tokens, threads = _long_blocks(seen, len(heads), k.shape[3] + v.shape[3])
+                tokens, threads = _long_blocks(seen, len(heads), dims)
             k_of_head, v_of_head = (Vectors(partial(read_exactly, x, *head), x.shape[3], lock) for x in (k, v))
             target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
             out[target], lse[target], own_rounding = Passes(
@@ -186,7 +193,7 @@ def _steps(products: int) -> BlockSums:
 def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
     """Return the keys in a block and the number of threads. A key and its value have ``dims`` elements."""
     tokens = min(_LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS // dims, _BLOCK_PAIRS // (heads * len(seen.rows)))
-    tokens = max(1, tokens // _BLOCK_TOKENS) * _BLOCK_TOKENS
+    tokens = min(max(1, tokens // _BLOCK_TOKENS) * _BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
     if seen.longest_run < _BLOCK_TOKENS // 4:  # such blocks spend their time in Python
         return tokens, 1
     # Two blocks in flight share the buffers of a thread.

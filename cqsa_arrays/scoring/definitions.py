@@ -7,6 +7,7 @@ bounds, factors and formulas, so a fault there cannot cancel. ``rows`` and ``key
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -21,6 +22,9 @@ from .masking.intervals import Causal, Full, Layers, Pieces, Window
 from .ranges import Range
 from .scores.bias import DistanceBias
 from .scores.score import Distance, DotProduct, Score
+
+# NumPy sums the squares of longer vectors pairwise: the error of a running sum would exceed that of a kernel.
+LONG_DIM = 1024
 
 
 def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
@@ -91,8 +95,12 @@ def base_of(score: Score, queries: Array, keys: Array) -> Array:
     """Return the scaled products (..., R, n) of vectors (..., R, D) and (n, D), or their squared distances."""
     if isinstance(score, DotProduct):
         return (score.scale * queries) @ keys.T
-    total = np.zeros((*queries.shape[:-1], len(keys)))
-    for d, width in enumerate(bandwidths(score, keys.shape[1])):
+    total, widths = np.zeros((*queries.shape[:-1], len(keys))), bandwidths(score, keys.shape[1])
+    if len(widths) > LONG_DIM:
+        for row, key in product(np.ndindex(queries.shape[:-1]), range(0, len(keys), 8)):  # 8 keys stay in the cache
+            total[row][key : key + 8] = np.square((queries[row] - keys[key : key + 8]) / widths).sum(axis=1)
+        return total
+    for d, width in enumerate(widths):
         total += np.square((queries[..., d, None] - keys[:, d]) / width)
     return total
 

@@ -94,8 +94,12 @@ CASES = [
     Case("zero batches", same(shaped(0, 1, 9, 8)), "q: found 0 batch; expected at least 1 batch"),
     Case("D = 0", same(shaped(2, 9, 0)), "q: found 0 head_dim; expected at least 1 head_dim"),
     Case("Dv = 0", {"v": shaped(2, 300, 0)}, "v: found 0 head_dim; expected at least 1 head_dim"),
-    Case("D = 1025", same(shaped(1, 9, 1025)), "q: found head_dim 1025; expected at most 1024. Split"),
-    Case("Dv = 1025", {"v": shaped(2, 300, 1025)}, "v: found head_dim 1025; expected at most 1024"),
+    Case("D = 32769", same(shaped(1, 9, 32769)), "q: found head_dim 32769; expected at most 32768. Split"),
+    Case(
+        "Dv = 32769",
+        {"v": np.broadcast_to(shaped(1), (2, 300, 32769))},
+        "v: found head_dim 32769; expected at most 32768",
+    ),
     Case("a ragged list", {"q": [[1.0, 2.0], [3.0]]}, "q: found builtins.list; expected an array of numbers"),
     Case("None", {"v": None}, "v: found builtins.NoneType; expected a NumPy or CuPy array"),
     *(
@@ -418,7 +422,7 @@ FILE_CASES = [
     FileCase("layouts", with_layout(["nd", "nd"]), r"q: found the attribute layout = \['nd', 'nd'\] of"),
     FileCase("layout of no length", with_layout(np.zeros(0)), r"q: found the attribute layout = \[\] of"),
     FileCase("damaged header", with_a_damaged_header, "in.h5:/k is damaged: .*Copy or write it again", StorageError),
-    FileCase("D = 1025", writes(shaped(1, 3, 1025)), "q: found head_dim 1025; expected at most 1024"),
+    FileCase("D = 32769", writes(shaped(1, 3, 32769)), "q: found head_dim 32769; expected at most 32768"),
 ]
 
 

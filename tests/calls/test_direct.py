@@ -93,7 +93,7 @@ WRONG = [
     {"memory": True}, {"memory": [1]}, {"layout": "bhn"}, {"layout": "nd"}, {"dtype": "i4"}, {"options": None},
     {"options": cqsa.Options(lanes=True)}, {"options": cqsa.Options(threads=0)},
     {"options": cqsa.Options(host_memory=1)}, {"k": X[:, 1:]}, {"k": X[..., 1:]}, {"v": X[:1]}, {"v": X[..., :0]},
-    {"v": np.stack([X, X])}, {"v": None}, {"q": X[:, :0]}, {"q": X[:1]}, {"q": X > 0}, {"v": np.ones((2, 6, 1025))},
+    {"v": np.stack([X, X])}, {"v": None}, {"q": X[:, :0]}, {"q": X[:1]}, {"q": X > 0}, {"v": np.ones((2, 6, 32769))},
     {"out": X}, {"out": X[:1].copy()}, {"out": X.astype("i4")}, {"out": X.copy(), "dtype": "f8"},
     {"out": np.frombuffer(X.tobytes(), "f4").reshape(X.shape)},
     {"out": np.lib.stride_tricks.as_strided(X.copy(), strides=(0, 16, 4))}, {"mask": cqsa.causal(-6)},

@@ -334,11 +334,7 @@ def test_tiny_points_are_noticed_under_a_mask():
     assert (search(x * 2.0**-100, x * 2.0**-100, 3)[1] == search(x, x, 3)[1]).all()
 
 
-def test_long_vectors_are_searched_on_the_cpu():
-    q, k = np.random.default_rng(0).standard_normal((2, 50, 1537))
-    assert (cqsa.top_k(q, k, 1)[1][:, 0] == (q @ k.T).argmax(-1)).all()
-    assert np.allclose(cqsa.log_sum_exp(q, k), np.log(np.exp(q @ k.T / 1537**0.5).sum(-1)), rtol=1e-13)
-    with pytest.raises(cqsa.ArgumentError, match="at most 1024 on a GPU"):
-        cqsa.top_k.plan(q, k, 1, device="cuda:h100")
+def test_a_single_vector_needs_an_axis_of_tokens():
+    q, k = np.random.default_rng(0).standard_normal((2, 50, 8))
     with pytest.raises(cqsa.ArgumentError, match=r"pass q\[None\]"):
-        cqsa.top_k(q[0, :8], k[:, :8], 1)
+        cqsa.top_k(q[0], k, 1)

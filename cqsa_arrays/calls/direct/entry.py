@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from ...planner.whole import MAX_DIRECT_DIM
 from ...scoring.attention import Attention
 from ...scoring.scores.bias import BiasSum
 from ...storage import common_dtype
@@ -13,7 +14,7 @@ from ...storage.libraries.plain import plain_array, plain_like
 from ...system.errors import ArgumentError, KernelError
 from ...system.gpu_scope import synchronize
 from ...system.units import parse_bytes
-from ..arguments import MAX_HEAD_DIM, MAX_THREADS, resolve_dtype
+from ..arguments import MAX_THREADS, resolve_dtype
 from ..options import DEFAULTS, Options
 from ..prepare import MANY_HEADS, warn_of_many_heads
 from ..request import Request
@@ -87,7 +88,7 @@ def _call(
     if not (
         type(q) is type(k) is type(v) and k.shape == (batch, key_heads, keys, dim) and len(v) == batch
         and q.size and k.size and (value_dim or kind == LOG_SUM_EXP) and not heads % key_heads
-        and dim <= MAX_HEAD_DIM and value_dim <= MAX_HEAD_DIM and (out is None or type(out) is type(q))
+        and dim <= MAX_DIRECT_DIM and value_dim <= MAX_DIRECT_DIM and (out is None or type(out) is type(q))
     ):  # fmt: skip
         raise DeclinedError
     if not (common == k.dtype == v.dtype and common in FLOAT_NAMES):

@@ -18,6 +18,8 @@ SPAN_KEYS = 1536
 MARGIN = 8.0
 # Longest dot product that is summed in one go: the error grows with the square root of the length.
 SEGMENT_DIM = 256
+# Gradients and top-k sum this many coordinates in one go, and only the further ones in segments.
+FIRST_SEGMENT_DIM = 1024
 # Upper bounds of a group: the query panels that stay in the second-level cache while all keys stream past them.
 GROUP_BYTES = 768 << 10
 GROUP_PANELS = 32

@@ -22,7 +22,7 @@ from ...system.workers import Workers
 from ..base import KeyBlock, in_token_order
 from ..selection import live_tiles, part_of
 from . import loops
-from .tiles import TILE_ROWS, tile_keys
+from .tiles import tile_shape
 
 
 class NumbaKernel:
@@ -46,7 +46,7 @@ class NumbaKernel:
     ) -> None:
         """See ``Kernel.accumulate``."""
         batches, heads, count, head_dim = queries.shape
-        all_rows, width = Range(query_start, query_start + count), tile_keys(head_dim, state.acc.shape[3])
+        all_rows, (height, width) = Range(query_start, query_start + count), tile_shape(head_dim, state.acc.shape[3])
         blocks = in_token_order(blocks)
 
         @np.errstate(all="ignore")  # NaN and infinities follow the formula
@@ -74,7 +74,7 @@ class NumbaKernel:
             done(rows)
 
         # Last rows first: under a causal mask they take longest.
-        self._workers.run(product(all_rows.split(TILE_ROWS)[::-1], range(batches), range(heads)), work)
+        self._workers.run(product(all_rows.split(height)[::-1], range(batches), range(heads)), work)
 
     def close(self) -> None:
         """Stop the threads."""

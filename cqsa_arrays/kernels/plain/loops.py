@@ -24,6 +24,8 @@ from ...system.compiled import cached_on_disk, compile_by_calling
 SPAN = 256
 # Vectors of this length fill the processor's vector instructions. Shorter ones are computed along the keys.
 LONG_DIM = 32
+# The squares of so many coordinates are summed from zero: the rounding error of a longer sum would grow.
+SEGMENT_DIM = 1024
 # The compiler may fuse a product with a sum, or also reorder a sum. It must keep NaN and infinities.
 FUSED, REORDERED = {"contract"}, {"contract", "reassoc"}
 # log(2) in two parts; multiples of the first are exact.
@@ -57,6 +59,14 @@ def products(queries: np.ndarray, keys: np.ndarray, out: np.ndarray) -> None:
 @njit(nogil=True, fastmath=FUSED)
 def squared_distances(queries: np.ndarray, keys: np.ndarray, factors: np.ndarray, out: np.ndarray) -> None:
     """Write the squared distances to ``out`` (R, n). The differences of coordinates are multiplied by ``factors``."""
+    if keys.shape[1] > SEGMENT_DIM:
+        out[:] = 0.0
+        for first in range(0, keys.shape[1], SEGMENT_DIM):
+            part = slice(first, first + SEGMENT_DIM)
+            for j in range(len(keys)):
+                for i in range(len(queries)):
+                    out[i, j] += squared_distance(queries[i, part], keys[j, part], factors[part])
+        return
     for start in range(0, len(keys), SPAN):
         span = transposed(keys[start : start + SPAN])
         for i in range(len(queries)):
@@ -146,6 +156,16 @@ def dot(a: np.ndarray, b: np.ndarray) -> float:
     total = 0.0
     for j in range(len(a)):
         total += a[j] * b[j]
+    return total
+
+
+@njit(nogil=True, fastmath=REORDERED)
+def squared_distance(a: np.ndarray, b: np.ndarray, factors: np.ndarray) -> float:
+    """Return the squared distance of two vectors."""
+    total = 0.0
+    for j in range(len(a)):
+        difference = (a[j] - b[j]) * factors[j]
+        total += difference * difference
     return total
 
 

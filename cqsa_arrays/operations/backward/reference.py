@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 
 from ...planner.reduction import Expected, Sample
-from ...scoring.definitions import bandwidths, base_of, key_intervals, slopes_of
+from ...scoring.definitions import LONG_DIM, bandwidths, base_of, key_intervals, slopes_of
 from ...scoring.expressions.derivative import derivative
 from ...scoring.expressions.formula import evaluate
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
-from ..exact import ScoreTile, max_queries, read_tokens, score_tile, tiles_of_queries, unit_roundoff
+from ..exact import ScoreTile, max_queries, max_tokens, read_tokens, score_tile, tiles_of_queries, unit_roundoff
 
 # The error of a weight and of the sums that it enters, in roundings.
 SUM_ROUNDINGS = 64
@@ -79,7 +79,7 @@ def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> I
         first, stop = np.searchsorted(keys, intervals[:, intervals[0] < intervals[1]])
         edges = np.bincount(first, minlength=len(keys) + 1) - np.bincount(stop, minlength=len(keys) + 1)
         seen = np.flatnonzero(edges.cumsum())
-        for part in Range(0, len(seen)).split(256):
+        for part in Range(0, len(seen)).split(min(256, max_tokens(sample))):
             at = seen[part.slice]
             yield at, score_tile(sample, batch, head, np.arange(rows.start, rows.stop), keys[at])
 
@@ -116,7 +116,10 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
         yield "dv", visible(weights + spoiled) @ _finite(grad), visible(errors * norms), visible(weights * norms)
     else:
         terms = visible(weights * products + spoiled)
-        yield "delta", terms.sum(axis=1), visible(errors * sizes), terms
+        delta_errors = errors * sizes
+        if max(v.shape[1], tile.k.shape[1]) > LONG_DIM:  # that bound would outgrow delta, whose terms cancel
+            delta_errors = errors * np.abs(products) + (weights * unit * SUM_ROUNDINGS + MIN_WEIGHT[dtype]) * sizes
+        yield "delta", terms.sum(axis=1), visible(delta_errors), terms
     slopes, slope_errors = _slopes(sample, head, tile, 4 * unit)
     differences, noise = products - delta, unit * (4 * sizes + np.sqrt(v.shape[1]) * np.abs(products))
     if "delta_error" in arrays:  # it is not the delta that the kernel has used

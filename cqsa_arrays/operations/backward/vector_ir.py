@@ -15,6 +15,7 @@ NaN and infinities are 0, so that hidden pairs add exactly 0; visible ones have 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import numpy as np
 from llvmlite import ir
@@ -24,6 +25,7 @@ from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.formula import Steps, formula
 from ...kernels.cpu.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
 from ...kernels.cpu.records import Block, Item, Keys, Panel, Strided
+from ...kernels.cpu.tiles import FIRST_SEGMENT_DIM, SEGMENT_DIM
 from ...kernels.cpu.transpose_ir import gather, scatter, to_lanes, to_rows
 from ...kernels.cpu.vector_ir import multiply_tile, products, tile_scalars
 from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
@@ -43,6 +45,16 @@ class GradientCall(KeySumsCall):
 
 def _layout(e: Emitter, call: GradientCall) -> Scratch:
     return Scratch(e.tile.rows, e.itemsize, call.head_dim, call.value_dim)
+
+
+@contextmanager
+def _segments(e: Emitter, dim: Value) -> Iterator[tuple[Value, Value]]:
+    """Loop over the segments of a vector: yield the first coordinate and the length. Their rows stay in the cache."""
+    first = e.variable(0)
+    with e.repeat(lambda: first.value < dim):
+        length = e.minimum(dim - first.value, e.where(first.value == 0, FIRST_SEGMENT_DIM, SEGMENT_DIM))
+        yield first.value, length
+        first.value += length
 
 
 def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -> None:
@@ -95,8 +107,12 @@ def apply_slopes(
     """Multiply dS by the derivative ``steps`` of the score, at products or distances that are computed again."""
     layout, scratch, keys = _layout(e, call), block.scores, block.keys + block.offset * block.key_stride
     block.scores = bases = scratch + layout.slopes
-    for width in e.widths(panel.vectors):
-        products(e, block, panel.queries, keys, call.head_dim, call.factors, width=width, squares=squares, add=False)
+    with _segments(e, call.head_dim) as (first, dim):
+        arrays = e.at(panel.queries, first), keys + first * e.itemsize, dim, call.factors + first * e.itemsize
+        for add in (False, True):
+            with e.when(first > 0 if add else first == 0):
+                for width in e.widths(panel.vectors):
+                    products(e, block, *arrays, width=width, squares=squares, add=add)
     block.scores, query, first_key = scratch, call.query_start + panel.first_row, block.start + block.offset
     with e.loop(panel.vectors) as v:
         slope = formula(e, steps, call.slope_parameters, call.first_head + item.head, query + v * e.lanes)
@@ -173,11 +189,14 @@ def _finish(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> None:
 def _value_products(e: Emitter, block: Block, grad: Value, out: Value, dim: Value, *, width: int) -> None:
     count, stride, scalars = block.count, block.value_stride, tile_scalars(e, width)
     values = block.values + block.offset * stride
-    with e.loop(count, scalars) as first:
-        tile = multiply_tile(e, e.following(values, first, count, stride, scalars), e.itemsize, grad, dim, width)
-        row = e.at(out, first)
-        for j, v in np.ndindex(scalars, width):
-            e.store(tile[j][v], row, j, v)
+    with _segments(e, dim) as (d, length), e.loop(count, scalars) as first:
+        pointers = e.following(values + d * e.itemsize, first, count, stride, scalars)
+        tile, row = multiply_tile(e, pointers, e.itemsize, e.at(grad, d), length, width), e.at(out, first)
+        with e.either(d == 0) as branches:
+            for add, branch in enumerate(branches):
+                with branch:
+                    for j, v in np.ndindex(scalars, width):
+                        e.store(e.load(row, j, v) + tile[j][v] if add else tile[j][v], row, j, v)
 
 
 def _tile_keys(e: Emitter) -> int:
@@ -247,14 +266,14 @@ def _key_products(
     dim: Value, *, squares: bool,
 ) -> None:  # fmt: skip
     """Add ``pairs @ rows`` to ``sums``. These two and ``keys`` have the same ``stride``."""
-    paired = (dim + (e.lanes - 1)) & -(2 * e.lanes)
 
     def factors(pair: Value, row: Value, j: int, v: int) -> tuple[Value, Value]:
         return pair, e.load(keys + at + stride * j, 0, v) - row if squares else row
 
-    with e.loop(count, _tile_keys(e)) as key:
+    with _segments(e, dim) as (first, length), e.loop(count, _tile_keys(e)) as key:
+        paired = first + ((length + (e.lanes - 1)) & -(2 * e.lanes))
         scalars = e.at(pairs, key), e.itemsize, e.tile.rows * e.itemsize
-        for start, stop, width in ((e.value(0), paired, 2), (paired, dim, 1)):
+        for start, stop, width in ((first, paired, 2), (paired, first + length, 1)):
             with e.range(start, stop, width * e.lanes) as d:
                 at, vectors = key * stride + d * e.itemsize, (rows + d * e.itemsize, stride)
                 _add_tile(e, (_tile_keys(e), width), queries, scalars, vectors, (sums + at, stride), factors)

@@ -60,7 +60,10 @@ def slice_keys(sizes: Residency) -> int:
 def host_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     """Return the buffers of the kernel, for any instruction set."""
     layout = Scratch(ITEM_ROWS[0], problem.compute_itemsize, problem.head_dim, problem.value_dim)
-    size_bytes = layout.panels + item_rows(problem, sizes) // ITEM_ROWS[0] * layout.panel_bytes
+    shared_bytes, panel_bytes = layout.panels, layout.panel_bytes
+    if not problem.value_dim:  # column sums keep two blocks of scores, and the queries with their numbers
+        shared_bytes, panel_bytes = layout.slopes, layout.grad
+    size_bytes = shared_bytes + item_rows(problem, sizes) // ITEM_ROWS[0] * panel_bytes
     scratch = Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8")
     if problem.axes["q"] == ROWS:
         return (scratch,)

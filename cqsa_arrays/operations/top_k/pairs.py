@@ -10,6 +10,11 @@ from ...kernels.cpu.visible import find_visible, hide
 from ...system.ir_builder import I32, Value
 from .records import SearchCall
 
+# Lanes sum so many coordinates from zero, which bounds the rounding error of long vectors.
+LANE_SEGMENT_DIM = 1024
+# More would leave the cache before it is used.
+MAX_PREFETCH_BYTES = 1 << 17
+
 
 def _lane_sums(e: Emitter, call: SearchCall, query: Value, keys: list[Value], kind: str) -> list[Value]:
     """Return for each key a vector that adds up to its product or squared distance. D is at least a vector."""
@@ -21,10 +26,15 @@ def _lane_sums(e: Emitter, call: SearchCall, query: Value, keys: list[Value], ki
 
     overlap = e.below(-dim % e.lanes)  # of the last vector with the one before
     sums = [e.variable(e.where(overlap, 0, a * b)) for a, b in operands(dim - e.lanes)]
-    with e.range(0, dim - e.lanes, e.lanes) as first:
-        for total, (a, b) in zip(sums, operands(first), strict=True):
-            total.value = e.fma(a, b, total.value)
-    return [total.value for total in sums]
+    earlier, rest = [e.variable(-0.0, e.vector) for _ in keys], dim - e.lanes
+    with e.range(0, rest, LANE_SEGMENT_DIM) as start:
+        with e.when(start > 0):
+            for total, before in zip(sums, earlier, strict=True):
+                before.value, total.value = before.value + total.value, 0
+        with e.loop(e.minimum(start + LANE_SEGMENT_DIM, rest), e.lanes, start) as first:
+            for total, (a, b) in zip(sums, operands(first), strict=True):
+                total.value = e.fma(a, b, total.value)
+    return [before.value + total.value for total, before in zip(sums, earlier, strict=True)]
 
 
 def _score(e: Emitter, total: Value, kind: str) -> Value:
@@ -43,7 +53,7 @@ def key_scores(e: Emitter, call: SearchCall, query: Value, block: Block, first: 
     """Return the same for a vector of the keys of a block, from ``first`` on."""
     keys = e.following(block.keys, first, block.tokens, block.key_stride, e.lanes)
     ahead = keys[0] + KEYS_AHEAD * block.key_stride
-    with e.loop(e.lanes * e.itemsize * call.head_dim, 4 * LINE_BYTES) as at:
+    with e.loop(e.minimum(e.lanes * e.itemsize * call.head_dim, MAX_PREFETCH_BYTES), 4 * LINE_BYTES) as at:
         for line in range(4):
             e.prefetch(ahead + at + line * LINE_BYTES)
     return _score(e, e.sums(_lane_sums(e, call, query, keys, kind)), kind)

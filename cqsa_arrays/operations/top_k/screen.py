@@ -12,15 +12,17 @@ import numpy as np
 
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.records import Block, Call, Item, Panel
+from ...kernels.cpu.tiles import SEGMENT_DIM
 from ...kernels.cpu.transpose_ir import to_lanes
 from ...system.ir_builder import Value
-from .pairs import key_scores
+from .pairs import LANE_SEGMENT_DIM, key_scores
 from .records import Rows, SearchCall
 
 
 def relative_error(e: Emitter, call: Call) -> Value:
     """Return the error bound of docs/design/top-k.md, relative to the magnitude of what a term adds up."""
-    return (call.head_dim + 8).astype(e.scalar) * (3 * float(np.finfo(e.tile.dtype).eps))
+    longest_sum = max(SEGMENT_DIM, LANE_SEGMENT_DIM // e.lanes) + call.head_dim // SEGMENT_DIM + e.lanes
+    return (e.minimum(call.head_dim, longest_sum) + 8).astype(e.scalar) * (3 * float(np.finfo(e.tile.dtype).eps))
 
 
 def _error(e: Emitter, call: Call, magnitude: Value) -> Value:
@@ -46,12 +48,15 @@ def pack_queries(e: Emitter, call: SearchCall, item: Item, panel: Panel, centre:
         packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
         to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
         term, size = e.variable(0, e.vector), e.variable(0, e.vector)
-        with e.loop(call.head_dim) as d:
-            c, factor = ((pointer + d * e.itemsize).load(e.scalar) for pointer in (centre, call.coordinate_factors))
-            a = (e.load(packed, d, 0) - c) * factor
-            e.store(w := a * (2 * factor), packed, d, 0)
-            term.value += e.fma(a, a, w * c)
-            size.value += e.fma(a, a, e.intrinsic("fabs", w * c))
+        with e.loop(call.head_dim, SEGMENT_DIM) as start:
+            part = e.variable(0, e.vector)
+            with e.loop(e.minimum(start + SEGMENT_DIM, call.head_dim), start=start) as d:
+                c, factor = ((x + d * e.itemsize).load(e.scalar) for x in (centre, call.coordinate_factors))
+                a = (e.load(packed, d, 0) - c) * factor
+                e.store(w := a * (2 * factor), packed, d, 0)
+                part.value += e.fma(a, a, w * c)
+                size.value += e.fma(a, a, e.intrinsic("fabs", w * c))
+            term.value += part.value
         e.store(error := _error(e, call, size.value), rows.errors, 0, v)
         e.store(term.value - error, rows.terms, 0, v)
 
