@@ -15,13 +15,30 @@ def flag_of(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def add_inputs(parser: Parser, arrays: tuple[str, ...], *, has_scores: bool = True, has_dtype: bool = True) -> None:
-    """Options for the data sets ``arrays``, masks and scores."""
+def add_inputs(parser: Parser, arrays: tuple[str, ...], lacks: tuple[str, ...] = ()) -> None:
+    """Options for the data sets ``arrays``, and for "masks", "scores" and "dtype" unless the command ``lacks`` them."""
     add, names = parser.add_argument, ", ".join(f"/{name}" for name in arrays)
     parser.set_defaults(arrays=arrays)
     add("input", nargs="?", metavar="QKV.h5", help=f"file with {names} (not needed if options name them all)")
     for name in arrays:
         add(flag_of(name), metavar="FILE.h5:/PATH", help=f"data set for {name} (default: /{name} of QKV.h5)")
+    for group, add_some in {"masks": _add_masks, "scores": _add_scores}.items():
+        add_some(offered := Parser() if group in lacks else parser)
+        if group in lacks:
+            parser.set_defaults(**vars(offered.parse_args([])))
+    add(
+        "--layout", words=LAYOUTS, metavar="LAYOUT",
+        help=f"order of the axes: {listed(LAYOUTS)} (default: {LAYOUT_DEFAULT})",
+    )  # fmt: skip
+    if "dtype" not in lacks:
+        add(
+            "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
+            help=f"element type of the output: {listed(FLOATS)} (default: that of the inputs)",
+        )  # fmt: skip
+
+
+def _add_masks(parser: Parser) -> None:
+    add = parser.add_argument
     add("--causal", action="store_true", help="query i sees only the keys j <= i")
     add(
         "--segments", dest="query_ids", metavar="FILE.h5:/PATH",
@@ -31,20 +48,6 @@ def add_inputs(parser: Parser, arrays: tuple[str, ...], *, has_scores: bool = Tr
         "--key-segments", dest="key_ids", metavar="FILE.h5:/PATH",
         help="segment ids of the keys (default: those of the queries)",
     )  # fmt: skip
-    if has_scores:
-        _add_scores(parser)
-    else:
-        _add_scores(absent := Parser())
-        parser.set_defaults(**vars(absent.parse_args([])))
-    add(
-        "--layout", words=LAYOUTS, metavar="LAYOUT",
-        help=f"order of the axes: {listed(LAYOUTS)} (default: {LAYOUT_DEFAULT})",
-    )  # fmt: skip
-    if has_dtype:
-        add(
-            "--dtype", words=FLOATS, type=values.dtype, metavar="TYPE",
-            help=f"element type of the output: {listed(FLOATS)} (default: that of the inputs)",
-        )  # fmt: skip
 
 
 def _add_scores(parser: Parser) -> None:

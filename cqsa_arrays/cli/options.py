@@ -34,7 +34,7 @@ def operation(parser: Parser, command: Command) -> None:
     for flag, settings in command.options.items():
         converter = {"type": getattr(values, settings["type"])} if "type" in settings else {}
         parser.add_argument(flag, **{**settings, **converter})
-    add_inputs(parser, command.arrays, has_scores=command.has_scores, has_dtype=command.has_dtype)
+    add_inputs(parser, command.arrays, command.lacks)
     _resources(parser, models=False)
     _division(parser)
     _follow_links(parser)

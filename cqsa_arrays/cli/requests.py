@@ -45,7 +45,7 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
 
 def _operation_request(command: Command, arguments: Namespace, options: Options) -> Request:
     build = getattr(sys.modules["cqsa_arrays"], command.function).request
-    in_mask = arguments.causal and command.has_scores  # where it may have an offset
+    in_mask = arguments.causal and "scores" not in command.lacks  # where it may have an offset
     given = vars(arguments) | input_references(arguments) | {"options": options, "causal": arguments.causal != in_mask}
     given |= {"mask": _mask(arguments, in_mask), "score": _score(arguments), "bias": _bias(arguments)}
     return build(**{name: given[name] for name in signature(build).parameters if name in given})

@@ -26,8 +26,7 @@ class Command:
     summary: str
     example: str
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    has_scores: bool = True
-    has_dtype: bool = True
+    lacks: tuple[Literal["masks", "scores", "dtype"], ...] = ()  # groups of the options of ``cqsa attend``
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ...calls.options import Options
+from numpy.typing import ArrayLike
+
+from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...scoring.scores.score import Distance
 from ..entry import operation
 from .column_sums import ColumnSums
 from .forward import with_forward
 from .reduction import KeyGradients
-
-if TYPE_CHECKING:
-    from numpy.typing import ArrayLike
-
-DEFAULTS = Options()
 
 
 @operation

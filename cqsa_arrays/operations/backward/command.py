@@ -11,6 +11,6 @@ COMMANDS = (
     ),
     Command(
         "column-sums", "column_sums", ("q", "k"), "/sums", "compute the attention that each key receives",
-        "qkv.h5 --causal -o sums.h5", has_dtype=False,
+        "qkv.h5 --causal -o sums.h5", lacks=("dtype",),
     ),
 )  # fmt: skip

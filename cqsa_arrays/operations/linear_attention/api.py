@@ -70,12 +70,8 @@ def linear_attention(
         Whether each row is divided by the sum of its weights. A row whose sum is 0 gives zeros.
     mask : Mask, optional
         `segments` whose keys are consecutive, `lengths`, `causal`, or their intersection.
-    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes, as for `attention`.
-    memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
-    device : str, default "auto"
-        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    layout, memory, device : optional
+        As for `attention`.
     dtype : dtype, optional
         Type of the result, by default that of the inputs. The arithmetic is float32, or float64 for float64 inputs.
     out : array or path, optional

@@ -15,6 +15,6 @@ COMMANDS = (
             "--decay": {"type": "floats", "metavar": "X,...", "help": _DECAY},
             "--no-normalize": {"dest": "normalize", "action": "store_false", "help": _NORMALIZE},
         },
-        has_scores=False,
+        lacks=("scores",),
     ),
 )  # fmt: skip

@@ -44,24 +44,8 @@ def top_k(
         Queries and keys, as for `attention`.
     count : int
         Number of keys for each query, at least 1. It may exceed the number of keys.
-    causal : bool, default False
-        Whether query i sees only the keys ``j <= i``.
-    mask : Mask or array of bool, optional
-        The keys that each query sees, as for `attention`. By default it sees all of them.
-    scale : float or (heads,) floats, optional
-        Factor of the scores. The default is ``1 / sqrt(D)``; pass 1 for plain dot products.
-    softcap : float, optional
-        Limit of the scores, as for `attention`.
-    score : Distance or function, optional
-        What replaces the scaled products, as for `attention`.
-    bias : DistanceBias or array_like, optional
-        What is added to the scores, as for `attention`.
-    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes, as for `attention`.
-    memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
-    device : str, default "auto"
-        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    causal, mask, scale, softcap, score, bias, layout, memory, device : optional
+        As for `attention`. For plain dot products pass ``scale=1``.
     out : tuple of two arrays, or path, optional
         Arrays to fill with the scores and the indices, or a new file, which gets them as /scores and /indices.
     options : Options, optional
