@@ -10,7 +10,10 @@ import json
 import re
 import sys
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
+
+from summary import SUMMARIES
 
 ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "benchmarks" / "results"
@@ -25,8 +28,7 @@ SETTINGS = ("N", "D", "dtype", "budget", "mask", "causal")
 SHOWN_ROWS = {
     "gpu_kernels": lambda row: row["mask"] == "causal" and "16" not in row["dtype"],
     "gpu_file": lambda row: not row["cover"].startswith("auto"),
-    "backward": lambda row: row["causal"] and row["N"] != 4096,
-    "covers": lambda row: row["mask"] == "causal",
+    "calls_cpu": lambda row: "boolean" not in row["call"],
 }
 HEADINGS = {
     "ours, ms": "ms", "torch, ms": "PyTorch ms", "torch / ours": "ratio", "s": "seconds", "of ours": "relative time",
@@ -88,6 +90,17 @@ def table(name: str) -> str:
     return f"{grid(columns, ([row.get(key) for key in columns] for row in rows))}\n\n<small>{caption}</small>"
 
 
+def summary(name: str) -> str:
+    """Return a table of single figures, each with the origin of its result in a caption."""
+    results, rows = list(dict.fromkeys(figure.result for figure in SUMMARIES[name])), []
+    for figure in SUMMARIES[name]:
+        cells = {key: cell(value) for key, value in select(figure.result, **figure.where)[0].items()}
+        mark = f" <sup>{results.index(figure.result) + 1}</sup>"
+        rows.append((figure.what.format_map(cells) + mark, figure.answer.format_map(cells)))
+    origins = (f"<sup>{number}</sup> {origin(load(result))}" for number, result in enumerate(results, 1))
+    return f"{grid(('what', 'result'), rows)}\n\n<small>{'<br>'.join(origins)}</small>"
+
+
 def gpu_model(name: str) -> str:
     return load(name)["gpu"].split()[1]
 
@@ -126,7 +139,6 @@ def headline() -> str:
     gpu = select("gpu_peers", N=131072, D=64, mask="causal")[0]
     host = select("gpu_host", budget="1GiB")[0]
     cpu = select("large_calls_cpu", call="4096 tokens, causal, float32")[0]
-    durable = select("durability_cpu")[0]
     rows = [
         (
             f"{gpu_model('gpu_peers')}, {gpu['N']:,} tokens, {gpu['dtype']}",
@@ -143,11 +155,6 @@ def headline() -> str:
             "Two CPU cores, 4 heads of 4096 tokens, float32",
             f"{cpu['ours, ms']} ms",
             f"PyTorch: {cpu['peer, ms']} ms",
-        ),
-        (
-            f"Two CPU cores, a durable job with {durable['commits']} commits",
-            f"{durable['durable s']:.1f} s",
-            f"without commits: {durable['not durable s']:.1f} s",
         ),
     ]
     return grid(("causal, head dimension 64", "cqsa_arrays", "for comparison"), rows) + "\n\n" + billion_headline()
@@ -191,6 +198,7 @@ def many_gpus_in_detail() -> str:
 
 # The parts that are not the table of one result.
 SPECIAL_PARTS = {
+    **{f"summary_{name}": partial(summary, name) for name in SUMMARIES},
     "headline": headline,
     "estimates": estimates,
     "many_gpus": many_gpus,
