@@ -4,15 +4,3 @@ from .base import Cover, Step, Task
 from .cqs import CqsCover
 from .difference import difference_set, perfect_order, perfect_sizes, set_size
 from .rectangular import RectangularCover
-
-__all__ = [
-    "Cover",
-    "CqsCover",
-    "RectangularCover",
-    "Step",
-    "Task",
-    "difference_set",
-    "perfect_order",
-    "perfect_sizes",
-    "set_size",
-]

@@ -18,35 +18,3 @@ from .status import JobStatus, finished_status, status
 from .stop import Stop, stopped_by
 from .together import run_together
 from .watch import InputWatch
-
-__all__ = [
-    "Depth",
-    "Ended",
-    "Finder",
-    "InputWatch",
-    "JobFolder",
-    "JobRecord",
-    "JobStatus",
-    "KnownInput",
-    "Listing",
-    "OutputSpec",
-    "Place",
-    "SavedJob",
-    "SavedLane",
-    "Setup",
-    "Share",
-    "Stop",
-    "describe_inputs",
-    "finished_status",
-    "named_inputs",
-    "read_call",
-    "read_inputs",
-    "remove_remains",
-    "require_finished",
-    "require_job",
-    "run_durable",
-    "run_together",
-    "status",
-    "stopped_by",
-    "stored_request",
-]

@@ -7,8 +7,3 @@ from .lanes import run_lanes
 from .progress import Progress, ProgressBar, ProgressLines, Silent
 from .resident import Inputs
 from .results import OutputResults
-
-__all__ = [
-    "Checkpoint", "Inputs", "OutputResults", "Progress", "ProgressBar", "ProgressLines", "RunReport", "Silent",
-    "make_ready", "run", "run_lanes",
-]  # fmt: skip

@@ -19,19 +19,6 @@ from . import npy, npz, raw, safetensors
 from .array import FlatArray, FlatFile, missing_array
 from .shards import read_index, shard_of
 
-__all__ = [
-    "FlatArray",
-    "FlatFile",
-    "elements",
-    "flat_array",
-    "flat_file",
-    "only_name",
-    "read_index",
-    "shard_of",
-    "stored",
-    "stored_from",
-]
-
 _HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 
 
