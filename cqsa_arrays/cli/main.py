@@ -21,8 +21,7 @@ from ..system.limits import own_limits
 from .options import OPERATIONS
 from .parser import build_parser, check_not_empty, parsed
 from .process import limit_reservations, memory_was_refused, refusal_message
-from .reasons import INTERRUPTED_BY, TERMINATED_BY
-from .signals import Termination
+from .signals import INTERRUPTED_BY, TERMINATED_BY, Termination
 from .spelling import message_for
 from .standard_streams import flush_streams, print_error, replace_closed_streams
 

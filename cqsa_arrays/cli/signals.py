@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 from types import FrameType
 
-from .reasons import INTERRUPTED_BY, TERMINATED_BY
-
+# Reasons to stop a job. They are printed, and decide the exit code.
+INTERRUPTED_BY, TERMINATED_BY = "interrupted", "terminated"
 REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, signal.SIGTERM: TERMINATED_BY, signal.SIGHUP: TERMINATED_BY}
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import math
 import os
+from collections.abc import Callable
+from typing import Any
 
 from ..system.errors import ArgumentError
 from ..system.units import parse_count, parse_seconds
@@ -35,31 +37,23 @@ def window(text: str) -> tuple[int | None, int | None]:
     return left, right
 
 
-def _names_array(text: str) -> bool:
-    """Whether ``text`` names a data set, or a file that holds a single array."""
-    return ":" in text or os.path.exists(text)
-
-
 def numbers(text: str) -> list[int] | str:
     """Return whole numbers written such as "512,300", or the text itself if it names a data set."""
-    try:
-        return [parse_count(number) for number in text.split(",")]
-    except ValueError as error:
-        if _names_array(text):
-            return text
-        expected = "expected whole numbers, such as 512,300, or a data set, such as file.h5:/lengths"
-        raise argparse.ArgumentTypeError(f"{text!r}: {expected}") from error
+    return _list_or_array(text, parse_count, "whole numbers, such as 512,300, or a data set, such as file.h5:/lengths")
 
 
 def floats(text: str) -> list[float] | str:
     """Return numbers written such as "0.5,0.25", or the text itself if it names a data set."""
+    return _list_or_array(text, float, "numbers, such as 0.5,0.25, or a data set, such as file.h5:/slopes")
+
+
+def _list_or_array(text: str, parse: Callable[[str], Any], expected: str) -> list[Any] | str:
     try:
-        return [float(number) for number in text.split(",")]
+        return [parse(number) for number in text.split(",")]
     except ValueError as error:
-        if _names_array(text):
+        if ":" in text or os.path.exists(text):  # a file may hold a single array
             return text
-        expected = "expected numbers, such as 0.5,0.25, or a data set, such as file.h5:/slopes"
-        raise argparse.ArgumentTypeError(f"{text!r}: {expected}") from error
+        raise argparse.ArgumentTypeError(f"{text!r}: expected {expected}") from error
 
 
 def rows(text: str) -> int | None:

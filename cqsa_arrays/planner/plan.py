@@ -6,7 +6,7 @@ import hashlib
 import json
 from dataclasses import asdict, dataclass
 
-from ..compat.deprecation import warn_deprecated
+from ..compat.deprecation import deprecated_property
 from ..compat.pickles import defaults_for_new_fields
 from ..cover import Cover, set_size
 from ..system.errors import one_line
@@ -106,11 +106,7 @@ class Plan:
         """Whether several lanes compute parts of the same rows, whose states are merged at the end."""
         return self.lanes > 1 and self.cover_name == "cqs" and self.chosen.query_parts > 1
 
-    @property
-    def lanes_meet(self) -> bool:
-        """Deprecated name of ``lanes_share_rows``."""
-        warn_deprecated("Plan.lanes_meet", "Plan.lanes_share_rows")
-        return self.lanes_share_rows
+    lanes_meet = deprecated_property("Plan", "lanes_meet", "lanes_share_rows")
 
     @property
     def merge_parts(self) -> int:

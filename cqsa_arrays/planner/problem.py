@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from ..compat.deprecation import warn_deprecated
+from ..compat.deprecation import deprecated_property
 from ..compat.pickles import defaults_for_new_fields
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
@@ -203,23 +203,9 @@ class Problem:
     def batch(self) -> int:
         return self.rows.shape[0]
 
-    @property
-    def heads(self) -> int:
-        """Deprecated name of ``query_heads``."""
-        warn_deprecated("Problem.heads", "Problem.query_heads")
-        return self.query_heads
-
-    @property
-    def mask(self) -> Mask:
-        """Deprecated name of ``attention.mask``."""
-        warn_deprecated("Problem.mask", "Problem.attention.mask")
-        return self.attention.mask
-
-    @property
-    def scale(self) -> float:
-        """Deprecated name of ``attention.score.scale``."""
-        warn_deprecated("Problem.scale", "Problem.attention.score.scale")
-        return self.attention.to_dict()["scale"]
+    heads = deprecated_property("Problem", "heads", "query_heads")
+    mask = deprecated_property("Problem", "mask", "attention.mask")
+    scale = deprecated_property("Problem", "scale", "attention.score.scale")
 
     @property
     def query_heads(self) -> int:

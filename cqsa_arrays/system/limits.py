@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,9 +12,6 @@ from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
 from .workers import stack_bytes
-
-if sys.platform == "linux":
-    import resource
 
 PROCESS = Path("/proc/self")
 MOUNTS = Path("/sys/fs/cgroup")
