@@ -120,3 +120,11 @@ def test_a_moved_module_is_one_object_under_both_names():
     assert import_module("cqsa_arrays.scoring.masks") is import_module("cqsa_arrays.scoring.masking.intervals")
     with pytest.raises(ModuleNotFoundError):
         import_module("cqsa_arrays.scoring.nothing")
+
+
+@pytest.mark.parametrize("name", ["plots", "demo.plots", "reference"])
+def test_a_deprecated_module_warns_whoever_imports_it(name, monkeypatch):
+    monkeypatch.delitem(sys.modules, f"cqsa_arrays.{name}", raising=False)
+    with pytest.deprecated_call(match=f"cqsa_arrays.{name} is deprecated; use") as warned:
+        __import__(f"cqsa_arrays.{name}")
+    assert warned[0].filename == __file__
