@@ -26,7 +26,7 @@ def test_the_slowest_array_counts(capsys) -> None:
     with h5py.File("in.h5", "w") as file:
         write_array(file, "big", normal((4, 900, 16)))
         write_array(file, "chunked", normal((4, 300, 16)), chunks=(4, 50, 16), compression="gzip")
-        write_array(file, "too_long", normal((300, 2000)), chunks=True)
+        write_array(file, "too_long", normal((15, 40_000)), chunks=True)
         write_array(file, "lse", normal((4, 900)))
     found = json.loads(run_command(capsys, "info", "in.h5", "--json").out)["reading"]
     assert (found["name"], found["device"]) == ("in.h5:/chunked", "cpu")
@@ -56,7 +56,7 @@ def test_short_reads_do_not_matter() -> None:
     assert not ReadingCost("x", "cpu", 1e9, read_s=10, attend_s=20).is_bound
 
 
-@pytest.mark.parametrize("array", [np.arange(5), np.ones((3, 2000), "f4")])
+@pytest.mark.parametrize("array", [np.arange(5), np.ones((3, 40_000), "f4")])
 def test_what_cannot_be_attended_has_no_cost(array, capsys) -> None:
     np.save("in.npy", array)
     assert json.loads(run_command(capsys, "info", "in.npy", "--json").out)["reading"] is None
