@@ -209,14 +209,37 @@ def neighbours() -> Iterator[Case]:
     def top_k(q: torch.Tensor, k: torch.Tensor, count: int) -> torch.Tensor:
         return torch.cat([(rows @ k.T).topk(count)[0] for rows in q.split(1024)])
 
+    def nearest(q: torch.Tensor, k: torch.Tensor) -> torch.Tensor:
+        return -torch.cat([torch.cdist(rows, k).topk(10, largest=False)[0] for rows in q.split(1024)])
+
     for dtype, rows, keys, dim, count in (
         (F16, 16384, 1 << 20, 128, 10), (F32, 16384, 1 << 20, 128, 10), (F32, 4096, 1 << 18, 768, 100),
-        (F16, 100, 1 << 20, 128, 10),
+        (F16, 100, 1 << 20, 128, 10), (F32, 100, 1 << 20, 768, 10), (F16, 4096, 1 << 18, 1536, 10),
+        (F32, 4096, 1 << 16, 4096, 10),
     ):  # fmt: skip
         q, k = normal(rows, dim, dtype=dtype), normal(keys, dim, dtype=dtype)
         name = f"top {count}, {str(dtype).removeprefix('torch.')}, D = {dim}, {rows} x {keys}"
         peers = {"matmul and topk": partial(top_k, q, k, count)}
         yield Case(name, partial(cqsa.top_k, *as_cupy(q, k), count, scale=1.0), peers, 2 * rows * keys * dim)
+    for dim in 64, 2000:
+        q, k = normal(8192, dim, dtype=F32), normal(1 << 17, dim, dtype=F32)
+        ours = partial(cqsa.top_k, *as_cupy(q, k), 10, score=cqsa.laplacian(1.0))
+        yield Case(f"10 nearest, float32, D = {dim}, 8192 x {len(k)}", ours, {"cdist and topk": partial(nearest, q, k)})
+
+
+def general() -> Iterator[Case]:
+    """Problems of forward.cu."""
+
+    def density(x: torch.Tensor) -> torch.Tensor:
+        x = x.to(torch.promote_types(x.dtype, F32))
+        return torch.cat([(torch.cdist(a, x).square_() / -2).logsumexp(1) for a in x.split(4096)])
+
+    yield from (dense(8192, dim, dtype, heads=2) for dim, dtype in ((768, F32), (1536, BF16), (4096, BF16), (512, F64)))
+    for points, dim, dtype in (65536, 64, F16), (32768, 384, F32), (16384, 4096, F32), (32768, 64, F64):
+        x = normal(points, dim, dtype=dtype) / dim**0.5
+        name = f"Gaussian density, {str(dtype).removeprefix('torch.')}, D = {dim}, N = {points}"
+        ours = partial(cqsa.log_sum_exp, *as_cupy(x, x), score=cqsa.gaussian(1.0))
+        yield Case(name, ours, {"cdist": partial(density, x)}, 2 * points**2 * dim)
 
 
 def distances() -> Iterator[Case]:
@@ -260,7 +283,8 @@ def layers() -> Iterator[Case]:
 
 
 def main() -> None:
-    sections = {one.__name__: one for one in (forward, shapes, variants, backward, neighbours, distances, layers)}
+    every = forward, shapes, variants, backward, neighbours, general, distances, layers
+    sections = {one.__name__: one for one in every}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=sections, default=list(sections))
     parser.add_argument("--seconds", type=float, default=0.5, help="of turns for each call; there are at least three")

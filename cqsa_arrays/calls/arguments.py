@@ -42,7 +42,6 @@ from .options import Options
 FLOATS = ("float16", "bfloat16", "float32", "float64")
 # The longest vectors of operations on pairs, and of linear attention, whose state is a matrix.
 MAX_HEAD_DIM, MAX_LINEAR_DIM = 1 << 15, 1024
-MAX_GPU_DIM = 1024
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5

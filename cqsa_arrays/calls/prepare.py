@@ -118,13 +118,7 @@ def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
         if device not in ("auto", "cpu"):
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
-    wide = [name for name in "qv" if name in inputs.named and inputs[name].shape[3] > arguments.MAX_GPU_DIM]
-    if wide and device == "auto" and arguments.gpu_of_arrays(inputs, out) is None:
-        device = "cpu"
     gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
-    if wide and gpus:
-        found, expected = f"head_dim {inputs[wide[0]].shape[3]}", f"at most {arguments.MAX_GPU_DIM} on a GPU"
-        raise ArgumentError(wide[0], found, expected, USE_THE_CPU)
     if gpus and gpus[0].index is not None and request.reduction.uses_cublas and (obstacle := cublas_obstacle()):
         if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
             raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)

@@ -120,6 +120,7 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
             job = _parse_moved(job, read_record(moved))
         except FileNotFoundError:  # the job has just ended
             break
+    job = replace(job, arithmetic=job.arithmetic.replace("simple.cu", "forward.cu"))  # its successor
     return replace(job, problem=upgraded(job.problem, job.inputs), request=upgraded(job.request, job.inputs))
 
 

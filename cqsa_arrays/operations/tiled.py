@@ -7,12 +7,13 @@ from typing import Any, ClassVar
 
 from ..kernels.cuda.bounds import diagonals_of
 from ..kernels.cuda.score import layout_of
+from ..kernels.cuda.tiled.call import RESIDENT_ROWS, max_parts
 from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
 from ..planner.groups import COLUMNS
 from ..planner.reduction import VECTOR, GpuCode, Reduction, Slots
-from ..planner.sizes import MEMORY, Buffer, Residency
+from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed
 from ..system.devices import Gpu, describe_gpu
@@ -46,13 +47,27 @@ class TiledReduction(Reduction):
         bounded = mask.by_batch or mask.by_head or any(diagonals_of(layer) is None for layer in mask.layers)
         numbers = layout_of(attention, max(sizes.query_heads, sizes.key_heads), problem.head_dim).ends[-1]
         tile = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
+        room = aligned(self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
         return (
             Buffer("bounds", "bounds of the rows", MEMORY, (streams * bounded, 2, rows), "int64"),
             Buffer(
                 "numbers", "numbers of the scores", MEMORY, (streams * bool(numbers), 1, numbers), problem.compute_dtype
             ),
             Buffer("mask tiles", "mask tiles", MEMORY, (int(is_computed(mask)), 1, tile), "bool"),
+            Buffer("partial states", "states of parts", MEMORY, (streams * bool(room), room), "uint8"),
         )
+
+    def _parts(self, problem: Problem, sizes: Residency) -> int:
+        """Return for how many parts of the columns a launch has states, or 0. Parts change no bit of the result."""
+        if not self.cuda_family.divides_columns or sizes.lean_scratch:
+            return 0
+        rows = sizes.query_heads * sizes.query_chunk
+        keys = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots)
+        key_bytes = sizes.key_heads * keys * problem.head_dim * problem.k.itemsize
+        room_bytes = key_bytes if problem.keys_in_place else key_bytes // 8  # copied keys compete for the budget
+        fitting = room_bytes // (rows * problem.state.row_bytes)
+        parts = min(RESIDENT_ROWS // max(128, rows), max_parts(keys, problem.state.fields[0].width or 1), fitting)
+        return parts if parts > 1 else 0
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         from ..engine.cuda.tiled import require_sound
@@ -61,8 +76,7 @@ class TiledReduction(Reduction):
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
-        similar = "half.cu" if variant.tensor else "single.cu"
-        return GpuCode(variant.source, str(variant), similar, variant.block_rows)
+        return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         from ..engine.cuda.tiled import TiledKernel

@@ -134,7 +134,8 @@ def keys_of_block(problem: Problem, r: Residency) -> int | None:
 
     Keys that are copied in are not divided, because copying takes longer.
     """
-    divides = problem.keys_in_place and not r.lean_scratch
+    # Parts change the bits, and a job does not record whether its scratch is lean.
+    divides = problem.keys_in_place and (not r.lean_scratch or problem.result.place == "file")
     return part_keys(r.key_heads, r.rows_per_key_head, problem.key_tokens) if divides else None
 
 

@@ -114,8 +114,7 @@ def _lean(problem: Problem, machine: Machine) -> Machine:
         return replace(machine, lean_scratch=True)
     if is_computed(problem.attention.mask):  # shorter chunks make room for its tile
         machine = replace(machine, tile=machine.tile or DEVICE_TILE_TOKENS // 2)
-    # On a GPU it changes the bits, and a job does not record it.
-    return replace(machine, lean_scratch=problem.keys_in_place and problem.result.place != "file")
+    return replace(machine, lean_scratch=True)
 
 
 class Price(NamedTuple):
@@ -175,7 +174,7 @@ def adopt_plan(
     Raises BudgetError if the plan exceeds ``budget`` by more than ``allowance_bytes``.
     """
     chosen = _candidate_like(problem, machine, stored)
-    if chosen.memory_bytes > budget.memory_bytes and not machine.gpu:
+    if chosen.memory_bytes > budget.memory_bytes:
         chosen = _candidate_like(problem, replace(machine, lean_scratch=True), stored)
     if budget.host_bytes is not None and _host_bytes(chosen, budget) > budget.host_bytes + allowance_bytes:
         raise _host_budget_error([chosen], budget)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, SIMPLE, Variant
+from ..kernels.cuda.tiled.variants import TiledVariant
+from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
 from ..system.lazy import plan_cache
@@ -28,7 +29,6 @@ MEASURED = {
     "double.cu": ("float64 mma", 38.5),
     "half.cu": ("mma", 358.0),
     "split_wide.cu": ("mma", 37.5),
-    SIMPLE: ("loads", 0.5),
 }
 # Kernels that were never timed count as one with the same arithmetic.
 UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "single.cu", ROWS: "single.cu"}
@@ -45,7 +45,9 @@ def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> GpuCode | Var
 
 
 def _timed_source(kernel: GpuCode | Variant) -> str:
-    return kernel.similar if isinstance(kernel, GpuCode) else UNMEASURED.get(kernel.source, kernel.source)
+    if isinstance(kernel, GpuCode | TiledVariant):
+        return kernel.similar
+    return UNMEASURED.get(kernel.source, kernel.source)
 
 
 def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
@@ -55,8 +57,8 @@ def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
         "mma": model.tensor_tflops * MMA_SHARE.get(model.capability[0], 1.0),
         "float64 mma": model.float64_tflops,
         "plain": min(model.float64_tflops, model.float32_tflops / 2) if dtype == "float64" else model.float32_tflops,
-        # Loads and exponentials go by multiprocessors and clock. Those of 8.0 have half as many float32 units.
-        "loads": model.float32_tflops * (2 if model.capability == (8, 0) else 1),
+        # Loads and exponentials go by multiprocessors and clock. Those up to 8.0 have half as many float32 units.
+        "loads": model.float32_tflops * (2 if model.capability <= (8, 0) else 1),
     }
     return 1e12 * tflops[units]
 
@@ -68,10 +70,8 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
     if isinstance(kernel, GpuCode):
         return problem.flops_per_pair / rate
-    if kernel.source == SIMPLE:  # it converts each value to float64, and adds it there
-        rate = min(rate, _peak_flops(model, "plain", "float64") / 2)
     # Kernels compute their padding too, and all scores again for each slice of long values.
-    head_dim, value_dim = kernel.head_dim or problem.head_dim, kernel.value_dim or problem.value_dim
+    head_dim, value_dim = -(-problem.head_dim // kernel.head_dim) * kernel.head_dim, kernel.value_dim
     slices = -(-problem.value_dim // value_dim) if problem.value_dim else 1
     rows = max(1, candidate.residency.rows_per_key_head)
     padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows

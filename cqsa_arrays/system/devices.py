@@ -174,7 +174,7 @@ def _usable(index: int) -> Gpu:
         raise ArgumentError("device", f"cuda:{index} without CuPy", "the package cupy", remedy)
     if present and present[index].capability < MIN_CAPABILITY:
         capability = ".".join(map(str, present[index].capability))
-        raise ArgumentError("device", f"cuda:{index} of compute capability {capability}", "8.0 or newer", USE_THE_CPU)
+        raise ArgumentError("device", f"cuda:{index} of compute capability {capability}", "7.5 or newer", USE_THE_CPU)
     raise DeviceError(Choice("device"), f": cuda:{index} was requested, but {obstacle.cause}. ", remedy)
 
 

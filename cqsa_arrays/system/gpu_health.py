@@ -13,7 +13,7 @@ from textwrap import shorten
 from . import cupy_internals
 from .errors import one_line
 
-MIN_CAPABILITY = (8, 0)
+MIN_CAPABILITY = (7, 5)
 # The requirements of the extras, by major version of CUDA. "ctk" brings the compiler, its headers and the libraries.
 CUPY_REQUIREMENTS = {13: "cupy-cuda13x[ctk]>=14,<15", 12: "cupy-cuda12x[ctk]>=14,<15"}
 _INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
@@ -88,7 +88,7 @@ def kernel_obstacle(capability: tuple[int, int]) -> Obstacle | None:
     """Return why the kernels cannot be compiled for a GPU of this compute capability, or None if they can."""
     shown = "compute capability {}.{}".format(*capability)
     if capability < MIN_CAPABILITY:
-        return Obstacle(f"{shown} is too old", "The kernels need a GPU of 8.0 (Ampere) or newer.")
+        return Obstacle(f"{shown} is too old", "The kernels need a GPU of 7.5 (Turing) or newer.")
     try:
         if cupy_internals.architecture(capability) is not None:
             return None

@@ -31,8 +31,10 @@ def _model(title: str, gib: float, capability: tuple[int, int], *rates: float) -
 
 # Sources: NVIDIA's table of compute capabilities; memory as seen by CUDA programs, a little less than on data sheets.
 # Rates are those of NVIDIA's data sheets (SXM boards, where there are several) and, for GeForce, of its architecture
-# white papers. float64 is 1/64 of float32 on compute capabilities 8.6, 8.9 and 12.0.
+# white papers. float64 is 1/64 of float32 on compute capabilities 8.6, 8.9 and 12.0, and 1/32 on 7.5.
 MODELS = {
+    "t4": _model("Tesla T4", 14.6, (7, 5), 65, 8.1, 0.25, 320),
+    "rtx2080ti": _model("GeForce RTX 2080 Ti", 10.6, (7, 5), 54, 13.4, 0.42, 616),
     "a100": _model("A100 80GB", 79.2, (8, 0), 312, 19.5, 19.5, 2039),
     "a100-40gb": _model("A100 40GB", 39.5, (8, 0), 312, 19.5, 19.5, 1555),
     "a10": _model("A10", 22.0, (8, 6), 125, 31.2, 0.49, 600),
@@ -80,7 +82,7 @@ def closest_model(name: str, total_bytes: int, capability: tuple[int, int]) -> G
 def _normalized(name: str) -> str:
     # Only the A100 has the same peak rates of arithmetic on a PCIe board.
     board = "|pcie" if "a100" in name.lower() else ""
-    return re.sub(rf"nvidia|geforce|sxm\d?|hbm3e?{board}|[^a-z0-9]", "", name.lower())
+    return re.sub(rf"nvidia|geforce|tesla|sxm\d?|hbm3e?{board}|[^a-z0-9]", "", name.lower())
 
 
 _KEYS = {_normalized(name): key for key, model in MODELS.items() for name in (key, model.title)}

@@ -30,7 +30,7 @@ def gpu() -> Gpu:
         pytest.skip(f"no CUDA device: {error}")
     found = [one for one in gpus()[:1] if one.capability >= MIN_CAPABILITY]
     if not found:
-        pytest.skip("no CUDA device: none of compute capability 8.0 or newer")
+        pytest.skip("no CUDA device: none of compute capability 7.5 or newer")
     return found[0]
 
 

@@ -20,12 +20,13 @@ export logs
 tests="(test_dimensions or test_short_spans or test_any_interval or test_any_strides or end_of_an_allocation or test_what_is_not_finite)"
 for tool in ${2:-memcheck synccheck racecheck}; do
   for family in {half,hopper}" and "{"not ",}bfloat16 "few and not float" "few and "float{32,64} single split double \
-    "simple and float32"; do
+    "forward and "{float32,"float16 and not bfloat16"}; do
     echo "check $tool 'kernels special_values' '$tests and $family'"
   done
   for operation in backward sums top; do
     echo "check $tool tiled '(test_dimensions or test_masks_and_scores and hooks) and $operation'"
   done
+  echo "check $tool top_k 'test_the_screen and f4-32 or test_a_part_may_end'"
   # Every kernel with a score; rows.cu has no other use. And merge.cu.
   echo "check $tool 'variants few_rows' 'test_scores or test_parts_of_the_keys_are_merged and random-37'"
 done | xargs -d '\n' -P "${1:-8}" -I{} bash -c '{}'

@@ -1,4 +1,4 @@
-"""The CUDA kernels, launched directly: every family and the simple one against float64 by the formula.
+"""The CUDA kernels, launched directly: every family against float64 by the formula.
 
 Outputs and states hold NaN before each launch wherever they may not be read, and in a margin that may not be written.
 """
@@ -82,7 +82,7 @@ def test_padded_vectors_at_the_end_of_an_allocation(family):
         close(family, one, *everything(one), *launch(family, one))
 
 
-@pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double"])
+@pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "forward, float16"])
 @pytest.mark.parametrize("dim", PADDED)
 @pytest.mark.parametrize("value_dim", PADDED)
 def test_every_pair_of_widths_that_kernels_are_compiled_for(family, dim, value_dim):
@@ -91,7 +91,7 @@ def test_every_pair_of_widths_that_kernels_are_compiled_for(family, dim, value_d
     close(family, one, low, high, *launch(family, one, low=low, high=high))
 
 
-@pytest.mark.parametrize("family", ["single", "split", "double"])
+@pytest.mark.parametrize("family", ["single", "split", "double", "forward, float32"])
 @pytest.mark.parametrize("dim", [64, 192])
 @pytest.mark.parametrize("keys", [4096 + 127, sized(70_000, 8192 + 300)])
 def test_the_mean_of_values_near_the_largest_number(family, dim, keys):
@@ -145,11 +145,11 @@ def test_the_output_is_rounded_once_to_any_type(family, out_dtype):
 
 
 @by_family
-def test_the_fast_kernel_and_the_plain_one_agree_on_fresh_inputs(family):
+def test_the_fast_kernel_and_the_general_one_agree_on_fresh_inputs(family):
     for seed in range(3):
         one = case(family, 64, 64, seed=100 + seed)
         low, high = intervals(one, "random", seed)
-        plain = next(name for name, (dtype, _, simple) in FAMILIES.items() if simple and dtype == FAMILIES[family][0])
+        plain = next(name for name, (dtype, _, general) in FAMILIES.items() if general and dtype == FAMILIES[family][0])
         out, lse = launch(family, one, low=low, high=high)
         plain_out, plain_lse = launch(plain, one, low=low, high=high)
         tolerance = 2 * TOLERANCE[FAMILIES[family][0]]
@@ -291,7 +291,7 @@ def test_one_head_of_keys_for_all_heads(family):
     close(family, one, *everything(one), *launch(family, one, view=view))
 
 
-@pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "simple, float16"])
+@pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "forward, float16"])
 @pytest.mark.mock_ci(cases="hopper")
 def test_offsets_beyond_2_to_the_31_elements(family, large_device):
     """Every array of the call is spread over one large piece of memory: the last token is 1.2 * 2^31 elements off."""

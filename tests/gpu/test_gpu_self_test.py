@@ -13,8 +13,8 @@ from support.cases.gpu_cases import assert_close, exact, qkv
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cuda.few import merge_variant
 from cqsa_arrays.kernels.cuda.source import flattened
-from cqsa_arrays.kernels.cuda.variants import simple_variant
 from cqsa_arrays.proof import device_check
 
 cupy = pytest.importorskip("cupy")
@@ -64,7 +64,7 @@ def sabotage(monkeypatch, old, new, source=None):
 
 def test_a_raw_kernel_loads_without_a_temporary_folder(probes, monkeypatch, tmp_path):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
-    assert isinstance(cubin.load(simple_variant("float16"), 0).function, cupy.RawKernel)
+    assert isinstance(cubin.load(merge_variant("float16"), 0).function, cupy.RawKernel)
     monkeypatch.setattr(cubin, "_TEMPORARY_FOLDERS", (None,))
     with pytest.raises(cqsa.DeviceError, match="Set TMPDIR"):
         cqsa.attention(*ARRAYS)

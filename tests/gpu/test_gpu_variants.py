@@ -90,8 +90,8 @@ SCORED = [
     ("few_plain.cu", "softcap and ALiBi", "float64", 3, 32),
     ("few_plain.cu", "formula", "float64", 2, 32),
     ("rows.cu", "distances", "float16", 70, 8),
-    ("simple.cu", "distances", "float64", 9, 20),
-    ("simple.cu", "negative scale", "float16", 9, 8),
+    ("forward.cu", "distances", "float64", 9, 20),
+    ("forward.cu", "negative scale", "float16", 9, 8),
 ]
 
 
@@ -108,6 +108,8 @@ def test_scores(gpu, source, name, dtype, rows, dim, monkeypatch) -> None:
     monkeypatch.setattr(Launch, "of", lambda variant, *rest: loaded.add(variant.source) or launch_of(variant, *rest))
     given = {key: cupy.asarray(one) if isinstance(one, np.ndarray) else one for key, one in arguments.items()}
     found = cqsa.attention(*map(cupy.asarray, (q, k, v)), **given).get()
+    if gpu.capability < (8, 0) and not source.startswith(("few", "rows")):
+        source = "forward.cu"
     assert loaded == {"half.cu" if source == "hopper.cu" and gpu.capability != (9, 0) else source}
     error = np.linalg.norm(found.astype("f8") - expected) / np.linalg.norm(expected)
     assert error <= MAX_ERROR[dtype]

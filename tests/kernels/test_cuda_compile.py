@@ -11,14 +11,13 @@ from support.nvrtc import CompileError, compile_cubin, kernel_reports
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
+from cqsa_arrays.kernels.cuda.forward import forward_variant
 from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
-from cqsa_arrays.kernels.cuda.variant import SIMPLE
 from cqsa_arrays.kernels.cuda.variants import (
     choose_variant,
     rows_variant,
     shared_limit_bytes,
-    simple_variant,
     variant_for,
 )
 from cqsa_arrays.operations.backward.cuda import ColumnSumsVariant, GradientsVariant
@@ -41,6 +40,7 @@ ODD_DIMS = ((32, 32), (64, 256), (192, 128))
 # Tiles of values that are narrower than a pass of all threads that copy them.
 NARROW = ((TYPES[0], (256, 32)), (TYPES[0], (256, 96)), (TYPES[1], (192, 32)), (TYPES[1], (256, 96)))
 LONG = (512, 512)
+SMALL = forward_variant("float32", 8, 0, (9, 0))
 FOR_HEADS, FOR_TOKENS = cqsa.table([1, 2]), cqsa.table([0.5, 1, 2])
 
 
@@ -67,14 +67,20 @@ def every_kernel_on_every_architecture():
     few_half = ((64, 64, 1), (40, 0, 9), (32, 32, 1), (64, 64, 32), (64, 64, 1), (128, 128, 16))
     few_plain = ((64, 64, 1), (64, 64, 1), (256, 8, 2), (64, 64, 16), (4, 0, 8), (64, 2, 8))
     short = ((3, 0), (2, 5), (8, 1), (3, 3), (1, 1), (2, 1))
+    general = ((2000, 0), (256, 64), (300, 8), (8, 8), (16, 0), (300, 0))
     halves, reals = ("bfloat16", "float16") * 3, ("float32", "float64") * 3
     dtypes = ("float16", "bfloat16", "float32", "float64", "float32", "float64")
     for i, arch in enumerate(ARCHITECTURES):
         yield few_variant(halves[i], *few_half[i]), arch
         yield few_variant(reals[i], *few_plain[i]), arch
         yield rows_variant(dtypes[i], *short[i]), arch
-        yield simple_variant(dtypes[i]), arch
+        yield forward_variant(dtypes[i], *general[i], capability(arch)), arch
         yield merge_variant(dtypes[i]), arch
+    yield forward_variant("float16", 64, 64, (7, 5)), "sm_75"
+    yield few_variant("float16", 64, 64, 1), "sm_75"
+    yield few_variant("float32", 64, 64, 1), "sm_75"
+    yield rows_variant("bfloat16", 3, 0), "sm_75"
+    yield merge_variant("bfloat16"), "sm_75"
 
 
 def common_cases():
@@ -180,13 +186,13 @@ TILED = BY_QUERIES, BY_KEYS, SUMS, BEST
 COMMON_TILED = tiled(
     (BY_KEYS, "float16", 128, "sm_90"), (SUMS, "float64", 300, "sm_80"), (BEST, "float32", 64, "sm_120")
 )
-MORE_TILED = tiled(*product(TILED, ("bfloat16", "float32", "float64"), (96, 512), ("sm_86", "sm_100")))
+MORE_TILED = tiled(*product(TILED, ("bfloat16", "float32", "float64"), (96, 512), ("sm_75", "sm_86", "sm_100")))
 
 
 def test_tiles_fit_for_all_dimensions():
     dims, capped = (1, 33, 96, 128, 160, 256, 5000), Attention(Full(), DotProduct(0.1, 5.0))
     for (name, transposed), dtype, *both, gpu in product(
-        TILED, ("float16", "float32", "float64"), dims, dims, ((8, 6), (9, 0))
+        TILED, ("float16", "float32", "float64"), dims, dims, ((7, 5), (8, 6), (9, 0))
     ):
         variant = tiled_variant(name, dtype, tuple(both), gpu, capped, transposed=transposed)
         assert variant.shared_bytes < shared_limit_bytes(gpu)
@@ -213,7 +219,7 @@ def test_the_common_cases_have_every_kernel_on_every_architecture():
         (path.name, arch)
         for path in source.HERE.glob("*.cu")
         for arch in (("sm_90",) if path.name == "hopper.cu" else ARCHITECTURES)
-    }
+    } | {(name, "sm_75") for name in ("forward.cu", "few.cu", "few_plain.cu", "rows.cu", "merge.cu")}
     assert {(variant.source, arch) for variant, arch in common_cases()} == expected
 
 
@@ -234,20 +240,20 @@ def test_a_kernel_compiles_and_keeps_to_registers(case):
     (report,) = kernel_reports(result.log)
     assert report.name == "attend"
     # What is touched once a span may be in memory, as the totals are; loops that spill take more than this.
-    assert report.spill_bytes <= (640 if variant.hook else 320) or variant.source == SIMPLE, report
+    assert report.spill_bytes <= (640 if variant.hook else 320), report
     assert report.shared_bytes + variant.shared_bytes <= shared_limit_bytes(capability(arch))
 
 
 def test_a_spill_is_seen():
     """The test above can fail: with few registers the kernel spills, and the report says so."""
-    text = flattened(SIMPLE).replace("__launch_bounds__(THREADS)", "")  # they come before the option
-    result = compile_variant(simple_variant("float32"), "sm_90", "--maxrregcount=32", text=text)
+    text = flattened(SMALL.source).replace("__launch_bounds__(THREADS, 1)", "")  # they come before the option
+    result = compile_variant(SMALL, "sm_90", "--maxrregcount=32", text=text)
     (report,) = kernel_reports(result.log)
     assert report.registers <= 32
     assert report.spill_bytes > 0
 
 
-@pytest.mark.parametrize("name", ["state.cuh", SIMPLE])
+@pytest.mark.parametrize("name", ["state.cuh", SMALL.source])
 def test_an_error_is_reported_with_file_and_line(name, tmp_path, monkeypatch):
     """Also after an included file has ended."""
     files = tmp_path / "cuda"
@@ -257,4 +263,4 @@ def test_an_error_is_reported_with_file_and_line(name, tmp_path, monkeypatch):
     with (files / name).open("a") as file:
         file.write("int broken = missing;\n")
     with pytest.raises(CompileError, match=rf'(?m)^{name}\({line}\): error: identifier "missing" is undefined'):
-        compile_variant(simple_variant("float32"), "sm_90")
+        compile_variant(SMALL, "sm_90")

@@ -1,16 +1,21 @@
 """The text and the tiles of CUDA kernels, before anything is compiled."""
 
 import shutil
+from itertools import product
 
 import pytest
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.parts import value_slice
 from cqsa_arrays.kernels.cuda.source import flattened
-from cqsa_arrays.kernels.cuda.variants import FAMILIES, LONG, PADDED, choose_variant, shared_limit_bytes, simple_variant
+from cqsa_arrays.kernels.cuda.variants import FAMILIES, LONG, PADDED, choose_variant, shared_limit_bytes, variant_for
+from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.masking.intervals import Full
+from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system.errors import ArgumentError
 
-CAPABILITIES = ((8, 0), (8, 6), (8, 7), (8, 9), (9, 0), (10, 0), (10, 3), (11, 0), (12, 0), (12, 1), (13, 0))
+CAPABILITIES = ((7, 5), (8, 0), (8, 6), (8, 7), (8, 9), (9, 0), (10, 0), (10, 3), (11, 0), (12, 0), (12, 1), (13, 0))
 TYPES = ("float16", "bfloat16", "float32", "float64")
 SOURCES = sorted(path.name for path in source.HERE.glob("*.cu"))
 
@@ -48,18 +53,29 @@ def test_a_variant_exists_for_all_dimensions_and_fits(dtype, capability, split):
             assert variant.shared_bytes < shared_limit_bytes(capability)
             assert variant.threads % 32 == 0
             assert variant.span_keys % variant.block_keys == 0 < variant.span_keys
-            if variant != simple_variant(dtype):
-                assert variant.head_dim in (*PADDED, *LONG)
-                assert variant.value_dim in PADDED
-                assert head_dim <= variant.head_dim
-                assert min(value_dim, value_slice(dtype, head_dim)) <= variant.value_dim
+            assert variant.value_dim in (8, 16, *PADDED)
+            assert head_dim <= variant.head_dim or variant.chunked
+            assert min(value_dim, value_slice(dtype, head_dim)) <= variant.value_dim
 
 
 def test_the_longest_vectors_of_each_type():
-    """Longer ones take the plain kernel. Values may be of any length."""
+    """Longer ones take the general kernel. Values may be of any length."""
     for dtype, longest in {"float16": 1024, "bfloat16": 1024, "float32": 512, "float64": 256}.items():
-        assert choose_variant(dtype, longest, 5000, (9, 0), split=True) != simple_variant(dtype)
-        assert choose_variant(dtype, longest + 1, 64, (9, 0), split=True) == simple_variant(dtype)
+        assert choose_variant(dtype, longest, 5000, (9, 0), split=True).source != "forward.cu"
+        assert choose_variant(dtype, longest + 1, 64, (9, 0), split=True).source == "forward.cu"
+
+
+@pytest.mark.parametrize("capability", CAPABILITIES, ids=str)
+def test_every_problem_has_tiles(capability):
+    """Of at least 1024 pairs at once, and on tensor cores where they multiply the type."""
+    scores, dims = (DotProduct(0.1), DotProduct(-0.1), cqsa.gaussian(1.0)), (3, 33, 64, 128, 256, 768, 4096, 32768)
+    for score, dtype, dim, has_values in product(scores, TYPES, dims, (False, True)):
+        variant = variant_for(dtype, dim, dim * has_values, capability, Attention(Full(), score))
+        assert variant.shared_bytes < shared_limit_bytes(capability)
+        if variant.source == "forward.cu":
+            multiplies = dtype == "float16" or (dtype == "bfloat16" and capability >= (8, 0))
+            assert variant.tensor == (multiplies and isinstance(score, DotProduct))
+            assert variant.block_rows * variant.block_keys >= 1024
 
 
 def test_the_largest_tile_is_taken_that_fits():
@@ -67,7 +83,7 @@ def test_the_largest_tile_is_taken_that_fits():
     assert {c for c, n in keys.items() if n == 32} == {(8, 6), (8, 9), (12, 0), (12, 1), (13, 0)}
 
 
-@pytest.mark.parametrize("capability", CAPABILITIES, ids=str)
+@pytest.mark.parametrize("capability", CAPABILITIES[1:], ids=str)
 def test_groups_of_warps_multiply_whole_words_on_hopper_alone(capability):
     def source_of(*dims, words=True, dtype="bfloat16"):
         return choose_variant(dtype, *dims, capability, split=True, aligned=words).source
@@ -78,8 +94,8 @@ def test_groups_of_warps_multiply_whole_words_on_hopper_alone(capability):
 
 
 def test_an_older_device_is_refused():
-    with pytest.raises(ArgumentError, match=r"compute capability 7\.5"):
-        choose_variant("float16", 64, 64, (7, 5), split=False)
+    with pytest.raises(ArgumentError, match=r"compute capability 7\.0"):
+        choose_variant("float16", 64, 64, (7, 0), split=False)
 
 
 @pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)

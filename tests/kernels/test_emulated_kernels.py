@@ -19,7 +19,7 @@ BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 # Relative Frobenius error.
 MOST = {"float16": 3e-4, "bfloat16": 3e-3, "float32": 1e-6, "float64": 1e-14}
 # Rows and keys for the kernels with small tiles, which take the emulator many steps for each key.
-SHAPES = {"simple": (9, 70), "few, float32": (11, 300), "few, float64": (3, 150)}
+SHAPES = {"few, float32": (11, 300), "few, float64": (3, 150)}
 
 
 class Case:
@@ -27,7 +27,7 @@ class Case:
 
     def __init__(self, variant, rows: int, keys: int, high: int) -> None:
         rng, dtype = np.random.default_rng(rows), np.dtype(variant.element) if "b" not in variant.element else BFLOAT16
-        dims = (variant.head_dim or 9, variant.value_dim or 40)
+        dims = variant.head_dim, variant.value_dim
         shapes = (rows, dims[0]), (keys, dims[0]), (keys, dims[1])
         self.q, self.k, self.v = (aligned(rng.standard_normal((1, 2, *shape)).astype(dtype)) for shape in shapes)
         self.variant, self.high, self.real = variant, high, np.dtype("f8" if dtype == np.float64 else "f4")
@@ -73,7 +73,7 @@ def test_every_kernel(name, high) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "part_keys"), [("few", 768), ("few, float64", 192), ("hopper", 768), ("split", 192), ("simple", 32)]
+    ("name", "part_keys"), [("few", 768), ("few, float64", 192), ("hopper", 768), ("split", 192), ("forward", 64)]
 )
 def test_parts_of_the_keys_are_merged(name, part_keys) -> None:
     """Two parts of whole tiles, and a short one in which the diagonal ends."""

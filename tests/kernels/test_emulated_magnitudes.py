@@ -17,9 +17,10 @@ from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.bounds import Diagonals
 from cqsa_arrays.kernels.cuda.call import Finish, ScoreNumbers, pack_call
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
+from cqsa_arrays.kernels.cuda.forward import forward_variant
 from cqsa_arrays.kernels.cuda.parts import in_parts
 from cqsa_arrays.kernels.cuda.score import code_of, hook_of, layout_of, numbers_of
-from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, simple_variant, variant_for
+from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, variant_for
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.base import FAR
 from cqsa_arrays.scoring.masking.intervals import Full
@@ -42,8 +43,10 @@ KERNELS = {
     "double": choose_variant("float64", DIM, DIM, HOPPER, split=True),
     "rows": rows_variant("float32", DIM, DIM),
     "rows, float64": rows_variant("float64", DIM, DIM),
-    "simple": simple_variant("float32"),
-    "simple, float64": simple_variant("float64"),
+    "forward": forward_variant("float32", DIM, DIM, HOPPER),
+    "forward, float16": forward_variant("float16", DIM, DIM, HOPPER),
+    "forward, bfloat16": forward_variant("bfloat16", DIM, DIM, HOPPER),
+    "forward, float64": forward_variant("float64", DIM, DIM, HOPPER),
 }
 ONE_OF_EACH = (*(name for name in KERNELS if "," not in name), "few, bfloat16", "few, float32")
 # The largest error of an element, where values are at most 1.
@@ -188,7 +191,7 @@ def test_scales(name):
             check_products(variant, 5 * 2.0**exponent, 2.0**size)
 
 
-@kernels("single", "rows", "simple", among=("single", "rows", "rows, float64", "simple", "simple, float64"))
+@kernels("single", "rows", "forward", among=("single", "rows", "rows, float64", "forward", "forward, float64"))
 def test_distances(name):
     """Queries ever further from all keys, until the squares are infinite."""
     variant, tile = KERNELS[name], tiles_of_keys(KERNELS[name])
@@ -212,5 +215,5 @@ def test_vectors_that_share_a_scale(case):
 
 
 @pytest.mark.parametrize("scale", [-1.0, 0.0, 1e-39])
-def test_scales_that_cannot_hide_a_key_take_the_plain_kernel(scale):
-    assert variant_for("float16", 64, 64, HOPPER, Attention(Full(), DotProduct(scale))) == simple_variant("float16")
+def test_scales_that_cannot_hide_a_key_take_the_general_kernel(scale):
+    assert variant_for("float16", 64, 64, HOPPER, Attention(Full(), DotProduct(scale))).source == "forward.cu"

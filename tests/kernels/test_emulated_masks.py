@@ -19,7 +19,8 @@ from cqsa_arrays.scoring.masking.base import FAR
 
 def attend(variant, shown, borders=(), readable=None, first_key=0):
     """Check a launch that may read only the ``readable`` slices of keys and values. Return its instructions."""
-    variant, rng = replace(variant, hook=("SCORE=x", "SELECTS", "HIDES")), np.random.default_rng(0)
+    hook = f"SCORE=multiply_by(x,REAL({DIM**-0.5}))", "SELECTS", "HIDES"
+    variant, rng = replace(variant, hook=hook), np.random.default_rng(0)
     rows, keys = shown.shape
     q, k, v = (aligned(rng.uniform(-1, 1, (1, 1, n, DIM)).astype(variant.element)) for n in (rows, keys, keys))
     out, mask = aligned(np.full(q.shape, np.nan, real_type(variant))), aligned(shown[None, None])
@@ -27,7 +28,7 @@ def attend(variant, shown, borders=(), readable=None, first_key=0):
     blocks = [KeyBlock(a, device_array(k[:, :, a:b]), device_array(v[:, :, a:b])) for a, b in pieces]
     call = pack_call(
         device_array(q), 0, blocks, None, Finish(device_array(out), None), seen=Diagonals(first_key, FAR), fresh=True,
-        scale=DIM**-0.5, span_keys=3 * variant.block_keys, mask=device_array(mask),
+        scale=1.0, span_keys=3 * variant.block_keys, mask=device_array(mask),
     )  # fmt: skip
     parts = [array[0, 0, part] for array in (k, v) for part in readable or [slice(None)]]
     instructions = launch(variant, call, [q, out, mask, *parts])

@@ -124,7 +124,6 @@ def test_longer_vectors_are_refused_before_any_work(tmp_path):
         cqsa.linear_attention(*arrays(4, 1025, queries=5, keys=5)[:3])
 
 
-@pytest.mark.parametrize(("name", "dims"), [("q", (1025, 8)), ("v", (8, 1025))])
-def test_a_gpu_refuses_wide_vectors(name, dims):
-    with pytest.raises(cqsa.ArgumentError, match=f"{name}: found head_dim 1025; expected at most 1024 on a GPU"):
-        cqsa.plan(*arrays(*dims)[:3], device="cuda:h100")
+@pytest.mark.parametrize("dims", [(32768, 8), (8, 32768)], ids=str)
+def test_a_gpu_plans_the_widest_vectors(dims):
+    assert cqsa.plan(*arrays(*dims)[:3], device="cuda:t4").kernel.startswith("forward.cu")

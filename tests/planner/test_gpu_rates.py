@@ -40,7 +40,7 @@ def tflops(plan):
 
 
 def test_every_kernel_has_a_rate():
-    assert {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "merge.cu"} == {path.name for path in HERE.glob("*.cu")}
+    assert {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "forward.cu", "merge.cu"} == {p.name for p in HERE.glob("*.cu")}
 
 
 def test_the_reference_has_the_rates_of_the_benchmark():
@@ -55,14 +55,14 @@ def test_the_reference_has_the_rates_of_the_benchmark():
         assert rate == pytest.approx(row["TFLOP/s"], rel=0.12), row
 
 
-def test_the_plain_kernel_is_priced_as_such():
-    """An A100 has too little shared memory for these tiles. An H200 would take 73 minutes with the plain kernel."""
-    plan = planned("a100", dim=512)
-    assert plan.kernel.startswith("simple.cu")
-    assert 73 * 60 < plan.expected_s == plan.chosen.estimated_s < 3 * 3600
-    assert plan.part_rows == plan.chosen.part_unit
-    assert plan.chosen.part_s > 100 * planned("a100", dim=256).chosen.part_s
-    assert planned("h200", dim=512).expected_s < 20
+def test_the_general_kernel_is_priced_by_its_arithmetic_and_its_slices():
+    """An A100 has too little shared memory for the tiles of half.cu. Each slice of 256 values has all scores."""
+    short, long, plain = planned("a100", dim=512), planned("a100", dim=1024), planned("t4", "bfloat16")
+    assert all(plan.kernel.startswith("forward.cu") for plan in (short, long, plain))
+    assert tflops(short) == pytest.approx(tflops(planned("a100", dim=256)) * 1024 / (2 * 768), rel=0.1)
+    assert tflops(long) == pytest.approx(tflops(short) * 1.5 * 2048 / (4 * 1280), rel=0.2)
+    assert long.part_rows < short.part_rows
+    assert tflops(plain) < MODELS["t4"].float32_tflops < tflops(planned("t4"))
 
 
 @pytest.mark.parametrize("key", MODELS)
@@ -124,8 +124,8 @@ def test_a_measured_rate_holds_for_its_kernel_alone():
 @pytest.mark.parametrize("tokens", [1 << 13, 1 << 16, 1 << 20])
 def test_prices_change_no_choice_and_no_stored_job(tokens):
     """Releases chose by the fixed rates, and a job that is continued derives its edge tiles from them again."""
-    plan, options = planned("a100", dim=512, tokens=tokens, heads=8), cqsa.Options()
-    machine = arguments.machine(options, A100)
+    plan = planned("a100", dim=512, tokens=tokens, heads=8, score=cqsa.gaussian(1.0))
+    machine = arguments.machine(options := cqsa.Options(), A100)
     released = with_kernel(choose(plan.problem, plan.budget, machine, cover="auto", chunks=None, device="cuda:0"), A100)
     job = SimpleNamespace(chosen=choices_of(released.chosen), deal=released.deal, lanes=1, is_of_another_release=True)
     continued = adopted_plan(plan.problem, plan.budget, options, A100, "cuda:0", job)

@@ -138,7 +138,7 @@ def assert_the_cpu_computes(caplog, said, *, warns=True):
         ([], {"error": CUDARuntimeError(35), "driver": 12040}, r"CUDA 12\.4, is too old.*uninstall.*cuda12x", True),
         ([], {"error": CUDARuntimeError(35), "driver": 11080}, "too old.*Update the NVIDIA driver", True),
         ([], {"error": CUDARuntimeError(999)}, "status 999.*nvidia-smi", True),
-        ([(7, 5)], {}, r"compute capability 7\.5.*8\.0", True),
+        ([(7, 0)], {}, r"compute capability 7\.0.*7\.5", True),
         ([(12, 0)], {}, r"NVRTC 12\.0 cannot compile for compute capability 12\.0.*cuda13x", True),
         ([(9, 0)], {"nvrtc": False}, r"libnvrtc\.so.\)\. Install it: pip install 'cupy-cuda12x\[ctk\]", True),
     ],
@@ -166,9 +166,9 @@ def test_a_gpu_that_is_not_there(monkeypatch):
 
 
 def test_a_gpu_that_is_too_old(monkeypatch):
-    made_up(monkeypatch, (7, 5))
+    made_up(monkeypatch, (7, 0))
     assert resolve_device("auto", None) is None
-    with pytest.raises(cqsa.ArgumentError, match=r"compute capability 7\.5; expected 8\.0 or newer\. .*'cpu'"):
+    with pytest.raises(cqsa.ArgumentError, match=r"compute capability 7\.0; expected 7\.5 or newer\. .*'cpu'"):
         resolve_device("cuda", None)
 
 

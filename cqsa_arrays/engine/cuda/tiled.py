@@ -17,7 +17,7 @@ from ...kernels.cuda.cubin import load
 from ...kernels.cuda.kernel import copy_to_next, download, score_numbers, seen_keys
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
-from ...kernels.cuda.tiled.call import TILED_PIECES, pack_arrays
+from ...kernels.cuda.tiled.call import RESIDENT_WARPS, TILED_PIECES, max_parts, pack_arrays
 from ...kernels.cuda.tiled.variants import TiledVariant
 from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from ...planner import Group, Problem
@@ -30,18 +30,27 @@ from ...scoring.state_layout import State
 from . import self_test
 from .kernel import QueuedKernel
 
+_MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
+
 
 class Launcher:
-    """Puts launches of ``variant`` on one stream, whose order lets them share one slot of each buffer."""
+    """Puts launches of ``variant`` on one stream, whose order lets them share one slot of each buffer.
 
-    def __init__(self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], tiles: Iterable[Any]):
+    ``room`` has bytes for the states of parts of the columns, or is None.
+    """
+
+    def __init__(
+        self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], tiles: Iterable[Any], room: Any
+    ) -> None:
         self._variant, self._function = variant, load(variant, cupy.cuda.runtime.getDevice()).function
         self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
-        self.span_keys = variant.span_keys
+        self.span_keys, self._room = variant.span_keys, room
 
     def accumulate(self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention) -> object:
         """Merge ``columns`` into the fields of ``state``. Return the host arrays that are being copied for that."""
         pieces = [block.part(tokens) for block in columns for tokens in block.tokens.split(PIECE_TOKENS)]
+        if self._room is not None:  # parts count from the first piece
+            pieces.sort(key=lambda piece: piece.tokens.start)
         if isinstance(mask := attention.mask, Condition) and is_computed(mask):
             for some in rows.tokens.split(DEVICE_TILE_ROWS):
                 fields = [field[:, :, some.within(rows.tokens)] for field in state]
@@ -100,8 +109,29 @@ class Launcher:
             _set_steps(call, bias, mask, blocks[0].tokens)
         arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, column_heads)
         grid = batches * heads * -(-count // variant.block_rows) * variant.slices(dim, own.values.shape[3])
-        arguments = tuple(one.view((np.void, one.itemsize)) for one in (call, arrays))
-        self._function((grid,), (variant.threads,), arguments, shared_mem=variant.shared_bytes)
+        parts = self._divide(call, grid, Range(blocks[0].start, blocks[-1].tokens.stop), state)
+        self._queue(grid * parts, call, arrays)
+        if parts > 1:
+            call["merged"] = parts
+            self._queue(batches * heads * -(-count // variant.warps), call, arrays)
+
+    def _queue(self, grid: int, *arguments: np.ndarray) -> None:
+        opaque = tuple(one.view((np.void, one.itemsize)) for one in arguments)
+        self._function((grid,), (self._variant.threads,), opaque, shared_mem=self._variant.shared_bytes)
+
+    def _divide(self, call: np.ndarray, grid: int, columns: Range, state: Sequence[Any]) -> int:
+        """Divide the ``columns`` of ``call`` until its ``grid`` fills the GPU, and return the number of parts."""
+        if self._room is None:
+            return 1
+        multiprocessors = cupy.cuda.runtime.deviceGetAttribute(_MULTIPROCESSORS, cupy.cuda.runtime.getDevice())
+        wanted = multiprocessors * RESIDENT_WARPS // self._variant.warps // grid
+        parts = min(wanted, self._room.nbytes // sum(field.nbytes for field in state))
+        if (parts := min(parts, max_parts(len(columns), state[0].shape[3]))) < 2:
+            return 1
+        tile = self._variant.block_keys
+        call["part_keys"] = keys = -(-len(columns) // parts // tile) * tile
+        call["parts"], call["partial"] = -(-len(columns) // keys), self._room.data.ptr
+        return -(-len(columns) // keys)
 
     def _oriented(self, array: Any, rows: Block) -> Any:
         """Return a bias or mask array as a view (batch, heads, rows, columns); None stays None."""
@@ -141,13 +171,15 @@ class TiledKernel(QueuedKernel):
         super().__init__(problem)
         require_sound(problem, variant, attention)
         self._variant, self._attention = variant, attention
-        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles")]
+        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles", "partial states")]
         self._launchers: dict[int, Launcher] = {}  # by stream
 
     def launch(self, part: Part, state: State) -> object:
         if (stream := cupy.cuda.get_current_stream().ptr) not in self._launchers:
-            (bounds, numbers, tiles), own = self._slots, slice(len(self._launchers), len(self._launchers) + 1)
-            self._launchers[stream] = Launcher(self._variant, bounds[own], numbers[own], tiles)
+            (bounds, numbers, tiles, rooms), own = self._slots, slice(len(self._launchers), len(self._launchers) + 1)
+            self._launchers[stream] = Launcher(
+                self._variant, bounds[own], numbers[own], tiles, next(iter(rooms[own]), None)
+            )
         fields, launcher = [state[field.name] for field in self.problem.state.fields], self._launchers[stream]
         if not self._variant.transposed:
             return launcher.accumulate(part.rows, part.columns, fields, part.attention)
@@ -177,11 +209,13 @@ def require_sound(problem: Problem, variant: TiledVariant, attention: Attention)
 
 
 def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tuple[str, bool]:
-    probe, _ = make_probe(variant, problem.head_dim, problem.value_dim, attention, problem.bias_dtype, divided=False)
+    dims, divided = (problem.head_dim, problem.value_dim), variant.divides_columns
+    probe, _ = make_probe(variant, *dims, attention, problem.bias_dtype, divided=divided)
     case, numbers = variant.probe(probe), layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
-    slots = np.zeros((1, 2, probe.q.shape[2]), np.int64), np.zeros((1, 1, numbers), probe.real)
+    room = np.zeros(2 * sum(field.nbytes for field in case.state), np.uint8) if divided else None
+    slots = np.zeros((1, 2, probe.q.shape[2]), np.int64), np.zeros((1, 1, numbers), probe.real), room
     copies = iter(self_test.upload(*slots, *case.queries.values(), *case.keys.values(), *case.state))
-    launcher = Launcher(variant, next(copies), next(copies), ())
+    launcher = Launcher(variant, next(copies), next(copies), (), next(copies))
     launcher.span_keys = 2 * variant.block_keys
     sides = [
         Block(Range(0, side[first].shape[2]), {name: next(copies) for name in side})

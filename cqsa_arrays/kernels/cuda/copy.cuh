@@ -6,10 +6,6 @@ __device__ __forceinline__ uint32 shared_address(const void* pointer) {
     return static_cast<uint32>(__cvta_generic_to_shared(pointer));
 }
 
-// 16 bytes, or zeros where `wanted` is false; L2 only, for tiles are read once by each block.
-__device__ __forceinline__ void copy_word(uint32 to, const void* from, bool wanted) {
-    asm volatile("cp.async.cg.shared.global [%0], [%1], 16, %2;" ::"r"(to), "l"(from), "r"(wanted ? 16 : 0));
-}
 // 16 bytes that are read once, or zeros.
 __device__ __forceinline__ uint4 word_at(const void* from, bool wanted) {
     uint4 word = {0, 0, 0, 0};
@@ -20,8 +16,26 @@ __device__ __forceinline__ uint4 word_at(const void* from, bool wanted) {
     return word;
 }
 
+#if __CUDA_ARCH__ >= 800
+// 16 bytes, or zeros where `wanted` is false; L2 only, for tiles are read once by each block.
+__device__ __forceinline__ void copy_word(uint32 to, const void* from, bool wanted) {
+    asm volatile("cp.async.cg.shared.global [%0], [%1], 16, %2;" ::"r"(to), "l"(from), "r"(wanted ? 16 : 0));
+}
+template <typename T>
+__device__ __forceinline__ void copy_number(T* to, const T* from) {
+    asm volatile("cp.async.ca.shared.global [%0], [%1], %2;" ::"r"(shared_address(to)), "l"(from), "n"(sizeof(T)));
+}
 __device__ __forceinline__ void copies_issued() { asm volatile("cp.async.commit_group;" ::: "memory"); }
 __device__ __forceinline__ void copies_arrived() { asm volatile("cp.async.wait_group 0;" ::: "memory"); }
+#else  // Turing copies through registers
+__device__ __forceinline__ void copy_word(uint32 to, const void* from, bool wanted) {
+    *static_cast<uint4*>(__cvta_shared_to_generic(to)) = wanted ? __ldg(static_cast<const uint4*>(from)) : uint4{0, 0, 0, 0};
+}
+template <typename T>
+__device__ __forceinline__ void copy_number(T* to, const T* from) { *to = *from; }
+__device__ __forceinline__ void copies_issued() {}
+__device__ __forceinline__ void copies_arrived() {}
+#endif
 
 // ROWS rows of `columns` ELEMENTs, the first at `from`, `stride` elements apart, to rows of WIDTH elements PITCH elements
 // apart in shared memory. Rows from `count` on and columns from `columns` on become zero. By THREADS threads.

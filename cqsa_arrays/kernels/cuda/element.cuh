@@ -17,9 +17,14 @@ __device__ __forceinline__ uint16 float_to_half(float value) {
     return bits;
 }
 __device__ __forceinline__ uint16 float_to_bfloat(float value) {
+#if __CUDA_ARCH__ >= 800
     uint16 bits;
     asm("cvt.rn.bf16.f32 %0, %1;" : "=h"(bits) : "f"(value));
     return bits;
+#else  // to the nearest, ties to even
+    const uint32 bits = __float_as_uint(value);
+    return value != value ? 0x7fff : (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
+#endif
 }
 
 // Element `index` of an array of KIND in the arithmetic REAL.

@@ -36,6 +36,8 @@ TOLERANCES = {"float16": 2.0**-9, "bfloat16": 2.0**-6, "float32": 1e-5, "float64
 # Rows whose scores are less certain than this say nothing about the kernel.
 MAX_UNCERTAINTY = 0.01
 _ROWS_AT_ONCE = 32
+# Longer vectors run the same code as those of about this length: more than 1024 coordinates, and a second slice.
+_LONG_HEAD_DIM, _LONG_VALUE_DIM = 1024 + 128, 256 + 128
 _APPROXIMATED = ("exp", "log", "tanh")  # the other operations of a formula round as NumPy does
 
 
@@ -97,6 +99,8 @@ def make_probe(
     With ``divided``, the second launch has enough keys for two parts, which the merging kernel combines.
     """
     rng = np.random.default_rng(0)
+    head_dim = min(head_dim, _LONG_HEAD_DIM + head_dim % 128)
+    value_dim = min(value_dim, _LONG_VALUE_DIM + value_dim % 128)
     tile = max(32, variant.block_keys * (variant.warps if variant.source in (FEW, FEW_PLAIN) else 1))
     rows, border = variant.block_rows + 7, tile + 5
     keys = border + (PART_UNIT if divided else 2 * SPAN_TILES * tile) + 13
@@ -132,6 +136,8 @@ def _like(attention: Attention, head_dim: int) -> Attention:
     score, bias = attention.score, attention.bias
     if score.formula is None and isinstance(score, Distance):
         score = Distance(score.kind, tuple(np.linspace(0.7, 1.4, head_dim).tolist()))
+    elif isinstance(score, Distance):
+        score = replace(score, bandwidth=score.bandwidth[:head_dim])
     elif score.formula is None and isinstance(score, DotProduct):
         score = DotProduct(head_dim**-0.5, score.softcap and 3.0)
     if bias is not None:

@@ -1,8 +1,7 @@
 // The plain version: one warp a row, 32 keys at a time, a fused multiply-add for every term, nothing clever.
 //
-// The fast kernels are tested against it, and hand it the rows of a block whose keys or values hold infinities or NaN
-// where these must not reach every row: here a key that a row does not see is never multiplied. It is also what computes
-// head dimensions above those of the fast kernels.
+// The kernels hand it the rows of a block whose keys or values hold infinities or NaN where these must not reach every row:
+// here a key that a row does not see is never multiplied.
 #pragma once
 #include "score.cuh"
 #include "state.cuh"

@@ -9,7 +9,9 @@ from .call import ELEMENT_KINDS
 
 # The kernel for any problem, the one with a row for each thread, those for few rows, and the second launch where keys
 # are divided.
-SIMPLE, ROWS, FEW, FEW_PLAIN, MERGE = "simple.cu", "rows.cu", "few.cu", "few_plain.cu", "merge.cu"
+FORWARD, ROWS, FEW, FEW_PLAIN, MERGE = "forward.cu", "rows.cu", "few.cu", "few_plain.cu", "merge.cu"
+# Vectors are padded with zeros, in shared memory, to the next of these lengths.
+PADDED = (32, 64, 96, 128, 192, 256)
 # Keys that are accumulated from zero before their sums are added to the launch's; see ``Variant.span_keys``.
 SPAN_KEYS = {
     "half.cu": 32768,
@@ -33,7 +35,6 @@ _METHODS = {
     FEW: "few rows against many keys",
     FEW_PLAIN: "few rows against many keys, by plain arithmetic",
     MERGE: "merges parts of the keys",
-    SIMPLE: "the plain version",
 }
 
 
@@ -41,7 +42,7 @@ _METHODS = {
 class Variant:
     """One kernel as it is compiled and launched.
 
-    A head or value dimension of 0 stands for any. ``blocks`` and ``stages`` are as in ``BlockShape``.
+    ``blocks`` and ``stages`` are as in ``BlockShape``.
     """
 
     source: str
@@ -71,7 +72,7 @@ class Variant:
         """Keys that are accumulated from zero: whole tiles, because the kernel would hang on an incomplete one.
 
         The error of a sum of equal terms, all rounded the same way, grows with their number, and faster on tensor
-        cores, which truncate. Adding up the sums of short spans keeps more digits. The plain kernel has no spans.
+        cores, which truncate. Adding up the sums of short spans keeps more digits.
         """
         return SPAN_KEYS.get(self.source, 32768) // self.block_keys * self.block_keys
 
@@ -99,7 +100,7 @@ class Variant:
         """The compiler options, without the architecture."""
         arithmetic = "double" if self.element == "float64" else "float"
         defines: dict[str, object] = {"ELEMENT": ELEMENT_KINDS[self.element], "ARITHMETIC": arithmetic}
-        if self.source not in (SIMPLE, MERGE):
+        if self.source != MERGE:
             defines |= {"HEAD_DIM": self.head_dim, "VALUE_DIM": self.value_dim}
             defines |= {"BLOCK_ROWS": self.block_rows, "BLOCK_KEYS": self.block_keys}
             defines |= {"WARPS": self.warps, "SHARED_BYTES": self.shared_bytes}

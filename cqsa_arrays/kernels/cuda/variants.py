@@ -1,36 +1,32 @@
 """Choose the kernel and tile sizes for a problem; compile options and launch parameters come from the same numbers.
 
-To add a kernel, add an entry to ``FAMILIES``: its source, the shared memory that it needs, and its tiles. The simple
-kernel computes element types without an entry, and vectors too long for the fast kernels.
+To add a kernel, add an entry to ``FAMILIES``: its source, the shared memory that it needs, and its tiles.
+forward.cu computes whatever these leave.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from ...scoring.attention import Attention
 from ...scoring.scores.score import Distance, DotProduct
 from ...system.errors import ArgumentError
+from ...system.gpu_health import MIN_CAPABILITY
+from .capabilities import AMPERE, HOPPER, has_products, shared_limit_bytes
 from .few import few_variant
+from .forward import forward_variant
 from .parts import value_slice
 from .score import hook_of
-from .variant import ROWS, SIMPLE, Variant
+from .variant import PADDED, ROWS, Variant
 
-# Vectors are padded with zeros, in shared memory, to the next of these lengths. Only queries and keys may have those of
-# ``LONG``; of longer values, a launch computes a slice.
-PADDED = (32, 64, 96, 128, 192, 256)
+# Queries and keys may also be padded to these lengths. Of longer values, a launch computes a slice.
 LONG = (384, 512, 768, 1024)
 # The longest vectors of the kernel ``ROWS``, which registers hold.
 LONGEST_ROW = {"float16": 32, "bfloat16": 32, "float32": 32, "float64": 16}
 # The fast kernels hide a key by a product of -inf, which a scale that is negative or flushed to 0 would not keep.
 MIN_SCALE = 2.0**-120
-MIN_CAPABILITY = (8, 0)
-HOPPER = (9, 0)
-# Shared memory that one block may use, by compute capability; all others allow at least 99 KiB.
-_SHARED_KIB = {(8, 0): 163, (8, 7): 163, (9, 0): 227, (10, 0): 227, (10, 3): 227, (11, 0): 227}
-_LEAST_SHARED_KIB = 99
 # Static shared memory that a kernel uses besides, at most: for a block with its map of a mask, and for each warp.
 _STATIC_BYTES, _WARP_BYTES = 328, 40
 
@@ -192,11 +188,12 @@ def variant_for(
     at the launch.
     """
     score, hook = attention.score, hook_of(attention, pairs)
+    can_multiply = dtype in ("float32", "float64") or has_products(dtype, capability)
     if isinstance(score, Distance):
         variant = _variant_of_distances(dtype, head_dim, value_dim, capability)
     elif not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE:
-        variant = simple_variant(dtype)
-    elif aligned and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:
+        variant = forward_variant(dtype, head_dim, value_dim, capability)
+    elif aligned and can_multiply and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:
         variant = few
     else:
         variant = choose_variant(dtype, head_dim, value_dim, capability, split=True, aligned=aligned, scored=bool(hook))
@@ -208,8 +205,10 @@ def _variant_of_distances(dtype: str, head_dim: int, value_dim: int, capability:
     if max(head_dim, value_dim) <= LONGEST_ROW[dtype]:
         return rows_variant(dtype, head_dim, value_dim)
     if dtype == "float32":
-        return choose_variant(dtype, head_dim, value_dim, capability, split=False)
-    return simple_variant(dtype)
+        single = choose_variant(dtype, head_dim, value_dim, capability, split=False)
+        if single.source == "single.cu":
+            return single
+    return forward_variant(dtype, head_dim, value_dim, capability, distances=True)
 
 
 def rows_variant(dtype: str, head_dim: int, value_dim: int) -> Variant:
@@ -246,13 +245,14 @@ def choose_variant(
     """
     if capability < MIN_CAPABILITY:
         asked = ".".join(map(str, capability))
-        raise ArgumentError("device", f"compute capability {asked}", "8.0 or newer", "Compute on the CPU instead.")
+        raise ArgumentError("device", f"compute capability {asked}", "7.5 or newer", "Compute on the CPU instead.")
+    general = partial(forward_variant, dtype, head_dim, value_dim, capability)
     value_dim = min(value_dim, value_slice(dtype, head_dim))
     warp_groups = aligned and capability == HOPPER and head_dim % 8 == value_dim % 8 == 0
     name = _family(dtype, split, max(head_dim, value_dim), warp_groups)
     family = FAMILIES.get("scored hopper" if scored and name == "hopper" else name)
-    if family is None or head_dim > max(family.tiles):
-        return simple_variant(dtype)
+    if family is None or head_dim > max(family.tiles) or capability < AMPERE:
+        return general()
     # Finished rows pass through the memory of the key and value tiles, whose vectors must not be much shorter.
     head, value = (_padded(dim) for dim in (max(head_dim, value_dim // 2), value_dim))
     tiles = next(tiles for limit, tiles in family.tiles.items() if max(head, value) <= limit)
@@ -263,27 +263,13 @@ def choose_variant(
     )
     found = next(fitting, None)
     if found is None:
-        return simple_variant(dtype)
+        return general()
     tile, used = found
     return Variant(family.source, dtype, head, value, tile.rows, tile.keys, tile.warps, used, tile.blocks, tile.stages)
 
 
 def _padded(dim: int) -> int:
     return next(width for width in (*PADDED, *LONG) if dim <= width)
-
-
-def simple_variant(dtype: str) -> Variant:
-    """Return the plain kernel, which takes any dimensions; its tile size is set in its source."""
-    return Variant(SIMPLE, dtype, head_dim=0, value_dim=0, block_rows=8, block_keys=32, warps=8, shared_bytes=0)
-
-
-def shared_limit_bytes(capability: tuple[int, int]) -> int:
-    """Return the shared memory that one block may use.
-
-    >>> shared_limit_bytes((8, 6))
-    101376
-    """
-    return 1024 * _SHARED_KIB.get(capability, _LEAST_SHARED_KIB)
 
 
 def _family(dtype: str, split: bool, dim: int, warp_groups: bool) -> str:

@@ -4,7 +4,7 @@
 #include "weights.cuh"
 
 struct Shared {
-    Vectors<HEAD_DIM> vectors;
+    Vectors<HEAD_DIM> vectors[STAGES];
     ColumnScalars<2> scalars;
 };
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
@@ -14,7 +14,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
     extern __shared__ __align__(16) unsigned char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Block block(call, arrays);
-    const Factors<false> factors(block, shared.vectors);
+    const Factors<false> factors(block, shared.vectors[0]);
     REAL totals[ROWS] = {}, rest[ROWS] = {};
     block.walk(
         [&](const Tile& tile) { factors.fetch(tile), shared.scalars.fetch(block, tile); },

@@ -27,7 +27,7 @@ class GradientsVariant(TiledVariant):
 
     file = Path(__file__).with_name("gradients.cu")
     pair_tiles = 2
-    chunk_dims = 128, 64  # long chunks need fewer slices
+    chunk_shapes = (128, 1), (64, 1), (32, 1)  # long chunks need fewer slices
 
     @property
     def span_keys(self) -> int:
@@ -59,7 +59,7 @@ class ColumnSumsVariant(TiledVariant):
     file = Path(__file__).with_name("column_sums.cu")
 
     def struct_bytes(self) -> int:
-        return self.vector_bytes(self.head_dim) + 4 * self.block_keys * self.real.itemsize
+        return self.stages * self.vector_bytes(self.head_dim) + 4 * self.block_keys * self.real.itemsize
 
     def probe(self, probe: Probe) -> TiledProbe:
         return _sums_probe(self, probe)

@@ -72,7 +72,7 @@ __device__ __forceinline__ void read_scalars(REAL (&to)[3], const Block& block, 
     const REAL *acc = arrays.acc.of<REAL>(block.place, block.row(i)), l = arrays.scalars[L].pieces[0] ? read(arrays.scalars[L]) : 1;
     REAL sum = 0;
 #pragma unroll 2
-    for (int d = threadIdx.x % ROW_LANES; d < block.call.value_dim; d += ROW_LANES)
+    for (int d = threadIdx.x / LANE_STEP % ROW_LANES; d < block.call.value_dim; d += ROW_LANES)
         sum = fma(load_element<ELEMENT, REAL>(gradient, d), acc[d], sum);
     sum = row_sum(sum);
     to[M] = read(arrays.scalars[M]), to[L] = 1 / l, to[DELTA] = to[M] == negative_infinity(REAL(0)) ? 0 : sum / l;

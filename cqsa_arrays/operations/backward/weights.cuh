@@ -6,9 +6,13 @@ enum { M, L, DELTA };  // in `Arrays::scalars`; without L, it is 1
 
 // At most 1, although the forward pass has rounded a large score differently.
 __device__ __forceinline__ float probability(float score, float m, float inverse_l) {
-    float p;
-    asm("min.NaN.f32 %0, %1, 0f3F800000;" : "=f"(p) : "f"(exp2_of((score - m) * float(LOG2E)) * inverse_l));
+    float p = exp2_of((score - m) * float(LOG2E)) * inverse_l;
+#if __CUDA_ARCH__ >= 800
+    asm("min.NaN.f32 %0, %0, 0f3F800000;" : "+f"(p));
     return p;
+#else
+    return minimum(p, 1.0f);
+#endif
 }
 __device__ __forceinline__ double probability(double score, double m, double inverse_l) {
     return minimum(exp(score - m) * inverse_l, 1.0);
@@ -26,8 +30,7 @@ struct ColumnScalars {
         for (int which = 0; which < COUNT; ++which) {
             const Scalars& scalars = block.arrays.scalars[which];
             if (threadIdx.x >= BLOCK_KEYS || (which == L && !scalars.pieces[0])) continue;
-            asm volatile("cp.async.ca.shared.global [%0], [%1], %2;" ::"r"(shared_address(&stages[tile.stage][which][threadIdx.x])),
-                         "l"(scalars.pieces[tile.piece] + element_of(scalars.strides, block.columns, column)), "n"(sizeof(REAL)));
+            copy_number(&stages[tile.stage][which][threadIdx.x], scalars.pieces[tile.piece] + element_of(scalars.strides, block.columns, column));
         }
     }
     __device__ __forceinline__ void arrived(const Block& block, const Tile& tile) {
@@ -40,18 +43,3 @@ struct ColumnScalars {
         return stages[tile.stage][which][first_key() + key_step(n)];
     }
 };
-
-// The sum over the lanes of a row, in each of them.
-template <typename T>
-__device__ __forceinline__ T row_sum(T x) {
-#pragma unroll
-    for (int offset = 1; offset < ROW_LANES; offset *= 2) x += __shfl_xor_sync(~0u, x, offset);
-    return x;
-}
-
-// Add `term` to `total`, and return what was rounded off (Knuth's two-sum). Adding that again changes neither.
-__device__ __forceinline__ REAL add_with_error(REAL& total, REAL term) {
-    const REAL sum = add(total, term), back = sum - total, error = (total - (sum - back)) + subtract(term, back);
-    total = sum;
-    return isfinite(error) ? error : 0;
-}

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 
 from cqsa_arrays.kernels.cuda.few import few_variant
-from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, simple_variant
+from cqsa_arrays.kernels.cuda.forward import forward_variant
+from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant
 from support.ptx.compiled_kernels import compiled_text
 from support.ptx.ptx_machine import Machine
 
@@ -19,7 +20,7 @@ VARIANTS = {
     "split_wide": choose_variant("float32", 192, 192, HOPPER, split=True),
     "single": choose_variant("float32", 64, 64, HOPPER, split=False),
     "double": choose_variant("float64", 64, 64, HOPPER, split=True),
-    "simple": simple_variant("float32"),
+    "forward": forward_variant("float32", 16, 16, HOPPER),
     "rows": rows_variant("float32", 3, 5),
     "few": few_variant("float16", 64, 64, 5),
     "few, long": few_variant("bfloat16", 128, 128, 20),

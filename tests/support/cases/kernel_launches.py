@@ -10,7 +10,8 @@ import pytest
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.few import few_variant
-from cqsa_arrays.kernels.cuda.variants import HOPPER, choose_variant, simple_variant
+from cqsa_arrays.kernels.cuda.forward import forward_variant
+from cqsa_arrays.kernels.cuda.variants import HOPPER, choose_variant
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.base import FAR
@@ -25,7 +26,7 @@ kernels = pytest.importorskip("cqsa_arrays.kernels.cuda.kernel")
 
 EVERYTHING = packing.Diagonals(-FAR, FAR)
 SPAN = 1 << 20
-# Name: element type, whether products are split, whether it is the plain kernel.
+# Name: element type, whether products are split, whether it is the general kernel.
 FAMILIES = {
     "half": ("float16", False, False),
     "half, bfloat16": ("bfloat16", False, False),
@@ -38,10 +39,10 @@ FAMILIES = {
     "single": ("float32", False, False),
     "split": ("float32", True, False),
     "double": ("float64", False, False),
-    "simple, float16": ("float16", False, True),
-    "simple, bfloat16": ("bfloat16", False, True),
-    "simple, float32": ("float32", False, True),
-    "simple, float64": ("float64", False, True),
+    "forward, float16": ("float16", False, True),
+    "forward, bfloat16": ("bfloat16", False, True),
+    "forward, float32": ("float32", False, True),
+    "forward, float64": ("float64", False, True),
 }
 by_family = pytest.mark.parametrize("family", FAMILIES)
 # First token and number of tokens of each piece: gaps, a single key, less and more than a tile.
@@ -81,7 +82,7 @@ class Case:
 
 def has_small_tiles(family: str) -> bool:
     """These kernels take the emulator many steps for each row."""
-    return family.startswith(("few", "simple"))
+    return family.startswith("few")
 
 
 def case(
@@ -103,16 +104,18 @@ def state_dtype(family: str) -> str:
 @functools.cache
 def kernel_of(family: str, dim: int, value_dim: int):
     """A CudaKernel with the variant of ``family``, whatever it would choose by itself."""
-    dtype, split, simple = FAMILIES[family]
+    dtype, split, is_general = FAMILIES[family]
     made = kernels.CudaKernel(dtype, head_dim=dim, value_dim=value_dim, attention=Attention(Full(), DotProduct(1.0)))
     version = describe_gpu(cupy.cuda.Device().id).capability
     if "hopper" in family and version != HOPPER:
         pytest.skip("this kernel needs compute capability 9.0")
+    if version < (8, 0) and family == "few, bfloat16":
+        pytest.skip("this kernel needs compute capability 8.0")
     variant = few_variant(dtype, dim, value_dim, 16) if "few" in family else None
     if variant is None:
         variant = (
-            simple_variant(dtype)
-            if simple
+            forward_variant(dtype, dim, value_dim, version)
+            if is_general
             else choose_variant(dtype, dim, value_dim, version, split=split, aligned="hopper" in family)
         )
     made.variant = variant

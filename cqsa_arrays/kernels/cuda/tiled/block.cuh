@@ -4,16 +4,18 @@
 // With TRANSPOSED the rows are keys, and the host has transposed mask and score.
 //
 //             BLOCK_KEYS
-//   warp 0  +-----------+--      A warp owns whole rows, and ROW_LANES lanes share each of them. A thread has the scores
-//   warp 1  +-----------+--      of ROWS rows and KEYS columns in registers. mma.cuh (with TENSOR) or fma.cuh computes
-//    ...    +-----------+--      them, and says which they are.
+//   warp 0  +-----------+--      A warp owns whole rows, and ROW_LANES lanes, LANE_STEP apart, share each. A thread has
+//   warp 1  +-----------+--      the scores of ROWS rows and KEYS columns in registers. mma.cuh (with TENSOR) or fma.cuh
+//    ...    +-----------+--      computes them, and says which they are.
 //
 // The vectors of the rows stay in shared memory. Those of the next tile are copied while one is computed, with one
 // barrier per tile. With CHUNKED, vectors are longer than HEAD_DIM or VALUE_DIM, and those of rows and columns pass
-// through in chunks. The bits of a row depend neither on the other rows nor on the tiles that are skipped.
+// through in chunks; with two STAGES, the next chunk is copied while one is computed. The bits of a row depend neither on
+// the other rows nor on the tiles that are skipped.
 #pragma once
 #include "copy.cuh"
 #include "fragment.cuh"
+#include "product.cuh"
 #include "score.cuh"
 
 typedef ARITHMETIC REAL;
@@ -32,6 +34,21 @@ constexpr int PITCH = WIDTH + 16 / sizeof(Element);
 #else
 #include "tiled/fma.cuh"
 #endif
+
+// The sum over the lanes of a row, in each of them.
+template <typename T>
+__device__ __forceinline__ T row_sum(T x) {
+#pragma unroll
+    for (int offset = 1; offset < ROW_LANES; offset *= 2) x += __shfl_xor_sync(~0u, x, offset * LANE_STEP);
+    return x;
+}
+
+// Add `term` to `total`, and return what was rounded off (Knuth's two-sum). Adding that again changes neither.
+__device__ __forceinline__ REAL add_with_error(REAL& total, REAL term) {
+    const REAL sum = add(total, term), back = sum - total, error = (total - (sum - back)) + subtract(term, back);
+    total = sum;
+    return isfinite(error) ? error : 0;
+}
 
 struct Array {
     void* data;
@@ -146,70 +163,56 @@ struct Block {
     }
 };
 
-// The vectors of rows and columns that are multiplied with each other: queries and keys, or with VALUES the second pair.
-template <bool VALUES>
-struct Factors {
-    static constexpr int WIDTH = VALUES ? VALUE_DIM : HEAD_DIM;
-#ifdef SQUARES
-    static constexpr bool DIFFERENCES = !VALUES;
-#else
-    static constexpr bool DIFFERENCES = false;
-#endif
-    const Block& block;
-    Vectors<WIDTH>& shared;
+// COUNT sums over the chunks of vectors of `dim` coordinates. A long running sum loses digits. So each chunk is summed
+// from zero, and so is each RUN of coordinates, whose sums wait in local memory. After the last chunk, `recent` has all.
+template <int COUNT>
+struct ChunkSums {
+    static constexpr int RUN = 1024;
+    const int dim;
+    REAL recent[COUNT];
+    REAL (&earlier)[COUNT];
 
-    __device__ __forceinline__ Factors(const Block& block, Vectors<WIDTH>& shared) : block(block), shared(shared) {
-        if (!CHUNKED) copy_own(0);
-    }
-    __device__ __forceinline__ int dim() const { return VALUES ? block.call.value_dim : block.call.head_dim; }
-
-    __device__ __forceinline__ void fetch(const Tile& tile) const {
-        if (!CHUNKED) copy_columns(tile, 0);
-    }
-
-    // The products, or the squared distances, of this thread's pairs.
-    __device__ __forceinline__ void multiply(Pairs& x, const Tile& tile) const {
-        if constexpr (CHUNKED) {
-            Block::each_pair([&](int i, int n) { x[i][n] = 0; });
-#pragma unroll 1
-            for (int first = 0; first < dim(); first += WIDTH) {
-                Pairs part;  // from zero, because a longer running sum loses digits
-                load_chunk(tile, first, true);
-                multiply_vectors<WIDTH, DIFFERENCES>(part, shared.rows, shared.columns[0], block.call, first, dim());
-                Block::each_pair([&](int i, int n) { x[i][n] += part[i][n]; });
-            }
-        } else {
-            multiply_vectors<WIDTH, DIFFERENCES>(x, shared.rows, shared.columns[tile.stage], block.call, 0, dim());
+    // Add `part(n)`, of the chunk that ends with coordinate `end`.
+    template <typename Part>
+    __device__ __forceinline__ void add(int end, Part part) {
+#pragma unroll
+        for (int n = 0; n < COUNT; ++n) recent[n] += part(n);
+        if (dim <= RUN || (end % RUN && end < dim)) return;
+        asm volatile("" ::"l"(&earlier) : "memory");  // an address that escapes keeps them out of registers
+#pragma unroll
+        for (int n = 0; n < COUNT; ++n) {
+            if (end > RUN) recent[n] += earlier[n];
+            if (end < dim) earlier[n] = recent[n], recent[n] = 0;
         }
     }
+};
 
-    // Bring the coordinates from `first` on to shared memory; two barriers.
-    __device__ __forceinline__ void load_chunk(const Tile& tile, int first, bool with_rows) const {
-        __syncthreads();
-        if (with_rows) copy_own(first);
-        copy_columns(tile, first);
-        copies_issued(), copies_arrived();
-        __syncthreads();
-    }
+// Copies of the vectors that are multiplied with each other: queries and keys, or with VALUES the second pair.
+template <bool VALUES>
+struct Copies {
+    static constexpr int WIDTH = VALUES ? VALUE_DIM : HEAD_DIM;
+    const Block& block;
 
-  private:
-    __device__ __forceinline__ void copy_own(int first) const {
+    __device__ __forceinline__ int dim() const { return VALUES ? block.call.value_dim : block.call.head_dim; }
+
+    // Start to copy the coordinates from `first` on.
+    __device__ __forceinline__ void copy_own(Element* to, int first) const {
         const Call& call = block.call;
         const Strides& strides = VALUES ? block.arrays.values.strides : call.query_strides;
         const Element* from = static_cast<const Element*>(VALUES ? block.arrays.values.data : call.queries);
         copy<BLOCK_ROWS>(
-            shared.rows, from + element_of(strides, block.place, block.place.row), strides.token,
+            to, from + element_of(strides, block.place, block.place.row), strides.token,
             int(least(call.query_tokens - block.place.row, BLOCK_ROWS)), first);
     }
-    __device__ __forceinline__ void copy_columns(const Tile& tile, int first) const {
+    __device__ __forceinline__ void copy_columns(Element* to, const Tile& tile, int first) const {
         const Call& call = block.call;
         const Strides& strides = VALUES ? call.value_strides : call.key_strides;
         const Piece& piece = call.pieces[tile.piece];
         const Element* from = static_cast<const Element*>(VALUES ? piece.values : piece.keys);
-        copy<BLOCK_KEYS>(
-            shared.columns[tile.stage % RING], from + element_of(strides, block.columns, tile.offset), strides.token,
-            tile.count(call), first);
+        copy<BLOCK_KEYS>(to, from + element_of(strides, block.columns, tile.offset), strides.token, tile.count(call), first);
     }
+
+  private:
     // As copy_rows, but a thread keeps its coordinates from pass to pass, so that it needs few registers for addresses.
     template <int COUNT>
     __device__ __forceinline__ void copy(Element* to, const Element* from, int64 stride, int count, int first) const {
@@ -225,5 +228,71 @@ struct Factors {
 #pragma unroll
             for (int j = 0; j < WIDTH; j += LANES * WORD) copy_word(shared_address(to + row * PITCH<WIDTH> + column + j), vector + j, j < left);
         }
+    }
+};
+
+// Those vectors in shared memory. With CHUNKED, `shared` is the first of STAGES.
+template <bool VALUES>
+struct Factors : Copies<VALUES> {
+    using Copies<VALUES>::WIDTH, Copies<VALUES>::block, Copies<VALUES>::dim;
+#ifdef SQUARES
+    static constexpr bool DIFFERENCES = !VALUES;
+#else
+    static constexpr bool DIFFERENCES = false;
+#endif
+    Vectors<WIDTH>& shared;
+
+    __device__ __forceinline__ Factors(const Block& block, Vectors<WIDTH>& shared) : Copies<VALUES>{block}, shared(shared) {
+        if (!CHUNKED) this->copy_own(shared.rows, 0);
+    }
+
+    __device__ __forceinline__ void fetch(const Tile& tile) const {
+        if (!CHUNKED) this->copy_columns(shared.columns[tile.stage], tile, 0);
+    }
+
+    // Call `use(rows, columns, first)` with each chunk of coordinates in shared memory. With CHUNKED, barriers.
+    template <typename Use>
+    __device__ __forceinline__ void each_chunk(const Tile& tile, Use use) const {
+        if constexpr (!CHUNKED) {
+            use(shared.rows, shared.columns[tile.stage], 0);
+        } else {
+            __syncthreads();
+#pragma unroll 1
+            for (int first = -WIDTH; first < dim(); first += WIDTH) {  // the first round only copies
+                const uint32 chunk = uint32(first + WIDTH) / WIDTH;
+                Vectors<WIDTH>&next = (&shared)[chunk % STAGES], &now = (&shared)[(chunk + 1) % STAGES];
+                auto compute = [&] { if (first >= 0) use(now.rows, now.columns[0], first); };
+                if (STAGES == 1) compute(), __syncthreads();
+                if (first + WIDTH < dim()) this->copy_own(next.rows, first + WIDTH), this->copy_columns(next.columns[0], tile, first + WIDTH);
+                copies_issued();
+                if (STAGES > 1) compute();
+                if (first + WIDTH < dim()) copies_arrived(), __syncthreads();
+            }
+        }
+    }
+
+    // The products, or the squared distances, of this thread's pairs.
+    __device__ __forceinline__ void multiply(Pairs& x, const Tile& tile) const {
+        if constexpr (CHUNKED) {
+            REAL earlier[ROWS * KEYS];
+            ChunkSums<ROWS * KEYS> sums = {dim(), {}, earlier};
+            each_chunk(tile, [&](const Element* rows, const Element* columns, int first) {
+                Pairs part;
+                multiply_vectors<WIDTH, DIFFERENCES>(part, rows, columns, block.call, first, dim());
+                sums.add(first + WIDTH, [&](int n) { return part[n / KEYS][n % KEYS]; });
+            });
+            Block::each_pair([&](int i, int n) { x[i][n] = sums.recent[i * KEYS + n]; });
+        } else {
+            multiply_vectors<WIDTH, DIFFERENCES>(x, shared.rows, shared.columns[tile.stage], block.call, 0, dim());
+        }
+    }
+
+    // Bring the coordinates from `first` on to shared memory; two barriers.
+    __device__ __forceinline__ void load_chunk(const Tile& tile, int first, bool with_rows) const {
+        __syncthreads();
+        if (with_rows) this->copy_own(shared.rows, first);
+        this->copy_columns(shared.columns[0], tile, first);
+        copies_issued(), copies_arrived();
+        __syncthreads();
     }
 };

@@ -9,6 +9,10 @@ import numpy as np
 
 # Blocks of columns in one launch: both arguments together may have 4 KiB.
 TILED_PIECES = 32
+# Warps that keep a multiprocessor busy, and rows that do so for the largest GPUs.
+RESIDENT_WARPS, RESIDENT_ROWS = 8, 160 * 256
+# A part of the columns has at least so many, and so many for each entry of a row's state, which it fills anew.
+_PART_COLUMNS, _COLUMNS_PER_ENTRY = 384, 8
 _ARRAY = np.dtype([("data", "u8"), ("strides", "i8", 3)])
 _SCALARS = np.dtype([("pieces", "u8", TILED_PIECES), ("strides", "i8", 3)])
 ARRAYS = np.dtype(
@@ -35,6 +39,11 @@ def pack_arrays(
     entry["width"], heads = state[0].shape[-1], state[0].shape[1]
     entry["heads_per_key"], entry["heads_per_row"] = max(1, heads // column_heads), max(1, column_heads // heads)
     return arrays
+
+
+def max_parts(columns: int, width: int) -> int:
+    """Return into how many parts ``columns`` are worth dividing, if the state of a row has ``width`` entries."""
+    return columns // max(_PART_COLUMNS, _COLUMNS_PER_ENTRY * width)
 
 
 def _strides(array: Any) -> tuple[int, ...]:

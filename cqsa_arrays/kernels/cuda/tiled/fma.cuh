@@ -1,16 +1,24 @@
 // The two products of a tile by plain arithmetic, on register tiles. Part of block.cuh.
 //
 // A warp is 4 x 8 lanes. Rows and columns are dealt to them in turn, so that a load of 16 bytes per lane reads four or
-// eight neighbouring vectors, without bank conflicts.
+// eight neighbouring vectors, without bank conflicts. The bits of a lane are r0 k0 k1 k2 r1: a neighbour by bit 0 or 1 wants
+// the same word, so that shared memory serves 16 lanes at once (CUTLASS, gemm/warp/mma_simt_policy.h).
 #pragma once
 
-constexpr int ROW_LANES = 8, ROWS = WARP_ROWS / 4, KEYS = BLOCK_KEYS / ROW_LANES, PACK = 16 / sizeof(REAL);
-typedef REAL Pairs[ROWS][KEYS];
-
 // Pair (i, n) of a thread is that of row `row_of(i)` of the block and column `first_key() + key_step(n)` of the tile.
-__device__ __forceinline__ int row_of(int i) { return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / ROW_LANES + 4 * i; }
-__device__ __forceinline__ int first_key() { return threadIdx.x % ROW_LANES; }
-__device__ __forceinline__ int key_step(int n) { return ROW_LANES * n; }
+#if SCREENS  // the pairs of mma.cuh, which top_k estimates on tensor cores first
+constexpr int ROW_LANES = 4, LANE_STEP = 1;
+__device__ __forceinline__ int row_of(int i) { return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / 4 + 8 * i; }
+__device__ __forceinline__ int first_key() { return threadIdx.x % 4 * 2; }
+__device__ __forceinline__ int key_step(int n) { return n / 2 * 8 + n % 2; }
+#else
+constexpr int ROW_LANES = 8, LANE_STEP = 2;
+__device__ __forceinline__ int row_of(int i) { return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / 16 * 2 + threadIdx.x % 2 + 4 * i; }
+__device__ __forceinline__ int first_key() { return threadIdx.x / 2 % 8; }
+__device__ __forceinline__ int key_step(int n) { return 8 * n; }
+#endif
+constexpr int ROWS = WARP_ROWS * ROW_LANES / 32, KEYS = BLOCK_KEYS / ROW_LANES, PACK = 16 / sizeof(REAL);
+typedef REAL Pairs[ROWS][KEYS];
 
 // N adjacent elements by one load.
 template <typename T, int N>

@@ -5,7 +5,7 @@
 #pragma once
 #include "product.cuh"
 
-constexpr int ROW_LANES = 4, ROWS = WARP_ROWS / 8, KEYS = BLOCK_KEYS / ROW_LANES;
+constexpr int ROW_LANES = 4, LANE_STEP = 1, ROWS = WARP_ROWS / 8, KEYS = BLOCK_KEYS / ROW_LANES;
 typedef float Pairs[ROWS][KEYS];
 
 __device__ __forceinline__ int row_of(int i) { return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / ROW_LANES + 8 * i; }

@@ -12,10 +12,10 @@ from typing import ClassVar
 import numpy as np
 
 from ....scoring.attention import Attention
+from ..capabilities import has_products, shared_limit_bytes
 from ..probe import Probe
 from ..score import hook_of
-from ..variant import Variant
-from ..variants import PADDED, shared_limit_bytes
+from ..variant import PADDED, Variant
 from .probe import TiledProbe
 
 # Registers of a thread for sums and pairs together. More would spill.
@@ -25,12 +25,14 @@ _STATIC_BYTES, _MAX_ROWS = 1024, 128
 
 @dataclass(frozen=True)
 class TiledVariant(Variant):
-    """A variant of block.cuh, which describes the flags. Each kernel has a subclass in the folder of its operation."""
+    """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source."""
 
-    # The file of the kernel, its tiles of pairs in registers, and the lengths of chunks of long vectors, best first.
+    # The file of the kernel, its tiles of pairs in registers, and the length and stages of chunks, best first.
     file: ClassVar[Path]
     pair_tiles: ClassVar[int] = 1
-    chunk_dims: ClassVar[tuple[int, ...]] = (64,)
+    chunk_shapes: ClassVar[tuple[tuple[int, int], ...]] = (64, 2), (64, 1)
+    # Whether thread blocks can share the columns of a row, each with a state of its own that a second launch merges.
+    divides_columns: ClassVar[bool] = False
 
     transposed: bool = False
     tensor: bool = False
@@ -64,6 +66,15 @@ class TiledVariant(Variant):
         defines |= zip(("HEAD_SLICE", "VALUE_SLICE"), [*self.slice_dims, self.value_dim], strict=False)
         return *super().options, *(f"-D{name}={value:d}" for name, value in defines.items())
 
+    @property
+    def similar(self) -> str:
+        """The measured kernel of attention like which plans price this one."""
+        return "half.cu" if self.tensor else "single.cu"
+
+    def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
+        """Return this kernel, which has no tiles yet, or one that computes the same faster."""
+        return self
+
     @staticmethod
     def hook_for(attention: Attention, pairs: str | None) -> tuple[str, ...]:
         """Return the macros of score.cuh."""
@@ -77,6 +88,14 @@ class TiledVariant(Variant):
     def struct_bytes(self) -> int:
         """Return the size of the kernel's ``struct Shared``."""
         raise NotImplementedError
+
+    def candidates(self) -> Iterator[tuple[TiledVariant, int]]:
+        """Yield the tiles that fit the registers, best first, each with the warps that a multiprocessor must hold."""
+        warp_rows = (32, 16) if self.tensor else (8,) if self.element == "float64" else (16,)
+        for padded, resident, rows, keys, warps in product(_padded(self), (8, 4), warp_rows, (64, 32), (4, 8)):
+            variant = replace(padded, block_rows=warps * rows, block_keys=keys, warps=warps)
+            if variant.block_rows <= _MAX_ROWS and _fits_registers(variant):
+                yield variant, resident
 
     def probe(self, probe: Probe) -> TiledProbe:
         """Return the inputs of the self-test, and what the kernel must compute from them."""
@@ -95,19 +114,16 @@ def tiled_variant(
 ) -> TiledVariant:
     """Return the first variant that fits registers and shared memory. ``attention`` is that of rows over columns."""
     hook = family.hook_for(attention, pairs)
-    tensor = np.dtype(element).itemsize == 2 and "SQUARES" not in hook
+    tensor = has_products(element, capability) and "SQUARES" not in hook
     kind = family(family.file.name, element, *dims, 0, 0, 0, 0, hook=hook, transposed=transposed, tensor=tensor)
-    return _with_tiles(kind, shared_limit_bytes(capability))
+    return with_tiles(kind.refined(attention, pairs), shared_limit_bytes(capability))
 
 
 @lru_cache(maxsize=64)
-def _with_tiles(kind: TiledVariant, limit_bytes: int) -> TiledVariant:
-    """Return ``kind`` with the largest tiles that leave a multiprocessor eight warps, or else four."""
-    warp_rows = (32, 16) if kind.tensor else (8,) if kind.element == "float64" else (16,)
-    for padded, resident, rows, keys, warps in product(_padded(kind), (8, 4), warp_rows, (64, 32), (4, 8)):
-        variant = replace(padded, block_rows=warps * rows, block_keys=keys, warps=warps)
-        fits = -(-resident // warps) * (variant.struct_bytes() + _STATIC_BYTES) <= limit_bytes
-        if fits and variant.block_rows <= _MAX_ROWS and _fits_registers(variant):
+def with_tiles(kind: TiledVariant, limit_bytes: int) -> TiledVariant:
+    """Return the first of the ``candidates`` of ``kind`` that fits shared memory."""
+    for variant, resident in kind.candidates():
+        if -(-resident // variant.warps) * (variant.struct_bytes() + _STATIC_BYTES) <= limit_bytes:
             return replace(variant, shared_bytes=variant.struct_bytes())
     raise AssertionError("the shortest chunks fit every GPU")
 
@@ -115,10 +131,10 @@ def _with_tiles(kind: TiledVariant, limit_bytes: int) -> TiledVariant:
 def _padded(kind: TiledVariant) -> Iterator[TiledVariant]:
     """Yield ``kind`` with whole vectors, then with chunks."""
     widths, dims = PADDED if kind.tensor else (8, 16, *PADDED), (kind.head_dim, kind.value_dim)
-    for chunk in (None, *kind.chunk_dims):
+    for chunk, stages in ((None, 1), *kind.chunk_shapes):
         if (limit := chunk or max(dims)) <= widths[-1]:
             head_dim, value_dim = (min(width for width in widths if width >= min(dim, limit)) for dim in dims)
-            yield replace(kind, head_dim=head_dim, value_dim=value_dim, chunked=chunk is not None)
+            yield replace(kind, head_dim=head_dim, value_dim=value_dim, chunked=chunk is not None, stages=stages)
 
 
 def _fits_registers(variant: TiledVariant) -> bool:

@@ -1,0 +1,156 @@
+// attend for whatever the specialised kernels leave: any element type, score, scale and dimension, from compute
+// capability 7.5 on. The tiles are those of tiled/block.cuh, on tensor cores or by plain arithmetic.
+//
+//   weight = exp(score - base)       Scores are subtracted before they are multiplied, so they may have any size.
+//
+// A row's base follows its largest score, but only in steps above MAX_LAG, because each step rounds the sums. These stay in
+// registers for a span of `span_keys` keys, at fixed places of a piece, and then join the totals in local memory.
+// The values of a tile arrive while its scores are computed, which takes a second barrier.
+//
+// A block whose totals are not finite leaves its rows to `simple_rows`, where hidden keys have no effect and sums cannot overflow.
+// Defines: those of block.cuh. VALUE_DIM is 0 without values; longer values take a launch for each slice.
+#include "plain.cuh"
+#include "tiled/block.cuh"
+
+constexpr REAL MAX_LAG = 0.5;
+typedef Sums<VALUE_DIM, VALUE_DIM ? VALUE_DIM : 16, false, false> ValueSums;
+constexpr int COLUMNS = VALUE_DIM ? ValueSums::COLUMNS : 0;
+
+struct Shared {
+    Vectors<HEAD_DIM> keys[STAGES];
+#if VALUE_DIM
+    Element values[BLOCK_KEYS * PITCH<VALUE_DIM>];
+    Exchange exchange;
+#endif
+};
+static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
+
+__device__ __forceinline__ REAL exponential(REAL x) { return power_of(x, REAL(sizeof(REAL) == 4 ? LOG2E : 1)); }
+
+// The spans so far. The last column of a row is the sum of this lane's weights.
+struct Totals {
+    REAL acc[ROWS][COLUMNS + 1], base[ROWS];
+
+    __device__ __forceinline__ Totals() {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            base[i] = LOWEST;
+#pragma unroll
+            for (int c = 0; c <= COLUMNS; ++c) acc[i][c] = 0;
+        }
+        asm volatile("" ::"l"(this) : "memory");  // an address that escapes keeps them out of registers
+    }
+};
+
+// The current span.
+struct Span {
+    ValueSums values;
+    REAL sum[ROWS] = {}, base[ROWS];
+
+    __device__ __forceinline__ Span() {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) base[i] = LOWEST;
+    }
+    __device__ __forceinline__ REAL& at(int i, int c) { return c < COLUMNS ? values.acc[i][c] : sum[i]; }
+
+    // Scores become weights.
+    __device__ __forceinline__ void weigh(Pairs& x) {
+        REAL best[ROWS];
+        bool rises = false;
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            best[i] = x[i][0];
+#pragma unroll
+            for (int n = 1; n < KEYS; ++n) best[i] = fmax(best[i], x[i][n]);
+            rises |= best[i] - base[i] > MAX_LAG;
+        }
+        if (__any_sync(~0u, rises)) raise_bases(best);
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            REAL part = 0;
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n) part += x[i][n] = exponential(x[i][n] - base[i]);
+            sum[i] += part;
+        }
+    }
+
+    __device__ __forceinline__ void raise_bases(REAL (&best)[ROWS]) {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+#pragma unroll
+            for (int lane = 1; lane < ROW_LANES; lane *= 2) best[i] = fmax(best[i], __shfl_xor_sync(~0u, best[i], lane * LANE_STEP));
+            const REAL higher = best[i] - base[i] > MAX_LAG ? best[i] : base[i], factor = exponential(base[i] - higher);
+            base[i] = higher;
+#pragma unroll
+            for (int c = 0; c <= COLUMNS; ++c) at(i, c) *= factor;
+        }
+    }
+
+    // Add the sums to the totals. What that rounds off begins the next span. On tensor cores the next span has bases and
+    // scales of its own instead, or equal weights after a larger one would all round alike, or vanish.
+    __device__ __forceinline__ void close(Totals& totals) {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+            const REAL top = fmax(totals.base[i], base[i]), old = exponential(totals.base[i] - top);
+            const REAL fresh = TENSOR ? exponential(base[i] - top) : 1, unscaled = 1 / values.scale(i);
+            totals.base[i] = top;
+#pragma unroll
+            for (int c = 0; c <= COLUMNS; ++c) {
+                if (c % 8 == 0) asm volatile("" ::: "memory");  // more loads in flight would not fit the registers
+                REAL total = totals.acc[i][c] * old;
+                at(i, c) = add_with_error(total, at(i, c) * (c < COLUMNS ? unscaled : 1) * fresh);
+                totals.acc[i][c] = total;
+            }
+        }
+        if (TENSOR) *this = Span();
+    }
+};
+
+// Whether a total of the block is not finite; a barrier.
+__device__ __forceinline__ bool irregular(const Totals& totals) {
+    REAL zero = 0;
+#pragma unroll 1
+    for (int i = 0; i < ROWS; ++i)
+#pragma unroll
+        for (int c = 0; c <= COLUMNS; ++c) zero = fma(totals.acc[i][c], REAL(0), zero);
+    return __syncthreads_or(zero != 0);
+}
+
+extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
+    extern __shared__ __align__(16) unsigned char memory[];
+    Shared& shared = *reinterpret_cast<Shared*>(memory);
+    Arrays none = {};
+    none.heads_per_key = 1;  // the host has made each key head a batch entry
+    const Block block(call, none);
+    const Factors<false> keys(block, shared.keys[0]);
+    Totals totals;
+    Span span;
+    block.walk(
+        [&](const Tile& tile) { keys.fetch(tile); }, [](const Tile&) {},
+        [&](const Tile& tile, const Tile& next) {
+#if VALUE_DIM
+            Copies<true>{block}.copy_columns(shared.values, tile, 0);
+#endif
+            Pairs x;
+            keys.multiply(x, tile);
+            block.score(x, tile);
+            span.weigh(x);
+#if VALUE_DIM
+            if (!CHUNKED) copies_issued(), copies_arrived(), __syncthreads();
+            span.values.add(x, nullptr, shared.values, false, shared.exchange, call, 0);
+#endif
+            const uint32 span_keys = call.span_keys;
+            if (next.piece != tile.piece || next.offset / span_keys != tile.offset / span_keys) span.close(totals);
+        });
+    if (irregular(totals)) return simple_rows<ELEMENT, REAL, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block.place, block.view);
+#pragma unroll 1
+    for (int i = 0; i < ROWS; ++i) {
+        const double sum = row_sum(double(totals.acc[i][COLUMNS]));
+        const Base base = {sum > 0 ? totals.base[i] : negative_infinity(0.0), 0};
+        const RowEnd end = end_of_row<REAL>(call, block.place, block.row(i), base, sum, block.has(i), block.has(i) && !first_key());
+        if (block.has(i))
+            end_elements<REAL, COLUMNS>(
+                call, block.place, block.row(i), end, [](int c) { return ValueSums::coordinate(c); },
+                [&](int c) -> REAL& { return totals.acc[i][c]; });
+    }
+}

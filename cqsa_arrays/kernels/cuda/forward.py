@@ -1,0 +1,68 @@
+"""The tiles of forward.cu, the kernel of attention for whatever the specialised ones leave."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+
+from .capabilities import has_products, shared_limit_bytes
+from .tiled.variants import TiledVariant, with_tiles
+from .variant import FORWARD, PADDED
+
+# Registers of a thread for sums and pairs. More would spill.
+_TILE_REGISTERS = 192
+# The longest vectors that are multiplied at once without tensor cores: a longer running sum loses digits.
+_LONGEST_PLAIN = 128
+
+
+class ForwardVariant(TiledVariant):
+    """The kernel; its ``value_dim`` is 0 without values."""
+
+    file = Path(FORWARD)
+
+    @property
+    def span_keys(self) -> int:
+        return 8192 if self.tensor else 512 if self.element == "float64" else 128
+
+    def struct_bytes(self) -> int:
+        values = self.block_keys * (self.value_dim * np.dtype(self.element).itemsize + 16)
+        exchange = 16 if self.tensor else self.block_rows * (self.block_keys + 8) * self.real.itemsize
+        return self.stages * self.vector_bytes(self.head_dim) + (values + exchange if self.value_dim else 0)
+
+    def candidates(self) -> Iterator[tuple[TiledVariant, int]]:
+        """Large tiles in registers count for more than whole vectors: loads from shared memory limit small ones."""
+        widths = PADDED if self.tensor else (8, 16, *PADDED)
+        value_dim = self.value_dim and next((width for width in widths if width >= self.value_dim), widths[-1])
+        warp_rows = (32, 16) if self.tensor else (16, 8) if self.element == "float64" else (32, 16, 8)
+        tiles = [*product(warp_rows[:2], (64,)), *product(warp_rows[1:], (32, 16))]
+        for resident, (rows, keys), padded, warps in product((8, 4), tiles, self._padded(widths), (4, 8)):
+            numbers = rows * (value_dim + keys * (1 + padded.chunked)) // 32
+            # Plain arithmetic holds 16 bytes of each row besides.
+            if numbers * self.real.itemsize // 4 + (0 if self.tensor else rows) <= _TILE_REGISTERS:
+                tiled = replace(padded, value_dim=value_dim, block_rows=warps * rows, block_keys=keys, warps=warps)
+                yield tiled, resident
+
+    def _padded(self, widths: tuple[int, ...]) -> Iterator[ForwardVariant]:
+        """Yield this kernel with whole vectors, then with ever shorter chunks."""
+        if self.head_dim <= (widths[-1] if self.tensor else _LONGEST_PLAIN):
+            yield replace(self, head_dim=next(width for width in widths if width >= self.head_dim), stages=1)
+        for chunk_bytes, stages in ((256, 2), (128, 2), (128, 1)):
+            if (chunk := chunk_bytes // np.dtype(self.element).itemsize) < self.head_dim:
+                yield replace(self, head_dim=chunk, chunked=True, stages=stages)
+
+
+def forward_variant(
+    dtype: str, head_dim: int, value_dim: int, capability: tuple[int, int], *, distances: bool = False
+) -> TiledVariant:
+    """Return the kernel without its hook.
+
+    >>> print(forward_variant("float32", 4096, 0, (9, 0)))
+    forward.cu, plain arithmetic, 128 rows x 64 columns at once
+    """
+    tensor = has_products(dtype, capability) and not distances
+    kind = ForwardVariant(FORWARD, dtype, head_dim, value_dim, 0, 0, 0, 0, tensor=tensor)
+    return with_tiles(kind, shared_limit_bytes(capability))

@@ -1,0 +1,154 @@
+"""top_k on a GPU divides the keys of few queries, and screens float32 scores on tensor cores. Neither changes a bit."""
+
+from dataclasses import astuple
+
+import numpy as np
+import pytest
+from support.cases.gpu_cases import host, normal, sized
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
+from cqsa_arrays.operations.top_k.cuda import TopKVariant
+
+cupy = pytest.importorskip("cupy")
+pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
+
+
+def top_k(q, k, count, **keywords):
+    return [host(result) for result in cqsa.top_k(q, k, count, device="cuda:0", **keywords)]
+
+
+def assert_same(results, expected):
+    for result, other in zip(results, expected, strict=True):
+        np.testing.assert_array_equal(result, other)
+
+
+@pytest.fixture
+def grids(monkeypatch):
+    """The thread blocks of each launch, and whether it merges. Nothing is launched after ``grids.append(None)``."""
+    from cqsa_arrays.engine.cuda.tiled import Launcher
+
+    launched, queue = [], Launcher._queue
+
+    def counted(launcher, grid, call, arrays):
+        launched.append((grid, bool(call["merged"][0])))
+        if None not in launched:
+            queue(launcher, grid, call, arrays)
+
+    monkeypatch.setattr(Launcher, "_queue", counted)
+    return launched
+
+
+@pytest.mark.mock_ci
+def test_100_queries_among_a_million_keys_fill_the_gpu(grids):
+    q, k = cupy.empty((100, 32), "f2"), cupy.empty((1 << 20, 32), "f2")
+    top_k(q[:1], k[:9], 10)  # the self-test
+    grids[:] = [None]
+    top_k(q, k, 10)
+    (blocks, _), merging = grids[1:]
+    multiprocessors = cupy.cuda.runtime.getDeviceProperties(0)["multiProcessorCount"]
+    assert multiprocessors <= blocks <= 2 * multiprocessors
+    assert merging[1]
+
+
+@pytest.mark.parametrize(
+    ("dtype", "count", "masked"), [("f2", 10, False), ("f2", 70, True), ("f4", 3, True), ("f8", 1, False)]
+)
+@pytest.mark.mock_ci(cases="f2-10-False")
+def test_parts_of_the_keys_change_nothing(grids, dtype, count, masked):
+    """Scores tie often, some are NaN, and query heads share their keys."""
+    keys = sized(200_001, 4001)
+    q, k = normal(2, 2, 5, 32).round().astype(dtype), normal(2, 1, keys, 32, seed=1).round().astype(dtype)
+    k[0, 0, [7, 3000], 0] = np.nan
+    scores = q.astype("f8") @ k.astype("f8").swapaxes(2, 3)
+    call = {"scale": 1.0}
+    if masked:
+        call["mask"] = (normal(5, keys) > 0) & (np.arange(keys) > 900 * np.arange(5)[:, None])
+        scores = np.where(call["mask"], scores, -np.inf)
+    order = np.argsort(-np.nan_to_num(scores, nan=np.inf), kind="stable")[..., :count]
+    for xp in (cupy, np):
+        results = top_k(xp.asarray(q), xp.asarray(k), count, **call)
+        assert_same(results, [np.take_along_axis(scores, order, 3), order])
+        assert grids[-1][1] or (xp is np and count > 10)  # copied keys get less room
+
+
+def test_a_part_may_end_within_a_tile(grids):
+    """Tiles begin with their chunk of keys, and parts with the launch."""
+    q, k = (cupy.asarray(normal(3003, 8, dtype="f2", seed=seed).round()) for seed in range(2))
+    options, mask = cqsa.Options(cover="cqs", chunks=7), lambda query: query < 3
+    results = top_k(q, k, 2, mask=mask, options=options)
+    assert any(merges for _, merges in grids[-9:])
+    assert_same([result[:3] for result in results], top_k(q[:3], k, 2))
+
+
+def test_the_smallest_budget_has_no_room_for_parts():
+    q, k = cupy.empty((100, 32), "f2"), cupy.empty((1 << 20, 32), "f2")
+    [usual], [small] = (cqsa.top_k.plan(q, k, 10, memory=memory) for memory in (None, "20kB"))
+    assert small.memory_bytes <= 20_000 < 1_000_000 < usual.memory_bytes
+
+
+def without_screen(*arguments, **keywords):
+    """The same chunks of coordinates, whose length decides the last bits."""
+    return TopKVariant(*astuple(tiled_variant(*arguments, **keywords)))
+
+
+def near_ties(q, k):
+    """Keys that differ by less than float16 resolves, among others."""
+    k[::9] = q[0] * (1 + 1e-5 * k[::9])
+
+
+def magnitudes(q, k):
+    q *= 2.0 ** np.linspace(-40, 40, len(q))[:, None]
+    k *= 2.0 ** (12 * (np.arange(len(k))[:, None] // 150 % 3))
+
+
+def one_large_coordinate(q, k):
+    """The others underflow in float16, and they decide."""
+    q[:, 0], k[:, 0] = 0, 2.0**40
+
+
+def rounded_alike(q, k):
+    """Every coordinate of the best keys is rounded down by nearly all that the bound allows."""
+    q[:] = 1 + 2.0**-11 - 2.0**-20
+    k[:] = -abs(k)
+    k[::40] = (q[0, 0] - 2.0**-22 * np.arange(len(k[::40]))[::-1])[:, None]
+
+
+def not_finite(q, k):
+    k[500, 1], k[700, 2], k[701, 2], k[800], q[3, 0] = np.nan, np.inf, -np.inf, 3e38, np.nan
+
+
+def far_from_the_origin(q, k):
+    q += 1000
+    k += 1000
+
+
+DATA = near_ties, magnitudes, one_large_coordinate, rounded_alike, not_finite, far_from_the_origin
+SCORES = {
+    "product": {}, "negative": {"scale": -0.3}, "mask": {"mask": normal(20, 900) > -1},
+    "gaussian": {"score": cqsa.gaussian(1.5)}, "laplacian": {"score": cqsa.laplacian(np.linspace(0.5, 2, 41))},
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("name", "dtype", "dim"),
+    [
+        ("product", "f4", 32), ("product", "f4", 1100), ("negative", "f4", 32), ("mask", "f4", 32),
+        ("gaussian", "f4", 32), ("gaussian", "f2", 264), ("laplacian", "f4", 41),
+    ],
+)  # fmt: skip
+@pytest.mark.mock_ci(cases="product-f4-32")
+def test_the_screen_changes_no_bit(monkeypatch, name, dtype, dim):
+    def results():
+        for change in DATA:
+            q, k = normal(20, dim), normal(900, dim, seed=1)
+            with np.errstate(over="ignore"):
+                change(q, k)
+                yield from top_k(q.astype(dtype), k.astype(dtype), 3, **SCORES[name])
+
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.tiled.max_parts", lambda *_: 1)  # a part fills its list anew
+    [plan] = cqsa.top_k.plan(*[normal(20, dim, dtype=dtype)] * 2, 3, device="cuda:0", score=SCORES[name].get("score"))
+    assert "screen" in plan.kernel
+    screened = list(results())
+    monkeypatch.setattr("cqsa_arrays.operations.tiled.tiled_variant", without_screen)
+    assert_same(screened, list(results()))
