@@ -1,4 +1,4 @@
-"""Reductions without columns that are written with NumPy's functions, and run unchanged with CuPy's."""
+"""Reductions without columns that are written with NumPy's functions. On a GPU they get CuPy's, by default."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 
 from ..planner import Buffer, Problem
-from ..planner.groups import WHOLE
 from ..planner.reduction import Block, GpuCode, HostKernel, Part, Reduction, Slots
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
@@ -43,14 +42,14 @@ class BlockReduction(Reduction):
         """Return how much scratch ``compute`` takes for a block; ``heads`` are those of all its batch entries."""
 
     def constants(self, problem: Problem) -> dict[str, np.ndarray]:
-        """Return small tables, which ``compute`` gets beside the whole inputs."""
+        """Return small tables, which ``compute`` gets beside the whole inputs on the CPU."""
         return {}
 
     @abstractmethod
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
         """Write the ``state`` of ``rows``, with the functions of ``scratch.xp`` and no other memory.
 
-        The ``whole`` inputs have the type of the arithmetic. On a GPU, ``rows`` are as stored.
+        Inputs have the type of the arithmetic. On a GPU they are as stored.
         """
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
@@ -58,12 +57,7 @@ class BlockReduction(Reduction):
         threads = 1 if gpu else min(sizes.threads, -(-sizes.query_chunk // sizes.block_tokens(block_rows)))
         size_bytes = self.scratch_bytes(problem, sizes.query_heads, sizes.max_block_tokens(block_rows)) + padding
         scratch = Buffer("scratch", "scratch of the blocks", MEMORY, (threads, aligned(size_bytes)), "uint8")
-        if not gpu:
-            return scratch, Buffer("blas", "buffers of BLAS", MEMORY, (threads, BLAS_THREAD_BYTES), "uint8")
-        widened = [one for one in problem.along(WHOLE).values() if one.dtype != problem.compute_dtype]
-        size_bytes = sum(int(np.prod(one.shape)) for one in widened) * problem.compute_itemsize + padding
-        size_bytes += sum(table.nbytes for table in self.constants(problem).values())
-        return scratch, Buffer("constants", "tables, widened weights", MEMORY, (1, size_bytes), "uint8")
+        return scratch, Buffer("blas", "buffers of BLAS", MEMORY, (0 if gpu else threads, BLAS_THREAD_BYTES), "uint8")
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         constants, length = self.constants(problem), sizes.block_tokens(self.block_rows(problem, gpu=False))

@@ -1,4 +1,4 @@
-"""Every use of an interface that CuPy does not document: its binding of NVRTC, compute types and exception classes.
+"""Every use of an interface that CuPy does not document: bindings of NVRTC and cuBLAS, and exception classes.
 
 setup.py bounds CuPy's major version for the sake of this file. If the binding is missing all the same, ``devices``
 reports the GPU as unusable, and the CPU computes.
@@ -9,12 +9,13 @@ instructions of ``sm_90a``.
 
 from __future__ import annotations
 
+import ctypes
 import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from .errors import DeviceError
 
@@ -22,6 +23,9 @@ _CUBLAS = "cupy_backends.cuda.libs.cublas"
 _COMPUTE_DEFAULT = 1  # CuPy's COMPUTE_TYPE_DEFAULT
 # CuPy has one compute type for the process, so the last of several threads restores it.
 _lock, _users, _restore = threading.Lock(), set[object](), ExitStack()
+# From the headers of cuBLAS: cudaDataType, compute types, and a math mode that keeps partial sums in the compute type.
+_DATA_TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14}
+_COMPUTE_32F, _COMPUTE_64F, _DEFAULT_ALGORITHM, _NO_REDUCED_PRECISION = 68, 70, -1, 16
 
 
 def nvrtc_version() -> str:
@@ -47,6 +51,39 @@ def compile_cubin(text: str, options: Sequence[str]) -> bytes:
         raise DeviceError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
     finally:
         nvrtc.destroyProgram(program)
+
+
+class Matrices(NamedTuple):
+    """Row-major matrices on the device: the elements from one row to the next, and from one matrix to the next."""
+
+    address: int
+    dtype: str
+    pitch: int
+    stride: int
+
+
+def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[int, ...], *, adds: bool) -> None:
+    """Write ``a @ b.T`` to ``out`` on the current stream, or add it. ``shape`` is (matrices, rows, depth, columns).
+
+    Sums are float32 or float64, never TF32. ``cupy.matmul`` would follow ``CUPY_TF32``, let cuBLAS add partial sums in
+    16 bits, and allow no wider result.
+    """
+    cublas, handle, (count, rows, depth, columns) = import_module(_CUBLAS), _cuda().get_cublas_handle(), shape
+    real, compute = (ctypes.c_double, _COMPUTE_64F) if out.dtype == "float64" else (ctypes.c_float, _COMPUTE_32F)
+    alpha, beta, mode = real(1), real(adds), cublas.getMathMode(handle)
+    first, second, result = (
+        (one.address, _DATA_TYPES[one.dtype], one.pitch, one.stride)[: 3 if count == 1 else 4] for one in (b, a, out)
+    )
+    # cuBLAS is column-major, so it computes the transposed product.
+    product = 1, 0, columns, rows, depth, ctypes.addressof(alpha), *first, *second, ctypes.addressof(beta), *result
+    cublas.setMathMode(handle, _NO_REDUCED_PRECISION)
+    try:
+        if count == 1:
+            cublas.gemmEx(handle, *product, compute, _DEFAULT_ALGORITHM)
+        else:
+            cublas.gemmStridedBatchedEx(handle, *product, count, compute, _DEFAULT_ALGORITHM)
+    finally:
+        cublas.setMathMode(handle, mode)
 
 
 @contextmanager

@@ -36,3 +36,30 @@ def test_grouped_keys_of_column_sums_stay_on_the_gpu(monkeypatch, layout):
     expected = cqsa.column_sums(q, k, layout=layout, device="cpu")
     monkeypatch.delattr(DeviceSource, "read")
     np.testing.assert_allclose(cqsa.column_sums(*map(cupy.asarray, (q, k)), layout=layout).get(), expected, rtol=2e-3)
+
+
+LAYERS = {
+    "linear": (lambda x, w: cqsa.linear(x, w), {"gemm": 1}),
+    "bias and residual": (lambda x, w: cqsa.linear(x, w, w[0], residual=x), {"gemm": 1, "attend": 1}),
+    "heads": (lambda x, w: cqsa.linear(x, w, w[0], split_heads=2, rotary={}), {"gemm": 1, "attend": 1}),
+    "gelu": (lambda x, w: cqsa.feed_forward(x, w, w, up_bias=w[0]), {"gemm": 2, "attend": 1}),
+    "swiglu": (
+        lambda x, w: cqsa.feed_forward(x, w, w, gate=w, activation="silu", norm="rms"),
+        {"gemm": 3, "attend": 2},
+    ),
+    "layer norm": (lambda x, w: cqsa.layer_norm(x, w[0], w[1], residual=x), {"attend": 1}),
+    "rotary": (lambda x, w: cqsa.rotary(x), {"attend": 1}),
+}
+
+
+@pytest.mark.mock_ci(cases="gelu|layer norm")
+@pytest.mark.parametrize("name", LAYERS)
+def test_a_layer_is_its_products_and_one_launch_for_each_step_between_them(name):
+    x, weight = (cupy.asarray(normal(*shape, 32, dtype="bfloat16")) for shape in ((2, 300), (32,)))
+    call, expected = LAYERS[name]
+    assert launches(lambda: call(x, weight)) == expected
+
+
+def test_16_bit_weights_are_not_widened():
+    x, weight = np.zeros((1, 2048), "f2"), np.zeros((2048, 2048), "f2")
+    assert cqsa.linear.plan(x, weight, device="cuda:0")[0].memory_bytes < 1.01 * weight.nbytes

@@ -1,9 +1,10 @@
-"""The layers with CuPy."""
+"""The layers on a GPU."""
 
 from functools import partial
 
 import numpy as np
 import pytest
+from support.cases.gpu_cases import host, normal
 from support.cases.layer_cases import LAYERS, WIDTH, W, assert_close, in_files, rows, split, turned
 
 import cqsa_arrays as cqsa
@@ -98,3 +99,98 @@ def test_the_callers_tf32_is_neither_used_nor_changed():
         assert get_compute_type("f4") == tf32
     finally:
         set_compute_type("f4", before)
+
+
+def weights(dtype, **shapes):
+    return {name: (normal(*shape, seed=len(name)) / shape[-1] ** 0.5).astype(dtype) for name, shape in shapes.items()}
+
+
+def heads_of(width):
+    """Calls on four heads of this ``width``: the function, its keywords, and the shapes of its weights."""
+    joined, hidden = 4 * width, 3 * width
+    gated = {"up": (hidden, width), "gate": (hidden, width), "down": (width, hidden), "up_bias": (hidden,)}
+    return {
+        "linear": (cqsa.linear, {}, {"weight": (width, width), "bias": (width,)}),
+        "joined": (cqsa.linear, {"join_heads": True}, {"weight": (width, joined)}),
+        "turned": (
+            cqsa.linear, {"join_heads": True, "split_heads": 2, "rotary": {"offset": 10**9}, "norm": "rms"},
+            {"weight": (4 * width, joined), "bias": (4 * width,), "norm_weight": (joined,)},
+        ),
+        "gelu": (cqsa.feed_forward, {}, {"up": (hidden, width), "down": (width, hidden), "down_bias": (width,)}),
+        "gated": (cqsa.feed_forward, {"activation": "gelu_tanh", "norm": "layer"}, gated),
+        "relu": (cqsa.feed_forward, {"activation": "relu"}, gated),
+        "norm": (cqsa.layer_norm, {"join_heads": True, "split_heads": 8}, {"weight": (joined,), "bias": (joined,)}),
+        "interleaved": (cqsa.rotary, {"interleaved": True, "angle_dtype": "float32", "offset": 10**5}, {}),
+        "partial": (cqsa.rotary, {"frequencies": np.linspace(0, 1, width // 6), "join_heads": True}, {}),
+    }  # fmt: skip
+
+
+@pytest.mark.mock_ci(cases="turned-bfloat16-48-bhnd")
+@pytest.mark.parametrize(
+    ("dtype", "width", "layout"),
+    [("bfloat16", 48, "bhnd"), ("float16", 48, "bnhd"), ("float16", 14, "bhnd"), ("float32", 14, "bnhd")],
+)
+@pytest.mark.parametrize("name", heads_of(8))
+def test_types_and_layouts_on_the_gpu_streamed_and_in_a_file(name, dtype, width, layout):
+    import cupy
+
+    layer, keywords, shapes = heads_of(width)[name]
+    arrays = {"x": normal(*((2, 4, 140) if layout == "bhnd" else (2, 140, 4)), width, dtype=dtype)}
+    arrays |= weights(dtype, **shapes)
+    call = partial(layer, **keywords, layout=layout)
+    arrays["residual"] = normal(1, *call(**arrays, device="cpu").shape[1:], dtype=dtype, seed=1)
+    expected = call(**{key: array.astype("f8") for key, array in arrays.items()}, device="cpu")
+    on_gpu = {key: cupy.asarray(array) for key, array in arrays.items()}
+    on_gpu["x"] = cupy.asarray(np.concatenate([arrays["x"]] * 2, axis=2))[:, :, : arrays["x"].shape[2]]  # with gaps
+    file = call(**in_files(**arrays), device="cuda:0", out="out.h5") if dtype != "bfloat16" else None
+    for out in call(**on_gpu), call(**arrays, device="cuda:0"), *([] if file is None else [file[...]]):
+        tolerance = {"bfloat16": 5e-3, "float16": 7e-4, "float32": 3e-7}[out.dtype.name]
+        assert np.linalg.norm(host(out).astype("f8") - expected) <= tolerance * np.linalg.norm(expected)
+    assert file is None or cqsa.verify("out.h5", rows=140).passed
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
+@pytest.mark.parametrize("name", ["gelu", "gelu_tanh", "relu", "silu"])
+def test_activations_over_their_whole_range(name, dtype):
+    x = np.append(np.linspace(-30, 30, 1201), [-6e4, 6e4, np.inf, np.nan])[:, None].astype(dtype)
+    out, expected = (
+        cqsa.feed_forward(x.astype(own), *[np.ones((1, 1), own)] * 2, activation=name, device=device)
+        for own, device in ((dtype, "cuda:0"), ("f8", "cpu"))
+    )
+    np.testing.assert_allclose(out, expected, *{"float16": (5e-4, 4e-7), "float32": (1e-6, 1e-8)}[dtype])
+
+
+@pytest.mark.parametrize("width", [2, 3, 1024, 4104, 33001])
+def test_norms_of_any_width_and_a_large_mean(width):
+    x = rows(5, width) + 1e4
+    assert_close(cqsa.layer_norm(x, device="cuda:0"), cqsa.layer_norm(x.astype("f8"), device="cpu"))
+
+
+def test_verify_finds_a_wrong_row_of_a_16_bit_layer():
+    import h5py
+
+    arrays = weights("f2", x=(40, 64), up=(256, 64), down=(64, 256))
+    cqsa.feed_forward(**in_files(**arrays), device="cuda:0", out="out.h5")
+    with h5py.File("out.h5", "r+") as file:
+        file["out"][7] *= 1.02
+    assert cqsa.verify("out.h5", rows=40).verdict == "failed"
+
+
+def test_a_layer_that_fails_its_self_test_is_not_used(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.operations.layers.cuda.Launcher._address", lambda *_: 0)  # no weight is passed
+    with pytest.raises(cqsa.DeviceError, match="norm fails its self-test"):
+        cqsa.rms_norm(X, W[0], eps=0.123, device="cuda:0")
+
+
+def test_products_that_lose_digits_are_noticed_before_a_file_is_made(monkeypatch, folder):
+    def as_tf32(self, x, name, out, **keywords):
+        self._whole[name][...] = self._whole[name].astype("f2")
+        return multiply(self, x, name, out, **keywords)
+
+    from cqsa_arrays.operations.layers.cuda import Launcher
+
+    multiply = Launcher._multiply
+    monkeypatch.setattr(Launcher, "_multiply", as_tf32)
+    with pytest.raises(cqsa.DeviceError, match=r"fails its self-test.*device='cpu'"):
+        cqsa.linear(X, W, norm="rms", eps=0.123, device="cuda:0", out="out.h5")
+    assert not any(folder.iterdir())

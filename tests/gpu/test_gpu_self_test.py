@@ -182,17 +182,3 @@ def test_the_doctor_reports_a_broken_kernel_and_checks_the_others(probes, monkey
     assert outcome.code == 1
     assert "rows.cu for float16 fails its self-test" in broken["gpu"]["failure"]
     assert [(one["gpu"]["failure"], 0 < one["difference"] < 1e-3) for one in others] == [("", True)] * 2
-
-
-@pytest.mark.parametrize("operation", [cqsa.linear, cqsa.linear_attention], ids=lambda one: one.__name__)
-def test_products_of_cublas_that_lose_digits_are_noticed_at_first_use(operation, probes, monkeypatch, tmp_path):
-    def as_tf32(a, b, out):
-        return matmul(a.astype("f2").astype("f4"), b, out=out)
-
-    matmul, arrays = cupy.matmul, [np.ones((8, 8), "f4")] * (2 if operation is cqsa.linear else 3)
-    with monkeypatch.context() as patched:
-        patched.setattr(cupy, "matmul", as_tf32)
-        with pytest.raises(cqsa.DeviceError, match=r"fails its self-test.*device='cpu'"):
-            operation(*arrays, device="cuda:0", out=tmp_path / "out.h5")
-    assert not any(tmp_path.iterdir())
-    assert_close(operation(*arrays, device="cuda:0"), operation(*arrays, device="cpu"))

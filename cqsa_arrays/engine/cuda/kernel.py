@@ -36,17 +36,24 @@ class DeviceKernel(Protocol):
 class QueuedKernel(ABC):
     """A DeviceKernel that only has to ``launch``. With the new one, at most ``BOUND_SLOTS`` parts are in flight."""
 
+    # Whether it gets a single stream: its parts share a scratch, and cuBLAS guarantees the same bits only on one.
+    is_serial = False
+
     def __init__(self, problem: Problem) -> None:
         self.problem = problem
         self._in_flight: deque[tuple[cupy.cuda.Event, Part, object]] = deque()
 
     @abstractmethod
     def launch(self, part: Part, state: State) -> object:
-        """Merge ``part`` into ``state``. Return what must live until that is done, such as sources of copies."""
+        """Merge ``part`` into ``state``. Return what must live until that is done, such as sources of copies.
+
+        If the launch finishes its rows, ``state`` has the only output instead, in its own type and not cleared.
+        """
 
     def accumulate(self, part: Part, state: DeviceState, out: Any, loaded: Callable[[], None]) -> cupy.cuda.Event:
         loaded()
-        held, finished = self.launch(part, self.initialized(state)), cupy.cuda.Event(disable_timing=True)
+        fields = {self.problem.result.outputs[0].name: out} if state.fields is None else self.initialized(state)
+        held, finished = self.launch(part, fields), cupy.cuda.Event(disable_timing=True)
         finished.record()
         self._in_flight.append((finished, part, held))
         while self._in_flight and (len(self._in_flight) >= BOUND_SLOTS or self._in_flight[0][0].done):
@@ -77,9 +84,9 @@ class QueuedKernel(ABC):
 
 
 class CupyKernel(QueuedKernel):
-    """A kernel of CuPy's functions. It gets one stream: its parts share a scratch, and cuBLAS guarantees the same bits
-    only on a single stream.
-    """
+    """A kernel of CuPy's functions."""
+
+    is_serial = True
 
     def accumulate(self, part: Part, state: DeviceState, out: Any, loaded: Callable[[], None]) -> cupy.cuda.Event:
         with without_tf32():

@@ -25,7 +25,7 @@ from ..statefile import StateFile
 from ..states import scratch_file
 from .arena import Arena, StagingPool, allocate_pinned
 from .copy_threads import CopyThreads, started
-from .kernel import CupyKernel, DeviceKernel
+from .kernel import DeviceKernel, QueuedKernel
 from .output_writer import OutputWriter
 from .pages import Access, DevicePages, access_to
 from .results import (
@@ -149,7 +149,7 @@ def allocate_on_device(
     kernel = problem.reduction.device_kernel(
         problem, plan.chosen.residency, lambda name: arena.take(plan.chosen.buffer(name))
     )
-    compute = _compute_streams(plan, 1 if isinstance(kernel, CupyKernel) else STREAMS)
+    compute = _compute_streams(plan, 1 if isinstance(kernel, QueuedKernel) and kernel.is_serial else STREAMS)
     workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
     device_results = stack.enter_context(closing(_device_results(plan, results, kernel, arena, transfers, workers)))
     saved_states = None if saved is None else SavedStates(saved, staging)

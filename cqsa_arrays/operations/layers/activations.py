@@ -1,4 +1,4 @@
-"""Activation functions: in place for NumPy and CuPy, and by their definitions for the reference."""
+"""Activation functions: in place for the CPU, and by their definitions for the reference."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _POLE, _MAX_TAIL = 4.0, 40.0
 
 @cache
 def _tail_polynomial(itemsize: int) -> list[float]:
-    """Return the coefficients, highest first, of P(t) = Phi(-a) exp(a**2 / 2). Neither NumPy nor CuPy has ``erf``."""
+    """Return the coefficients, highest first, of P(t) = Phi(-a) exp(a**2 / 2). NumPy has no ``erf``."""
 
     def scaled_tail(t: float) -> float:
         z = (1 / t - _POLE) / math.sqrt(2)
@@ -30,40 +30,40 @@ def _tail_polynomial(itemsize: int) -> list[float]:
     return fit.convert(kind=Polynomial).coef[::-1].tolist()
 
 
-def _gelu(xp: Any, x: Any, a: Any, t: Any, tail: Any) -> None:
+def _gelu(x: Any, a: Any, t: Any, tail: Any) -> None:
     """x Phi(x) = max(x, 0) - a Phi(-a) with a = |x|, which has no cancellation."""
-    xp.clip(xp.abs(x, out=a), 0, _MAX_TAIL, out=a)
-    xp.divide(1, xp.add(a, _POLE, out=t), out=t)
+    np.clip(np.abs(x, out=a), 0, _MAX_TAIL, out=a)
+    np.divide(1, np.add(a, _POLE, out=t), out=t)
     first, *middle, last = _tail_polynomial(x.itemsize)
-    xp.multiply(t, first, out=tail)
+    np.multiply(t, first, out=tail)
     for coefficient in middle:
         tail += coefficient
         tail *= t
     tail += last
     tail *= a
-    tail *= xp.exp(xp.multiply(xp.square(a, out=t), -0.5, out=t), out=t)
-    _relu(xp, x)
+    tail *= np.exp(np.multiply(np.square(a, out=t), -0.5, out=t), out=t)
+    _relu(x)
     x -= tail
 
 
-def _gelu_tanh(xp: Any, x: Any, t: Any, *_: Any) -> None:
+def _gelu_tanh(x: Any, t: Any, *_: Any) -> None:
     """(1 + tanh(y)) / 2 is the sigmoid of 2 y."""
-    xp.multiply(xp.square(x, out=t), -2 * _TANH_SCALE * _TANH_CUBIC, out=t)
+    np.multiply(np.square(x, out=t), -2 * _TANH_SCALE * _TANH_CUBIC, out=t)
     t -= 2 * _TANH_SCALE
     t *= x
-    x /= xp.add(xp.exp(t, out=t), 1, out=t)
+    x /= np.add(np.exp(t, out=t), 1, out=t)
 
 
-def _silu(xp: Any, x: Any, t: Any, *_: Any) -> None:
-    x /= xp.add(xp.exp(xp.negative(x, out=t), out=t), 1, out=t)
+def _silu(x: Any, t: Any, *_: Any) -> None:
+    x /= np.add(np.exp(np.negative(x, out=t), out=t), 1, out=t)
 
 
-def _relu(xp: Any, x: Any, *_: Any) -> None:
-    xp.maximum(x, 0, out=x)
+def _relu(x: Any, *_: Any) -> None:
+    np.maximum(x, 0, out=x)
 
 
 class Activation(NamedTuple):
-    """``apply(xp, x, *temporaries)`` overwrites x. ``exact(x)`` returns the values of float64."""
+    """``apply(x, *temporaries)`` overwrites x. ``exact(x)`` returns the values of float64."""
 
     apply: Callable[..., None]
     exact: Callable[[np.ndarray], np.ndarray]

@@ -12,7 +12,7 @@ from ...planner import Problem
 from ...scoring.ranges import Range
 from ..scratch import Scratch
 from .activations import ACTIVATIONS, TEMPORARIES
-from .layer import BLOCK_ELEMENTS, Layer, Shaped
+from .layer import BLOCK_ELEMENTS, Layer, Rounding, Shaped
 from .norm import Norm
 from .rotation import Rotary
 
@@ -24,16 +24,16 @@ SLICES = 3
 MAX_SLOPE = 1.13
 
 
-def _affine(xp: Any, x: Any, weight: Any, bias: Any, out: Any) -> Any:
-    xp.matmul(x, weight.T, out=out)
-    return out if bias is None else xp.add(out, bias, out=out)
+def _affine(x: Any, weight: Any, bias: Any, out: Any) -> Any:
+    np.matmul(x, weight.T, out=out)
+    return out if bias is None else np.add(out, bias, out=out)
 
 
-def _exact_affine(x: np.ndarray, x_errors: np.ndarray, weight: np.ndarray, bias: Any) -> tuple[np.ndarray, np.ndarray]:
+def _exact_affine(x: Any, x_errors: Any, weight: Any, bias: Any, rounding: Rounding) -> tuple[Any, Any]:
     """Return ``x @ weight.T + bias`` and its errors. The rounding errors of n terms add up like a random walk."""
     product = x @ weight.T
-    errors = 4 * np.abs(x) @ np.abs(weight).T + np.sqrt(x.shape[1]) * np.abs(product)
-    return product + bias, errors + np.abs(bias) + np.sqrt(x_errors**2 @ (weight**2).T)
+    errors = 4 * np.abs(x) @ np.abs(weight).T + np.sqrt(x.shape[1]) * np.abs(product) + rounding(product)
+    return product + bias, errors + np.abs(bias) + rounding(bias) + np.sqrt(x_errors**2 @ (weight**2).T)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,6 +60,10 @@ class Dense(Layer):
     def scratch_width(self, named: Shaped) -> int:
         return super().scratch_width(named) + bool(self.norm) * (self.in_width(named) + self._norm.scratch_width(named))
 
+    def device_widths(self, named: Shaped) -> tuple[int, ...]:
+        hidden = (named[name].shape[2] for name in ("gate", "up") if name in self.given)
+        return self.in_width(named), *hidden, self.out_width(named)
+
     def constants(self, problem: Problem) -> dict[str, np.ndarray]:
         return super().constants(problem) | _for_norm(self._norm.constants(problem))
 
@@ -70,11 +74,12 @@ class Dense(Layer):
         self._norm.transform(x, out := scratch.empty(*x.shape), tokens, _of_norm(weights), scratch)
         return self.as_matrix(out)
 
-    def exact_normed(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[Any, Any]:
+    def exact_normed(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         """Return that matrix and its errors."""
         if self.norm is None:
             return self.as_matrix(x), self.as_matrix(np.zeros_like(x))
-        return self._norm.exact(x, tokens, _of_norm(weights))
+        normed, errors = self._norm.exact(x, tokens, _of_norm(weights), rounding)
+        return normed, errors + rounding(normed)
 
 
 def _for_norm(named: Mapping[str, Any]) -> dict[str, Any]:
@@ -103,10 +108,11 @@ class Linear(Dense):
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         x = self.normed(x, tokens, weights, scratch)
-        _affine(scratch.xp, x, weights["weight"], weights.get("bias"), self.as_matrix(out))
+        _affine(x, weights["weight"], weights.get("bias"), self.as_matrix(out))
 
-    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
-        return _exact_affine(*self.exact_normed(x, tokens, weights), weights["weight"], weights.get("bias", 0.0))
+    def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
+        normed = self.exact_normed(x, tokens, weights, rounding)
+        return _exact_affine(*normed, weights["weight"], weights.get("bias", 0.0), rounding)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,9 +125,9 @@ class RotatedLinear(Linear, Rotary):
         Linear.transform(self, x, out, tokens, weights, scratch)
         Rotary.transform(self, out, out, tokens, weights, scratch)
 
-    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
-        product, errors = Linear.exact(self, x, tokens, weights)
-        values, own_errors = Rotary.exact(self, product.reshape(*x.shape[:2], -1), tokens, weights)
+    def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
+        product, errors = Linear.exact(self, x, tokens, weights, rounding)
+        values, own_errors = Rotary.exact(self, product.reshape(*x.shape[:2], -1), tokens, weights, rounding)
         return values, own_errors + errors.reshape(values.shape)  # a rotation keeps their norm
 
 
@@ -154,27 +160,27 @@ class FeedForward(Dense):
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         def project(name: str, rows: Any, to: Any) -> Any:
-            return _affine(scratch.xp, rows, weights[name], weights.get(f"{name}_bias"), to)
+            return _affine(rows, weights[name], weights.get(f"{name}_bias"), to)
 
         x, out = self.normed(x, tokens, weights, scratch), self.as_matrix(out)
         hidden = project("gate" if "gate" in weights else "up", x, scratch.empty(len(x), len(weights["up"])))
         step, used_bytes = -(-hidden.size // SLICES), scratch.used_bytes
         flat, temporaries = hidden.reshape(-1), scratch.empty(TEMPORARIES, step)
         for part in Range(0, hidden.size).split(step):
-            ACTIVATIONS[self.activation].apply(scratch.xp, flat[part.slice], *temporaries[:, : len(part)])
+            ACTIVATIONS[self.activation].apply(flat[part.slice], *temporaries[:, : len(part)])
         scratch.used_bytes = used_bytes
         if "gate" in weights:
             hidden *= project("up", x, scratch.empty(*hidden.shape))
         project("down", hidden, out)
 
-    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
+    def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         def project(name: str, rows: np.ndarray, errors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            return _exact_affine(rows, errors, weights[name], weights.get(f"{name}_bias", 0.0))
+            return _exact_affine(rows, errors, weights[name], weights.get(f"{name}_bias", 0.0), rounding)
 
-        normed = self.exact_normed(x, tokens, weights)
+        normed = self.exact_normed(x, tokens, weights, rounding)
         hidden, errors = project("gate" if "gate" in weights else "up", *normed)
         hidden, errors = ACTIVATIONS[self.activation].exact(hidden), MAX_SLOPE * errors + 16 * np.abs(hidden)
         if "gate" in weights:
             up, up_errors = project("up", *normed)
             hidden, errors = hidden * up, errors * np.abs(up) + up_errors * np.abs(hidden)
-        return project("down", hidden, errors)
+        return project("down", hidden, errors + rounding(hidden))

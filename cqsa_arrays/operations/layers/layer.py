@@ -3,32 +3,39 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
+import ml_dtypes
 import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import ROWS, WHOLE
-from ...planner.reduction import Block, Expected, Input, Sample
-from ...planner.sizes import Residency
+from ...planner.reduction import Block, Expected, GpuCode, Input, Sample, Slots
+from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import Layout, TokenSource
 from ...storage.inputs import Inputs
+from ...system.devices import Gpu
 from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ..blocks import BlockReduction
 from ..exact import read_tokens, unit_roundoff
-from ..scratch import Scratch
+from ..scratch import ALIGNMENT, Scratch
+from .step import MAX_BLOCK_ELEMENTS
 
 # Elements of a block that is computed element by element: it stays in the cache, and its calls cost little.
 BLOCK_ELEMENTS = 1 << 18
 # Blocks of a GPU are this many times as large, because Python launches each of their steps.
 DEVICE_BLOCK_FACTOR = 16
+# Elements of the widest array of a block of products whose rows need no copies: it outlasts its launches.
+RESIDENT_ELEMENTS = 1 << 25
 # The operands of a problem or the open inputs, by name: both have a logical ``shape``.
 Shaped = Mapping[str, Any]
+# Returns the errors, in units of roundoff, with which a device stores these intermediate results.
+Rounding = Callable[[Any], Any]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,7 +67,7 @@ class Layer(BlockReduction):
         """Write the results of ``x`` to ``out``: both are contiguous, (batch, tokens, heads, dim)."""
 
     @abstractmethod
-    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
+    def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         """Return the results of such an ``x`` in float64, and the errors that they may have, in units of roundoff."""
 
     def as_matrix(self, block: Any) -> Any:
@@ -69,6 +76,13 @@ class Layer(BlockReduction):
 
     def scratch_width(self, named: Shaped) -> int:
         """Return how many elements of scratch ``transform`` takes for each row."""
+        return 0
+
+    def device_widths(self, named: Shaped) -> tuple[int, ...]:
+        """Return the widths of the arrays that a GPU takes from its scratch for a block; the last holds results."""
+        return ()
+
+    def frequency_count(self, named: Shaped) -> int:
         return 0
 
     def in_width(self, named: Shaped) -> int:
@@ -138,19 +152,53 @@ class Layer(BlockReduction):
         return (2 * elements or 6 * self.in_width(problem.named)) // (self.split_heads or 1)
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> int:
-        return self.matrix_rows(problem.named) * (self.split_heads or 1) * (DEVICE_BLOCK_FACTOR if gpu else 1)
+        rows = self.matrix_rows(problem.named) * (DEVICE_BLOCK_FACTOR if gpu else 1)
+        if problem.result.on_device and problem.rows.in_place:
+            widths = self.device_widths(problem.named)
+            elements = RESIDENT_ELEMENTS if widths else MAX_BLOCK_ELEMENTS
+            rows = max(rows, elements // max(widths, default=self.in_width(problem.named)))
+        return rows * (self.split_heads or 1)
 
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
         width = self.in_width(problem.named) + self.out_width(problem.named) + self.scratch_width(problem.named)
         return heads // (self.split_heads or 1) * tokens * width * problem.compute_itemsize
 
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        if not gpu:
+            return super().workspace(problem, sizes, gpu=gpu)
+        tokens, named = sizes.max_block_tokens(self.block_rows(problem, gpu=True)), problem.named
+        rows, widths = sizes.query_heads // (self.split_heads or 1) * tokens, self.device_widths(named)
+        row_bytes = sum(widths) * problem.rows.itemsize
+        if _written_dtype(problem, sizes) != problem.rows.dtype:
+            row_bytes += sum(widths[-1:]) * (problem.compute_itemsize - problem.rows.itemsize)
+        return (
+            Buffer(
+                "scratch", "scratch of the blocks", MEMORY, (1, rows * row_bytes + ALIGNMENT * len(widths)), "uint8"
+            ),
+            Buffer("frequencies", "frequencies", MEMORY, (1, self.frequency_count(named)), "float64"),
+        )
+
+    def finishes_in_one_launch(self, problem: Problem) -> bool:
+        return problem.result.place != "file"  # a job that is saved within a chunk needs the state of its rows
+
     @property
     def uses_cublas(self) -> bool:
-        return self.kind != "layers.rotary"  # norms sum by a product
+        return bool(self.matrices)
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
+        dtype = problem.rows.dtype
+        has_tensor_cores = dtype == "float16" or (dtype == "bfloat16" and gpu.capability >= (8, 0))
+        similar = "double.cu" if dtype == "float64" else "hopper.cu" if has_tensor_cores else "single.cu"
+        products = f", and products of {dtype} by cuBLAS" if self.matrices else ""
+        return GpuCode(self.kind, f"step.cu{products}", similar, 128)
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        self.load(problem, sizes, gpu=True)
+        return preload(f"{__package__}.cuda").DeviceLayer(self, problem, sizes, slots_of)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu:
-            preload(f"{__package__}.self_test").require_sound(self, problem)
+            preload(f"{__package__}.self_test").require_sound(self, problem.rows.dtype, _written_dtype(problem, sizes))
 
     @np.errstate(all="ignore")  # NaN and infinities follow the formula
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
@@ -160,7 +208,7 @@ class Layer(BlockReduction):
         weights = {name: array[0, 0] if name in self.given else array for name, array in whole.items()}
         self.transform(x, out, rows.tokens, weights, scratch)
         if "residual" in self.given:
-            scratch.xp.add(out, rows["residual"].swapaxes(1, 2), out=target)
+            np.add(out, rows["residual"].swapaxes(1, 2), out=target)
         elif out is not target:
             target[...] = out
 
@@ -169,19 +217,36 @@ class Layer(BlockReduction):
         inputs = self.checked(sample.inputs)
         rows, whole = sample.rows(inputs["x"].shape[2]), [one.name for one in self.inputs if one.along == WHOLE]
         weights = {name: read_tokens(inputs[name], 0, 0, np.arange(inputs[name].shape[2])) for name in whole}
-        x = _read_rows(inputs["x"], rows).swapaxes(1, 2)
-        values, errors = (
-            array.reshape(len(x), len(rows), self.mixed_heads or x.shape[2], -1).swapaxes(1, 2)
-            for array in self.exact(x, rows, weights)
-        )
-        if "residual" in self.given:
-            values = values + _read_rows(inputs["residual"], rows)
-        errors = np.nan_to_num(errors + 2 * np.abs(values), posinf=0)
-        unit = unit_roundoff("float64" if sample.arithmetic == "float64" else "float32")
-        allowed, shape = np.hypot.reduce(unit * errors, axis=3), values.shape
+        residual = _read_rows(inputs["residual"], rows) if "residual" in self.given else 0.0
+        values, allowed = self.expected(_read_rows(inputs["x"], rows), residual, rows, weights, sample.arithmetic)
+        shape = values.shape
         if self.join_heads and not self.split_heads:  # a file of three axes is opened as (heads, tokens, dim)
-            shape = 1, len(x), *shape[2:]
+            shape = 1, len(values), *shape[2:]
         return {"out": Expected(rows, values.reshape(shape), allowed.reshape(shape[:3]))}
+
+    def expected(
+        self, x: np.ndarray, residual: Any, tokens: np.ndarray, weights: Mapping[str, Any], arithmetic: str
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the results of ``x``, (batch, heads, tokens, dim) in float64, and the allowed error of each row."""
+        unit = unit_roundoff("float64" if arithmetic == "float64" else "float32")
+        # Products of 16 bits have operands and results of 16 bits. Twice the bound covers sums of few such errors.
+        ratio = 2 * unit_roundoff(arithmetic) / unit if self.matrices and unit_roundoff(arithmetic) > unit else 0
+
+        def rounding(stored: Any) -> Any:
+            return ratio and ratio * (np.abs(stored) + float(ml_dtypes.finfo(arithmetic).tiny))
+
+        values, errors = (
+            array.reshape(len(x), len(tokens), self.mixed_heads or x.shape[1], -1).swapaxes(1, 2)
+            for array in self.exact(x.swapaxes(1, 2), tokens, weights, rounding)
+        )
+        values = values + residual
+        errors = np.nan_to_num(errors + rounding(residual) + 2 * np.abs(values), posinf=0)
+        return values, np.hypot.reduce(unit * errors, axis=3)
+
+
+def _written_dtype(problem: Problem, sizes: Residency) -> str:
+    """Return the type of the rows that a GPU's kernel writes."""
+    return problem.result.dtype if sizes.state is None else problem.compute_dtype
 
 
 def _read_rows(source: TokenSource, rows: np.ndarray) -> np.ndarray:

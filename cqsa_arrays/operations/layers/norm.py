@@ -12,7 +12,7 @@ import numpy as np
 from ...planner import Problem
 from ...scoring.ranges import Range
 from ..scratch import Scratch
-from .layer import Layer, Shaped
+from .layer import Layer, Rounding, Shaped
 
 # In longer rows, the running sums of BLAS lose the small squares that follow a large one. NumPy sums in pairs.
 MAX_PRODUCT_WIDTH = 1024
@@ -39,45 +39,42 @@ class Norm(Layer):
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         x, out = self.as_matrix(x), self.as_matrix(out)
-        xp, averaging, half = scratch.xp, weights["averaging"], -(-len(x) // 2)
+        averaging, half = weights["averaging"], -(-len(x) // 2)
         column = scratch.empty(2 * half, 1)
         mean = column[: len(x)]
         work = scratch.empty(*x.shape) if self.centered else out
         if self.centered:
             # Differences from the first feature make the mean of equal numbers exact.
-            xp.matmul(xp.subtract(x, x[:, :1], out=work), averaging, out=mean)
-            x = xp.subtract(x, xp.add(mean, x[:, :1], out=mean), out=out)
-            x -= xp.matmul(x, averaging, out=mean)  # the rounding error of a large mean
-        if xp is np:
-            _mean_squares(xp, x, averaging, work, mean)
-            mean += self.eps
-        if xp is np and _is_in_range(mean):  # on a GPU, looking would cost more than scaling every block
-            xp.multiply(x, xp.reciprocal(xp.sqrt(mean, out=mean), out=mean), out=out)
+            np.matmul(np.subtract(x, x[:, :1], out=work), averaging, out=mean)
+            x = np.subtract(x, np.add(mean, x[:, :1], out=mean), out=out)
+            x -= np.matmul(x, averaging, out=mean)  # the rounding error of a large mean
+        _mean_squares(x, averaging, work, mean)
+        mean += self.eps
+        if _is_in_range(mean):
+            np.multiply(x, np.reciprocal(np.sqrt(mean, out=mean), out=mean), out=out)
         else:
             for rows in Range(0, len(x)).split(half):  # each needs two numbers, and the plan counts one
                 columns = column[: len(rows)], column[half : half + len(rows)]
-                target = out[rows.slice]
-                source = target if x is out else x[rows.slice]  # CuPy copies an operand that is a view of the result
-                self._scale_and_divide(xp, source, target, work[rows.slice], averaging, *columns)
+                self._scale_and_divide(x[rows.slice], out[rows.slice], work[rows.slice], averaging, *columns)
         if "weight" in weights:
             out *= weights["weight"]
         if "bias" in weights:
             out += weights["bias"]
 
-    def _scale_and_divide(self, xp: Any, x: Any, out: Any, work: Any, averaging: Any, mean: Any, unit: Any) -> None:
+    def _scale_and_divide(self, x: Any, out: Any, work: Any, averaging: Any, mean: Any, unit: Any) -> None:
         """Divide rows by their root mean square, in a ``unit`` near their size. A power of two changes no digit."""
         info = np.finfo(unit.dtype)
-        xp.matmul(xp.abs(x, out=work), averaging, out=unit)
-        xp.clip(unit, max(float(info.tiny), math.sqrt(self.eps)), float(info.max), out=unit)
+        np.matmul(np.abs(x, out=work), averaging, out=unit)
+        np.clip(unit, max(float(info.tiny), math.sqrt(self.eps)), float(info.max), out=unit)
         bits = unit.view(f"i{unit.itemsize}")
         bits &= -1 << info.nmant
-        _mean_squares(xp, xp.divide(x, unit, out=work), averaging, work, mean)
-        xp.divide(x, unit, out=out)
+        _mean_squares(np.divide(x, unit, out=work), averaging, work, mean)
+        np.divide(x, unit, out=out)
         if self.eps >= float(info.tiny):
-            mean += xp.multiply(xp.square(xp.reciprocal(unit, out=unit), out=unit), self.eps, out=unit)
-        out *= xp.reciprocal(xp.sqrt(mean, out=mean), out=mean)
+            mean += np.multiply(np.square(np.reciprocal(unit, out=unit), out=unit), self.eps, out=unit)
+        out *= np.reciprocal(np.sqrt(mean, out=mean), out=mean)
 
-    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
+    def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         x = self.as_matrix(x)
         if self.centered:
             x = x - np.median(x, axis=1, keepdims=True)
@@ -89,11 +86,11 @@ class Norm(Layer):
         return x * weight + weights.get("bias", 0.0), errors + np.abs(weights.get("bias", 0.0))
 
 
-def _mean_squares(xp: Any, x: Any, averaging: Any, work: Any, out: Any) -> None:
-    if xp is np and x.shape[1] > MAX_PRODUCT_WIDTH:
+def _mean_squares(x: Any, averaging: Any, work: Any, out: Any) -> None:
+    if x.shape[1] > MAX_PRODUCT_WIDTH:
         np.mean(np.square(x, out=work), axis=1, keepdims=True, out=out)
     else:
-        xp.matmul(xp.square(x, out=work), averaging, out=out)
+        np.matmul(np.square(x, out=work), averaging, out=out)
 
 
 def _is_in_range(mean_squares: np.ndarray) -> bool:

@@ -13,9 +13,9 @@ from ...scoring.ranges import Range
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ..scratch import Scratch
-from .layer import Layer, Shaped
+from .layer import Layer, Rounding, Shaped
 
-# The positions of a block are made from a table of this many: CuPy's arange would allocate.
+# The positions of a block are made from a table of this many: arange would allocate.
 RAMP = 4096
 
 
@@ -30,7 +30,8 @@ class Rotary(Layer):
     interleaved: bool
     angle_dtype: str
 
-    def _frequencies(self, dim: int) -> np.ndarray:
+    def frequencies_for(self, dim: int) -> np.ndarray:
+        """Return the frequencies of heads of this dimension."""
         if self.frequencies is not None:
             return np.array(self.frequencies, self.angle_dtype)
         exponents = np.arange(0, dim, 2, dtype=self.angle_dtype) / dim
@@ -49,10 +50,13 @@ class Rotary(Layer):
 
     def checked(self, inputs: Inputs) -> Inputs:
         dim = self._head_dim(super().checked(inputs).named)
-        if (count := len(self._frequencies(dim))) > dim // 2:
+        if (count := len(self.frequencies_for(dim))) > dim // 2:
             remedy = f"Each frequency turns two features. Pass at most {dim // 2} as frequencies."
             raise ArgumentError("x", f"head_dim {dim}", f"at least {2 * count}", remedy)
         return inputs
+
+    def frequency_count(self, named: Shaped) -> int:
+        return len(self.frequencies) if self.frequencies else self._head_dim(named) // 2
 
     def scratch_width(self, named: Shaped) -> int:
         return self.out_width(named)
@@ -62,42 +66,42 @@ class Rotary(Layer):
         return super().scratch_bytes(problem, heads, tokens) + tokens * tables
 
     def constants(self, problem: Problem) -> dict[str, np.ndarray]:
-        return {"frequencies": self._frequencies(self._head_dim(problem.named)), "ramp": np.arange(float(RAMP))}
+        return {"frequencies": self.frequencies_for(self._head_dim(problem.named)), "ramp": np.arange(float(RAMP))}
 
     def _angles(self, tokens: Range, tables: Mapping[str, Any], scratch: Scratch) -> Any:
-        xp, positions = scratch.xp, scratch.empty(len(tokens), dtype="float64")
+        positions = scratch.empty(len(tokens), dtype="float64")
         for part in tokens.split(RAMP):
-            xp.add(tables["ramp"][: len(part)], self.offset + part.start, out=positions[part.within(tokens)])
+            np.add(tables["ramp"][: len(part)], self.offset + part.start, out=positions[part.within(tokens)])
         angles = scratch.empty(len(tokens), len(tables["frequencies"]), dtype=self.angle_dtype)
-        xp.multiply(positions[:, None], tables["frequencies"], out=angles)
+        np.multiply(positions[:, None], tables["frequencies"], out=angles)
         if scratch.dtype == "float64":
             return scratch.contiguous(angles)
         # The sine of float32 is many times faster, and exact enough once the whole turns are removed.
         turns, whole = scratch.empty(2, *angles.shape, dtype="float64")
-        xp.divide(angles, np.float64(2 * np.pi), out=turns)
-        turns -= xp.rint(turns, out=whole)
-        return xp.multiply(turns, 2 * np.pi, out=scratch.empty(*angles.shape))
+        np.divide(angles, np.float64(2 * np.pi), out=turns)
+        turns -= np.rint(turns, out=whole)
+        return np.multiply(turns, 2 * np.pi, out=scratch.empty(*angles.shape))
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
-        xp, angles = scratch.xp, self._angles(tokens, weights, scratch)
+        angles = self._angles(tokens, weights, scratch)
         if self.split_heads:
             x = x.reshape(out.shape)
         out, width, (first, second) = out.reshape(x.shape), 2 * angles.shape[1], self._pairs(angles.shape[1])
         # Tables for whole vectors: NumPy's loops over half a vector are too short to be fast.
         cos, sin = scratch.empty(2, len(tokens), 1, width)
-        cos[:, 0, first] = cos[:, 0, second] = xp.cos(angles, out=scratch.empty(*angles.shape))
-        sin[:, 0, second] = xp.sin(angles, out=angles)
-        sin[:, 0, first] = xp.negative(angles, out=angles)
+        cos[:, 0, first] = cos[:, 0, second] = np.cos(angles, out=scratch.empty(*angles.shape))
+        sin[:, 0, second] = np.sin(angles, out=angles)
+        sin[:, 0, first] = np.negative(angles, out=angles)
         swapped = scratch.empty(*x.shape[:3], width)
         swapped[..., first], swapped[..., second], out[..., width:] = x[..., second], x[..., first], x[..., width:]
         swapped *= sin
-        turned = xp.multiply(x[..., :width], cos, out=out[..., :width])
+        turned = np.multiply(x[..., :width], cos, out=out[..., :width])
         turned += swapped
 
-    def exact(self, x: np.ndarray, tokens: np.ndarray, weights: Mapping[str, Any]) -> tuple[np.ndarray, np.ndarray]:
+    def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         if self.split_heads:
             x = x.reshape(*x.shape[:2], self.split_heads, -1)
-        frequencies = self._frequencies(x.shape[3])
+        frequencies = self.frequencies_for(x.shape[3])
         angles = np.outer(self.offset + tokens, frequencies).astype(self.angle_dtype).astype(np.float64)[:, None]
         (first, second), values, errors = self._pairs(len(frequencies)), x.copy(), np.zeros_like(x)
         a, b, cos, sin = x[..., first], x[..., second], np.cos(angles), np.sin(angles)

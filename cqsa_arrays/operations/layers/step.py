@@ -1,0 +1,98 @@
+"""The variants of step.cu, and its argument."""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ...kernels.cuda.call import ELEMENT_KINDS
+from ...kernels.cuda.variant import Variant
+
+THREADS, KEPT_PACKS = 256, 4
+# The kernel counts rows and threads in 32 bits.
+MAX_BLOCK_ELEMENTS = 1 << 30
+# Heads that a thread of rotary turns by the same angles. More would leave too few threads.
+HEADS_TOGETHER = 8
+_ARGUMENTS = struct.Struct("=" + "Q5q" * 4 + "4Qqd12I")
+_RECORD = np.dtype((np.void, _ARGUMENTS.size))
+_ABSENT = (0,) * 6
+# The lengths of the three axes along which the rows of a block lie.
+Shape = tuple[int, int, int]
+
+
+@dataclass(frozen=True)
+class StepVariant(Variant):
+    """A ``step`` of step.cu, from elements of the type ``given`` to those of ``result``."""
+
+    step: str = "add"
+    given: str = ""
+    result: str = ""
+
+    @property
+    def path(self) -> Path:
+        return Path(__file__).with_name(self.source)
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        kinds = f"-DINPUT={ELEMENT_KINDS[self.given]}", f"-DOUTPUT={ELEMENT_KINDS[self.result]}"
+        return *super().options, f"-DSTEP={self.step.upper()}", *kinds
+
+
+@cache
+def step_variant(step: str, element: str, given: str, result: str) -> StepVariant:
+    """Return the kernel of "add", "norm", "rotate" or an activation, for weights of the type ``element``."""
+    return StepVariant("step.cu", element, 0, 0, 0, 0, THREADS // 32, 0, step=step, given=given, result=result)
+
+
+class Rows(NamedTuple):
+    """``struct Rows`` with its element type, and the ``width`` of a row. Strides count elements."""
+
+    address: int
+    strides: tuple[int, ...]
+    head_stride: int
+    dim: int
+    width: int
+    dtype: str
+
+    @property
+    def fields(self) -> tuple[int, ...]:
+        return self.address, *self.strides, self.head_stride, self.dim
+
+    def is_aligned(self, pack: int) -> bool:
+        outer, middle, inner = self.strides
+        return not (self.address % 16 or (outer | middle | inner | self.head_stride | self.dim) % pack)
+
+
+class Rotation(NamedTuple):
+    """The last fields of ``struct Arguments``, for heads of ``head_dim`` with so many ``pairs`` that turn."""
+
+    head_dim: int = 0
+    pairs: int = 0
+    interleaved: bool = False
+    float_angles: bool = False
+
+
+def pack_step(
+    variant: StepVariant, shape: Shape, x: Rows | None, out: Rows, *, up: Rows | None = None,
+    residual: Rows | None = None, weight: int = 0, bias: int = 0, up_bias: int = 0, frequencies: int = 0,
+    position: int = 0, eps: float = 0.0, centered: bool = False, rotation: Rotation | None = None,
+) -> tuple[int, Any]:  # fmt: skip
+    """Return the thread blocks and the argument of a launch. Vectors are given by their addresses."""
+    pack, arrays = 4 if variant.element in ("float32", "float64") else 8, (x, up, residual, out)
+    head_dim, pairs, *_ = rotation = rotation or Rotation()
+    aligned = not ((weight | bias | up_bias) % 16 or (head_dim | pairs) % pack)
+    aligned = aligned and all(rows.is_aligned(pack) for rows in arrays if rows)
+    threads = lanes = min(THREADS, 1 << ((out.width - 1) // (pack * KEPT_PACKS)).bit_length())
+    if head_dim:
+        places = -(-pairs // pack) + -(-(head_dim - 2 * pairs) // (2 * pack))
+        threads = places * -(-out.width // (HEADS_TOGETHER * head_dim))
+    packed = _ARGUMENTS.pack(
+        *(field for rows in arrays for field in (rows.fields if rows else _ABSENT)), weight, bias, up_bias, frequencies,
+        position, eps**0.5, *shape, out.width, lanes, aligned, centered, *rotation, HEADS_TOGETHER,
+    )  # fmt: skip
+    return -(-shape[0] * shape[1] * shape[2] * threads // THREADS), np.frombuffer(packed, _RECORD)
