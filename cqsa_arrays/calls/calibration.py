@@ -82,7 +82,7 @@ def remember(measured: Mapping[str, float]) -> bool:
 def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.inf) -> None:
     """Remember how fast the device has computed a long run, unless it waited for a disk or shared the machine."""
     problem = plan.problem
-    alone = plan.lanes == 1 and (gpu is None or not problem.on_disk_bytes)
+    alone = plan.lanes == 1 and problem.skipping is None and (gpu is None or not problem.on_disk_bytes)
     if gpu is None and problem.reduction.to_dict():  # the speed of a processor is that of attention
         return
     alone &= gpu is not None or cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s

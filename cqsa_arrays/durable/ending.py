@@ -39,6 +39,11 @@ def was_finished(out: str, job: JobRecord) -> bool:
         return False
 
 
+def is_complete(paths: JobPaths, output: OutputFile) -> bool:
+    """Whether ``output`` only waits for its final name. Its ordered copy may have taken its place."""
+    return output.file.is_at(paths.finished) or (os.path.exists(paths.finished) and not output.file.is_at(paths.output))
+
+
 def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, *, waits: bool = True) -> None:
     """Raise JobEnded if another process has finished the job, StorageError if the job was moved, dropped or removed.
 
@@ -49,7 +54,7 @@ def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, *, wai
         raise StorageError(f"{folder.out}: the job was moved to another device by another process.")
     while not (output.file.is_at(paths.output) and exists_now(folder.record)):
         folder.refresh()
-        if output.file.is_at(paths.finished) or was_finished(folder.out, job):
+        if is_complete(paths, output) or was_finished(folder.out, job):
             raise JobEnded
         if os.path.exists(paths.dropped):
             raise StorageError(f"{folder.out}: the job was dropped by another process.")
@@ -81,6 +86,10 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
                 raise JobEnded from None
             raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
     try:
+        if "skipping" in job.problem and exists_now(paths.ordered):
+            _remove_part_link(folder, paths)
+            with suppress(FileNotFoundError):  # another process was first
+                os.replace(paths.ordered, paths.finished)
         if zarr_output.is_zarr_name(folder.out):
             _publish_store(folder, job, overwrite=overwrite)
         elif overwrite:

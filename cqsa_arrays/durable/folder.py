@@ -35,7 +35,7 @@ FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.
 # Names that may remain without a job, and are removed with the folder.
 LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}|setup\.lock")
 JOB_FILE = re.compile(
-    rf"(job|void|ended|output|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
+    rf"(job|void|ended|output|ordered|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
     rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}|{NEW_STORE}|{REPLACED_STORE}|chunk\.new-{NAME}"
 )
 # Names that jobs of format 1 created.
@@ -163,6 +163,11 @@ class JobPaths:
     def output(self) -> str:
         """The output while it is written."""
         return os.path.join(self.directory, "output")
+
+    @property
+    def ordered(self) -> str:
+        """A complete copy of the output in the caller's order, if the job computes it sorted in space."""
+        return os.path.join(self.directory, "ordered")
 
     @property
     def finished(self) -> str:

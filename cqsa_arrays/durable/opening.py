@@ -292,6 +292,7 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
     problem = problem_fields(setup.plan.problem, setup.output.layout)
     # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
+    # The same goes for the pairs that are skipped.
     check_same_problem(_without_fingerprint(problem), _without_fingerprint(job.problem), setup.name)
     setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
     check_same_problem(problem, job.problem, setup.name)
@@ -308,6 +309,7 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
 
 
 def _without_fingerprint(problem: dict[str, Any]) -> dict[str, Any]:
+    problem = {name: value for name, value in problem.items() if name != "skipping"}
     if not isinstance(reduction := problem.get("reduction"), dict):
         return problem
     return problem | {"reduction": {name: value for name, value in reduction.items() if name != "fingerprint"}}

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
+import secrets
+import shutil
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
-from ..storage import check_target
+from ..storage import RawFile, check_target
 from ..storage.zarr import output as zarr_output
+from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, CqsaError, DeviceMemoryError, StorageError
 from .call_record import drop_passes, other_job_error, remove_ended_passes, unfinished_passes
 from .claims import Claims, Observer, Worker
 from .ending import (
     JobEnded,
     drop,
+    is_complete,
     live_workers,
     publish_output,
     raise_no_job,
@@ -28,7 +32,7 @@ from .lanes import NO_WORK, Ended, run_lanes
 from .merge import last_checkpoints, merge_rows, merged_records
 from .open_job import OpenJob
 from .opening import open_job
-from .record_file import GONE, damaged
+from .record_file import GONE, damaged, exists_now, link_once
 from .setup import Setup, Share
 from .stop import Stop
 
@@ -154,16 +158,17 @@ def _done_pairs(opened: OpenJob, stop: Stop) -> int:
 
 def _finish(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
     """Assemble and publish the output. If other processes do so, return descriptions of them instead."""
-    if not opened.output.file.is_at(opened.paths.finished) and (others := merge_rows(opened, stop)):
+    if not is_complete(opened.paths, opened.output) and (others := merge_rows(opened, stop)):
         return others
     claimed, others = opened.claim_next(lambda _: ["finish"], stop)
     if claimed is None:
         return others
-    if not opened.output.file.is_at(opened.paths.finished):
+    if not is_complete(opened.paths, opened.output):
         with opened.detecting_end():
             _assemble_output(opened, stop)
+            result = _in_order(opened)
             if zarr_output.is_zarr_name(opened.folder.out):
-                zarr_output.write_store(opened.paths.output, opened.paths.directory, stop.check)
+                zarr_output.write_store(result, opened.paths.directory, stop.check)
     publish_output(opened.folder, opened.job, overwrite=opened.setup.overwrite or opened.job.overwrite)
     opened.setup.mark_published()
     remove_job(opened.folder, opened.job)
@@ -182,3 +187,22 @@ def _assemble_output(opened: OpenJob, stop: Stop) -> None:
         pages.compose(output_now, os.fstat(output_now.descriptor).st_size, stop.check)
         opened.setup.check_inputs()
         output_now.sync()
+
+
+def _in_order(opened: OpenJob) -> str:
+    """Return the path of the assembled output in the caller's order. Sorted rows stay: commits have their checksums."""
+    paths, order = opened.paths, opened.plan.problem.order
+    if order is None:
+        return paths.output
+    if not exists_now(paths.ordered):
+        copy = f"{paths.ordered}.new-{secrets.token_hex(4)}"
+        try:
+            shutil.copy(paths.output, copy)
+            with closing(RawFile(copy, opened.output.file.label, write=True)) as file:
+                order.restore_file(opened.output, file)
+                file.sync()
+            link_once(copy, paths.ordered)
+        finally:
+            remove_if_present(copy)
+    sync_directory(paths.directory)
+    return paths.ordered

@@ -110,6 +110,7 @@ def problem_fields(problem: Problem, layout: Layout) -> dict[str, object]:
         "dtype": problem.result.dtype,
         **problem.facts,
         "layout": layout.name,
+        **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
     }
 
 

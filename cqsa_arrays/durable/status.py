@@ -313,7 +313,8 @@ def passes_status(record: PassesRecord) -> JobStatus:
     if path != record.out and os.path.exists(path):
         return passes_status(record)
     pairs, flops, _ = map(sum, zip(*record.sizes, strict=True))
-    done, left_s = sum(one.pairs for one in record.sizes[:number]) + current.done_pairs, current.left_s
+    done, left_s = sum(one.pairs for one in record.sizes[:number]), current.left_s
+    done += current.done_pairs * size.pairs // max(1, current.pairs)  # a pass that skips has fewer than were planned
     if left_s is not None and current.rate and size.flops:  # the pairs of later passes cost more or less
-        left_s += sum(one.flops for one in record.sizes[number + 1 :]) / size.flops * size.pairs / current.rate
+        left_s += sum(one.flops for one in record.sizes[number + 1 :]) / size.flops * current.pairs / current.rate
     return replace(current, out=record.out, pairs=pairs, done_pairs=done, flops=flops, left_s=left_s)

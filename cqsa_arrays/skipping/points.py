@@ -98,7 +98,9 @@ class Search:
             held_bytes, checksum = held_bytes + RUN_BYTES * runs.shape[1], zlib.crc32(runs.data, checksum)
             starts = np.arange(0, self.queries.tokens, leaf)
             live = of_intervals(starts, np.bincount(runs[0], minlength=len(starts)), runs[1], runs[2])
-            masks.append(algebra.combined("and", live, self.mask.of(*head)).intervals)
+            mask, is_exact = algebra.combined("and", live, self.mask.of(*head))
+            assert is_exact, "the mask has few layers"
+            masks.append(mask)
         heads = self.queries.points.shape[1]
         return head_masks([masks[at : at + heads] for at in range(0, len(masks), heads)]), held_bytes, checksum
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -10,6 +10,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import TokenSource
+from ..storage.source import content_key
 from ..system.workers import reusable_workers
 
 T = TypeVar("T")
@@ -76,13 +77,17 @@ class Side:
         """The size of the longest vector."""
         return max(source.shape[3] for source in self.sources.values()) * np.dtype(self.dtype).itemsize
 
+    @property
+    def distinct(self) -> dict[Hashable, TokenSource]:
+        """The inputs to read, by their content. The largest score "m" may be -inf, and is NaN only with others."""
+        return {content_key(one) or name: one for name, one in self.sources.items() if name != "m"}
+
     def read(self, head: tuple[int, int], tokens: Range) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the points (n, D) of a batch entry and head, their squared norms, and which tokens are special.
 
         A special token has a NaN or an infinity in some input, or numbers whose products may overflow.
         """
-        # A largest score may be -inf, and is NaN only with other inputs.
-        blocks = [read_block(source, head, tokens, self.dtype) for name, source in self.sources.items() if name != "m"]
+        blocks = [read_block(source, head, tokens, self.dtype) for source in self.distinct.values()]
         norms, limit = [np.einsum("nd,nd->n", block, block) for block in blocks], np.finfo(self.dtype).max / 16
         return blocks[0], norms[0], ~np.logical_and.reduce([norm < limit for norm in norms])
 

@@ -29,7 +29,8 @@ MAX_PRODUCT = 1e30
 
 def largest_products(score: DotProduct, queries: Side, keys: Side, resources: Resources) -> np.ndarray:
     """Return a bound on the size of the scores of each query head, without bias; inf if a token is special."""
-    of_queries, of_keys = (_largest_norms(side, resources) for side in (queries, keys))
+    of_queries = _largest_norms(queries, resources)
+    of_keys = of_queries if list(keys.distinct) == list(queries.distinct) else _largest_norms(keys, resources)
     with np.errstate(all="ignore"):
         bounds = abs(score.scale) * PRODUCT_SLACK * of_queries * of_keys.repeat(len(of_queries) // len(of_keys))
     return np.where(bounds < MAX_PRODUCT, np.minimum(bounds, (score.softcap or np.inf) * PRODUCT_SLACK), np.inf)

@@ -1,0 +1,117 @@
+"""What a first pass hides is negligible by the definition of the scores, in float64."""
+
+import numpy as np
+import pytest
+from support.cases.skipping_cases import CLOUDS, cloud
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
+from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
+from cqsa_arrays.scoring.scores.score import Distance, DotProduct
+from cqsa_arrays.skipping import boxes, first_pass
+from cqsa_arrays.skipping.reading import Resources, Side
+from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
+from cqsa_arrays.storage import as_source
+
+RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevance(None, 30)
+
+
+@pytest.fixture(autouse=True)
+def keep_every_mask(monkeypatch):
+    monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
+    monkeypatch.setattr(first_pass, "CPU_LEAF", 24)  # tighter bounds show more faults
+
+
+def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True):
+    queries, keys = (Side({name: as_source(x, name)}, x.dtype.name) for name, x in (("q", q), ("k", k)))
+    return first_pass.FirstPass(attention, relevance, queries, keys, {}, room_bytes, threads, False, may_sort)
+
+
+def outside(width):
+    return Causal(-width - 1) | Window(0, None, width + 1)
+
+
+def shown(mask, rows, keys):
+    return in_intervals(key_intervals(mask, 0, 0, np.arange(rows)), np.arange(keys))
+
+
+def assert_negligible(scores, asked, live, relevance, dtype):
+    """Return the share of the pairs that are left."""
+    assert not (live & ~asked).any()
+    scores = np.where(asked, scores, -np.inf)
+    anchors = np.partition(scores, -relevance.rank, axis=1)[:, -relevance.rank, None]
+    rows, hidden = asked.any(axis=1), np.where(live, -np.inf, scores)
+    if relevance.bits is None:
+        assert (hidden < anchors)[asked & ~live].all()
+    else:
+        bits = relevance.bits[dtype == "float64"]
+        assert (np.exp(hidden[rows] - anchors[rows]).sum(axis=1) < 2.0**-bits).all()
+    return live.sum() / asked.sum()
+
+
+@pytest.mark.parametrize("kind", CLOUDS)
+def test_distant_keys_are_negligible(kind, monkeypatch):
+    rng, shares = np.random.default_rng(CLOUDS.index(kind)), []
+    for trial in range(10):
+        dim, dtype, relevance = rng.choice([1, 2, 2, 3]), rng.choice(["float32", "float64"]), RELEVANCES[trial % 5]
+        monkeypatch.setattr(boxes, "MAX_NODES", rng.choice([12, 256]))
+        k = cloud(kind, rng, rng.integers(800, 1000), dim, dtype)
+        q = k if trial % 2 else cloud(rng.choice([kind, "outliers"]), rng, rng.integers(400, 700), dim, dtype)
+        mask = [Full(), Full(), outside(0), Causal(-3), outside(100)][rng.integers(5)]
+        if mask != Full():  # an order in which neighbours are near
+            q, k = (x[x[:, 0].argsort(kind="stable")] for x in (q, k))
+        widths = 10.0 ** rng.uniform(-5, -2) * rng.uniform(1, 3, dim)
+        score = Distance(rng.choice(["gaussian", "laplacian"]), tuple(widths))
+        live, verdict = first_pass_of(Attention(mask, score), relevance, q, k).run()
+        if order := verdict.order:
+            assert all((np.sort(one[0, 0]) == np.arange(one.size)).all() for one in (order.queries, order.keys))
+            q, k = q[order.queries[0, 0]], k[order.keys[0, 0]]
+            np.testing.assert_array_equal(order.inputs.k.array[0, 0], k)
+        squares = np.square((q.astype("f8")[:, None] - k) / widths).sum(axis=2)
+        scores = -squares / 2 if score.kind == "gaussian" else -np.sqrt(squares)
+        shares.append(assert_negligible(scores, *(shown(m, len(q), len(k)) for m in (mask, live)), relevance, dtype))
+    assert min(shares) < 0.6
+
+
+def test_keys_outside_of_the_window_are_negligible():
+    rng, shares = np.random.default_rng(0), []
+    for trial in range(40):
+        rows, keys, relevance = *rng.integers(300, 600, 2), RELEVANCES[trial % 5]
+        # The worst case: some keys have the largest product, and all others the lowest.
+        q, k = np.ones((rows, 2), "f"), np.where(rng.random((keys, 1)) < 0.01, 1, -1) * np.ones(2, "f")
+        ids = np.sort(rng.integers(3, size=600))
+        mask = [
+            Full(), Causal(int(rng.integers(-50, 200))), cqsa.lengths(150), outside(60),
+            cqsa.segments(ids[:rows], ids[:keys]),
+        ][rng.integers(5)]  # fmt: skip
+        bias = cqsa.alibi([rng.uniform(1, 8)], offset=int(rng.integers(-100, 100)))
+        if trial % 3 == 0:
+            bias += cqsa.relative_bias(rng.uniform(-40, 40, 9))
+        score = DotProduct(rng.uniform(-30, 30), 20.0 if trial % 4 == 0 else None)
+        live, _ = first_pass_of(Attention(mask, score, bias), relevance, q, k.astype("f")).run()
+        products = score.scale * q.astype("f8") @ k.T
+        scores = products if score.softcap is None else 20 * np.tanh(products / 20)
+        scores += bias.at(np.arange(keys) - np.arange(rows)[:, None])[0]
+        shares.append(assert_negligible(scores, *(shown(m, rows, keys) for m in (mask, live)), relevance, "float32"))
+    assert np.median(shares) < 0.6
+
+
+def test_threads_and_slices_change_no_verdict(monkeypatch):
+    rng = np.random.default_rng(1)
+    q, k = cloud("duplicates", rng, 9000, 3), cloud("grid", rng, 20_000, 3)
+    attention, found = Attention(Full(), Distance("gaussian", (0.003,))), []
+    for resources in (Resources(1, 1 << 20), Resources(3, 1 << 13)):
+        monkeypatch.setattr(Resources, "within", lambda *_, resources=resources: resources)
+        found.append(first_pass_of(attention, WEIGHTS, q, k).run())
+    assert found[0] == found[1]
+    assert first_pass_of(attention, WEIGHTS, q, k).repeat(found[0][1].to_dict()) == found[0]
+
+
+def test_the_pairs_of_a_query_do_not_grow_with_the_points():
+    def pairs_of_a_query(points):
+        x, score = cloud("uniform", np.random.default_rng(2), points, 2), Distance("gaussian", (points**-0.5,))
+        first = first_pass_of(Attention(Full(), score), NORMALIZER, x, x)
+        return first._count(first.run()[0]) / points
+
+    assert pairs_of_a_query(200_000) < 1.3 * pairs_of_a_query(20_000) < 1300
