@@ -81,6 +81,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("whole_gpu") and hasattr(item.config, "workerinput") and not mock_cuda.enabled():
+        pytest.skip("needs a GPU to itself: pytest -n 0 -m whole_gpu tests/gpu")
     if mock_cuda.enabled() and (mark := item.get_closest_marker("hardware")):
         pytest.skip(f"needs a real GPU: {mark.args[0]}")
 

@@ -77,7 +77,10 @@ class JobRecord:
     def lanes_for(self, plan: Plan) -> range:
         """The lanes for workers with the device and arithmetic of ``plan``: equal GPUs give the same bits."""
         others = self.lanes - self.cpu_lanes
-        if self.device.partition(":")[0] == plan.device.partition(":")[0] and self.arithmetic == plan.arithmetic:
+        is_same = self.arithmetic == plan.arithmetic
+        if self.device != "cpu" and self.is_of_another_release:  # it may have had another kernel for these shapes
+            is_same = self.arithmetic.split()[:1] == plan.arithmetic.split()[:1]
+        if self.device.partition(":")[0] == plan.device.partition(":")[0] and is_same:
             return range(others)
         helps = self.cpu_lanes and plan.device == "cpu" and self.cpu_arithmetic == plan.arithmetic
         return range(others, self.lanes) if helps else range(0)

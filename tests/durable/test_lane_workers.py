@@ -161,3 +161,15 @@ def test_equal_gpus_may_share_a_job(there, same) -> None:
     helped = replace(job, cpu_lanes=2, cpu_arithmetic="avx2")
     assert list(helped.lanes_for(SimpleNamespace(device="cpu", arithmetic="avx2"))) == [5, 6]
     assert list(helped.lanes_for(SimpleNamespace(device="cpu", arithmetic="avx512f"))) == []
+
+
+@pytest.mark.parametrize(
+    ("package", "arithmetic", "continues"),
+    [("0.2.0", "sm_90 half.cu", True), ("0.2.0", "sm_80 half.cu", False), (cqsa.__version__, "sm_90 half.cu", False)],
+)
+def test_a_gpu_job_of_another_release_may_have_had_another_kernel(package, arithmetic, continues) -> None:
+    from cqsa_arrays.durable.job_record import JobRecord
+
+    job = JobRecord(*[""] * 4, "cuda:0", arithmetic, 7, {}, {}, {}, {}, "", False, 0, 0, 0.0)
+    plan = SimpleNamespace(device="cuda:0", arithmetic="sm_90 hopper.cu")
+    assert replace(job, package=package).uses_device_of(plan) is continues

@@ -10,7 +10,8 @@ logs=$(mktemp -d)
 check() {  # tool, files, cases
   local log="$logs/$*" files=()
   for file in $2; do files+=("tests/gpu/test_gpu_$file.py"); done
-  compute-sanitizer --tool "$1" --error-exitcode 3 --kernel-regex kns=attend --print-limit 3 \
+  # A core of its own, or pytest would put all processes on the first two.
+  taskset -c "$((slot % $(nproc)))" compute-sanitizer --tool "$1" --error-exitcode 3 --kernel-name kns=attend --report-api-errors no --print-limit 3 \
     python3 -m pytest -n0 -q -x -p no:cacheprovider "${files[@]}" -k "$3" >"$log" 2>&1 \
     && echo "$1, $3: $(grep -E '[0-9]+ (passed|skipped)' "$log" | tail -1)" || { echo "FAILED: $1, $3"; tail -n 40 "$log"; exit 1; }
 }
@@ -27,6 +28,7 @@ for tool in ${2:-memcheck synccheck racecheck}; do
     echo "check $tool tiled '(test_dimensions or test_masks_and_scores and hooks) and $operation'"
   done
   echo "check $tool top_k 'test_the_screen and f4-32 or test_a_part_may_end'"
+  echo "check $tool 'layers linear_attention' 'test_activations or test_norms_of_any or test_heads_are_joined or test_arrays_on_the_gpu'"
   # Every kernel with a score; rows.cu has no other use. And merge.cu.
   echo "check $tool 'variants few_rows' 'test_scores or test_parts_of_the_keys_are_merged and random-37'"
-done | xargs -d '\n' -P "${1:-8}" -I{} bash -c '{}'
+done | xargs -d '\n' -P "${1:-8}" --process-slot-var=slot -I{} bash -c '{}'

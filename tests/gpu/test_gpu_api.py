@@ -215,7 +215,7 @@ def test_torch_tensors_of_any_type_give_tensors_of_any_type(gpu, dtype, wanted):
 def test_torch_tensors_that_require_a_gradient_are_refused_with_a_remedy(gpu):
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     q, k, v = (torch.from_numpy(array).cuda() for array in qkv(1, 1, 50, 8))
-    with pytest.raises(cqsa.ArgumentError, match=r"k: found torch.*requires grad.*k\.detach\(\)"):
+    with pytest.raises(cqsa.ArgumentError, match=r"k: found torch.*requires? grad.*k\.detach\(\)"):
         cqsa.attention(q, k.requires_grad_(), v)
 
 

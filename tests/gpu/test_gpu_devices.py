@@ -113,6 +113,7 @@ def full_device(pool):
 
 @pytest.mark.parametrize("own_pool", [False, True])
 @pytest.mark.parametrize("split", [False, True], ids=["whole block", "split block"])
+@pytest.mark.whole_gpu
 def test_idle_memory_of_a_pool_is_used(own_pool, split):
     expected = cqsa.attention(*ARRAYS, device="cuda:0")
     pool = cupy.cuda.MemoryPool() if own_pool else cupy.get_default_memory_pool()
@@ -122,6 +123,7 @@ def test_idle_memory_of_a_pool_is_used(own_pool, split):
         assert np.array_equal(cqsa.attention(*ARRAYS, device="cuda:0"), expected)
 
 
+@pytest.mark.whole_gpu
 def test_no_room_for_a_result():
     q, k, v = on(0, *qkv(1, 2, 71, 64, dtype="f2"))
     kept = cqsa.attention(q, k, v), cqsa.statistics(q, k, v)

@@ -88,6 +88,7 @@ def test_work_is_on_the_current_stream() -> None:
     assert bits(found) == expected
 
 
+@pytest.mark.whole_gpu
 def test_threads_and_thousands_of_calls_without_a_leak() -> None:
     cases = [
         [cupy.asarray(x) for x in qkv(1, sized(4, 1), 16 + i, 64, keys=sized(4000, 1600), seed=i)] for i in range(4)

@@ -74,6 +74,21 @@ def test_dimensions(family, dim, value_dim):
     close(family, one, low, high, *launch(family, one, low=low, high=high))
 
 
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("kind", ["reversed heads", "reversed tokens", "one token for all", "a short piece lowest"])
+def test_operands_that_strain_a_tensor_map(kind):
+    one = case("hopper", 40, 24, pieces=((0, 3), (10, 300), (400, 129)), seed=2)
+    if kind == "one token for all":
+        one.k[...], one.v[...], one.q[...] = one.k[:, :, :1], one.v[:, :, :1], one.q[:, :, :1]
+    view = {
+        "reversed heads": lambda array: cupy.asarray(array[::-1, ::-1].copy())[::-1, ::-1],
+        "reversed tokens": lambda array: cupy.asarray(array[:, :, ::-1].copy())[:, :, ::-1],
+        "one token for all": lambda array: cupy.broadcast_to(cupy.asarray(array[:, :, :1].copy()), array.shape),
+    }.get(kind, cupy.asarray)
+    with cupy.cuda.using_allocator(None):
+        close("hopper", one, *everything(one), *launch("hopper", one, view=view))
+
+
 @by_family
 def test_padded_vectors_at_the_end_of_an_allocation(family):
     """For compute-sanitizer, from which CuPy's pool hides the end of an array."""
@@ -114,6 +129,18 @@ def test_rows_beside_one_whose_scores_rise(family, dim):
     one.v[...] = np.arange(keys)[:, None] < keys / 2
     out, lse = launch(family, one, span=kernel_of(family, dim, dim).variant.span_keys)
     close(family, one, *everything(one), out, lse)
+
+
+@by_family
+@pytest.mark.parametrize("dim", [16, 64, 192])
+@pytest.mark.parametrize("step", [12, 300, -20])
+@pytest.mark.mock_ci(cases="(300-64|-20-192)-hopper")
+def test_scores_that_leap_after_many_quiet_tiles(family, dim, step):
+    """A kernel may expect that bases stay. One row's scores step up or down, by more than float32 weights can."""
+    one = case(family, dim, rows=20, heads=1, batch=1, pieces=((0, 1100),), seed=22, scale=dim**-0.5)
+    one.q[..., 0], one.k[..., 0] = 0, np.arange(1100) >= 780
+    one.q[:, :, 11, 0] = step * dim**0.5
+    close(family, one, *everything(one), *launch(family, one))
 
 
 @by_family

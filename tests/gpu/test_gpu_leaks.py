@@ -29,6 +29,7 @@ CALLS = {
 
 @pytest.mark.parametrize("where", ["host", "device"])
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.whole_gpu
 def test_repeated_calls_give_their_memory_back(name, where, monkeypatch):
     from cqsa_arrays.engine.cuda.resident import DeviceResident
 

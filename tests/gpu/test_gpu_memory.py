@@ -32,7 +32,7 @@ SHRINK = sized(1, 32)
 TOKENS, MIB = 32768 // SHRINK, (1 << 20) // SHRINK
 # What a small budget's prediction may be off by.
 SMALL = (12 << 20) // SHRINK
-pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
+pytestmark = [pytest.mark.usefixtures("gpu", "no_thread_is_left"), pytest.mark.whole_gpu]
 
 
 # ---- the bound

@@ -265,6 +265,7 @@ def test_a_job_of_files_resumes_with_the_same_bits(monkeypatch, folder, operatio
 
 @by_operation
 @by_cover
+@pytest.mark.whole_gpu
 def test_a_small_budget(operation, cover):
     arrays, case = inputs("f2", heads=(2, 1), tokens=(1500, 1500)), Case(visible=layered(*np.ogrid[:1500, :1500]))
     call = {"mask": layered, "options": cqsa.Options(cover=cover), "device": "cuda:0"}

@@ -90,7 +90,9 @@ def test_groups_of_warps_multiply_whole_words_on_hopper_alone(capability):
 
     hopper = "hopper.cu" if capability == (9, 0) else "half.cu"
     assert source_of(64, 64) == source_of(8, 128, dtype="float16") == source_of(96, 24) == hopper
-    assert source_of(64, 64, words=False) == source_of(60, 64) == source_of(64, 1) == source_of(136, 64) == "half.cu"
+    assert (source_of(512, 512) == "hopper.cu") == (capability == (9, 0))
+    assert source_of(64, 64, words=False) == source_of(60, 64) == source_of(64, 1) == "half.cu"
+    assert source_of(520, 64) != "hopper.cu"
 
 
 def test_an_older_device_is_refused():

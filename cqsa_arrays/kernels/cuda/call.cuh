@@ -99,7 +99,7 @@ struct Interval {
 };
 
 __device__ __forceinline__ Interval visible_keys(const Call& call, int64 row) {
-    if (call.tokens < call.query_tokens) row %= call.tokens;
+    if (call.tokens < call.query_tokens) row = uint32(row) % uint32(call.tokens);  // 64 bits would call a function
     if (call.row_low) return {call.row_low[row], call.row_high[row]};
     int64 token = call.query_start + row;
     return {token + call.low_diagonal, token + call.high_diagonal + 1};
@@ -273,12 +273,16 @@ struct Walk {
     }
 };
 
-// Last rows first, for under a causal mask they see most keys.
+// Blocks run in sections of a few heads, so that those which run together find each other's keys in the L2 cache. A section
+// has its last rows first, for under a causal mask they see most keys; the short section comes first for the same reason.
+constexpr uint32 SECTION_BLOCKS = 512;
 template <int ROWS>
 __device__ __forceinline__ Place place_of(const Call& call) {
     uint32 pairs = call.batches * call.heads, blocks = (call.query_tokens + ROWS - 1) / ROWS;
-    uint32 pair = blockIdx.x % pairs, rest = blockIdx.x / pairs;
-    return {int(pair / call.heads), int(pair % call.heads), int64(blocks - 1 - rest % blocks) * ROWS, int(rest / blocks)};
+    const uint32 part = blockIdx.x / (pairs * blocks), from_end = pairs * blocks - 1 - blockIdx.x % (pairs * blocks);
+    const uint32 usual = (SECTION_BLOCKS + blocks - 1) / blocks, first = from_end / (usual * blocks) * usual;
+    const uint32 heads = min(usual, pairs - first), inside = from_end - first * blocks, pair = first + inside % heads;
+    return {int(pair / call.heads), int(pair % call.heads), int64(inside / heads) * ROWS, int(part)};
 }
 
 // `element_of` in a state, of which each part of the keys has its own.

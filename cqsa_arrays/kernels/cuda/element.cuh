@@ -52,7 +52,17 @@ __device__ __forceinline__ void store_as(void* array, int64 index, REAL value) {
     if (KIND == FLOAT64) static_cast<double*>(array)[index] = value;
 }
 
-// The same of the type that `kind` names.
+// Two neighbours in one access, whose address is a multiple of their size.
+template <int KIND>
+__device__ __forceinline__ void store_pair(void* array, int64 index, float low, float high) {
+    uint32 both;
+    if (KIND == FLOAT16) asm("cvt.rn.f16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
+    if (KIND == BFLOAT16) asm("cvt.rn.bf16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
+    if (KIND <= BFLOAT16) *reinterpret_cast<uint32*>(static_cast<uint16*>(array) + index) = both;
+    if (KIND == FLOAT32) *reinterpret_cast<float2*>(static_cast<float*>(array) + index) = {low, high};
+}
+
+// `store_as` of the type that `kind` names.
 template <typename REAL>
 __device__ __forceinline__ void store_element(void* array, int kind, int64 index, REAL value) {
     switch (kind) {

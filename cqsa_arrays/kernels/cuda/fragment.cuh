@@ -15,6 +15,13 @@ __device__ __forceinline__ void load_transposed(uint32 (&to)[4], uint32 address)
                  : "r"(address));
 }
 
+// threadIdx.x where it may not be worked out before the loop: what only rare tiles need would take registers.
+__device__ __forceinline__ int thread_now() {
+    int thread;
+    asm volatile("mov.u32 %0, %%tid.x;" : "=r"(thread));
+    return thread;
+}
+
 __device__ __forceinline__ float exp2_of(float x) {
     float y;
     asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(y) : "f"(x));

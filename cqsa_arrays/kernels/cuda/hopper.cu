@@ -1,77 +1,60 @@
 // attend, float16 and bfloat16 on the warpgroup products of compute capability 9.0: wgmma, float32 accumulation.
 //
-// A block has GROUPS groups of four warps that compute, each with 64 rows for good, and one that copies tiles of BLOCK_KEYS
-// keys and their values into a ring of STAGES places. Barriers in shared memory say which places are full and empty.
+// A block has GROUPS groups of four warps that compute, each with 64 rows for good. One thread of a further group has
+// tiles of BLOCK_KEYS keys and their values copied into a ring of STAGES places. Barriers in shared memory say which
+// places are full and empty.
 //
-//   copying     K0 V0 K1 V1 K2 V2 ...                      as places become empty
-//   group g     S0 | softmax 0 | S1 V0 | softmax 1 | ...   V0 runs beside softmax 1; groups issue products in turns
+//   copying       K0 K1 V0 K2 V1 ...                       as places become empty
+//   3, 4 groups   S0 | softmax 0 | V0 | S1 | ...           other groups multiply during the softmax of one
+//   2 groups      S0 | softmax 0 | S1 V0 | softmax 1 ...   V0 runs beside softmax 1, which takes more registers
 //
 // Scores S = Q K^T and outputs O += P V are products of 64 rows whose weights P stay in registers. Vectors have to be whole
 // 16-byte words; half.cu takes others. Registers of the group that copies go to those that compute (setmaxnreg),
 // which the compiler does only where these call no function: all is inlined.
 //
 // Shared memory: queries and the ring, in atoms of 64 columns (wgmma.cuh), and the barriers:
-//   SHARED_BYTES = 2 * (BLOCK_ROWS H + STAGES BLOCK_KEYS (H + V)) + 48 STAGES + 24,  H and V rounded up to multiples of 64
+//   SHARED_BYTES = 2 * (BLOCK_ROWS H + STAGES BLOCK_KEYS (H + V)) + 48 STAGES + 32,  H and V rounded up to multiples of 64
 //
-// Sources: Shah et al., "FlashAttention-3", arXiv 2407.08608 (groups that copy and compute, turns, products beside the
-// softmax); PTX ISA on wgmma, mbarrier and setmaxnreg.
+// Sources: Shah et al., "FlashAttention-3", arXiv 2407.08608 (groups that copy and compute, products beside the softmax);
+// PTX ISA on wgmma, mbarrier and setmaxnreg.
 // Defines: ELEMENT (FLOAT16 or BFLOAT16), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, STAGES, SHARED_BYTES.
 #include "hopper.cuh"
 
 // Of a thread, together those of a multiprocessor.
-constexpr int COPYING_REGISTERS = GROUPS == 3 ? 32 : 40, COMPUTING_REGISTERS = GROUPS == 3 ? 160 : 232;
-constexpr uint32 KEY_TILE = sizeof(Shared::keys) / STAGES, VALUE_TILE = sizeof(Shared::values) / STAGES;
+constexpr int COPYING_REGISTERS = GROUPS == 2 ? 24 : 32, COMPUTING_REGISTERS = GROUPS == 2 ? 240 : GROUPS == 3 ? 160 : 112;
 
-__device__ __forceinline__ void issue_scores(Scores& scores, uint32 queries, uint32 keys) {
+// The online softmax of a thread's rows. Totals and origins lie in local memory.
+struct Softmax {
+    Totals& totals;
+    Origins<ROWS>& origins;
+    float c;  // from products to powers of 2
+    Rows rows;
+};
+
+__device__ __forceinline__ void issue_scores(Scores& scores, const Shared& shared, int group, Ring at) {
+    const Matrix queries = Matrix::at(shared.queries[0][0], 0) + group * sizeof(uint16[64][ATOM]);
+    const Matrix keys = Matrix::at(shared.keys, 0) + at.stage * sizeof(shared.keys[0]);
+    products_begin();
 #pragma unroll
     for (int k = 0; k < HEAD_DIM / 16; ++k) {
-        uint32 inside = k % 4 * 32, atom = k / 4 * 128;
+        const uint32 inside = k % 4 * 32, atom = k / 4 * 128;
         Product<BLOCK_KEYS>::of_shared(
-            scores.at[0][0], matrix_at(queries + atom * BLOCK_ROWS + inside, 0),
-            matrix_at(keys + atom * BLOCK_KEYS + inside, 0), k > 0);
+            scores.at[0][0], queries + (atom * BLOCK_ROWS + inside), keys + (atom * BLOCK_KEYS + inside), k > 0);
     }
     products_issued();
 }
 
-__device__ __forceinline__ void issue_values(Rows& rows, const Weights& weights, uint32 values) {
+__device__ __forceinline__ void issue_values(Rows& rows, const Weights& weights, const Shared& shared, Ring at) {
+    const Matrix values = Matrix::at(shared.values, BLOCK_KEYS * 128) + at.stage * sizeof(shared.values[0]);
+    products_begin();
 #pragma unroll
     for (int k = 0; k < BLOCK_KEYS / 16; ++k)
-        Product<VALUE_DIM>::add_of_registers(
-            rows.acc[0][0], weights.at[k][0], matrix_at(values + k * 16 * 128, BLOCK_KEYS * 128));
+        Product<VALUE_DIM>::add_of_registers(rows.acc[0][0], weights.at[k][0], values + k * 16 * 128);
     products_issued();
 }
 
-// Group g issues products after group g - 1 and before group g + 1: barrier 2 + g is passed by those two.
-__device__ __forceinline__ void take_turn(int group) { asm volatile("bar.sync %0, 256;" ::"r"(group + 2) : "memory"); }
-__device__ __forceinline__ void pass_turn(int group) {
-    asm volatile("bar.arrive %0, 256;" ::"r"((group + 1) % GROUPS + 2) : "memory");
-}
-
-// Read by the lane that leaves the place, for all of its warp.
-__device__ __forceinline__ Tile tile_at(const Shared& shared, Ring at) {
-    Tile tile = {};
-    if (threadIdx.x % 32 == 0) {
-        const Tile& here = shared.tiles[at.stage];
-        tile.piece = here.piece, tile.offset = here.offset, tile.flags = here.flags;
-    }
-    return {__shfl_sync(~0u, tile.piece, 0), __shfl_sync(~0u, tile.offset, 0), __shfl_sync(~0u, tile.flags, 0), 0};
-}
-
-// Until the values of a tile are there; by the same lane is kept whether some rows must not meet them.
-__device__ __forceinline__ void await_values(const Shared& shared, Ring at, int& irregular) {
-    barrier_wait(barrier_of(shared.value_full, at), at.parity);
-    if (threadIdx.x % 32 == 0) irregular |= shared.tiles[at.stage].irregular;
-}
-
-// Products of a tile become scores, without those that some rows do not see.
-__device__ __forceinline__ void finish_scores(Scores& scores, const Call& call, const Shared& shared, Ring at, int flags) {
-    if (!SCORED && !(flags & PARTIAL)) return;
-    const Tile tile = tile_at(shared, at);
-    const Piece& piece = call.pieces[tile.piece];
-    const int64 first = piece.start + tile.offset;
-    if (SCORED) score(scores, call, shared.block, first);
-    if (flags & PARTIAL) hide(scores, call, shared.block.row, first, int(least(piece.tokens - tile.offset, BLOCK_KEYS)));
-}
+// A number of a tile, read by the lane that leaves its place, for all of the warp.
+__device__ __forceinline__ int of_tile(const int& number) { return __shfl_sync(~0u, threadIdx.x % 32 == 0 ? number : 0, 0); }
 
 // A warp leaves a place of the ring, which none of its lanes reads any more.
 __device__ __forceinline__ void leave(const unsigned long long (&empty)[STAGES], Ring at) {
@@ -79,57 +62,79 @@ __device__ __forceinline__ void leave(const unsigned long long (&empty)[STAGES],
     if (threadIdx.x % 32 == 0) barrier_arrive(barrier_of(empty, at));
 }
 
-// The tiles of one span, the first of which is here; the ring stands behind the last one then. Whether no keys come after
-// it. `irregular`, of one lane of a warp: a weight of 0 does not keep a value of these tiles from a row.
-__device__ __forceinline__ bool attend_span(
-    Rows& rows, Totals& totals, Origins<ROWS>& origins, const Call& call, const Shared& shared, Ring& ring, int group,
-    float c, int& irregular) {
-    const uint32 queries = shared_address(shared.queries[0][group * 64]);
-    const uint32 keys = shared_address(shared.keys), values = shared_address(shared.values);
+// The products of a tile become weights, without the keys that a row does not see, and the warp leaves these keys.
+template <typename RescaleBy>
+__device__ __forceinline__ void weigh(
+    Scores& scores, Softmax& softmax, const Call& call, const Shared& shared, Ring at, int flags, RescaleBy rescale_by) {
+    if (SCORED || __builtin_expect(flags & PARTIAL, 0)) {
+        const Piece& piece = call.pieces[of_tile(shared.tiles[at.stage].piece)];
+        const int offset = of_tile(shared.tiles[at.stage].offset);
+        const int64 first = piece.start + offset;
+        if (SCORED) score(scores, call, shared.block, first);
+        if (flags & PARTIAL) hide(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
+    }
+    leave(shared.key_empty, at);
+    soften(scores, softmax.rows, softmax.totals, softmax.origins, softmax.c, rescale_by);
+}
+
+// The tiles of one span, whose first keys have arrived; the ring stands behind the last one then. Whether no keys come after it.
+__device__ __forceinline__ bool attend_in_sequence(Softmax& softmax, const Call& call, const Shared& shared, Ring& ring, int group) {
+    Rows& rows = softmax.rows;
+    for (;;) {
+        Scores scores;
+        Weights weights;
+        discard(scores.at[0]);
+        issue_scores(scores, shared, group, ring);
+        const int flags = of_tile(shared.tiles[ring.stage].flags);
+        await(shared.value_full, ring);
+        products_done<0>(scores.at[0]);
+        weigh(scores, softmax, call, shared, ring, flags, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
+        pack(weights, scores);
+        issue_values(rows, weights, shared, ring);
+        if (!(flags & LAST)) await(shared.key_full, ring.next());
+        products_done<0>(rows.acc[0]);
+        leave(shared.value_empty, ring);
+        ring = ring.next();
+        if (flags & ENDS_SPAN) return flags & LAST;
+    }
+}
+
+// The same, where the values of a tile are multiplied during the softmax of the next.
+__device__ __forceinline__ bool attend_overlapped(Softmax& softmax, const Call& call, const Shared& shared, Ring& ring, int group) {
+    Rows& rows = softmax.rows;
     Scores scores;
     Weights weights;
-    take_turn(group);
-    products_begin();
-    issue_scores(scores, queries, keys + ring.stage * KEY_TILE);
-    pass_turn(group);
-    products_done<0>();
-    int flags = tile_at(shared, ring).flags;
-    finish_scores(scores, call, shared, ring, flags);
-    leave(shared.key_empty, ring);
-    soften(scores, rows, totals, origins, c, [](const float(&)[ROWS]) {});  // nothing is accumulated yet
+    issue_scores(scores, shared, group, ring);
+    int flags = of_tile(shared.tiles[ring.stage].flags);
+    products_done<0>(scores.at[0]);
+    weigh(scores, softmax, call, shared, ring, flags, [](const float(&)[ROWS]) {});  // nothing is accumulated yet
     pack(weights, scores);
+    if (!(flags & LAST)) await(shared.key_full, ring.next());
     while (!(flags & ENDS_SPAN)) {
         const Ring next = ring.next();
-        barrier_wait(barrier_of(shared.key_full, next), next.parity);
-        flags = tile_at(shared, next).flags;
-        take_turn(group);
-        products_begin();
-        issue_scores(scores, queries, keys + next.stage * KEY_TILE);
-        await_values(shared, ring, irregular);
-        products_begin();
-        issue_values(rows, weights, values + ring.stage * VALUE_TILE);
-        pass_turn(group);
-        products_done<1>();
-        finish_scores(scores, call, shared, next, flags);
-        leave(shared.key_empty, next);
+        issue_scores(scores, shared, group, next);
+        await(shared.value_full, ring);
+        issue_values(rows, weights, shared, ring);
+        flags = of_tile(shared.tiles[next.stage].flags);
+        products_done<1>(scores.at[0]);
         bool grew = false;
         float alpha[ROWS];
-        soften(scores, rows, totals, origins, c, [&](const float(&by)[ROWS]) {
+        weigh(scores, softmax, call, shared, next, flags, [&](const float(&by)[ROWS]) {
             grew = true;
             for (int i = 0; i < ROWS; ++i) alpha[i] = by[i];
         });
-        products_done<0>();
-        if (__builtin_expect(grew, 0)) rescale(rows, alpha);
+        // The wait for keys also keeps the assembler from lifting that for products above the exponentials.
+        pin(scores.at[0]);
+        if (!(flags & LAST)) await(shared.key_full, next.next());
+        products_done<0>(rows.acc[0]);
         leave(shared.value_empty, ring);
+        if (__builtin_expect(grew, 0)) rescale(rows, alpha);
         pack(weights, scores);
         ring = next;
     }
-    await_values(shared, ring, irregular);
-    take_turn(group);
-    products_begin();
-    issue_values(rows, weights, values + ring.stage * VALUE_TILE);
-    pass_turn(group);
-    products_done<0>();
+    await(shared.value_full, ring);
+    issue_values(rows, weights, shared, ring);
+    products_done<0>(rows.acc[0]);
     leave(shared.value_empty, ring);
     ring = ring.next();
     return flags & LAST;
@@ -145,60 +150,65 @@ __device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origi
         Base base = natural_base(call, origins.at[i], rows.base[i]);
         RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && lane % 4 == 0);
         if (!exists) continue;
-        end_elements<float, 2 * VALUE_TILES>(
+        end_elements<float, 2 * VALUE_TILES, true>(
             call, block, row, end, [&](int n) { return n / 2 * 8 + lane % 4 * 2 + n % 2; },
             [&](int n) -> float& { return rows.acc[0][n / 2][i % 2 * 2 + n % 2]; });
     }
 }
 
+// Whether some accumulator of the warp is not finite.
+__device__ __forceinline__ bool is_irregular(const Rows& rows) {
+    float zero[2] = {};  // x * 0 is NaN for those
+#pragma unroll
+    for (int n = 0; n < VALUE_TILES; ++n)
+        for (int e = 0; e < 2; ++e) zero[e] = fmaf(rows.acc[0][n][e], 0.0f, zero[e]);  // a column is so in all rows, or in none
+    return __any_sync(~0u, zero[0] + zero[1] != 0);
+}
+
 // The rows of the computing groups, span by span.
 __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& view, Shared& shared) {
     const int group = __shfl_sync(~0u, threadIdx.x / 128, 0);
-    const float c = float(call.scale * LOG2E);
     Ring ring = {0, 0};
-    int irregular = 0;
     Totals totals;
     Origins<ROWS> origins;
-    Rows rows;
+    Softmax softmax = {totals, origins, float(call.scale * LOG2E)};
+    Rows& rows = softmax.rows;
     rows.clear();
-    if (group == GROUPS - 1) pass_turn(group);
+    await(shared.key_full, ring);
     for (bool first = true, last = false; !last; first = false) {
-        barrier_wait(barrier_of(shared.key_full, ring), ring.parity);
-        last = attend_span(rows, totals, origins, call, shared, ring, group, c, irregular);
+        last = GROUPS > 2 ? attend_in_sequence(softmax, call, shared, ring, group)
+                          : attend_overlapped(softmax, call, shared, ring, group);
         close_span(rows, totals, first, last);
     }
-    if (group == 0) take_turn(group);  // the last group's
-    if (__shfl_sync(~0u, irregular, 0))
-        return simple_rows_here<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, COMPUTING>(call, shared.block, view);
+    // A weight of 0 does not keep an infinite value from a row.
+    if (call.value_dim && is_irregular(rows) && hides_irregular(call, view, shared.block)) {
+        const int64 first = shared.block.row + threadIdx.x / 32 * WARP_ROWS;
+        for (int64 row = first; row < least(first + WARP_ROWS, call.query_tokens); ++row)
+            simple_row<ELEMENT, float, BLOCK_KEYS>(call, shared.block, view, row);
+        return;
+    }
     end_block(rows, origins, call, shared.block);
 }
 
-extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
+extern "C" __global__ void __launch_bounds__(THREADS, 1)
+    attend(const __grid_constant__ Call call, const __grid_constant__ TensorMaps maps) {
     extern __shared__ __align__(1024) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
+    if (threadIdx.x == COMPUTING && call.piece_count) begin_block(call, maps, block, shared);
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     const bool computing = threadIdx.x < COMPUTING;
+    if (computing && call.piece_count) barrier_wait(shared_address(&shared.query_full), 0);
     if (!Walk<BLOCK_KEYS>(call, view).more(call)) {
         if (!computing) return;
         Rows rows;
         rows.clear();
         return end_block(rows, Origins<ROWS>(), call, block);
     }
-    if (threadIdx.x == 0) shared.block = block, begin_barriers(shared);
-    if (threadIdx.x < 128) {
-        auto query = static_cast<const uint16*>(call.queries) + element_of(call.query_strides, block, block.row);
-        copy_atoms<KEY_ATOMS, BLOCK_ROWS>(
-            shared_address(shared.queries), query, call.query_strides.token,
-            int(least(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim);
-        copies_issued();
-        copies_arrived();
-        show_to_products();
-    }
-    __syncthreads();
     if (!computing) {
         asm volatile("setmaxnreg.dec.sync.aligned.u32 %0;" ::"n"(COPYING_REGISTERS));
-        return copy_tiles(call, view, shared);
+        if (threadIdx.x == COMPUTING) copy_tiles(call, maps, view, shared);
+        return;
     }
     asm volatile("setmaxnreg.inc.sync.aligned.u32 %0;" ::"n"(COMPUTING_REGISTERS));
     attend_rows(call, view, shared);

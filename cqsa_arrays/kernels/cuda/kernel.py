@@ -33,6 +33,7 @@ from .few import merge_variant
 from .heads import LaunchArrays
 from .parts import in_parts, is_one_run, key_count, sliced
 from .score import code_of, layout_of, numbers_of
+from .tensor_maps import tensor_maps
 from .variant import Variant
 from .variants import variant_for
 
@@ -44,13 +45,14 @@ _OPAQUE = np.dtype((np.void, CALL.itemsize))
 
 @dataclass(slots=True, eq=False)
 class Launch:
-    """A kernel with its grid and its argument, an array of one ``CALL``."""
+    """A kernel with its grid and its arguments: an array of one ``CALL``, and the tensor maps if it takes any."""
 
     function: cupy.RawKernel
     blocks: int
     threads: int
     shared_bytes: int
     call: np.ndarray
+    maps: tuple[np.ndarray, ...] = ()
 
     @classmethod
     def of(cls, variant: Variant, device_index: int, call: np.ndarray) -> Launch:
@@ -58,12 +60,16 @@ class Launch:
         entry = fields_of(call)
         rows = -(-entry.query_tokens // variant.block_rows)
         blocks = rows * entry.heads * entry.batches * max(1, entry.parts)
-        return cls(load(variant, device_index).function, blocks, variant.threads, variant.shared_bytes, call)
+        function, maps = (
+            load(variant, device_index).function,
+            tensor_maps(entry, variant) if variant.uses_maps else None,
+        )
+        return cls(function, blocks, variant.threads, variant.shared_bytes, call, () if maps is None else (maps,))
 
     def start(self) -> None:
         """Put the launch on the current stream."""
         argument = self.call.view(_OPAQUE)
-        self.function((self.blocks,), (self.threads,), (argument,), shared_mem=self.shared_bytes)
+        self.function((self.blocks,), (self.threads,), (argument, *self.maps), shared_mem=self.shared_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +254,8 @@ class CudaKernel:
     def launches(self, call: np.ndarray) -> list[Launch]:
         """Return the launches for ``call``: one, unless its keys are divided or its values are long."""
         variant, entry = self.variant, fields_of(call)
-        if variant.needs_alignment and not entry.aligned:
+        is_usable = entry.aligned and not (variant.uses_maps and tensor_maps(entry, variant) is None)
+        if variant.needs_alignment and not is_usable:
             variant = self._unaligned_variant()
         keys, part = key_count(call), self._part_keys
         divided = part is not None and keys > part and is_one_run(call)

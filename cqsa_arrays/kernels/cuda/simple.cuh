@@ -94,34 +94,34 @@ __device__ void simple_keys(
     for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) state.acc[i].add(acc[i]);
 }
 
-// Rows block.row .. block.row + ROWS - 1 against all their keys, by THREADS threads, TILE keys at a time.
-template <int KIND, typename REAL, int ROWS, int TILE, int THREADS>
-__device__ __forceinline__ void simple_rows_here(const Call& call, Place block, const BlockView& view) {
+// One row against all its keys, by a warp, TILE keys at a time.
+template <int KIND, typename REAL, int TILE>
+__device__ __forceinline__ void simple_row(const Call& call, const Place& block, const BlockView& view, int64 row) {
     const REAL nothing = negative_infinity(REAL(0));
-    int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-    for (int64 row = block.row + warp; row < least(block.row + ROWS, call.query_tokens); row += THREADS / 32) {
-        RowEnd end;
-        int begin = 0;
-        do {  // once where there are no values
-            SimpleRow<REAL> state = {nothing, {}, {}};
-            for (Walk<TILE> at(call, view); at.more(call); at.step(call, view))
-                for (int part = 0; part < at.count(call); part += 32)
-                    simple_keys<KIND, REAL>(
-                        call, call.pieces[at.piece], block, row, at.offset + part, min(at.count(call) - part, 32), begin,
-                        state);
-            Base base = base_of(1.0, state.m, -log(SIMPLE_UNIT));
-            if (begin == 0) end = end_of_row<REAL>(call, block, row, base, state.l.value(), true, lane == 0);
-            for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) {
-                int column = begin + lane + 32 * i;
-                if (column < call.value_dim) end_element<REAL>(call, block, row, column, end, state.acc[i].value());
-            }
-            begin += SIMPLE_COLUMNS;
-        } while (begin < call.value_dim);
-    }
+    const int lane = threadIdx.x % 32;
+    RowEnd end;
+    int begin = 0;
+    do {  // once where there are no values
+        SimpleRow<REAL> state = {nothing, {}, {}};
+        for (Walk<TILE> at(call, view); at.more(call); at.step(call, view))
+            for (int part = 0; part < at.count(call); part += 32)
+                simple_keys<KIND, REAL>(
+                    call, call.pieces[at.piece], block, row, at.offset + part, min(at.count(call) - part, 32), begin,
+                    state);
+        Base base = base_of(1.0, state.m, -log(SIMPLE_UNIT));
+        if (begin == 0) end = end_of_row<REAL>(call, block, row, base, state.l.value(), true, lane == 0);
+        for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) {
+            int column = begin + lane + 32 * i;
+            if (column < call.value_dim) end_element<REAL>(call, block, row, column, end, state.acc[i].value());
+        }
+        begin += SIMPLE_COLUMNS;
+    } while (begin < call.value_dim);
 }
 
-// The same as a function of its own, which takes no registers from the loop that calls it.
+// Rows block.row .. block.row + ROWS - 1, by THREADS threads. As a function of its own, it takes no registers from the loop
+// that calls it.
 template <int KIND, typename REAL, int ROWS, int TILE, int THREADS>
 __device__ __noinline__ void simple_rows(const Call& call, Place block, const BlockView& view) {
-    simple_rows_here<KIND, REAL, ROWS, TILE, THREADS>(call, block, view);
+    for (int64 row = block.row + threadIdx.x / 32; row < least(block.row + ROWS, call.query_tokens); row += THREADS / 32)
+        simple_row<KIND, REAL, TILE>(call, block, view, row);
 }

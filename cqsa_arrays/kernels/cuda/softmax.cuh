@@ -66,13 +66,6 @@ struct Weights {
     uint32 at[BLOCK_KEYS / 16][ROW_TILES][4];
 };
 
-// threadIdx.x where it may not be worked out before the loop: what only rare tiles need would take registers.
-__device__ __forceinline__ int thread_now() {
-    int thread;
-    asm volatile("mov.u32 %0, %%tid.x;" : "=r"(thread));
-    return thread;
-}
-
 __device__ __forceinline__ int row_of(int thread, int i) {
     return thread / 32 * WARP_ROWS + i / 2 * 16 + i % 2 * 8 + thread % 32 / 4;
 }

@@ -109,8 +109,15 @@ __device__ __forceinline__ void end_element(
 }
 
 // Store `factor` times `at(n)` as column `column(n)` of a row whose elements begin at `first`, for n < COUNT.
-template <int KIND, int COUNT, typename REAL, typename Column, typename At>
+template <int KIND, int COUNT, bool PAIRED, typename REAL, typename Column, typename At>
 __device__ __forceinline__ void store_row(void* to, int64 first, int columns, REAL factor, Column column, At at) {
+    if constexpr (PAIRED && KIND != FLOAT64)
+        if (columns % 2 == 0 && reinterpret_cast<int64>(element_at<KIND>(to, first)) % (KIND == FLOAT32 ? 8 : 4) == 0) {
+#pragma unroll
+            for (int n = 0; n < COUNT; n += 2)
+                if (column(n) < columns) store_pair<KIND>(to, first + column(n), at(n) * factor, at(n + 1) * factor);
+            return;
+        }
 #pragma unroll
     for (int n = 0; n < COUNT; ++n)
         if (column(n) < columns) store_as<KIND>(to, first + column(n), at(n) * factor);
@@ -118,7 +125,8 @@ __device__ __forceinline__ void store_row(void* to, int64 first, int columns, RE
 
 // The elements of a row that exists which a thread has in registers: `at(n)`, of column `column(n)`, for n < COUNT. What is
 // asked once for all, and reads that wait together, are a tenth of the instructions of one element after the other.
-template <typename REAL, int COUNT, typename Column, typename At>
+// PAIRED: each even n has an even column, and n + 1 the next.
+template <typename REAL, int COUNT, bool PAIRED = false, typename Column, typename At>
 __device__ __forceinline__ void end_elements(
     const Call& call, const Place& place, int64 row, const RowEnd& end, Column column, At at) {
     if (end.skip) return;
@@ -136,11 +144,11 @@ __device__ __forceinline__ void end_elements(
             if (column(n) < columns) at(n) = merged<REAL, REAL>(end, at(n), before[column(n)]);
     }
     constexpr int STATE = sizeof(REAL) == 4 ? FLOAT32 : FLOAT64;
-    if (!call.out) return store_row<STATE, COUNT>(call.acc, acc, columns, factor, column, at);
+    if (!call.out) return store_row<STATE, COUNT, PAIRED>(call.acc, acc, columns, factor, column, at);
     switch (call.out_kind) {
-        case FLOAT16: return store_row<FLOAT16, COUNT>(call.out, out, columns, factor, column, at);
-        case BFLOAT16: return store_row<BFLOAT16, COUNT>(call.out, out, columns, factor, column, at);
-        case FLOAT32: return store_row<FLOAT32, COUNT>(call.out, out, columns, factor, column, at);
-        default: return store_row<FLOAT64, COUNT>(call.out, out, columns, factor, column, at);
+        case FLOAT16: return store_row<FLOAT16, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
+        case BFLOAT16: return store_row<BFLOAT16, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
+        case FLOAT32: return store_row<FLOAT32, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
+        default: return store_row<FLOAT64, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
     }
 }

@@ -87,6 +87,11 @@ class Variant:
         return self.source == "hopper.cu"
 
     @property
+    def uses_maps(self) -> bool:
+        """Whether the kernel copies through tensor maps, which are its second argument."""
+        return self.source == "hopper.cu"
+
+    @property
     def needs_alignment(self) -> bool:
         """Whether every vector must start at a multiple of 16 bytes and be a multiple of 16 bytes long."""
         return self.source in ("hopper.cu", FEW, FEW_PLAIN)

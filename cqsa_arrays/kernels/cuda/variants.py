@@ -66,7 +66,7 @@ def _half_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
 def _hopper_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
     """Shared memory for queries, a ring of key and value tiles, and the barriers of the ring."""
     head, value = (-(-dim // 64) * 64 for dim in (head_dim, value_dim))
-    return 2 * (tile.rows * head + tile.stages * tile.keys * (head + value)) + 48 * tile.stages + 24
+    return 2 * (tile.rows * head + tile.stages * tile.keys * (head + value)) + 48 * tile.stages + 32
 
 
 def _single_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
@@ -94,6 +94,24 @@ def _double_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
     return 8 * (20 + tile.rows * (head_dim - kept + 1) + 2 * tile.keys * (head_dim + value_dim + 10))
 
 
+_HOPPER_TILES = {
+    32: (BlockShape(256, 128, 20, stages=4),),
+    64: (BlockShape(256, 96, 20, stages=4),),
+    128: (BlockShape(192, 128, 16, stages=2),),
+    192: (BlockShape(128, 96, 12, stages=2),),
+    256: (BlockShape(128, 80, 12, stages=2),),
+    384: (BlockShape(128, 48, 12, stages=2),),
+    512: (BlockShape(128, 32, 12, stages=2),),
+}
+# A hook needs registers: fewer warps, and shorter tiles.
+_SCORED_HOPPER_TILES = {
+    64: (BlockShape(128, 128, 12, stages=4),),
+    128: (BlockShape(128, 128, 12, stages=3),),
+    192: _HOPPER_TILES[192],
+    256: (BlockShape(128, 64, 12, stages=2),),
+    384: _HOPPER_TILES[384],
+    512: _HOPPER_TILES[512],
+}
 FAMILIES = {
     "half": Family(
         "half.cu",
@@ -112,23 +130,8 @@ FAMILIES = {
             1024: (BlockShape(64, 16, 4, blocks=1),),
         },
     ),
-    "hopper": Family(
-        "hopper.cu",
-        _hopper_bytes,
-        {
-            64: (BlockShape(192, 128, 16, stages=5),),
-            128: (BlockShape(128, 128, 12, stages=3),),
-        },
-    ),
-    # With a hook: fewer warps, which have more registers.
-    "scored hopper": Family(
-        "hopper.cu",
-        _hopper_bytes,
-        {
-            64: (BlockShape(128, 128, 12, stages=5),),
-            128: (BlockShape(128, 128, 12, stages=3),),
-        },
-    ),
+    "hopper": Family("hopper.cu", _hopper_bytes, _HOPPER_TILES),
+    "scored hopper": Family("hopper.cu", _hopper_bytes, _SCORED_HOPPER_TILES),
     "single": Family(
         "single.cu",
         _single_bytes,
@@ -255,6 +258,8 @@ def choose_variant(
         return general()
     # Finished rows pass through the memory of the key and value tiles, whose vectors must not be much shorter.
     head, value = (_padded(dim) for dim in (max(head_dim, value_dim // 2), value_dim))
+    if name == "hopper" and max(head_dim, value_dim) <= 16:
+        head = value = 16
     tiles = next(tiles for limit, tiles in family.tiles.items() if max(head, value) <= limit)
     sized = ((tile, family.shared_bytes(tile, head, value)) for tile in tiles)
     limit = shared_limit_bytes(capability) - _STATIC_BYTES

@@ -8,38 +8,61 @@
 
 constexpr int ATOM = 64;  // columns
 
-// Where element word `word` (16 bytes) of row `row` lies in an atom, in bytes.
-__device__ __forceinline__ uint32 swizzled(int row, int word) { return row * 128 + ((word ^ row % 8) << 4); }
+// A matrix for the tensor cores: the half of its descriptor that says where it is.
+struct Matrix {
+    uint32 place;
 
-// A matrix for the tensor cores; `leading`: bytes from one atom of columns to the next, where a product spans several.
-__device__ __forceinline__ unsigned long long matrix_at(uint32 address, uint32 leading) {
-    constexpr unsigned long long SWIZZLE_128 = 1ull << 62, EIGHT_ROWS = 1024 >> 4;
-    return SWIZZLE_128 | EIGHT_ROWS << 32 | static_cast<unsigned long long>(leading >> 4) << 16 | (address & 0x3ffff) >> 4;
-}
+    // `leading`: bytes from one atom of columns to the next, where a product spans several.
+    __device__ static __forceinline__ Matrix at(const void* start, uint32 leading) {
+        return {leading >> 4 << 16 | (shared_address(start) & 0x3ffff) >> 4};
+    }
+    __device__ __forceinline__ Matrix operator+(uint32 bytes) const { return {place + (bytes >> 4)}; }
+    __device__ __forceinline__ unsigned long long descriptor() const {
+        constexpr uint32 SWIZZLE_128 = 1 << 30, EIGHT_ROWS = 1024 >> 4;
+        unsigned long long both;
+        asm("mov.b64 %0, {%1, %2};" : "=l"(both) : "r"(place), "r"(SWIZZLE_128 | EIGHT_ROWS));
+        return both;
+    }
+};
 
 #if ELEMENT == 0
 #define OPERANDS "f16.f16"
 #else
 #define OPERANDS "bf16.bf16"
 #endif
-#define LIST16 "%0,%1,%2,%3,%4,%5,%6,%7,%8,%9,%10,%11,%12,%13,%14,%15"
-#define LIST32 LIST16 ",%16,%17,%18,%19,%20,%21,%22,%23,%24,%25,%26,%27,%28,%29,%30,%31"
-#define LIST48 LIST32 ",%32,%33,%34,%35,%36,%37,%38,%39,%40,%41,%42,%43,%44,%45,%46,%47"
-#define LIST64 LIST48 ",%48,%49,%50,%51,%52,%53,%54,%55,%56,%57,%58,%59,%60,%61,%62,%63"
-#define LIST96 \
-    LIST64 ",%64,%65,%66,%67,%68,%69,%70,%71,%72,%73,%74,%75,%76,%77,%78,%79" \
-           ",%80,%81,%82,%83,%84,%85,%86,%87,%88,%89,%90,%91,%92,%93,%94,%95"
-#define LIST128 \
-    LIST96 ",%96,%97,%98,%99,%100,%101,%102,%103,%104,%105,%106,%107,%108,%109,%110,%111" \
-           ",%112,%113,%114,%115,%116,%117,%118,%119,%120,%121,%122,%123,%124,%125,%126,%127"
+#define LIST8 "%0,%1,%2,%3,%4,%5,%6,%7"
+#define LIST16 LIST8 ",%8,%9,%10,%11,%12,%13,%14,%15"
+#define LIST24 LIST16 ",%16,%17,%18,%19,%20,%21,%22,%23"
+#define LIST32 LIST24 ",%24,%25,%26,%27,%28,%29,%30,%31"
+#define LIST40 LIST32 ",%32,%33,%34,%35,%36,%37,%38,%39"
+#define LIST48 LIST40 ",%40,%41,%42,%43,%44,%45,%46,%47"
+#define LIST56 LIST48 ",%48,%49,%50,%51,%52,%53,%54,%55"
+#define LIST64 LIST56 ",%56,%57,%58,%59,%60,%61,%62,%63"
+#define LIST72 LIST64 ",%64,%65,%66,%67,%68,%69,%70,%71"
+#define LIST80 LIST72 ",%72,%73,%74,%75,%76,%77,%78,%79"
+#define LIST88 LIST80 ",%80,%81,%82,%83,%84,%85,%86,%87"
+#define LIST96 LIST88 ",%88,%89,%90,%91,%92,%93,%94,%95"
+#define LIST104 LIST96 ",%96,%97,%98,%99,%100,%101,%102,%103"
+#define LIST112 LIST104 ",%104,%105,%106,%107,%108,%109,%110,%111"
+#define LIST120 LIST112 ",%112,%113,%114,%115,%116,%117,%118,%119"
+#define LIST128 LIST120 ",%120,%121,%122,%123,%124,%125,%126,%127"
 #define FOUR(d, i) "+f"(d[i]), "+f"(d[i + 1]), "+f"(d[i + 2]), "+f"(d[i + 3])
-#define SIXTEEN(d, i) FOUR(d, i), FOUR(d, i + 4), FOUR(d, i + 8), FOUR(d, i + 12)
-#define SUM16(d) SIXTEEN(d, 0)
-#define SUM32(d) SUM16(d), SIXTEEN(d, 16)
-#define SUM48(d) SUM32(d), SIXTEEN(d, 32)
-#define SUM64(d) SUM48(d), SIXTEEN(d, 48)
-#define SUM96(d) SUM64(d), SIXTEEN(d, 64), SIXTEEN(d, 80)
-#define SUM128(d) SUM96(d), SIXTEEN(d, 96), SIXTEEN(d, 112)
+#define SUM8(d) FOUR(d, 0), FOUR(d, 4)
+#define SUM16(d) SUM8(d), FOUR(d, 8), FOUR(d, 12)
+#define SUM24(d) SUM16(d), FOUR(d, 16), FOUR(d, 20)
+#define SUM32(d) SUM24(d), FOUR(d, 24), FOUR(d, 28)
+#define SUM40(d) SUM32(d), FOUR(d, 32), FOUR(d, 36)
+#define SUM48(d) SUM40(d), FOUR(d, 40), FOUR(d, 44)
+#define SUM56(d) SUM48(d), FOUR(d, 48), FOUR(d, 52)
+#define SUM64(d) SUM56(d), FOUR(d, 56), FOUR(d, 60)
+#define SUM72(d) SUM64(d), FOUR(d, 64), FOUR(d, 68)
+#define SUM80(d) SUM72(d), FOUR(d, 72), FOUR(d, 76)
+#define SUM88(d) SUM80(d), FOUR(d, 80), FOUR(d, 84)
+#define SUM96(d) SUM88(d), FOUR(d, 88), FOUR(d, 92)
+#define SUM104(d) SUM96(d), FOUR(d, 96), FOUR(d, 100)
+#define SUM112(d) SUM104(d), FOUR(d, 104), FOUR(d, 108)
+#define SUM120(d) SUM112(d), FOUR(d, 112), FOUR(d, 116)
+#define SUM128(d) SUM120(d), FOUR(d, 120), FOUR(d, 124)
 
 // sum (64 x N) = or += a (64 x 16) b (N x 16, transposed), both in shared memory with contiguous columns.
 template <int N>
@@ -48,24 +71,34 @@ struct Product;
 #define DEFINE_PRODUCT(N, REGISTERS, A0, A1, A2, A3, A4)                                                                  \
     template <>                                                                                                           \
     struct Product<N> {                                                                                                   \
-        __device__ static __forceinline__ void of_shared(float* d, unsigned long long a, unsigned long long b, int add) {    \
+        __device__ static __forceinline__ void of_shared(float* d, Matrix a, Matrix b, int add) {                         \
             asm volatile("{ .reg .pred p; setp.ne.b32 p, " A2 ", 0; wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERANDS \
                          " {" LIST##REGISTERS "}, " A0 ", " A1 ", p, 1, 1, 0, 0; }"                                       \
                          : SUM##REGISTERS(d)                                                                              \
-                         : "l"(a), "l"(b), "r"(add));                                                                     \
+                         : "l"(a.descriptor()), "l"(b.descriptor()), "r"(add));                                           \
         }                                                                                                                 \
-        __device__ static __forceinline__ void add_of_registers(float* d, const uint32 (&a)[4], unsigned long long b) {             \
+        __device__ static __forceinline__ void add_of_registers(float* d, const uint32 (&a)[4], Matrix b) {             \
             asm volatile("wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERANDS " {" LIST##REGISTERS "}, {" A0 ", " A1 \
                          ", " A2 ", " A3 "}, " A4 ", 1, 1, 1, 1;"                                                         \
                          : SUM##REGISTERS(d)                                                                              \
-                         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b));                                           \
+                         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b.descriptor()));                              \
         }                                                                                                                 \
     };
+DEFINE_PRODUCT(16, 8, "%8", "%9", "%10", "%11", "%12")
 DEFINE_PRODUCT(32, 16, "%16", "%17", "%18", "%19", "%20")
+DEFINE_PRODUCT(48, 24, "%24", "%25", "%26", "%27", "%28")
 DEFINE_PRODUCT(64, 32, "%32", "%33", "%34", "%35", "%36")
+DEFINE_PRODUCT(80, 40, "%40", "%41", "%42", "%43", "%44")
 DEFINE_PRODUCT(96, 48, "%48", "%49", "%50", "%51", "%52")
+DEFINE_PRODUCT(112, 56, "%56", "%57", "%58", "%59", "%60")
 DEFINE_PRODUCT(128, 64, "%64", "%65", "%66", "%67", "%68")
+DEFINE_PRODUCT(144, 72, "%72", "%73", "%74", "%75", "%76")
+DEFINE_PRODUCT(160, 80, "%80", "%81", "%82", "%83", "%84")
+DEFINE_PRODUCT(176, 88, "%88", "%89", "%90", "%91", "%92")
 DEFINE_PRODUCT(192, 96, "%96", "%97", "%98", "%99", "%100")
+DEFINE_PRODUCT(208, 104, "%104", "%105", "%106", "%107", "%108")
+DEFINE_PRODUCT(224, 112, "%112", "%113", "%114", "%115", "%116")
+DEFINE_PRODUCT(240, 120, "%120", "%121", "%122", "%123", "%124")
 DEFINE_PRODUCT(256, 128, "%128", "%129", "%130", "%131", "%132")
 
 // Registers that were written before are seen by the products that follow.
@@ -73,13 +106,30 @@ __device__ __forceinline__ void products_begin() {
     asm volatile("wgmma.fence.sync.aligned;" ::: "memory");
 }
 __device__ __forceinline__ void products_issued() { asm volatile("wgmma.commit_group.sync.aligned;" ::: "memory"); }
-template <int LEFT>
-__device__ __forceinline__ void products_done() {
-    asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(LEFT) : "memory");
+
+// The compiler moves neither the writing nor the reading of these registers across this place.
+template <int TILES>
+__device__ __forceinline__ void pin(float (&fragments)[TILES][4]) {
+#pragma unroll
+    for (int n = 0; n < TILES; ++n) asm volatile("" : FOUR(fragments[n], 0)::"memory");
 }
 
-// Shared memory that this thread wrote, and whose copies it saw arrive, is seen by products behind the next barrier.
-__device__ __forceinline__ void show_to_products() { asm volatile("fence.proxy.async.shared::cta;" ::: "memory"); }
+// Tells the compiler that nothing in these registers is needed, although a product that overwrites them names them as inputs.
+template <int TILES>
+__device__ __forceinline__ void discard(float (&fragments)[TILES][4]) {
+#pragma unroll
+    for (int n = 0; n < 4 * TILES; ++n) asm("" : "=f"(fragments[n / 4][n % 4]));
+}
+
+// Waits until only LEFT groups of products are in flight, none of which writes `sum`.
+template <int LEFT, int TILES>
+__device__ __forceinline__ void products_done(float (&sum)[TILES][4]) {
+    asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(LEFT) : "memory");
+    pin(sum);
+}
+
+// Shared memory that this thread wrote is seen by the products and tensor copies that follow.
+__device__ __forceinline__ void show_to_async() { asm volatile("fence.proxy.async.shared::cta;" ::: "memory"); }
 
 // Barriers of shared memory, by address.
 __device__ __forceinline__ void barrier_init(uint32 barrier, int arrivals) {

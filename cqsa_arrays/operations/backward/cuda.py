@@ -28,6 +28,7 @@ class GradientsVariant(TiledVariant):
     file = Path(__file__).with_name("gradients.cu")
     pair_tiles = 2
     chunk_shapes = (128, 1), (64, 1), (32, 1)  # long chunks need fewer slices
+    max_group_dim = 128
 
     @property
     def span_keys(self) -> int:

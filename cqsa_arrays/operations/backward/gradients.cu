@@ -85,12 +85,16 @@ __device__ __forceinline__ bool irregular(const Pairs& x, const Pairs& y) {
     Block::each_pair([&](int i, int n) {
         if (i == 0 || n == 0) zero = fma(x[i][n] + y[i][n], REAL(0), zero);
     });
+#if WARP_GROUPS  // its warps multiply together
+    return any_of_group(zero != 0);
+#else
     return __any_sync(~0u, zero != 0);
+#endif
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
     const __grid_constant__ Call call, const __grid_constant__ Arrays arrays) {
-    extern __shared__ __align__(16) unsigned char memory[];
+    extern __shared__ __align__(alignof(Shared)) unsigned char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Block block(call, arrays);
     const Factors<false> keys(block, shared.keys);

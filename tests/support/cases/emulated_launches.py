@@ -1,12 +1,16 @@
 """Launches of the CUDA kernels in the PTX emulator, on NumPy arrays and without CuPy."""
 
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 
+from cqsa_arrays.kernels.cuda import tensor_maps
+from cqsa_arrays.kernels.cuda.call import fields_of
 from cqsa_arrays.kernels.cuda.few import few_variant
 from cqsa_arrays.kernels.cuda.forward import forward_variant
 from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant
+from support.ptx import tensor_map
 from support.ptx.compiled_kernels import compiled_text
 from support.ptx.ptx_machine import Machine
 
@@ -16,6 +20,7 @@ VARIANTS = {
     "half, long": choose_variant("bfloat16", 192, 96, AMPERE, split=True),
     "hopper": choose_variant("float16", 64, 64, HOPPER, split=True, aligned=True),
     "hopper, long": choose_variant("bfloat16", 128, 128, HOPPER, split=True, aligned=True),
+    "hopper, two long stages": choose_variant("float16", 256, 256, HOPPER, split=True, aligned=True),
     "split": choose_variant("float32", 64, 64, HOPPER, split=True),
     "split_wide": choose_variant("float32", 192, 192, HOPPER, split=True),
     "single": choose_variant("float32", 64, 64, HOPPER, split=False),
@@ -49,8 +54,13 @@ def launch(variant, call: np.ndarray, arrays, *, text: str | None = None, seed: 
     """Run a kernel, or ``text`` with its options, on one batch entry. It may touch nothing but ``arrays``."""
     entry = call[0]
     blocks = -(-int(entry["query_tokens"]) // variant.block_rows) * int(entry["heads"]) * max(1, int(entry["parts"]))
+    with (
+        patch.object(tensor_maps, "encode", tensor_map.encode),
+        patch.object(tensor_maps, "_map", tensor_maps._map.__wrapped__),
+    ):
+        maps = [tensor_maps.tensor_maps(fields_of(call), variant).tobytes()] if variant.uses_maps else []
     return Machine(
-        compiled_text(variant, text), blocks, variant.threads, variant.shared_bytes, call.tobytes(),
+        compiled_text(variant, text), blocks, variant.threads, variant.shared_bytes, call.tobytes(), *maps,
         arrays=[(one.ctypes.data, one.ctypes.data + one.nbytes) for one in arrays],
         random=np.random.default_rng(seed),
     ).run()  # fmt: skip

@@ -11,6 +11,7 @@ from support.mock_cuda.abi import Handles, Int, Status, Word, put, require
 from support.mock_cuda.devices import DEFAULT_SHARED_BYTES, current, device_at
 from support.mock_cuda.memory import BACKING_OFFSET, ranges_of
 from support.mock_cuda.streams import enqueue, stream_of
+from support.ptx import tensor_map
 from support.ptx.ptx_machine import Machine, code_of
 
 _MAX_THREADS, _STATIC_SHARED, _REGISTERS, _MAX_DYNAMIC_SHARED = 0, 1, 4, 8  # CUfunction_attribute
@@ -85,6 +86,17 @@ def cuFuncSetAttribute(function, attribute: Int, value: Int):
     total, limit = value + kernel.attributes[_STATIC_SHARED], device_at(_modules[kernel.module].device).shared_bytes
     require(total <= limit, Status.INVALID_VALUE, f"{total} bytes of shared memory, of {limit}")
     kernel.attributes[attribute] = value
+
+
+def cuTensorMapEncodeTiled(
+    to, dtype: Int, rank: Int, address, shape, strides, box, steps, interleave: Int, swizzle: Int, l2: Int, fill: Int
+):  # fmt: skip
+    (columns, tokens, runs), steps = ((Int * 3).from_address(one)[:] for one in (box, steps))
+    is_known = (dtype, rank, columns, runs, steps, interleave, swizzle, fill) == (1, 3, 64, 1, [1, 1, 1], 0, 3, 0)
+    require(is_known, Status.NOT_SUPPORTED, "the mock has only the tensor maps of hopper.cu")
+    require(to % 64 == 0, Status.INVALID_VALUE)
+    data = tensor_map.encode(address, (Word * 3).from_address(shape), (Word * 2).from_address(strides), tokens)
+    ctypes.memmove(to, data, len(data))
 
 
 def cuLaunchKernel(function, blocks: Int, y: Int, z: Int, threads: Int, ty: Int, tz: Int, shared: Int, stream, values):

@@ -122,6 +122,7 @@ static void run_block(Block *block) {
         if (!steps) fail(block, "all threads wait: a deadlock");
         if (total > MAX_STEPS) fail(block, "the kernel does not end");
     }
+    if (block->tensor_copy_count) fail(block, "copies that nobody waits for");
 }
 
 // On failure, `launch->error` says why.

@@ -25,7 +25,7 @@ typedef u64 Register[32];
 
 enum { TID, LANEID, CTAID, NTID, NCTAID, SPECIAL_REGISTERS };  // the first registers; literals are the last
 enum { GLOBAL, SHARED, LOCAL, CONSTANT, SPACE_SHIFT = 60 };  // the top bits of a generic address
-enum { BARRIERS = 16, MAX_WARPS = 32 };
+enum { BARRIERS = 16, MAX_WARPS = 32, MAX_TENSOR_COPIES = 128 };
 
 typedef struct {
     s64 kind;  // see machine.c
@@ -51,6 +51,15 @@ typedef struct {
     u32 lane, group, size, source_size;
 } Copy;
 
+// A tensor map, as tensor_map.py encodes it, and a copy through one.
+typedef struct { u64 address, shape[3], strides[2], box_tokens; } TensorMap;
+typedef struct {
+    u8 *to;
+    void *barrier;
+    TensorMap map;
+    s32 at[3];
+} TensorCopy;
+
 typedef struct {
     struct Block *block;
     Register *registers;
@@ -68,6 +77,8 @@ typedef struct Block {
     Warp warps[MAX_WARPS];
     u32 index, warp_count, alive_threads, pc;
     struct { u32 arrived, expected, vote; } barriers[BARRIERS];
+    TensorCopy tensor_copies[MAX_TENSOR_COPIES];  // in flight
+    u32 tensor_copy_count;
     u64 array_start, array_end;  // of the last access to global memory
     jmp_buf failure;
 } Block;

@@ -2,6 +2,7 @@
 
 import enum
 import functools
+import re
 from typing import NamedTuple
 
 from support.ptx.ptx_library import function_address
@@ -142,6 +143,11 @@ def _cp(parts, *operands):
     if parts[1] in ("ca", "cg"):
         to, source, size = operands[:3]
         yield operate("cp_async", *_address(to, parts), *_address(source, ()), int(size), operands[-1])
+    elif parts[1:4] == ["bulk", "tensor", "3d"]:
+        to, tensor, barrier = operands
+        tensor_map, *coordinates = re.findall(r"[%\w]+", tensor)
+        addresses = *_address(barrier, ["shared"]), *_address(to, ["shared"]), *_address(tensor_map, ())
+        yield operate("copy_tensor", *addresses, *coordinates)
     else:
         yield operate(f"cp_{parts[1]}", *map(int, operands))
 
@@ -150,8 +156,8 @@ def _bar(parts, *operands):
     match parts, operands:
         case ["warp", "sync"], [members]:
             yield operate("converge", members)
-        case ["red", "or", "pred"], [to, barrier, vote]:
-            yield operate("bar_arrive", barrier, "0", vote, True)
+        case ["red", "or", "pred"], [to, barrier, *threads, vote]:
+            yield operate("bar_arrive", barrier, *(threads or ["0"]), vote, True)
             yield operate("bar_wait", barrier, to)
         case ["sync"], [barrier, *threads]:
             yield operate("bar_arrive", barrier, *(threads or ["0"]), "0", True)
@@ -166,8 +172,8 @@ def _mbarrier(parts, *operands):
     match parts[0], operands:
         case "init", [address, count]:
             yield operate("mbarrier_init", *_address(address, parts), count)
-        case "arrive", ["_", address]:
-            yield operate("mbarrier_arrive", *_address(address, parts))
+        case "arrive", ["_", address, *expected_bytes]:
+            yield operate("mbarrier_arrive", *_address(address, parts), *(expected_bytes or ["0"]))
         case "try_wait", [to, address, parity]:  # it never times out
             yield operate("mbarrier_wait", *_address(address, parts), parity)
             yield compute("mov", to, "1")

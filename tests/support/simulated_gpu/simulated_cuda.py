@@ -26,6 +26,7 @@ import numpy as np
 
 from cqsa_arrays.kernels.cuda.call import CALL, ELEMENT_KINDS
 from cqsa_arrays.system import devices, gpu_health
+from support.ptx import tensor_map
 from support.simulated_gpu.simulated_scores import Pairs
 from support.simulated_gpu.simulated_scores import scores as scores_of
 from support.simulated_gpu.simulated_streams import (
@@ -505,6 +506,7 @@ def simulated_gpu(seed: int):
         with (
             TemporaryDirectory() as cache,
             patch.dict(os.environ, CUPY_CACHE_DIR=cache),
+            patch(f"{here}.tensor_maps.encode", tensor_map.encode),
             patch.multiple(devices, MIN_GPU_FLOPS=0, MIN_GPU_FLOPS_PER_BYTE=0),  # small calls go to the GPU, too
         ):
             yield simulator()

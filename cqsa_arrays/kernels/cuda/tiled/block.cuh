@@ -27,7 +27,13 @@ typedef REAL Element;
 constexpr int THREADS = 32 * WARPS, WARP_ROWS = BLOCK_ROWS / WARPS, RING = CHUNKED ? 1 : 2, TILED_PIECES = 32;
 // Elements from one vector in shared memory to the next: eight of them begin in different banks.
 template <int WIDTH>
-constexpr int PITCH = WIDTH + 16 / sizeof(Element);
+constexpr int PITCH = WARP_GROUPS ? (WIDTH + 63) / 64 * 64 : WIDTH + 16 / sizeof(Element);
+
+// Where a coordinate of one of COUNT vectors lies in shared memory. Groups of warps need the atoms of wgmma.cuh.
+template <int WIDTH, int COUNT>
+__device__ __forceinline__ int stored_at(uint32 vector, uint32 d) {
+    return WARP_GROUPS ? (d / 64 * COUNT + vector) * 64 + (d % 64 ^ vector % 8 * 8) : vector * PITCH<WIDTH> + d;
+}
 
 #if TENSOR
 #include "tiled/mma.cuh"
@@ -77,7 +83,7 @@ struct Arrays {
 
 template <int WIDTH>
 struct Vectors {
-    alignas(16) Element rows[BLOCK_ROWS * PITCH<WIDTH>];
+    alignas(WARP_GROUPS ? 1024 : 16) Element rows[BLOCK_ROWS * PITCH<WIDTH>];
     Element columns[RING][BLOCK_KEYS * PITCH<WIDTH>];
 };
 
@@ -130,6 +136,9 @@ struct Block {
             copies_arrived();
             if (!next.more(call)) return;
             arrived(next);
+#if WARP_GROUPS
+            show_to_async();
+#endif
             __syncthreads();
             tile = next, next.step(call, view), next.stage ^= 1;
         }
@@ -218,15 +227,25 @@ struct Copies {
     __device__ __forceinline__ void copy(Element* to, const Element* from, int64 stride, int count, int first) const {
         const int length = dim() - first;
         from += first;
-        if (!block.call.aligned) return copy_rows<Element, COUNT, WIDTH, PITCH<WIDTH>, THREADS>(to, from, stride, count, length, false);
+        if (!block.call.aligned) {
+#pragma unroll 1
+            for (int i = threadIdx.x; i < COUNT * WIDTH; i += THREADS) {
+                const int row = i / WIDTH, d = i % WIDTH;
+                to[stored_at<WIDTH, COUNT>(row, d)] = row < count && d < length ? from[row * stride + d] : Element(0);
+            }
+            return;
+        }
         constexpr int WORD = 16 / sizeof(Element), WORDS = WIDTH / WORD, LANES = WORDS % 8 ? WORDS & -WORDS : 8;
         const int column = threadIdx.x % LANES * WORD;
-#pragma unroll 1
-        for (int row = threadIdx.x / LANES; row < COUNT; row += THREADS / LANES) {
+#pragma unroll WARP_GROUPS ? 8 : 1
+        for (int begin = 0; begin < COUNT; begin += THREADS / LANES) {
+            const int row = begin + threadIdx.x / LANES;
+            if (COUNT % (THREADS / LANES) && row >= COUNT) break;
             const Element* vector = from + min(row, count - 1) * stride + column;
             const int left = row < count ? length - column : 0;
 #pragma unroll
-            for (int j = 0; j < WIDTH; j += LANES * WORD) copy_word(shared_address(to + row * PITCH<WIDTH> + column + j), vector + j, j < left);
+            for (int j = 0; j < WIDTH; j += LANES * WORD)
+                copy_word(shared_address(to + stored_at<WIDTH, COUNT>(row, column + j)), vector + j, j < left);
         }
     }
 };

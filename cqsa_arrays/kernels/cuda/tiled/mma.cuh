@@ -25,7 +25,12 @@ __device__ __forceinline__ uint32 nonzero(uint32 pair) { return (pair << 16 ? 0x
 __device__ __forceinline__ uint32 finite_halves(uint32 pair) { return nonzero(~pair & (ELEMENT == FLOAT16 ? 0x7c007c00 : 0x7f807f80)); }
 
 // Add a product in which an infinity or NaN of b reaches only the rows whose weight for it is not -0.
-__device__ __noinline__ float4 multiply_carefully(float4 sums, uint4 weights, uint32 b0, uint32 b1) {
+#if WARP_GROUPS  // a call would make each of their products wait for the one before
+__forceinline__
+#else
+__noinline__
+#endif
+__device__ float4 multiply_carefully(float4 sums, uint4 weights, uint32 b0, uint32 b1) {
     constexpr uint32 ONES = ELEMENT == FLOAT16 ? 0x3c003c00 : 0x3f803f80;
     auto shown = [&](uint32 pair) { return nonzero(pair ^ 0x80008000) & ONES; };
     const uint32 a[4] = {weights.x, weights.y, weights.z, weights.w};
@@ -38,6 +43,9 @@ __device__ __noinline__ float4 multiply_carefully(float4 sums, uint4 weights, ui
     return {result(0), result(1), result(2), result(3)};
 }
 
+#if WARP_GROUPS
+#include "tiled/groups.cuh"
+#else
 template <int WIDTH, bool DIFFERENCES>
 __device__ __forceinline__ void multiply_vectors(Pairs& x, const Element* rows, const Element* columns, const Call&, int, int) {
     static_assert(!DIFFERENCES, "products of points would lose the digits of small distances");
@@ -60,6 +68,7 @@ __device__ __forceinline__ void multiply_vectors(Pairs& x, const Element* rows, 
         }
     }
 }
+#endif
 
 struct alignas(16) Exchange {};
 
@@ -82,8 +91,12 @@ struct Sums {
             for (int n = 0; n < KEYS; n += 2)
                 a[n / 4][i / 2][n % 4 + i % 2] =
                     ELEMENT == FLOAT16 ? packed(w[i][n] * scale(i), w[i][n + 1] * scale(i)) : packed(w[i][n], w[i][n + 1]);
-        if (careful) add_fragments<true>(a, columns);
-        else add_fragments<false>(a, columns);
+        if (__builtin_expect(careful, 0)) return add_fragments<true>(a, columns);
+#if WARP_GROUPS
+        add_by_group(acc, a, columns);
+#else
+        add_fragments<false>(a, columns);
+#endif
     }
 
     // The weights of long rows are below the range of float16. So each row has a power of two that takes its largest
@@ -110,13 +123,13 @@ struct Sums {
 
     template <bool CAREFUL>
     __device__ __forceinline__ void add_fragments(const uint32 (&a)[KEYS / 4][ROWS / 2][4], const Element* columns) {
-        const uint32 right = shared_address(columns + threadIdx.x % 16 * PITCH<WIDTH> + threadIdx.x % 32 / 16 * 8);
+        const uint32 thread = CAREFUL ? thread_now() : threadIdx.x, key = thread % 16, d = thread % 32 / 16 * 8;
 #pragma unroll
         for (int step = 0; step < KEYS / 4; ++step) {
             uint32 b[4];
 #pragma unroll
             for (int c = 0; c < COLUMNS; c += 2) {
-                if (c % 4 == 0) load_transposed(b, right + 2 * (16 * step * PITCH<WIDTH> + 4 * c));
+                if (c % 4 == 0) load_transposed(b, shared_address(columns) + 2 * stored_at<WIDTH, BLOCK_KEYS>(16 * step + key, 4 * c + d));
                 if (CAREFUL && !SPOILS) b[c % 4] &= finite_halves(b[c % 4]), b[c % 4 + 1] &= finite_halves(b[c % 4 + 1]);
 #pragma unroll
                 for (int i = 0; i < ROWS; i += 2) {

@@ -12,7 +12,7 @@ from typing import ClassVar
 import numpy as np
 
 from ....scoring.attention import Attention
-from ..capabilities import has_products, shared_limit_bytes
+from ..capabilities import HOPPER, has_products, shared_limit_bytes
 from ..probe import Probe
 from ..score import hook_of
 from ..variant import PADDED, Variant
@@ -33,10 +33,13 @@ class TiledVariant(Variant):
     chunk_shapes: ClassVar[tuple[tuple[int, int], ...]] = (64, 2), (64, 1)
     # Whether thread blocks can share the columns of a row, each with a state of its own that a second launch merges.
     divides_columns: ClassVar[bool] = False
+    # The longest vectors that the kernel multiplies by groups of warps (groups.cuh), where the GPU can.
+    max_group_dim: ClassVar[int] = 0
 
     transposed: bool = False
     tensor: bool = False
     chunked: bool = False
+    warp_groups: bool = False
 
     def __str__(self) -> str:
         method = "products on tensor cores" if self.tensor else "plain arithmetic"
@@ -45,6 +48,10 @@ class TiledVariant(Variant):
     @property
     def path(self) -> str | Path:
         return self.file
+
+    @property
+    def architecture(self) -> str | None:
+        return "sm_90a" if self.warp_groups else None
 
     @property
     def real(self) -> np.dtype:
@@ -63,6 +70,7 @@ class TiledVariant(Variant):
     @property
     def options(self) -> tuple[str, ...]:
         defines: dict[str, int] = {"TRANSPOSED": self.transposed, "TENSOR": self.tensor, "CHUNKED": self.chunked}
+        defines["WARP_GROUPS"] = self.warp_groups
         defines |= zip(("HEAD_SLICE", "VALUE_SLICE"), [*self.slice_dims, self.value_dim], strict=False)
         return *super().options, *(f"-D{name}={value:d}" for name, value in defines.items())
 
@@ -83,7 +91,7 @@ class TiledVariant(Variant):
     def vector_bytes(self, dim: int) -> int:
         """Return the size of block.cuh's ``Vectors<dim>``."""
         vectors = self.block_rows + (1 if self.chunked else 2) * self.block_keys
-        return vectors * (dim * np.dtype(self.element).itemsize + 16)
+        return vectors * (-(-dim // 64) * 128 if self.warp_groups else dim * np.dtype(self.element).itemsize + 16)
 
     def struct_bytes(self) -> int:
         """Return the size of the kernel's ``struct Shared``."""
@@ -116,7 +124,16 @@ def tiled_variant(
     hook = family.hook_for(attention, pairs)
     tensor = has_products(element, capability) and "SQUARES" not in hook
     kind = family(family.file.name, element, *dims, 0, 0, 0, 0, hook=hook, transposed=transposed, tensor=tensor)
+    if tensor and capability == HOPPER and max(dims) <= family.max_group_dim:
+        return _for_warp_groups(kind)
     return with_tiles(kind.refined(attention, pairs), shared_limit_bytes(capability))
+
+
+def _for_warp_groups(kind: TiledVariant) -> TiledVariant:
+    """Return ``kind`` for groups.cuh. Wider tiles read the rows from shared memory less often."""
+    variant = replace(next(_padded(kind)), block_rows=128, warps=8, warp_groups=True)
+    variant = replace(variant, block_keys=128 if sum(variant.slice_dims) <= 128 and not kind.hook else 64)
+    return replace(variant, shared_bytes=-(-variant.struct_bytes() // 1024) * 1024)  # the alignment of atoms
 
 
 @lru_cache(maxsize=64)
