@@ -1,4 +1,4 @@
-"""The two passes of the reference over the keys of one head.
+"""The two sweeps of the reference over the keys of one head.
 
 The caller's thread adds up the sums of the blocks in order, so results do not depend on the number of threads.
 """
@@ -36,7 +36,7 @@ class Vectors(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class Passes:
+class HeadReference:
     """The attention of ``queries`` (g, R, D) of g ``heads``.
 
     ``masks`` and ``bias`` hold these rows; ``advance`` gets shares of 1.
@@ -58,7 +58,7 @@ class Passes:
 
     def results(self) -> tuple[np.ndarray, np.ndarray, Rounding | None]:
         """Return the output (g, R, Dv), the log-sum-exp (g, R), and the rounding in ``arithmetic``."""
-        largest, repeats = self._first_pass()
+        largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)
         weight_sum, value_sum = np.zeros(shift.shape), np.zeros((*shift.shape, self.values.dim))
         rounding = self._rounding(shift, repeats)
@@ -82,12 +82,12 @@ class Passes:
                 if rounding is not None and own is not None:
                     rounding.merge(own, rows, running)
 
-        in_order(self._blocks(first_pass=False), compute, take, self.threads)
+        in_order(self._blocks(first_sweep=False), compute, take, self.threads)
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
         return out, lse, None if rounding is None else rounding.result(out, lse, weight_sum)
 
-    def _first_pass(self) -> tuple[np.ndarray, bool]:
+    def _first_sweep(self) -> tuple[np.ndarray, bool]:
         """Return each row's largest score, and whether keys repeat: near each other, or one of the first keys."""
         largest, repeats = np.full(self.queries.shape[:2], -np.inf), False
         first_hashes: np.ndarray | None = None
@@ -107,17 +107,17 @@ class Passes:
         def take(block: KeyBlock, maxima: np.ndarray) -> None:
             largest[:, block.rows] = np.maximum(largest[:, block.rows], maxima)
 
-        blocks = self._blocks(first_pass=True)
+        blocks = self._blocks(first_sweep=True)
         in_order(islice(blocks, 1), compute, take, 1)  # the others need its hashes
         in_order(blocks, compute, take, self.threads)
         return largest, repeats
 
-    def _blocks(self, *, first_pass: bool) -> Iterator[KeyBlock]:
-        """Yield the blocks that any row sees, and count the progress. The first pass takes a quarter of the time."""
+    def _blocks(self, *, first_sweep: bool) -> Iterator[KeyBlock]:
+        """Yield the blocks that any row sees, and count the progress. The first sweep takes a quarter of the time."""
         for block in self.seen.blocks(self.block_tokens, self.masks):
             if len(block.rows):
                 yield block
-            self.advance((0.25 if first_pass else 0.75) * block.pairs / self.seen.pairs)
+            self.advance((0.25 if first_sweep else 0.75) * block.pairs / self.seen.pairs)
 
     def _read(self, source: Vectors, name: str, block: KeyBlock) -> np.ndarray:
         out = self.steps.buffer(name, len(block.tokens), source.dim)

@@ -1,9 +1,9 @@
 """Float64 attention of chosen query rows, straight from the formula: the reference for every other result.
 
-There are two passes over the keys, in blocks: the first finds each row's largest score, the second sums
+There are two sweeps over the keys, in blocks: the first finds each row's largest score, the second sums
 ``exp(score - largest)``. The Numba loops compute them, or NumPy if the loops are under test. No state is re-based or
-merged. On request, the second pass also finds how far rounded scores move the result (docs/design/exactness.md). Memory
-is a few blocks for each thread plus the chosen rows, however long the sequence.
+merged. On request, the second sweep also finds how far rounded scores move the result (docs/design/exactness.md).
+Memory is a few blocks for each thread plus the chosen rows, however long the sequence.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from ..system.ordered import threads_for
 from .block_sums import BlockSums
 from .exact_rows import ReferenceRows as ReferenceRows
 from .exact_rows import Rounding
-from .head_reference import Passes, Vectors
+from .head_reference import HeadReference, Vectors
 from .sources import read_exactly
 from .visible_keys import VisibleKeys
 
 logger = logging.getLogger("cqsa_arrays")
 
-# Number of query rows, times query heads of a key head, that share the passes over the keys.
+# Number of query rows, times query heads of a key head, that share the sweeps over the keys.
 _ROWS_AT_ONCE = 256
 
 # Long vectors take fewer rows and keys at once, with at most so many elements.
@@ -160,7 +160,7 @@ def reference_rows(
                 tokens, threads = _long_blocks(seen, len(heads), dims)
             k_of_head, v_of_head = (Vectors(partial(read_exactly, x, *head), x.shape[3], lock) for x in (k, v))
             target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
-            out[target], lse[target], own_rounding = Passes(
+            out[target], lse[target], own_rounding = HeadReference(
                 queries=_read_rows(q, b, heads, seen.rows), keys=k_of_head, values=v_of_head, seen=seen,
                 masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
                 bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),

@@ -25,7 +25,7 @@ from ..blocks import HostTasks, Tasks, cupy_code
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows
 from .segments import last_keys, segments_of
-from .tasks import Passes
+from .tasks import ChunkTasks
 
 
 @dataclass(frozen=True)
@@ -87,12 +87,12 @@ class _Pass(Reduction):
 
     def _tasks(self, xp: Any, problem: Problem, sizes: Residency) -> Tasks:
         entries = segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
-        passes = Passes(
+        chunks = ChunkTasks(
             xp, self.feature_map, self.normalize, self._decays(problem.key_heads), entries, self.chunk,
             self._division(sizes, xp is not np)[1], max(self.shape[:2]), *self._sum_shape, self.offsets,
         )  # fmt: skip
         [name] = self.returns
-        tasks = {"sums": passes.chunk_sums, "prefixes": passes.prefix_sums, "out": passes.outputs}[name]
+        tasks = {"sums": chunks.chunk_sums, "prefixes": chunks.prefix_sums, "out": chunks.outputs}[name]
         return lambda part, state: map(np.errstate(all="ignore"), tasks(part, state[name]))
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:

@@ -20,7 +20,7 @@ from .segments import Run, Segments
 
 
 @dataclass(frozen=True, slots=True)
-class Passes:
+class ChunkTasks:
     """What the passes know of a call. A task has at most ``capacity`` padded tokens, of all its heads.
 
     ``decays`` are (key heads, variants): a key head has sums for each of its query heads if their decays differ. The
