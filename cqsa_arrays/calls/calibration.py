@@ -32,7 +32,7 @@ from ..planner import (
 )
 from ..planner.cost import kernel_s
 from ..planner.groups import COLUMNS, ROWS
-from ..planner.reduction import GpuCode
+from ..planner.reduction import Compiled, GpuCode
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
 from ..system.gpu_models import model_key
@@ -107,7 +107,7 @@ def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
 def speed_key(problem: Problem, candidate: Candidate, gpu: Gpu | None) -> str:
     """Return the name under which a speed is kept. On a GPU it holds for one kernel with one hook."""
     if gpu is None:
-        return name_of(None, "numba" if problem.reduction.uses_numba else problem.compute_dtype)
+        return name_of(None, "numba" if Compiled.of(problem.reduction).uses_numba else problem.compute_dtype)
     kernel = kernel_of(problem, candidate, gpu)
     if isinstance(kernel, GpuCode):
         return f"{name_of(gpu, problem.rows.dtype)} {kernel.source}"

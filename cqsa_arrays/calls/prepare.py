@@ -26,6 +26,7 @@ from ..engine import (
 from ..planner import (
     Problem,
 )
+from ..planner.reduction import OnGpu, Scored
 from ..storage import (
     DeviceSource,
     OutputFile,
@@ -83,7 +84,7 @@ def prepared(request: Request) -> Iterator[Job]:
         if gpu is None:
             arguments.share_threads(inputs, request.memory, request.options, begun=is_begun(request))
         problem = arguments.build_problem(request.reduction, inputs, result, attention, gpu)
-        if request.reduction.needs_pairs:
+        if Scored.of(request.reduction).needs_pairs:
             arguments.check_visible(problem)
         if gpu is None:
             problem = with_cpu_kernel(request, problem)
@@ -119,7 +120,8 @@ def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
     gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
-    if gpus and gpus[0].index is not None and request.reduction.uses_cublas and (obstacle := cublas_obstacle()):
+    needs_cublas = gpus and gpus[0].index is not None and OnGpu.of(request.reduction).uses_cublas
+    if needs_cublas and (obstacle := cublas_obstacle()):
         if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
             raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
         warn_of_cpu(obstacle)

@@ -8,7 +8,7 @@ from typing import cast
 import numpy as np
 
 from ..planner import Plan
-from ..planner.reduction import QueueingKernel, StreamingKernel
+from ..planner.reduction import Blocked, QueueingKernel, StreamingKernel
 from ..storage.halves import load_conversions
 from ..system import maps
 from ..system.gpu_scope import gpu_scope
@@ -91,7 +91,7 @@ def allocate(
         assert isinstance(results, OutputResults)
         columns = ColumnStates(plan, results.sink, stack)
     if plan.chosen.residency.writes_behind:
-        if problem.reduction.queues_parts:
+        if Blocked.of(problem.reduction).queues_parts:
             return PipelinedResident(cast("QueueingKernel", kernel), operands, states, results, ahead_bytes)
         results = stack.enter_context(closing(WriteBehind(results)))
     return HostResident(kernel, operands, states, results, ahead_bytes, columns)

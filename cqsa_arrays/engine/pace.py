@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from ..planner import DEVICE_PART_S, HOST_PART_S, Plan, Rates
+from ..planner.reduction import Blocked
 from .schedule import Work
 
 # Until the speed is measured, parts are planned to take this fraction of their usual time, for the machine may be slow.
@@ -47,7 +48,7 @@ class Pace:
             )
             self._min_busy_s = MIN_MEASURED_S
         self._keeps_steps = bool(plan.problem.result.column_outputs)  # a cut would change the order of their sums
-        self._is_pipelined = plan.device == "cpu" and plan.problem.reduction.queues_parts
+        self._is_pipelined = plan.device == "cpu" and Blocked.of(plan.problem.reduction).queues_parts
         if self._is_pipelined:  # all rows take equally long
             self._min_busy_s = 0.0
         self._clock, self._lock = clock, threading.Lock()

@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 
 from ..planner import Group, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
-from ..planner.reduction import Block, HostKernel, Part, StreamingKernel
+from ..planner.reduction import Block, Blocked, HostKernel, Part, StreamingKernel
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..storage.inputs import Inputs as Inputs
@@ -81,7 +81,7 @@ class Operands(Generic[AnyBlocks]):
         problem = self.problem
         is_partial = isinstance(self.named[name], Pages) and problem.axes[name] == COLUMNS and not problem.keys_in_place
         if is_partial:
-            visible, tile = work.visible(problem.attention, tokens), problem.reduction.tile_rows or 1
+            visible, tile = work.visible(problem.attention, tokens), Blocked.of(problem.reduction).tile_rows or 1
             tokens &= Range(visible.start - visible.start % tile, visible.stop + -visible.stop % tile)
         return tokens.scaled(problem.tokens_per_row[name])
 

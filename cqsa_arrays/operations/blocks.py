@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ..planner import Buffer, Problem
-from ..planner.reduction import Block, GpuCode, HostKernel, Part, Reduction, Slots
+from ..planner.reduction import Block, Blocked, GpuCode, HostKernel, OnGpu, Part, Reduction, Reshaping, Slots
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
@@ -29,7 +29,7 @@ Tasks = Callable[[Part, State], Iterator[Task]]
 
 
 @dataclass(frozen=True)
-class BlockReduction(Reduction):
+class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
     """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes."""
 
     queues_parts = True
@@ -76,10 +76,6 @@ class BlockReduction(Reduction):
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return preload(f"{__package__}.cuda_blocks").DeviceBlocks(self, problem, sizes, slots_of)
-
-    def merge(self, state: State, other: State) -> State:
-        """One lane computes a row, and it is zero in the others."""
-        return {name: np.add(array, other[name], out=array) for name, array in state.items()}
 
 
 def cupy_code(problem: Problem) -> GpuCode:

@@ -12,7 +12,7 @@ from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
 from ..planner.groups import COLUMNS
-from ..planner.reduction import VECTOR, GpuCode, Reduction, Slots
+from ..planner.reduction import VECTOR, Compiled, GpuCode, OnGpu, Reduction, Scored, Slots
 from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed
@@ -30,7 +30,7 @@ def _attention(problem: Problem) -> Attention:
 
 
 @dataclass(frozen=True)
-class TiledReduction(Reduction):
+class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``."""
 
     cuda_family: ClassVar[type[TiledVariant]]

@@ -13,6 +13,7 @@ from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS, tile_keys
 from ..scoring.masking.condition import is_computed
 from .groups import COLUMNS, ROWS, WHOLE
 from .problem import MASKS, Problem
+from .reduction import Reshaping, StateOutputs
 from .sizes import DISK, HOST, MEMORY, Buffer, Residency, aligned
 
 # Size and number of the page-locked staging of memory through which data is copied between host and device. Where
@@ -99,7 +100,7 @@ def _chunks(problem: Problem, r: Residency, terms: Mapping[str, str], dtype: str
     ):
         for name, operand in problem.along(along).items():
             batch, own_heads, own_tokens, dim = operand.shape  # of a bias, an axis of length 1 is that of all
-            held = heads // problem.query_heads * own_heads if problem.reduction.mixed_heads else heads
+            held = heads // problem.query_heads * own_heads if Reshaping.of(problem.reduction).mixed_heads else heads
             shape = min(held, batch * own_heads), min(math.ceil(tokens * problem.tokens_per_row[name]), own_tokens), dim
             term = terms.get(name, f"chunks of {name}")
             element = dtype if dtype and name not in MASKS else operand.dtype
@@ -177,6 +178,6 @@ def _host_output(problem: Problem, r: Residency) -> Iterator[Buffer]:
 
 def needs_output_slots(problem: Problem) -> bool:
     """Whether finished rows are copied off the device through slots, and not from their states."""
-    reduction, result = problem.reduction, problem.result
-    from_state = reduction.returns_state or (reduction.finishes_in_field and result.place == "new array")
+    outputs, result = StateOutputs.of(problem.reduction), problem.result
+    from_state = outputs.returns_state or (outputs.finishes_in_field and result.place == "new array")
     return not (result.on_device or from_state)

@@ -20,6 +20,7 @@ from .memory_table import (
     total_bytes,
 )
 from .problem import Problem
+from .reduction import Blocked, OnGpu
 from .sizes import DISK, MEMORY, Buffer, Residency
 from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
 
@@ -140,7 +141,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
         if chunks <= 2 and problem.batch * problem.query_heads > 2 * group[0] * group[1]:
             # Groups of one or two launches are short: two are computed at a time while the next is copied in.
             key_slots = query_slots = state_slots = chunks + 2
-        state = None if chunks == 1 and problem.reduction.finishes_in_one_launch(problem) else state
+        state = None if chunks == 1 and OnGpu.of(problem.reduction).finishes_in_one_launch(problem) else state
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots,
         queries.longest if on_disk else problem.query_tokens, state, chunks * CHUNK_TABLE_BYTES, machine.threads,
@@ -181,12 +182,13 @@ def rectangular_residency(
     if machine.gpu:
         # During compute, the next blocks are copied in and finished rows are copied out.
         key_slots, query_slots = min(3, int(key_parts * groups)), min(2, int(query_parts * groups))
-        state = None if (keys_stay or key_parts == 1) and problem.reduction.finishes_in_one_launch(problem) else state
+        if (keys_stay or key_parts == 1) and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
+            state = None
     if keys_stay:
         key_slots = key_parts + (min(key_parts, TILES_IN_FLIGHT) if machine.gpu and groups > 1 else 0)
         query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups)) if machine.gpu else 1
     has_spare_state = writes_behind(problem, machine, group[0] * group[1], query_parts)
-    if has_spare_state and problem.reduction.queues_parts:
+    if has_spare_state and Blocked.of(problem.reduction).queues_parts:
         query_slots = 2
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots, queries.longest,
@@ -266,13 +268,13 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
     else:
         pair_s, most_s = rates.cpu_s(problem.compute_dtype, per_pair, machine.threads), HOST_PART_S
         unit = -(-machine.threads // heads) * HOST_PART_ROWS
-    if block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu):
+    if block_rows := Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
         unit = residency.block_tokens(block_rows) * (1 if machine.gpu else machine.threads)
         keys = 1
     if not machine.gpu:  # under a causal mask, the last rows see twice the mean
         mean_keys = problem.pairs // (problem.batch * problem.query_heads * problem.query_tokens)
         keys = min(keys, 2 * mean_keys + TILE_TOKENS)
-    if tile := problem.reduction.tile_rows:
+    if tile := Blocked.of(problem.reduction).tile_rows:
         unit = tile * (DEVICE_PART_TILES if machine.gpu else -(-machine.threads // residency.key_heads))
     row_s = heads * keys * pair_s
     rows = min(max(unit, int(most_s / row_s) // unit * unit), residency.query_chunk)

@@ -21,6 +21,7 @@ from .machine import DEVICE_TILE_TOKENS, Machine
 from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
 from .problem import Problem
+from .reduction import Blocked
 from .sizes import DISK, HOST, MEMORY
 from .whole import whole_candidate
 
@@ -65,17 +66,16 @@ def choose(
         raise ArgumentError("chunks", chunks, expected, "Leave one of them out.")
     if chunks is not None:
         cover = "cqs"
-    machine = replace(machine, tile=problem.reduction.tile_rows or machine.tile)
+    machine = replace(machine, tile=(blocked := Blocked.of(problem.reduction)).tile_rows or machine.tile)
     whole = whole_candidate(problem, machine) if cover == "auto" and lanes == 1 else None
     if whole is not None and whole.memory_bytes <= budget.memory_bytes and _fits_host(whole, budget):
-        # ``plan`` shows the price of the other cover, and scripts read it.
-        others = () if problem.reduction.to_dict() else rectangular_candidates(problem, machine, budget.memory_bytes)
-        return Plan(problem, device, budget, whole, next(iter(others), None), "the whole problem fits the budget")
+        other = next(iter(rectangular_candidates(problem, machine, budget.memory_bytes)), None)  # plans show its time
+        return Plan(problem, device, budget, whole, other, "the whole problem fits the budget")
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
     fitting_rectangular = [c for c in rectangular if _fits_host(c, budget)]
     price = partial(_price, problem, lanes, machine, cover=cover)
     is_streamed = problem.rows.file_bytes or not problem.result.holds_states
-    if cover == "auto" and fitting_rectangular and is_streamed and problem.reduction.block_rows(problem, gpu=False):
+    if cover == "auto" and fitting_rectangular and is_streamed and blocked.block_rows(problem, gpu=False):
         reason = "each row is read once, so that short chunks suffice"
         return Plan(problem, device, budget, min(fitting_rectangular, key=price), None, reason)
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))

@@ -20,6 +20,7 @@ from .lanes import group_count
 from .machine import Machine
 from .memory_table import needed_bytes
 from .problem import Problem
+from .reduction import Blocked, Reshaping
 from .sizes import DISK, HOST, MEMORY, Residency
 from .streaming import has_few_keys, short_tiles
 
@@ -51,7 +52,7 @@ def head_groups(problem: Problem) -> list[tuple[int, int]]:
     if mask.by_head or any(shape[1] > 1 for shape in shapes):
         return [(1, 1)]
     groups = [(1 if by_batch else problem.batch, heads), (1, heads)]
-    while heads > 1 and not (problem.token_major or problem.reduction.mixed_heads):
+    while heads > 1 and not (problem.token_major or Reshaping.of(problem.reduction).mixed_heads):
         heads = -(-heads // 2)
         groups.append((1, heads))
     return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in dict.fromkeys(groups)]
@@ -173,11 +174,11 @@ def rectangular_candidates(
 
 def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:
     """Return the fewest query tiles to try. Without columns short ones are faster, because they stay in the cache."""
-    if (block_rows := problem.reduction.block_rows(problem, gpu=machine.gpu)) is None:
+    if (block_rows := Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu)) is None:
         return 1
-    blocks = max(problem.reduction.chunk_blocks, 1 if machine.gpu else machine.threads)
+    blocks = max(Blocked.of(problem.reduction).chunk_blocks, 1 if machine.gpu else machine.threads)
     tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
-    if problem.reduction.tile_rows:  # a block is a tile of one key head
+    if Blocked.of(problem.reduction).tile_rows:  # a block is a tile of one key head
         tiles = -(-blocks * problem.heads_per_key // (group[0] * group[1]))
     return -(-machine.tiles(problem.query_tokens) // tiles)
 
@@ -186,7 +187,7 @@ def _streamed(
     problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int], lanes: int
 ) -> Candidate | None:
     """Return short query tiles and as many key blocks, if the mask is narrow, they fit and each lane gets some."""
-    if problem.reduction.tile_rows and not (machine.gpu or problem.keys_in_place) and lanes == 1:
+    if Blocked.of(problem.reduction).tile_rows and not (machine.gpu or problem.keys_in_place) and lanes == 1:
         return _equal_blocks(problem, machine, budget_bytes, group)
     parts = short_tiles(problem, machine, group[0] * group[1])
     if parts is None or (lanes > 1 and parts < MIN_SHORT_TILES_PER_LANE * lanes):
@@ -220,8 +221,8 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
     is_light = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
     longest = min(tiles, (KEY_BLOCK_TOKENS << is_light) // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
-    if problem.reduction.block_rows(problem, gpu=machine.gpu):
-        longest = min(longest, max(problem.reduction.chunk_blocks, machine.threads))
+    if Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
+        longest = min(longest, max(Blocked.of(problem.reduction).chunk_blocks, machine.threads))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.

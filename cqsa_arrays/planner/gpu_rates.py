@@ -17,7 +17,7 @@ from .candidates import DEVICE_PART_S, Candidate
 from .choose import expected_s
 from .machine import Machine, Rates
 from .problem import Problem
-from .reduction import GpuCode
+from .reduction import GpuCode, OnGpu
 
 REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of
@@ -41,7 +41,7 @@ FLOAT64_EXP_FLOPS = 40
 
 def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> GpuCode | Variant:
     """Return the kernel that computes ``candidate`` on ``gpu``."""
-    return problem.reduction.gpu_code(problem, candidate.residency, gpu)
+    return OnGpu.of(problem.reduction).gpu_code(problem, candidate.residency, gpu)
 
 
 def _timed_source(kernel: GpuCode | Variant) -> str:

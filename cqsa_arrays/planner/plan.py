@@ -23,6 +23,7 @@ from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
 from .problem import Problem
 from .reads import ReadMethod, read_methods
+from .reduction import Reshaping
 from .sizes import DISK, HOST, MEMORY, Buffer
 
 # Workers merge the rows that lanes share in at most this many ranges. Each reads the records of all lanes.
@@ -161,7 +162,7 @@ class Plan:
     def groups(self) -> Groups:
         """The groups of heads in the order they run."""
         p, c = self.problem, self.chosen
-        all_heads = p.reduction.mixed_heads is not None
+        all_heads = Reshaping.of(p.reduction).mixed_heads is not None
         return Groups(p.batch, c.batches, p.query_heads, c.heads, p.heads_per_key, p.heads_per_row, all_heads)
 
     def build_cover(self) -> Cover:
@@ -245,7 +246,7 @@ class Plan:
             f"plan {self.identity} on {self.device}{threads}",
             *self._model_lines(),
             *([f"  device       the CPU: {self.device_reason}"] if self.device_reason else []),
-            *([f"  reduction    {p.reduction}"] if p.reduction.to_dict() else []),
+            f"  reduction    {p.reduction}",
             self._shapes_line(),
             f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
             *([f"  skipped      {p.skipping}"] if p.skipping else []),

@@ -23,7 +23,7 @@ from ..storage.inputs import MASKS as MASKS
 from ..storage.inputs import PAIRS
 from ..system.lazy import lazy_attribute, plan_cache
 from .groups import COLUMNS, WHOLE
-from .reduction import Reduction
+from .reduction import Fusing, Reduction, Reshaping, Scored
 
 # The inputs that commands and functions can name, if they have moved.
 INPUTS = ("q", "k", "v", "bias")
@@ -119,7 +119,7 @@ class Problem:
     @lazy_attribute
     def attention(self) -> Attention:
         """The attention of rows over columns."""
-        return self.reduction.oriented(self)
+        return Scored.of(self.reduction).oriented(self)
 
     def along(self, axis: str) -> dict[str, Operand]:
         """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name."""
@@ -190,7 +190,7 @@ class Problem:
     @lazy_attribute
     def column_state(self) -> StateLayout:
         """Layout of the running sums of the column outputs."""
-        dtype = self.reduction.column_dtype(self)
+        dtype = Fusing.of(self.reduction).column_dtype(self)
         return StateLayout(tuple(replace(field, dtype=dtype) for field in self.result.column_outputs), dtype)
 
     @lazy_attribute
@@ -209,7 +209,7 @@ class Problem:
 
     @property
     def query_heads(self) -> int:
-        return self.reduction.mixed_heads or self.rows.shape[1]
+        return Reshaping.of(self.reduction).mixed_heads or self.rows.shape[1]
 
     @property
     def key_heads(self) -> int:

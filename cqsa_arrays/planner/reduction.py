@@ -1,13 +1,13 @@
-"""The interface between the engine and what it computes. docs/design/reductions.md explains how to add one."""
+"""The interface between the engine and what it computes. See docs/design/add-operation.md."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from fractions import Fraction
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, runtime_checkable
 
 import numpy as np
 
@@ -17,6 +17,7 @@ from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
+from ..skipping.verdict import Relevance
 from ..storage.inputs import PAIRS, Inputs
 from ..storage.layout import Layout
 from ..system.devices import Gpu
@@ -130,7 +131,7 @@ class StreamingKernel(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class GpuCode:
-    """What plans know of a CUDA kernel that was never timed. It is priced like the ``similar`` one of attention."""
+    """What plans know of a CUDA kernel that was never timed. It is as fast as the ``similar`` one of attention."""
 
     source: str
     description: str
@@ -170,43 +171,17 @@ class Sample:
     progress: Callable[[float], None]
 
 
-@dataclass(frozen=True)
-class Reduction(ABC):
-    """Reduces the columns that each row sees to a state, and the state to outputs.
+class Core(ABC):
+    """What every reduction defines. With the defaults, it sums its outputs over the columns."""
 
-    A subclass is a frozen dataclass whose fields, its parameters, are plain JSON values. Its ``kind`` names it in
-    records, and begins with the name of its folder in ``operations``. One with inputs "q" and "k" takes the masks,
-    scores and biases of attention; their arrays lie along the axis of "q".
-    """
-
+    # Names it in records. Up to a dot, it is the name of its folder in ``operations``.
     kind: ClassVar[str]
-    # The outputs, computed or carried, that a call returns.
+    # The outputs, computed or copied from inputs, that a call returns.
     returns: ClassVar[tuple[str, ...]] = ("out",)
     # The first field of the state may be accumulated in the memory of the first output.
     accumulates_in_output: ClassVar[bool] = False
-    # Whether it has no columns, and its host kernel is a ``QueueingKernel``.
-    queues_parts: ClassVar[bool] = False
-    # The outputs are the fields of the state as they are. Such a reduction has no output file.
-    returns_state: ClassVar[bool] = False
-    # A field of the state that the kernel of a GPU may overwrite with the only output.
-    finishes_in_field: ClassVar[str | None] = None
     # New results are arrays of the library of the first input, not always of NumPy or CuPy.
     keeps_library: ClassVar[bool] = True
-    # A mask that hides all pairs is taken for a mistake.
-    needs_pairs: ClassVar[bool] = True
-    # The name of a last axis that no input has.
-    new_axis: ClassVar[str] = "rank"
-    # With ``block_rows``: the blocks in a chunk, unless there are more threads.
-    chunk_blocks: ClassVar[int] = 16
-    # The rows that keep a thread of the CPU busy, for prices.
-    item_rows: ClassVar[int] = 768
-    # The kernels that it has for the CPU, unless it computes with NumPy; and whether it was chosen to use Numba's.
-    cpu_kernels: ClassVar[tuple[str, ...]] = ()
-    uses_numba: ClassVar[bool] = False
-
-    def __init_subclass__(cls) -> None:
-        if "kind" in vars(cls):
-            _KINDS[cls.kind] = cls
 
     @property
     @abstractmethod
@@ -217,13 +192,159 @@ class Reduction(ABC):
         """Return the open ``inputs`` as kernels read them. Raises ArgumentError if they do not fit together."""
         return inputs
 
+    @abstractmethod
+    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
+        """Return the outputs, if the caller wants floats of ``dtype`` from arithmetic in ``compute``."""
+
+    def labelled_like(self, output: str) -> tuple[str, str]:
+        """Return the inputs whose names and labels an output has: for its rows, and for its last axis ("": none)."""
+        return self.inputs[0].name, ""
+
+    def state(self, problem: Problem) -> tuple[Field, ...]:
+        """Return the fields of a row's state."""
+        fields = problem.result.outputs
+        return tuple(replace(one, dtype=problem.compute_dtype) if "float" in one.dtype else one for one in fields)
+
+    @abstractmethod
+    def flops_per_pair(self, problem: Problem) -> int:
+        """Return the floating-point operations of a row and a column."""
+
+    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        """Return the buffers of the kernel."""
+        return ()
+
+    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:  # noqa: B027 - optional
+        """Compile or load the kernel, and test it on the current GPU, before the run takes memory or makes files."""
+
+    @abstractmethod
+    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
+        """Return the kernel for the CPU."""
+
+    def merge(self, state: State, other: State) -> State:
+        """Return the state of the same rows over the columns of both, on the host. It may overwrite ``state``."""
+        return {name: np.add(array, other[name], out=array) for name, array in state.items()}
+
+    def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
+        """Return the output ``name`` of rows that have seen all columns; ``in_place``: in the first field."""
+        return state[name]
+
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        """Return the exact results of some rows of each output, computed in float64 without the kernels."""
+        raise NotImplementedError(self.kind)
+
+
+class _Protocol:
+    """A further base class, for the reductions that need it. Its defaults describe all others."""
+
+    @classmethod
+    def of(cls, reduction: Reduction) -> Self:
+        """Return ``reduction`` if it has this protocol, and else the defaults."""
+        return reduction if isinstance(reduction, cls) else cls()
+
+
+class Scored(_Protocol):
+    """Adapts the mask and the score of attention, which a reduction with the inputs "q" and "k" takes."""
+
+    # A mask that hides all pairs is taken for a mistake.
+    needs_pairs: ClassVar[bool] = True
+
+    def oriented(self, problem: Problem) -> Attention:
+        """Return the attention of rows over columns, by whose mask the work is divided and counted."""
+        return problem.definition
+
+    @property
+    def relevance(self) -> Relevance | None:
+        """Which pairs matter to its results, so that the others may be skipped; None: all."""
+        return None
+
     def needs_float64(self, inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
         """Whether the values of q and k need float64. Raises ArgumentError if even that is too narrow."""
         return False
 
-    @abstractmethod
-    def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
-        """Return the outputs, if the caller wants floats of ``dtype`` from arithmetic in ``compute``."""
+
+class Compiled(_Protocol):
+    """Has a vector kernel for the CPU, and perhaps a Numba kernel to fall back on."""
+
+    cpu_kernels: ClassVar[tuple[str, ...]] = ()
+    uses_numba: ClassVar[bool] = False
+    # The rows that keep a thread busy, for estimates of time.
+    item_rows: ClassVar[int] = 768
+
+    def require_vector_kernel(self, problem: Problem) -> None:
+        """Raise KernelError unless the vector kernel compiles and passes its self-test."""
+        raise NotImplementedError
+
+    def with_numba(self) -> Reduction:
+        """Return the same reduction with the Numba kernel."""
+        raise NotImplementedError
+
+
+class OnGpu(_Protocol):
+    """Has a kernel for a GPU."""
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
+        """Describe the kernel for ``gpu``, without importing CuPy."""
+        raise NotImplementedError
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        """Return the ``engine.cuda.kernel.DeviceKernel`` for the current GPU."""
+        raise NotImplementedError
+
+    @property
+    def uses_cublas(self) -> bool:
+        """Whether the kernel multiplies with cuBLAS, which an installation may lack."""
+        return False
+
+    def finishes_in_one_launch(self, problem: Problem) -> bool:
+        """Whether a launch that has all columns of its rows writes the only output, and needs no state."""
+        return False
+
+
+class StateOutputs(_Protocol):
+    """Has outputs that are copied from the state, and need no buffers."""
+
+    # The outputs are the fields of the state as they are. Such a reduction has no output file.
+    returns_state: ClassVar[bool] = False
+    # A field of the state that the kernel of a GPU may overwrite with the only output.
+    finishes_in_field: ClassVar[str | None] = None
+
+
+class Blocked(_Protocol):
+    """Computes fixed blocks of rows, each of which has one column at most."""
+
+    # The blocks in a chunk, unless there are more threads.
+    chunk_blocks: ClassVar[int] = 16
+    # Whether it has no columns, and its host kernel is a ``QueueingKernel``.
+    queues_parts: ClassVar[bool] = False
+
+    def block_rows(self, problem: Problem, *, gpu: bool) -> int | None:
+        """Return the rows of a block, of all heads together. Parts are cut only between blocks."""
+        return None
+
+    @property
+    def tile_rows(self) -> int | None:
+        """Chunks and parts begin at multiples of so many rows and columns. None leaves that to the device."""
+        return None
+
+
+class Reshaping(_Protocol):
+    """Has outputs with other axes than its first input."""
+
+    # The name of a last axis that no input has.
+    new_axis: ClassVar[str] = "rank"
+
+    @property
+    def mixed_heads(self) -> int | None:
+        """The number of heads of the outputs, if each depends on all heads of the inputs. Blocks then have them all."""
+        return None
+
+    def result_layout(self, layout: Layout) -> Layout:
+        """Return the layout of the outputs for that of the first input."""
+        return layout.of_result
+
+
+class Fusing(_Protocol):
+    """Saves a pass by summing for the columns while it reduces the rows."""
 
     @property
     def fused(self) -> Reduction | None:
@@ -241,94 +362,21 @@ class Reduction(ABC):
         """Return the type in which these sums are accumulated."""
         return problem.compute_dtype
 
-    @property
-    def mixed_heads(self) -> int | None:
-        """The number of heads of the outputs, if each depends on all heads of the inputs. Blocks then have them all."""
-        return None
 
-    def result_layout(self, layout: Layout) -> Layout:
-        """Return the layout of the outputs for that of the first input."""
-        return layout.of_result
+@dataclass(frozen=True)
+class Reduction(Core, Scored, Compiled, OnGpu, StateOutputs, Blocked, Reshaping, Fusing):
+    """Reduces the columns that each row sees to a state, and the state to outputs.
 
-    def labelled_like(self, output: str) -> tuple[str, str]:
-        """Return the inputs whose names and labels an output has: for its rows, and for its last axis ("": none)."""
-        return self.inputs[0].name, ""
+    A subclass defines the ``Core``. It is a frozen dataclass whose fields, its parameters, are plain JSON values.
+    """
 
-    @abstractmethod
-    def state(self, problem: Problem) -> tuple[Field, ...]:
-        """Return the fields of the state."""
-
-    def oriented(self, problem: Problem) -> Attention:
-        """Return the attention of rows over columns, by whose mask the work is divided and counted."""
-        return problem.definition
-
-    @abstractmethod
-    def flops_per_pair(self, problem: Problem) -> int:
-        """Return the floating-point operations of a row and a column."""
-
-    def block_rows(self, problem: Problem, *, gpu: bool) -> int | None:
-        """Return how many rows, of all heads together, a reduction of one column per row computes at once.
-
-        Parts are then cut only between such blocks, and chunks are a few blocks long: longer ones would save nothing.
-        """
-        return None
-
-    @property
-    def tile_rows(self) -> int | None:
-        """Chunks and parts begin at multiples of so many rows and columns. None leaves that to the device."""
-        return None
-
-    def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
-        """Return the buffers of the kernel."""
-        return ()
-
-    def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:  # noqa: B027 - optional
-        """Compile or load the kernel, and test it on the current GPU, before the run takes memory or makes files."""
-
-    @abstractmethod
-    def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        """Return the kernel for the CPU."""
-
-    def require_vector_kernel(self, problem: Problem) -> None:
-        """Raise KernelError unless the vector kernel compiles and passes its self-test."""
-        raise NotImplementedError(self.kind)
-
-    def with_numba(self) -> Reduction:
-        """Return the same reduction with the Numba kernel."""
-        raise NotImplementedError(self.kind)
-
-    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
-        """Describe the kernel for ``gpu``, without importing CuPy."""
-        raise NotImplementedError(self.kind)
-
-    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        """Return the ``engine.cuda.kernel.DeviceKernel`` for the current GPU. Without one, the CPU computes."""
-        raise NotImplementedError(self.kind)
-
-    @property
-    def uses_cublas(self) -> bool:
-        """Whether the device kernel multiplies with cuBLAS, which an installation may lack."""
-        return False
+    def __init_subclass__(cls) -> None:
+        if "kind" in vars(cls):
+            _KINDS[cls.kind] = cls
 
     @property
     def runs_on_gpu(self) -> bool:
-        return type(self).device_kernel is not Reduction.device_kernel
-
-    def finishes_in_one_launch(self, problem: Problem) -> bool:
-        """Whether a GPU launch that has all columns of its rows writes the only output, and needs no state."""
-        return False
-
-    @abstractmethod
-    def merge(self, state: State, other: State) -> State:
-        """Return the state of the same rows over the columns of both, on the host. It may overwrite ``state``."""
-
-    def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
-        """Return the output ``name`` of rows that have seen all columns; ``in_place``: in the first field."""
-        return state[name]
-
-    def reference(self, sample: Sample) -> dict[str, Expected]:
-        """Return the exact results of some rows of each output, computed in float64 without the kernels."""
-        raise NotImplementedError(self.kind)
+        return type(self).device_kernel is not OnGpu.device_kernel
 
     @property
     def all_inputs(self) -> tuple[Input, ...]:

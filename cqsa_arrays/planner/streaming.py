@@ -11,6 +11,7 @@ from ..system.lazy import plan_cache
 from .groups import COLUMNS, ROWS
 from .machine import Machine
 from .problem import Problem
+from .reduction import Blocked
 
 # Kernels compute whole tiles, so this many keys are read on both sides of the visible ones.
 MARGIN_KEYS = 512
@@ -57,7 +58,7 @@ def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: 
 @plan_cache(maxsize=64)
 def short_tiles(problem: Problem, machine: Machine, heads: int) -> int | None:
     """Return the number of short query tiles for groups of ``heads``; None if they would read the keys too often."""
-    if machine.gpu or not problem.along(COLUMNS) or problem.reduction.block_rows(problem, gpu=False):
+    if machine.gpu or not problem.along(COLUMNS) or Blocked.of(problem.reduction).block_rows(problem, gpu=False):
         return None
     if not problem.file_bytes and problem.result.place != "file":
         return None
@@ -79,6 +80,6 @@ def writes_behind(problem: Problem, machine: Machine, heads: int, query_parts: i
     """Whether writing a tile takes long enough, beside computing it, to be worth the memory of a second state."""
     if machine.gpu or machine.lean_scratch or query_parts == 1:
         return False
-    if problem.reduction.block_rows(problem, gpu=False):
+    if Blocked.of(problem.reduction).block_rows(problem, gpu=False):
         return problem.result.place == "file"
     return query_parts == short_tiles(problem, machine, heads)

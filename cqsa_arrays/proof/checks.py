@@ -15,7 +15,7 @@ from ..engine import Inputs
 from ..engine.progress import ShareBar
 from ..operations.backward.column_sums import ColumnSums
 from ..planner import Group
-from ..planner.reduction import Reduction, Sample
+from ..planner.reduction import Fusing, Reduction, Reshaping, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
@@ -108,7 +108,7 @@ class Computation:
     def output_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the logical shape of each array of an output file."""
         reduction, inputs, shapes = self.reduction, self.inputs, self._row_shapes(self.reduction)
-        for field in reduction.column_outputs(inputs, self.dtype.name):
+        for field in Fusing.of(reduction).column_outputs(inputs, self.dtype.name):
             shapes[field.name] = *inputs[reduction.labelled_like(field.name)[0]].shape[:3], field.width or 1
         for one in filter(lambda one: one.carried, reduction.inputs):
             shapes[one.name] = self._row_shapes(one.made_by)[one.name] if one.made_by else inputs[one.name].shape
@@ -116,7 +116,8 @@ class Computation:
 
     def _row_shapes(self, reduction: Reduction) -> dict[str, tuple[int, ...]]:
         batch, heads, tokens, _ = self.inputs[reduction.inputs[0].name].shape
-        heads = self.inputs.q.shape[1] if isinstance(reduction, ColumnSums) else reduction.mixed_heads or heads
+        heads = self.inputs.q.shape[1] if isinstance(reduction, ColumnSums) else heads
+        heads = Reshaping.of(reduction).mixed_heads or heads
         fields = reduction.outputs(self.inputs, self.dtype.name, compute_dtype(self.dtype), in_file=True)
         return {field.name: (batch, heads, reduction.row_count(tokens), field.width or 1) for field in fields}
 

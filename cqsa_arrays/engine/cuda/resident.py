@@ -12,7 +12,7 @@ import cupy
 from ...planner import Group, Plan, Problem
 from ...planner.buffers import OUTPUT_SLOTS, needs_output_slots, output_slot
 from ...planner.memory_table import READER_THREADS
-from ...planner.reduction import Part
+from ...planner.reduction import OnGpu, Part, StateOutputs
 from ...planner.sizes import DISK, HOST
 from ...scoring.ranges import Range
 from ...storage import ArraySink
@@ -129,7 +129,7 @@ def allocate_on_device(
     device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
     device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
     problem, named = plan.problem, {name: inputs[name] for name in plan.problem.named}
-    if problem.reduction.uses_cublas:
+    if OnGpu.of(problem.reduction).uses_cublas:
         _ = device.cublas_handle  # takes its memory now, when a smaller plan can still make up for it
     accesses = {name: access_to(one, in_place=problem.named[name].in_place) for name, one in named.items()}
     transfers = _transfers(accesses.values(), results, problem)
@@ -146,7 +146,7 @@ def allocate_on_device(
     }
     operands = Operands(blocks, problem)
     _preload(operands, upload, first)
-    kernel = problem.reduction.device_kernel(
+    kernel = OnGpu.of(problem.reduction).device_kernel(
         problem, plan.chosen.residency, lambda name: arena.take(plan.chosen.buffer(name))
     )
     compute = _compute_streams(plan, 1 if isinstance(kernel, QueuedKernel) and kernel.is_serial else STREAMS)
@@ -225,13 +225,13 @@ def _device_results(
 ) -> DeviceResults:
     problem, holds_states = plan.problem, plan.states_in_result
     assert isinstance(results, OutputResults)
-    if problem.reduction.returns_state:
+    if StateOutputs.of(problem.reduction).returns_state:
         assert isinstance(results.sink, ArraySink)
         return DeviceStatistics(results.sink, problem.state, holds_states=holds_states)
     if problem.result.on_device:
         assert isinstance(results.sink, ArraySink)
         return DeviceArrayOutput(results.sink, kernel, holds_states=holds_states)
-    if (field := problem.reduction.finishes_in_field) and not needs_output_slots(problem):
+    if (field := StateOutputs.of(problem.reduction).finishes_in_field) and not needs_output_slots(problem):
         assert isinstance(results.sink, ArraySink)
         return FinishedInState(results.sink, kernel, field)
     slots = arena.take(plan.chosen.buffer("output"))

@@ -54,8 +54,5 @@ class ColumnSums(WeightedSums):
     def labelled_like(self, output: str) -> tuple[str, str]:
         return "k" if output == "sums" else "q", ""
 
-    def state(self, problem: Problem) -> tuple[Field, ...]:
-        return (Field("sums", None, problem.compute_dtype),)
-
     def flops_per_pair(self, problem: Problem) -> int:
         return 2 * problem.head_dim

@@ -14,7 +14,7 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import VECTOR, Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.reduction import VECTOR, Expected, Fusing, HostKernel, Input, Reduction, Sample, Slots
 from ...planner.sizes import Buffer, Residency
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
@@ -96,7 +96,7 @@ def _queries_of_keys(mask: Mask, group: int) -> Mask:
 
 
 @dataclass(frozen=True)
-class Gradients(WeightedSums):
+class Gradients(WeightedSums, Fusing):
     """A pass of the backward computation. ``normalized`` statistics, those of an output file, have no l: it is 1."""
 
     returns: ClassVar[tuple[str, ...]] = "dq", "dk", "dv"
@@ -168,9 +168,6 @@ class KeyGradients(Gradients):
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return _key_fields(inputs, dtype)
 
-    def state(self, problem: Problem) -> tuple[Field, ...]:
-        return _key_fields(problem, problem.compute_dtype)
-
     def flops_per_pair(self, problem: Problem) -> int:
         return 4 * (problem.head_dim + problem.value_dim) * problem.heads_per_row
 
@@ -195,5 +192,5 @@ class FusedGradients(QueryGradients):
         return 6 * problem.head_dim + 4 * problem.value_dim
 
 
-def _key_fields(inputs: Inputs | Problem, dtype: str) -> tuple[Field, ...]:
+def _key_fields(inputs: Inputs, dtype: str) -> tuple[Field, ...]:
     return Field("dk", inputs.k.shape[3], dtype), Field("dv", inputs.v.shape[3], dtype)

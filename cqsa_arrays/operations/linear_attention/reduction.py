@@ -12,11 +12,11 @@ import numpy as np
 from ...planner import Problem
 from ...planner.candidates import DEVICE_PART_TILES
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Expected, GpuCode, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.reduction import Blocked, Expected, GpuCode, HostKernel, Input, OnGpu, Reduction, Sample, Scored, Slots
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...scoring.attention import Attention
 from ...scoring.masking.intervals import Causal, Full
-from ...scoring.state_layout import Field, State
+from ...scoring.state_layout import Field
 from ...storage.inputs import Inputs
 from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu
@@ -29,7 +29,7 @@ from .tasks import ChunkTasks
 
 
 @dataclass(frozen=True)
-class _Pass(Reduction):
+class _Pass(Reduction, Scored, OnGpu, Blocked):
     """``shape`` is (queries, keys, D, Dv). ``decay`` has one number, or one for each key head or query head.
 
     It counts query i as token ``i + offset``, with one of the ``offsets`` for all batch entries or for each.
@@ -52,12 +52,6 @@ class _Pass(Reduction):
 
     def _decays(self, key_heads: int) -> np.ndarray:
         return np.resize(self.decay, max(key_heads, len(self.decay))).reshape(key_heads, -1)
-
-    def state(self, problem: Problem) -> tuple[Field, ...]:
-        return (replace(problem.result.outputs[0], dtype=problem.compute_dtype),)
-
-    def merge(self, state: State, other: State) -> State:
-        return {name: np.add(array, other[name], out=array) for name, array in state.items()}
 
     @property
     def tile_rows(self) -> int:

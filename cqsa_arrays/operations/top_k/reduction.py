@@ -53,14 +53,8 @@ class TopK(TiledReduction):
     def needs_float64(self, inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
         return needs_float64(inputs, score, is_masked=is_masked)
 
-    def _fields(self, dtype: str) -> tuple[Field, ...]:
-        return Field("scores", self.count, dtype, -np.inf), Field("indices", self.count, "int64", -1)
-
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
-        return self._fields(compute)
-
-    def state(self, problem: Problem) -> tuple[Field, ...]:
-        return self._fields(problem.compute_dtype)
+        return Field("scores", self.count, compute, -np.inf), Field("indices", self.count, "int64", -1)
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 2 * problem.head_dim
