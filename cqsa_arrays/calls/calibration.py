@@ -33,6 +33,7 @@ from ..planner import (
 from ..planner.cost import kernel_s
 from ..planner.groups import COLUMNS, ROWS
 from ..planner.reduction import Compiled, GpuCode
+from ..planner.symmetry import is_symmetric
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
 from ..system.gpu_models import model_key
@@ -83,7 +84,8 @@ def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.in
     """Remember how fast the device has computed a long run, unless it waited for a disk or shared the machine."""
     problem = plan.problem
     alone = plan.lanes == 1 and problem.skipping is None and (gpu is None or not problem.on_disk_bytes)
-    if gpu is None and problem.reduction.to_dict():  # the speed of a processor is that of attention
+    # The speed of a processor is that of ordinary attention.
+    if gpu is None and (problem.reduction.to_dict() or is_symmetric(problem, plan.chosen.residency)):
         return
     alone &= gpu is not None or cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
     if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:

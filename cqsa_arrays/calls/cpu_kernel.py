@@ -10,6 +10,7 @@ from ..durable import JobFolder
 from ..durable.job_record import read_job_record
 from ..planner import Problem
 from ..planner.reduction import NUMBA, VECTOR
+from ..planner.symmetry import SYMMETRIC
 from ..storage import is_on_gpu
 from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError
 from ..system.wording import Choice, Phrase
@@ -45,6 +46,8 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
     it needs the vector kernel and cannot use it.
     """
     reduction, asked, begun = problem.reduction, request.options.kernel, _kernel_of_job(request)
+    if begun:  # its inputs are those with which it began, even if they are now named otherwise
+        problem, begun = replace(problem, q_is_k=begun == SYMMETRIC), NUMBA if begun == NUMBA else VECTOR
     if begun and asked not in ("auto", begun):
         remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
         raise ArgumentError("kernel", repr(asked), f"{begun!r}, as in the unfinished job", remedy)
@@ -74,7 +77,7 @@ def _kernel_of_job(request: Request) -> str | None:
         return VECTOR
     if (job := read_job_record(folder)) is None or (job.device != "cpu" and not job.cpu_lanes):
         return None
-    return NUMBA if job.arithmetic == NUMBA else VECTOR
+    return next((kernel for kernel in (NUMBA, SYMMETRIC) if kernel in job.arithmetic.split()), VECTOR)
 
 
 def _operation(request: Request) -> str:

@@ -11,6 +11,7 @@ from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..planner.reduction import NUMBA
+from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import USE_THE_CPU
@@ -74,6 +75,9 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
     if plan.problem.reduction.uses_numba:
         return replace(plan, kernel="plain Numba loops in float64", arithmetic=NUMBA)
+    if gpu is None and is_symmetric(plan.problem, plan.chosen.residency):
+        kernel_name = "symmetric: one weight serves both directions"
+        return replace(plan, kernel=kernel_name, arithmetic=f"{this_instruction_set()} {SYMMETRIC}")
     if gpu is None:
         return replace(plan, arithmetic=this_instruction_set())
     kernel, (major, minor) = kernel_of(plan.problem, plan.chosen, gpu), gpu.capability

@@ -12,6 +12,7 @@ from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Rates
 from .problem import Problem
 from .sizes import DISK, HOST, Residency
+from .symmetry import TIME_SHARE, is_symmetric
 
 # On a CPU, fetching a key takes as long as computing it for this many rows.
 KEY_FETCH_ROWS = 6
@@ -95,6 +96,7 @@ def estimate_s(
     rows = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
     rows = min(rows, problem.batch * problem.query_heads * problem.query_tokens + problem.pairs // residency.key_chunk)
     compute_s = kernel_s(problem, rates, residency.threads, rows) * idle
+    compute_s *= TIME_SHARE if is_symmetric(problem, residency) else 1
     compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads
     first_rows = residency.key_heads * residency.key_chunk * residency.key_slots * problem.compute_itemsize
     first_s = first_rows * problem.column_dim / rates.disk_read_bytes if once else 0.0

@@ -100,6 +100,7 @@ class Problem:
     definition: Attention
     # If pairs are skipped, the mask of the definition shows only the others.
     skipping: Verdict | None = None
+    q_is_k: bool = False  # known to have the same elements
 
     @lazy_attribute
     def named(self) -> dict[str, Operand]:

@@ -76,7 +76,7 @@ class OrderedItem:
         def end_block() -> None:
             with e.when((target.start >= 0) & call.sums.is_set):
                 stop = target.start + target.tokens
-                self._oldest.value = _wait_turn(e, call, self._work.item, self._chains, stop, self._oldest.value)
+                self._oldest.value = wait_turn(e, call.passed, self._work.item, self._chains, stop, self._oldest.value)
                 _locate(e, call, self.item, target)
                 add(target)
 
@@ -95,11 +95,11 @@ class OrderedItem:
 
 
 @subroutine
-def _wait_turn(e: Emitter, call: KeySumsCall, own: Value, step: Value, key: Value, oldest: Value) -> Value:
+def wait_turn(e: Emitter, all_passed: Value, own: Value, step: Value, key: Value, oldest: Value) -> Value:
     """Wait until the items from ``oldest`` down to ``own`` have passed ``key``. Return the oldest unfinished one."""
     other, unfinished = e.variable(oldest), e.variable(own)
     with e.repeat(lambda: other.value > own):
-        passed = call.passed + other.value * 8
+        passed = all_passed + other.value * 8
         with e.when(_load(passed) < key):
             looks, patience = e.variable(0), _now(e, PATIENCE_NS)
             with e.repeat(lambda: _load(passed) < key):

@@ -11,7 +11,9 @@ from typing import NamedTuple
 import numpy as np
 
 from ...scoring.attention import Attention
-from ...scoring.masking.intervals import Causal
+from ...scoring.block_statistics import BlockStatistics
+from ...scoring.masking.intervals import Causal, Full
+from ...scoring.ranges import Range
 from ...scoring.scores.bias import DistanceBias
 from ...scoring.scores.score import Distance, DotProduct
 from ...system.errors import KernelError
@@ -20,11 +22,14 @@ from ...system.machine_code import code_file
 from .descriptor import Descriptor
 from .driver import compute
 from .processor import processor_name
-from .tiles import SEGMENT_DIM, SPAN_KEYS
+from .symmetric import SymmetricKernel
+from .tiles import SEGMENT_DIM, SPAN_KEYS, SYMMETRIC_TILE_TOKENS, symmetric_sizes
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-12}
 # More than one panel of rows and one span of keys, each with a rest. The row kernel needs whole vectors.
 ROWS, KEYS, DIM = 53, SPAN_KEYS + 101, 16
+# Three tiles with a rest, and values that take register tiles of every size.
+SYMMETRIC_TOKENS, SYMMETRIC_DIM = 2 * SYMMETRIC_TILE_TOKENS + 53, 11
 
 
 class Variant(NamedTuple):
@@ -37,6 +42,7 @@ class Variant(NamedTuple):
     has_distance_bias: bool = False
     has_bias: bool = False
     has_booleans: bool = False
+    symmetric_value_dim: int | None = None  # of the probe of symmetric mode
 
 
 def require_sound(
@@ -50,15 +56,21 @@ def require_sound(
         raise KernelError(failure)
 
 
+def require_sound_symmetry(dtype: str, score: Distance, value_dim: int) -> None:
+    """Do the same for symmetric mode."""
+    if failure := failure_of(*Variant(dtype, kind=score.kind, symmetric_value_dim=SYMMETRIC_DIM * (value_dim > 0))):
+        raise KernelError(failure)
+
+
 @once
-def failure_of(*fields: str | bool) -> str:
+def failure_of(*fields: str | int | None) -> str:
     """Return what is wrong with the ``Variant`` of these ``fields``, or ""."""
     variant = Variant(*fields)  # type: ignore[arg-type]
     passed = replace(code_file(require_sound, (variant, processor_name())), variable="")
     if passed.load() is not None:
         return ""
     try:
-        error = _error(variant)
+        error = _error(variant) if variant.symmetric_value_dim is None else _symmetric_error(variant)
     except KernelError as failure:
         return str(failure)
     if not error <= TOLERANCES[variant.dtype]:
@@ -101,4 +113,21 @@ def _error(variant: Variant) -> float:
         scores += variant.has_bias * bias[0] + (0 if by_distance is None else by_distance.at(keys - row)[0])
         weights = np.exp(scores) * ((keys <= row + offset) & (booleans[0] | (not variant.has_booleans)))
         errors += [lse[0, 0, row] - np.log(total := weights.sum()), *out[0, 0, row] - (v.T * weights).sum(1) / total]
+    return float(np.abs(errors).max())
+
+
+@np.errstate(all="ignore")
+def _symmetric_error(variant: Variant) -> float:
+    """Return the same for the probe of symmetric mode."""
+    tokens, value_dim, score = SYMMETRIC_TOKENS, variant.symmetric_value_dim or 0, Distance(variant.kind, (0.5,))
+    x, v = (np.sin(np.arange(tokens * n) ** 1.5).reshape(tokens, n).astype(variant.dtype) for n in (3, value_dim))
+    scratch_bytes, shape = symmetric_sizes(x.itemsize, 1, tokens, 3, value_dim)
+    state = BlockStatistics.empty((1, 1, tokens), value_dim, variant.dtype)
+    kernel = SymmetricKernel([np.empty(scratch_bytes, np.uint8)], np.empty(shape))
+    kernel.accumulate(Range(0, tokens), x[None, None], v[None, None], state, Attention(Full(), score), lambda _: None)
+    errors, lse, out = [], state.lse()[0, 0], state.output()[0, 0]
+    for row, point in enumerate(x.astype(np.float64)):
+        squares = np.square((point - x) * score.factors(3)).sum(axis=1)
+        weights = np.exp(-np.sqrt(squares) if variant.kind == "laplacian" else -squares)
+        errors += [lse[row] - np.log(total := weights.sum()), *out[row] - (v.T * weights).sum(1) / total]
     return float(np.abs(errors).max())

@@ -26,6 +26,8 @@ GROUP_PANELS = 32
 # Panels that share a pass over the keys if there are few rows. Panels take 20 % longer if each has a pass of its own,
 # 8 % longer in pairs and 2 % longer in fours.
 SHARING_PANELS = 4
+# Symmetric mode transposes squares of weights, and sums tiles of several squares from zero. A square is whole panels.
+SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS = 48, 192
 ALIGNMENT = 64
 # What scores are: products, products with a softcap, minus squared distances, or minus distances.
 PRODUCTS, CAPPED, SQUARES, DISTANCES = range(4)
@@ -128,3 +130,13 @@ def most_panels(tile: Tile, head_dim: int, value_dim: int) -> int:
 def largest_scratch_bytes(dtype: str, rows: int, head_dim: int, value_dim: int, lean: bool = False) -> int:
     """Upper bound on the scratch of one thread over all instruction sets: a plan does not depend on the processor."""
     return max(t.scratch_bytes(rows, head_dim, value_dim, lean) for (_, name), t in _TILES.items() if name == dtype)
+
+
+def symmetric_sizes(
+    itemsize: int, heads: int, tokens: int, head_dim: int, value_dim: int
+) -> tuple[int, tuple[int, ...]]:
+    """Return the bytes of a thread's scratch in symmetric mode, and the shape of the float64 totals."""
+    elements = 2 * SQUARE_TOKENS**2 + SYMMETRIC_TILE_TOKENS * (2 * (1 + value_dim) + head_dim)
+    # Whole tiles, and room for a vector that begins at the last token.
+    padded = tokens + -tokens % SYMMETRIC_TILE_TOKENS + 24
+    return elements * itemsize, (heads * (1 + value_dim) * (itemsize // 4), padded)

@@ -11,6 +11,7 @@ from ...kernels.cpu.segments import LEAST_KEYS
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
 from ...planner.sizes import Residency
+from ...planner.symmetry import may_be_symmetric
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import Condition
 from ...scoring.ranges import Range
@@ -39,6 +40,15 @@ def require_vector_kernel(problem: Problem, needs_panels: bool) -> None:
     variant = problem.compute_dtype, not needs_panels and _by_rows(problem), problem.definition, problem.head_dim
     preload("cqsa_arrays.kernels.cpu.self_test").require_sound(*variant, *arrays)
     load_kernel(problem, needs_panels)
+    if may_be_symmetric(problem):
+        load_symmetric(problem)
+
+
+def load_symmetric(problem: Problem) -> None:
+    """Compile or load the code of symmetric mode. Raises KernelError unless it passes its self-test."""
+    variant = problem.compute_dtype, problem.attention.score, problem.value_dim
+    preload("cqsa_arrays.kernels.cpu.self_test").require_sound_symmetry(*variant)
+    preload("cqsa_arrays.kernels.cpu.symmetric").load(*variant)
 
 
 def load_scores(problem: Problem) -> None:
@@ -89,6 +99,22 @@ def _accumulate(kernel: Kernel, part: Part, state: State) -> None:
         rows["q"], rows.tokens.start, key_blocks(part), BlockStatistics(**state), attention=part.attention,
         done=part.done, bias=rows.arrays.get("bias"), masks=rows.masks,
     )  # fmt: skip
+
+
+class SymmetricAttention:
+    """The HostKernel of attention in symmetric mode."""
+
+    def __init__(self, problem: Problem, slots_of: Slots) -> None:
+        load_symmetric(problem)
+        symmetric = preload("cqsa_arrays.kernels.cpu.symmetric")
+        self._kernel = symmetric.SymmetricKernel(slots_of("scratch"), slots_of("totals")[0])
+
+    def accumulate(self, part: Part, state: State) -> None:
+        (block,), statistics = key_blocks(part), BlockStatistics(**state)
+        self._kernel.accumulate(part.rows.tokens, block.keys, block.values, statistics, part.attention, part.done)
+
+    def close(self) -> None:
+        self._kernel.close()
 
 
 class HostAttention:

@@ -1,0 +1,200 @@
+"""The attention of points over themselves by a distance, in which one weight serves both directions.
+
+A row's largest score is its own, 0, so all weights share that base. Work item I is a tile of rows. It computes the
+weights of each tile J >= I and adds them to the totals of I. Transposed, it adds them to those of J, once item I - 1
+has done so. Both sides are summed in the same order, and each row gets its tiles in ascending order. A row that is
+computed without mirroring, against all tiles, therefore has the same bits.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+from operator import add
+from typing import Any
+
+import numpy as np
+
+from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
+from . import wide
+from .board import Work, _update
+from .emitter import Emitter
+from .key_sums import clear, wait_turn
+from .records import AttentionCall, Block, Keys, item_of
+from .tiles import SEGMENT_DIM, SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
+from .totals import merge_weights, merged_acc
+from .transpose_ir import to_lanes, to_rows
+from .vector_ir import EXP_KEYS, multiply_tile, products
+
+
+class SymmetricCall(AttentionCall):
+    """A call whose only key block has all points. Its work items are the tiles from ``first_tile`` on, of each head."""
+
+    # (batch * heads, 1 + Dv, parts, tokens): l and acc in float64. In that arithmetic, a second part has their errors.
+    totals, part_stride = Field(POINTER), Field()
+    first_tile, items, mirrors = Field(), Field(), Field()
+    passed = Field(POINTER)  # for each item, the token before which it will add nothing more
+
+
+def _unit(e: Emitter, call: SymmetricCall) -> Value:
+    """The factor of all weights, with which no sum of weighted values overflows."""
+    tokens = Keys(call.key_blocks).tokens if e.itemsize == 8 else e.value(SYMMETRIC_TILE_TOKENS)
+    return e.where(call.value_dim > 0, wide.inverse_power(tokens.astype(F64)), 1)
+
+
+def _total(e: Emitter, call: SymmetricCall, head: Value, column: Any, token: Value) -> tuple[Value, Value]:
+    """Pointers to both parts of a total."""
+    high = call.totals + (head * (call.value_dim + 1) + column) * (e.itemsize // 4) * call.part_stride + token * 8
+    return high, high + call.part_stride
+
+
+def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_values: bool) -> None:
+    """Complete the totals of a tile of rows. With ``roots``, scores are minus distances, not minus their squares."""
+    keys, heads, number = Keys(call.key_blocks), call.batches * call.heads, call.items - 1 - work.item
+    head, start = number % heads, (call.first_tile + number // heads) * SYMMETRIC_TILE_TOKENS
+    points, values = (x.row(head // call.heads, head % call.heads, e.value(0)) for x in (keys.keys, keys.values))
+    point_stride, value_stride, rows = keys.keys.row_stride, keys.values.row_stride, keys.tokens - start
+    rows, sum_bytes = e.minimum(rows, SYMMETRIC_TILE_TOKENS), (call.value_dim + 1) * e.itemsize
+    square_bytes, block = SQUARE_TOKENS * e.itemsize, Block.on_stack(e)
+    weights, mirrored, own_sums = (work.scratch + i * SQUARE_TOKENS * square_bytes for i in range(3))
+    other_sums, queries = (own_sums + sum_bytes * (i * SYMMETRIC_TILE_TOKENS) for i in (1, 2))
+    block.maxima, block.key_stride, unit = e.stack(e.vector, e.tile.vectors), point_stride, _unit(e, call)
+    with e.loop(rows, e.tile.rows) as row, e.loop(e.tile.vectors) as v:
+        first = e.minimum(row + v * e.lanes, rows - 1)
+        packed, source = e.at(queries + row * call.head_dim * e.itemsize, 0, v), points + (start + first) * point_stride
+        to_lanes(e, packed, source, point_stride, rows - first, e.itemsize, call.head_dim)
+
+    def add_values(pairs: Value, token: Value, count: Value, sums: Value) -> None:
+        _add_values(e, pairs, count, values + token * value_stride, value_stride, call.value_dim, e.at(sums, 1))
+
+    with e.loop(keys.tokens, SYMMETRIC_TILE_TOKENS, e.where(call.mirrors != 0, start, 0)) as other:
+        tokens, mirrors = e.minimum(keys.tokens - other, SYMMETRIC_TILE_TOKENS), (call.mirrors != 0) & (other > start)
+        clear(e, own_sums, sum_bytes * (2 * SYMMETRIC_TILE_TOKENS))
+        with e.loop(rows, SQUARE_TOKENS) as first_row, e.loop(tokens, SQUARE_TOKENS) as key:
+            block.count, first = e.minimum(tokens - key, SQUARE_TOKENS), points + (other + key) * point_stride
+            with e.loop(e.minimum(first_row + SQUARE_TOKENS, rows), e.tile.rows, first_row) as row:
+                block.scores, sums = weights + (row - first_row) * square_bytes, own_sums + row * sum_bytes
+                panel = queries + row * call.head_dim * e.itemsize
+                _set_weights(e, call, block, panel, first, unit.astype(e.scalar), roots=roots, scales=has_values)
+                _add_along_keys(e, block.scores, sums)
+                if has_values:
+                    add_values(block.scores, other + key, block.count, sums)
+            with e.when(mirrors), e.loop(block.count, e.tile.rows) as column:
+                sums = other_sums + (key + column) * sum_bytes
+                _add_along_rows(e, e.at(weights, column), sums)
+                if has_values:
+                    _transpose(e, e.at(weights, column), mirrored)
+                    add_values(mirrored, start + first_row, e.value(SQUARE_TOKENS), sums)
+        with e.when((call.mirrors != 0) & (number >= heads)):
+            wait_turn(e, call.passed, work.item, heads, other + tokens, work.item + heads)
+        _add_to_totals(e, call, own_sums, head, start, rows, (other == 0).astype(start.type))
+        with e.when(mirrors):
+            _add_to_totals(e, call, other_sums, head, other, tokens, (start == 0).astype(start.type))
+        _update("xchg", call.passed + work.item * 8, other + tokens)
+
+
+@subroutine
+def _set_weights(
+    e: Emitter,
+    call: SymmetricCall,
+    block: Block,
+    queries: Value,
+    keys: Value,
+    unit: Value,
+    *,
+    roots: bool,
+    scales: bool,
+) -> None:
+    """Set ``block.scores`` to the weights of a panel, followed by zeros up to a square."""
+
+    def multiply(first: Value | int, is_later: bool) -> None:
+        dim, at = e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
+        arrays = e.at(queries, first), keys + at, dim, call.factors + at
+        products(e, block, *arrays, width=e.tile.vectors, squares=True, add=is_later)
+
+    multiply(0, False)
+    with e.range(SEGMENT_DIM, call.head_dim, SEGMENT_DIM) as first:
+        multiply(first, True)
+    scores, size = block.scores, e.lanes * e.itemsize
+    with e.loop(block.count * (e.tile.vectors * size), EXP_KEYS * size) as offset:
+        exponents = [e.load(scores + offset, 0, j) for j in range(EXP_KEYS)]
+        for j, weight in enumerate(e.exps([-e.intrinsic("sqrt", -x) if roots else x for x in exponents])):
+            e.store(weight * unit if scales else weight, scores + offset, 0, j)
+    with e.when(block.count < SQUARE_TOKENS):
+        clear(e, e.at(scores, block.count), (SQUARE_TOKENS - block.count) * (e.tile.vectors * size))
+
+
+@subroutine
+def _add_along_keys(e: Emitter, weights: Value, sums: Value) -> None:
+    """Add the weights of each row of a panel to its sum, in the order of ``_add_along_rows``."""
+    with e.loop(e.tile.vectors) as v:
+        first = e.at(weights, 0, v)
+        terms = [reduce(add, (e.load(first, j, 0) for j in range(i, SQUARE_TOKENS, e.lanes))) for i in range(e.lanes)]
+        while half := len(terms) // 2:
+            terms = list(map(add, terms[:half], terms[half:]))
+        e.store(e.load(sums, 0, v) + terms[0], sums, 0, v)
+
+
+@subroutine
+def _add_along_rows(e: Emitter, weights: Value, sums: Value) -> None:
+    """Add the weights of each of a panel of keys to its sum: first the vectors of a square, then their lanes."""
+    places = [(panel * SQUARE_TOKENS, v) for panel, v in np.ndindex(SQUARE_TOKENS // e.tile.rows, e.tile.vectors)]
+    with e.loop(e.tile.vectors) as w:
+        first = e.at(weights, w * e.lanes)
+        terms = [reduce(add, (e.load(first, at + j, v) for at, v in places)) for j in range(e.lanes)]
+        e.store(e.load(sums, 0, w) + e.sums(terms), sums, 0, w)
+
+
+@subroutine
+def _transpose(e: Emitter, weights: Value, out: Value) -> None:
+    """Write the weights of a panel of keys, for all rows of a square, as a panel array whose lanes are these keys."""
+    with e.loop(SQUARE_TOKENS // e.tile.rows) as panel, e.loop(e.tile.vectors) as v, e.loop(e.tile.vectors) as w:
+        source = e.at(weights, panel * SQUARE_TOKENS + w * e.lanes, v)
+        target = e.at(out, panel * e.tile.rows + v * e.lanes, w)
+        for i, vector in enumerate(e.transposed([e.load(source, j, 0) for j in range(e.lanes)])):
+            e.store(vector, target, i, 0)
+
+
+@subroutine
+def _add_values(
+    e: Emitter, weights: Value, count: Value, values: Value, stride: Value, value_dim: Value, sums: Value
+) -> None:
+    """Add ``count`` weighted values to the ``sums`` (Dv, rows) of a panel."""
+    vectors, whole = range(e.tile.vectors), value_dim & -e.tile.keys
+    paired = value_dim & -2
+    for start, stop, step in ((e.value(0), whole, e.tile.keys), (whole, paired, 2), (paired, value_dim, 1)):
+        with e.range(start, stop, step) as column:
+            pointers, out = [values + (column + j) * e.itemsize for j in range(step)], e.at(sums, column)
+            for j, terms in enumerate(multiply_tile(e, pointers, stride, weights, count, e.tile.vectors)):
+                for v in vectors:
+                    e.store(e.load(out, j, v) + terms[v], out, j, v)
+
+
+@subroutine
+def _add_to_totals(
+    e: Emitter, call: SymmetricCall, sums: Value, head: Value, start: Value, tokens: Value, is_first: Value
+) -> None:
+    """Add the sums of a tile to its totals, or begin these."""
+    with e.loop(call.value_dim + 1) as column, e.loop(tokens, e.tile.rows) as row:
+        panel, first = sums + row * (call.value_dim + 1) * e.itemsize, _total(e, call, head, column, start + row)
+        for v in range(e.tile.vectors):
+            high, low = (part + v * e.lanes * 8 for part in first)
+            with e.when(is_first != 0):
+                for part in (high, low)[: e.itemsize // 4]:
+                    part.store(e.value(0, e.wide))
+            wide.add_to_sum(e, high, low, e.splat(e.value(1.0, F64)), e.load(panel, column, v).astype(F64))
+
+
+def write_rows(e: Emitter, call: SymmetricCall, work: Work) -> None:
+    """Make complete totals the state of rows that had seen no key."""
+    item, acc, unit = item_of(e, call, work.item), work.scratch, e.splat(_unit(e, call))
+    with e.loop(item.stop_row, e.lanes, item.first_row) as row:
+        head, count = item.batch * call.heads + item.head, item.stop_row - row
+
+        def total(column: Any) -> Value:
+            return wide.whole_sum(e, *_total(e, call, head, column, call.query_start + row))
+
+        factors = merge_weights(e, call, item, row, count, e.value(0, e.wide), total(0), unit)
+        with e.when(call.value_dim > 0):
+            with e.loop(call.value_dim) as column:
+                e.store(merged_acc(e, e.splat(0), total(column + 1), factors), acc, column, 0)
+            to_rows(e, acc, call.acc.row(item.batch, item.head, row), call.acc.row_stride, count, call.value_dim)
