@@ -1,7 +1,8 @@
-"""Reductions without columns that are written with NumPy's functions. On a GPU they get CuPy's, by default."""
+"""Reductions whose host kernel is written with NumPy's functions."""
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
@@ -18,14 +19,38 @@ from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas, single_threaded_blas_here
-from ..system.devices import Gpu
-from ..system.forks import preload
 from ..system.workers import Batch, Workers
-from .scratch import ALIGNMENT, MAX_ARRAYS, Scratch
 
+# Each array begins at a multiple of this, and a buffer has room to align so many.
+ALIGNMENT, MAX_ARRAYS = 256, 32
 # A task computes in a slot of scratch. Those of a part may run in any order.
 Task = Callable[[Any], None]
 Tasks = Callable[[Part, State], Iterator[Task]]
+
+
+@dataclass(slots=True)
+class Scratch:
+    """Cuts arrays of NumPy or CuPy (``xp``) from ``memory``, which the plan has counted. ``dtype`` is the default."""
+
+    xp: Any
+    memory: Any
+    dtype: str
+    used_bytes: int = 0
+
+    def empty(self, *shape: int, dtype: str | None = None) -> Any:
+        """Return an uninitialised array."""
+        element, start = np.dtype(dtype or self.dtype), -(-self.used_bytes // ALIGNMENT) * ALIGNMENT
+        self.used_bytes = start + math.prod(shape) * element.itemsize
+        assert self.used_bytes <= len(self.memory), "the plan has not counted this array"
+        return self.memory[start : self.used_bytes].view(element).reshape(shape)
+
+    def contiguous(self, array: Any) -> Any:
+        """Return ``array`` in C order and the type of the arithmetic: itself, or a copy."""
+        if array.flags.c_contiguous and array.dtype == self.dtype:
+            return array
+        copy = self.empty(*array.shape)
+        copy[...] = array
+        return copy
 
 
 @dataclass(frozen=True)
@@ -70,12 +95,6 @@ class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
             return (partial(compute, part, state, tokens) for tokens in part.rows.tokens.split(length))
 
         return HostTasks(tasks, slots_of("scratch"))
-
-    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
-        return cupy_code(problem)
-
-    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        return preload(f"{__package__}.cuda_blocks").DeviceBlocks(self, problem, sizes, slots_of)
 
 
 def cupy_code(problem: Problem) -> GpuCode:

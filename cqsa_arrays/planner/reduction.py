@@ -414,8 +414,9 @@ class Reduction(Core, Scored, Compiled, OnGpu, StateOutputs, Blocked, Reshaping,
             case {"kind": str(kind), **parameters} if (folder := kind.partition(".")[0]).isidentifier():
                 if kind not in _KINDS and find_spec(package := f"cqsa_arrays.operations.{folder}"):
                     preload(f"{package}.reduction")
+                values = {str(name): tuple(one) if isinstance(one, list) else one for name, one in parameters.items()}
                 try:
-                    return _KINDS[kind](**{str(name): value for name, value in parameters.items()})
+                    return _KINDS[kind](**values)
                 except (KeyError, TypeError):
                     pass
         raise ValueError(f"an unknown reduction: {entry!a:.80}")

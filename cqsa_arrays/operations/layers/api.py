@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from numbers import Real
 from typing import Any
 
 import numpy as np
 
 from ...calls.arguments import check_layout, shown, whole_number
-from ...calls.options import Options
+from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
@@ -23,7 +23,6 @@ from .layer import Layer
 from .norm import Norm
 from .rotation import Rotary
 
-DEFAULTS = Options()
 # Positions up to here are exact in float64, with room for the tokens.
 MAX_OFFSET = 1 << 52
 # What configurations of models call the same functions.
@@ -381,7 +380,7 @@ def _rotation(keywords: Any, split_heads: int | None) -> dict[str, Any]:
         raise ArgumentError("rotary", f"{keywords!a:.80}", expected, remedy)
     if split_heads is None:
         raise ArgumentError("split_heads", "None", "the number of heads that rotary turns", "Pass it, too.")
-    return rotary.request(None, **keywords).reduction.parameters
+    return asdict(rotary.request(None, **keywords).reduction)
 
 
 def _request(

@@ -14,10 +14,11 @@ from ...kernels.cuda.cubin import load
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
 from ...planner.sizes import Residency
-from ...scoring.state_layout import State
-from ...system.cupy_internals import Matrices, multiply_transposed
-from ..scratch import ALIGNMENT
+from ...scoring.state_layout import State, rows_of_state
+from ...system.cupy_internals import Matrices, multiply_transposed, without_tf32
+from ..blocks import ALIGNMENT, Scratch
 from .dense import Dense, FeedForward
+from .function import RowFunction
 from .layer import Layer
 from .norm import Norm
 from .rotation import Rotary
@@ -180,3 +181,21 @@ def _in_order(weight: Any) -> Any:
     """Return ``weight``, or a copy if its rows overlap or run backwards, which cuBLAS cannot read."""
     *_, rows, width = weight.shape
     return weight if rows == 1 or weight.strides[2] >= width * weight.itemsize else cupy.ascontiguousarray(weight)
+
+
+class DeviceFunction(QueuedKernel):
+    """Calls the caller's function on one block after the other."""
+
+    is_serial = True
+
+    def __init__(self, reduction: RowFunction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+        super().__init__(problem)
+        self._reduction, self._tokens = reduction, sizes.block_tokens(reduction.block_rows(problem, gpu=True))
+        self._memory = slots_of("scratch")[0]
+
+    def launch(self, part: Part, state: State) -> None:
+        with without_tf32():
+            for tokens in part.rows.tokens.split(self._tokens):
+                own = rows_of_state(state, tokens.within(part.rows.tokens))
+                scratch = Scratch(cupy, self._memory, self.problem.compute_dtype)
+                self._reduction.compute(part.rows.part(tokens), part.whole, own, scratch)

@@ -10,7 +10,7 @@ import numpy as np
 
 from ...planner import Problem
 from ...scoring.ranges import Range
-from ..scratch import Scratch
+from ..blocks import Scratch
 from .activations import ACTIVATIONS, TEMPORARIES
 from .layer import BLOCK_ELEMENTS, Layer, Rounding, Shaped
 from .norm import Norm

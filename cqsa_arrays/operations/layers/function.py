@@ -23,19 +23,20 @@ from ...durable import JobFolder
 from ...durable.job_record import read_job_record
 from ...planner import Problem
 from ...planner.groups import ROWS
-from ...planner.reduction import Block, Expected, Input, Sample
+from ...planner.reduction import Block, Expected, GpuCode, Input, Sample, Slots
+from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import INTEGERS, is_on_gpu, unconverted
 from ...storage.inputs import Inputs
 from ...system.blas import single_threaded_blas, single_threaded_blas_here
+from ...system.devices import Gpu
 from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ...system.gpu_scope import gpu_scope, to_host
 from ...system.wording import Choice, Phrase
-from ..blocks import BlockReduction
+from ..blocks import ALIGNMENT, BlockReduction, Scratch, cupy_code
 from ..exact import read_tokens, unit_roundoff
-from ..scratch import ALIGNMENT, Scratch
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
 
 # The function is tried on this many rows, to learn the shape and the type of its results.
@@ -94,6 +95,12 @@ class RowFunction(BlockReduction):
         """The arguments, a copy of the result, and room for the one that the function allocates."""
         row_bytes = sum(np.dtype(dtype).itemsize * int(np.prod(shape)) for dtype, shape in self.arguments)
         return heads * tokens * (row_bytes + 2 * problem.state.row_bytes) + ALIGNMENT * self.count
+
+    def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
+        return cupy_code(problem)
+
+    def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
+        return preload(f"{__package__}.cuda").DeviceFunction(self, problem, sizes, slots_of)
 
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
         target, arrays = state["out"], []

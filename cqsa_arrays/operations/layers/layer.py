@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import ml_dtypes
@@ -21,9 +21,8 @@ from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.errors import ArgumentError
 from ...system.forks import preload
-from ..blocks import BlockReduction
+from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens, unit_roundoff
-from ..scratch import ALIGNMENT, Scratch
 from .step import MAX_BLOCK_ELEMENTS
 
 # Elements of a block that is computed element by element: it stays in the cache, and its calls cost little.
@@ -52,11 +51,6 @@ class Layer(BlockReduction):
     split_heads: int | None = None
     join_heads: bool = False
     tokens_first: bool = False
-
-    def __post_init__(self) -> None:
-        for one in fields(self):
-            if isinstance(value := getattr(self, one.name), list):  # from JSON
-                object.__setattr__(self, one.name, tuple(value))
 
     @abstractmethod
     def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:

@@ -11,7 +11,7 @@ import numpy as np
 
 from ...planner import Problem
 from ...scoring.ranges import Range
-from ..scratch import Scratch
+from ..blocks import Scratch
 from .layer import Layer, Rounding, Shaped
 
 # In longer rows, the running sums of BLAS lose the small squares that follow a large one. NumPy sums in pairs.

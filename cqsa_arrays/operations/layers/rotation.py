@@ -12,7 +12,7 @@ from ...planner import Problem
 from ...scoring.ranges import Range
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
-from ..scratch import Scratch
+from ..blocks import Scratch
 from .layer import Layer, Rounding, Shaped
 
 # The positions of a block are made from a table of this many: arange would allocate.
