@@ -27,7 +27,7 @@ for tool in ${2:-memcheck synccheck racecheck}; do
   for operation in backward sums top; do
     echo "check $tool tiled '(test_dimensions or test_masks_and_scores and hooks) and $operation'"
   done
-  echo "check $tool top_k 'test_the_screen and f4-32 or test_a_part_may_end'"
+  echo "check $tool top_k 'test_the_screen and f4-32 or test_parts_span'"
   echo "check $tool 'layers linear_attention' 'test_activations or test_norms_of_any or test_heads_are_joined or test_arrays_on_the_gpu'"
   # Every kernel with a score; rows.cu has no other use. And merge.cu.
   echo "check $tool 'variants few_rows' 'test_scores or test_parts_of_the_keys_are_merged and random-37'"

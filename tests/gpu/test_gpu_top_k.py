@@ -72,8 +72,7 @@ def test_parts_of_the_keys_change_nothing(grids, dtype, count, masked):
         assert grids[-1][1] or (xp is np and count > 10)  # copied keys get less room
 
 
-def test_a_part_may_end_within_a_tile(grids):
-    """Tiles begin with their chunk of keys, and parts with the launch."""
+def test_parts_span_several_chunks(grids):
     q, k = (cupy.asarray(normal(3003, 8, dtype="f2", seed=seed).round()) for seed in range(2))
     options, mask = cqsa.Options(cover="cqs", chunks=7), lambda query: query < 3
     results = top_k(q, k, 2, mask=mask, options=options)
@@ -93,8 +92,9 @@ def without_screen(*arguments, **keywords):
 
 
 def near_ties(q, k):
-    """Keys that differ by less than float16 resolves, among others."""
-    k[::9] = q[0] * (1 + 1e-5 * k[::9])
+    """The first tile sets each row's last entry. Later keys beat it by less than float16 resolves."""
+    k[:60] = np.tile(q, (3, 1)) * (1 + 1e-4 * k[:60])
+    k[60::7] = np.tile(q, (6, 1)) * (1 + 1e-4 * k[60::7])
 
 
 def magnitudes(q, k):
@@ -102,16 +102,16 @@ def magnitudes(q, k):
     k *= 2.0 ** (12 * (np.arange(len(k))[:, None] // 150 % 3))
 
 
-def one_large_coordinate(q, k):
-    """The others underflow in float16, and they decide."""
-    q[:, 0], k[:, 0] = 0, 2.0**40
+def underflow(q, k):
+    """The best keys become 0 with the scale of the others."""
+    q[:], k[:] = abs(q), -(2.0**40) * abs(k)
+    k[:3], k[40::40] = 1, np.linspace(1.1, 2, 22)[:, None]
 
 
 def rounded_alike(q, k):
-    """Every coordinate of the best keys is rounded down by nearly all that the bound allows."""
-    q[:] = 1 + 2.0**-11 - 2.0**-20
-    k[:] = -abs(k)
-    k[::40] = (q[0, 0] - 2.0**-22 * np.arange(len(k[::40]))[::-1])[:, None]
+    """Every coordinate of the queries and of the best keys is rounded down by nearly all that the bound allows."""
+    q[:], k[:] = 1 + 2.0**-11 - 2.0**-20, -abs(k)
+    k[:3], k[40::40] = q[0] - 2.0**-16, q[0] - 2.0**-21 * np.arange(22)[::-1, None]
 
 
 def not_finite(q, k):
@@ -123,7 +123,7 @@ def far_from_the_origin(q, k):
     k += 1000
 
 
-DATA = near_ties, magnitudes, one_large_coordinate, rounded_alike, not_finite, far_from_the_origin
+DATA = near_ties, magnitudes, underflow, rounded_alike, not_finite, far_from_the_origin
 SCORES = {
     "product": {}, "negative": {"scale": -0.3}, "mask": {"mask": normal(20, 900) > -1},
     "gaussian": {"score": cqsa.gaussian(1.5)}, "laplacian": {"score": cqsa.laplacian(np.linspace(0.5, 2, 41))},

@@ -109,7 +109,7 @@ class Launcher:
             _set_steps(call, bias, mask, blocks[0].tokens)
         arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, column_heads)
         grid = batches * heads * -(-count // variant.block_rows) * variant.slices(dim, own.values.shape[3])
-        parts = self._divide(call, grid, Range(blocks[0].start, blocks[-1].tokens.stop), state)
+        parts = self._divide(call, grid, blocks, state)
         self._queue(grid * parts, call, arrays)
         if parts > 1:
             call["merged"] = parts
@@ -119,16 +119,17 @@ class Launcher:
         opaque = tuple(one.view((np.void, one.itemsize)) for one in arguments)
         self._function((grid,), (self._variant.threads,), opaque, shared_mem=self._variant.shared_bytes)
 
-    def _divide(self, call: np.ndarray, grid: int, columns: Range, state: Sequence[Any]) -> int:
-        """Divide the ``columns`` of ``call`` until its ``grid`` fills the GPU, and return the number of parts."""
-        if self._room is None:
+    def _divide(self, call: np.ndarray, grid: int, blocks: Sequence[KeyBlock], state: Sequence[Any]) -> int:
+        """Divide the columns of ``call`` until its ``grid`` fills the GPU, and return the number of parts."""
+        tile, columns = self._variant.block_keys, Range(blocks[0].start, blocks[-1].tokens.stop)
+        # Tiles begin with their block. A part that ended within a tile would leave all of it to both neighbours.
+        if self._room is None or any((block.start - columns.start) % tile for block in blocks):
             return 1
         multiprocessors = cupy.cuda.runtime.deviceGetAttribute(_MULTIPROCESSORS, cupy.cuda.runtime.getDevice())
         wanted = multiprocessors * RESIDENT_WARPS // self._variant.warps // grid
         parts = min(wanted, self._room.nbytes // sum(field.nbytes for field in state))
         if (parts := min(parts, max_parts(len(columns), state[0].shape[3]))) < 2:
             return 1
-        tile = self._variant.block_keys
         call["part_keys"] = keys = -(-len(columns) // parts // tile) * tile
         call["parts"], call["partial"] = -(-len(columns) // keys), self._room.data.ptr
         return -(-len(columns) // keys)

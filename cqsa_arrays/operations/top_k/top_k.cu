@@ -7,8 +7,8 @@
 // With SCREENS, a tile first gets bounds of its scores from tensor cores. If few keys pass with these, they wait with the
 // score NaN, and are scored exactly before the merge. Otherwise the whole tile is.
 //
-// With `call.parts`, each part of the keys has thread blocks and lists of its own, in `call.partial`. A second launch, with
-// `call.merged` and a row for each warp, merges these lists into the state.
+// With `call.parts`, each part of the keys, of whole tiles, has thread blocks and lists of its own, in `call.partial`. A second
+// launch, with `call.merged` and a row for each warp, merges these lists into the state.
 #include "tiled/block.cuh"
 
 __device__ __forceinline__ float not_a_number() { return __int_as_float(0x7fffffff); }
@@ -189,17 +189,6 @@ __device__ __forceinline__ void clear_own_lists(const Block& block) {
     __syncwarp();
 }
 
-// Tiles begin with their piece, so one may reach into a neighbouring part, whose keys get the score -inf.
-__device__ __forceinline__ void hide_other_parts(Pairs& scores, const Block& block, const Tile& tile) {
-    if (block.call.parts <= 1) return;
-    const int64 low = block.view.outer.low - tile.token(block.call), high = block.view.outer.high - tile.token(block.call);
-    if (low <= 0 && high >= BLOCK_KEYS) return;
-    const int from = int(most(low, 0)) - first_key(), to = int(least(high, BLOCK_KEYS)) - first_key();
-    Block::each_pair([&](int i, int n) {
-        if (key_step(n) < from || key_step(n) >= to) scores[i][n] = negative_infinity(REAL(0));
-    });
-}
-
 // Whether so many of a warp's `bounds` pass that scoring the tile is faster than scoring them one by one. With CHUNKED, a barrier.
 __device__ __forceinline__ bool many_pass(const Pairs& bounds, const Block& block, const Selection (&rows)[ROWS]) {
     int passing = 0;
@@ -235,7 +224,6 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
             exact = many_pass(scores, block, rows);
 #endif
             if (exact) factors.multiply(scores, tile), block.score(scores, tile);
-            hide_other_parts(scores, block, tile);
 #pragma unroll
             for (int i = 0; i < ROWS; ++i) {
                 bool all_worse = true;
