@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.foreign_arrays import ByDlpack, ByInterface
-from support.cases.gpu_cases import assert_close, assert_lse_close, device_free, exact, qkv
+from support.cases.gpu_cases import assert_close, assert_lse_close, device_free, exact, qkv, sized
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.system.gpu_scope import to_host
@@ -96,14 +96,16 @@ def test_numbers_of_masks_and_scores_may_be_on_a_gpu(second, make, values, wrap)
 
 
 @contextmanager
-def full_device(pool):
-    """Yield a list of blocks of ``pool`` that leave no memory free, largest first."""
+def full_device(pool, spare_bytes=0):
+    """Yield a list of blocks of ``pool`` that leave only ``spare_bytes`` free, largest first."""
+    spare = cupy.cuda.Memory(spare_bytes)
     blocks, size = [], device_free()
     while size := min(size, max(cupy.cuda.runtime.memGetInfo()[0], pool.free_bytes())) // 512 * 512:
         try:
             blocks.append(pool.malloc(size))
         except MemoryError:
             size //= 2
+    del spare
     try:
         yield blocks
     finally:
@@ -115,12 +117,15 @@ def full_device(pool):
 @pytest.mark.parametrize("split", [False, True], ids=["whole block", "split block"])
 @pytest.mark.whole_gpu
 def test_idle_memory_of_a_pool_is_used(own_pool, split):
-    expected = cqsa.attention(*ARRAYS, device="cuda:0")
+    spare_bytes = sized(32 << 20, 0)  # a real driver needs memory for each stream
+    arrays, call = qkv(1, 2, sized(1 << 17, 70), 64, dtype="f2"), {"device": "cuda:0"}
+    assert cqsa.plan(*arrays, **call).memory_bytes > spare_bytes
+    expected = cqsa.attention(*arrays, **call)
     pool = cupy.cuda.MemoryPool() if own_pool else cupy.get_default_memory_pool()
-    with cupy.cuda.using_allocator(pool.malloc), full_device(pool) as blocks:
+    with cupy.cuda.using_allocator(pool.malloc), full_device(pool, spare_bytes) as blocks:
         del blocks[0]
         blocks += [pool.malloc(512)] * split
-        assert np.array_equal(cqsa.attention(*ARRAYS, device="cuda:0"), expected)
+        assert np.array_equal(cqsa.attention(*arrays, **call), expected)
 
 
 @pytest.mark.whole_gpu
@@ -138,6 +143,8 @@ def test_no_room_for_a_result():
             with pytest.raises(cqsa.DeviceError, match=r"cuda:0 has no room for the result.*Free memory") as caught:
                 call()
             assert isinstance(caught.value, MemoryError)
-        with pytest.raises(cqsa.BudgetError, match=r"No smaller plan fits.*Free memory there"):
+        # A real driver may already refuse the first stream.
+        refusal = sized("out of memory|", "") + "No smaller plan fits.*Free memory there"
+        with pytest.raises(sized(cqsa.CqsaError, cqsa.BudgetError), match=refusal):
             cqsa.attention(*ARRAYS, device="cuda:0")
     assert_close(cqsa.attention(q, k, v), exact(q, k, v)[0])
