@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from ..kernels.cuda.bounds import diagonals_of
+from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
 from ..kernels.cuda.score import layout_of
-from ..kernels.cuda.tiled.call import RESIDENT_ROWS, max_parts
+from ..kernels.cuda.tiled.call import max_parts
 from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
@@ -66,7 +67,8 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         key_bytes = sizes.key_heads * keys * problem.head_dim * problem.k.itemsize
         room_bytes = key_bytes if problem.keys_in_place else key_bytes // 8  # copied keys compete for the budget
         fitting = room_bytes // (rows * problem.state.row_bytes)
-        parts = min(RESIDENT_ROWS // max(128, rows), max_parts(keys, problem.state.fields[0].width or 1), fitting)
+        wanted = 2 * MAX_MULTIPROCESSORS * 128 // max(128, rows)  # two blocks of 128 rows on each
+        parts = min(wanted, max_parts(keys, problem.state.fields[0].width or 1), fitting)
         return parts if parts > 1 else 0
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
@@ -76,7 +78,10 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
-        return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows)
+        dims = problem.head_dim, problem.value_dim
+        work = 1 + (variant.slices(*dims) - 1) * 2 * sum(dims) / problem.flops_per_pair  # each slice has all scores
+        parts = max(1, self._parts(problem, sizes))
+        return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows, work=work, key_parts=parts)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         from ..engine.cuda.tiled import TiledKernel

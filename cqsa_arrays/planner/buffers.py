@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..kernels.cuda.parts import part_keys
+from ..kernels.cuda.parts import kept_scores, part_keys
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS, tile_keys
 from ..scoring.masking.condition import is_computed
 from .groups import COLUMNS, ROWS, WHOLE
@@ -138,6 +138,12 @@ def keys_of_block(problem: Problem, r: Residency) -> int | None:
     # Parts change the bits, and a job does not record whether its scratch is lean.
     divides = problem.keys_in_place and (not r.lean_scratch or problem.result.place == "file")
     return part_keys(r.key_heads, r.rows_per_key_head, problem.key_tokens) if divides else None
+
+
+def scores_of_launch(problem: Problem, r: Residency) -> int:
+    """Return how many scores a launch of attention keeps from one slice of long values to the next."""
+    shape = r.query_heads, r.query_chunk, min(problem.key_tokens, r.key_chunk * r.key_slots)
+    return 0 if r.lean_scratch else kept_scores(problem.q.dtype, problem.head_dim, problem.value_dim, *shape)
 
 
 @dataclass(frozen=True, slots=True)

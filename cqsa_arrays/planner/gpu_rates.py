@@ -12,7 +12,7 @@ from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
 from ..system.lazy import plan_cache
-from .buffers import keys_of_block
+from .buffers import keys_of_block, scores_of_launch
 from .candidates import DEVICE_PART_S, Candidate
 from .choose import expected_s
 from .machine import Machine, Rates
@@ -69,10 +69,12 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     (units, tflops), dtype = MEASURED[_timed_source(kernel)], problem.compute_dtype
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
     if isinstance(kernel, GpuCode):
-        return problem.flops_per_pair / rate
+        return kernel.work * problem.flops_per_pair / rate
     # Kernels compute their padding too, and all scores again for each slice of long values.
     head_dim, value_dim = -(-problem.head_dim // kernel.head_dim) * kernel.head_dim, kernel.value_dim
     slices = -(-problem.value_dim // value_dim) if problem.value_dim else 1
+    if scores_of_launch(problem, candidate.residency):  # the first slice computes them for all
+        head_dim //= slices
     rows = max(1, candidate.residency.rows_per_key_head)
     padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows
     plain_rate = _peak_flops(model, "plain", dtype)
@@ -94,7 +96,7 @@ def priced_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine
     """
     kernel, pair_s = kernel_of(problem, candidate, gpu), gpu_pair_s(problem, candidate, gpu)
     part_keys = isinstance(kernel, Variant) and keys_of_block(problem, candidate.residency)
-    key_parts = -(-problem.key_tokens // part_keys) if part_keys else 1
+    key_parts = -(-problem.key_tokens // part_keys) if part_keys else getattr(kernel, "key_parts", 1)
     wave_rows = MULTIPROCESSORS * min(kernel.block_rows, candidate.residency.rows_per_key_head) // key_parts
     flops = ((problem.rows.dtype, problem.flops_per_pair / pair_s),)
     rates = replace(machine.rates, device_flops=flops, device_pair_s=0.0, device_wave_rows=max(1, wave_rows))

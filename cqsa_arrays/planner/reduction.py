@@ -137,6 +137,8 @@ class GpuCode:
     description: str
     similar: str
     block_rows: int
+    work: float = 1.0  # the operations that it does for each one of the problem
+    key_parts: int = 1  # thread blocks that may share the keys of a row
 
     def __str__(self) -> str:
         return self.description

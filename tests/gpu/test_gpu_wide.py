@@ -11,6 +11,11 @@ from test_gpu_tiled import run as run_operation
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.job_record import JobRecord
+from cqsa_arrays.kernels.base import KeyBlock
+from cqsa_arrays.kernels.cuda.forward import forward_variant
+from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.masking.intervals import Causal
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
@@ -29,13 +34,52 @@ def test_attention(dtype, dim, value_dim):
     assert_lse_close(cqsa.log_sum_exp(q, k, **call), lse)
 
 
-@pytest.mark.parametrize(("dtype", "dim"), [("f2", 64), ("bfloat16", 300), ("f4", 20_000), ("f8", 40)])
-def test_distances(dtype, dim):
+@pytest.mark.parametrize("tiles", [1, 3, 99], ids=["a tile of each block", "waves", "all"])
+def test_slices_share_their_scores_and_keep_their_bits(monkeypatch, tiles):
+    """Launches after the first of a wave read neither queries nor keys, if all scores are kept."""
+    from cqsa_arrays.kernels.cuda import kernel
+
+    (q, k, v), attention = qkv(1, 3, 5, 520, keys=70, value_dim=520), Attention(Causal(60), DotProduct(0.04))
+    monkeypatch.setattr(kernel, "resident_blocks", lambda _: 2)
+    outs, blocks = [], [KeyBlock(0, cupy.asarray(k), cupy.asarray(v))]
+    for keeps in (False, True):
+        variant, out, queries = forward_variant("float32", 520, 520, (7, 5)), cupy.empty(q.shape, "f4"), cupy.asarray(q)
+        tiles_of_block = tiles if tiles == 1 else tiles * -(-70 // variant.block_keys) // 3
+        room = cupy.full(2 * tiles_of_block * variant.block_rows * variant.block_keys, np.nan, "f4")
+        made = kernel.CudaKernel(
+            "float32", head_dim=520, value_dim=520, attention=attention, variant=variant, scores=[room] * keeps
+        )
+        [call], _ = made.calls(
+            queries, 0, blocks, None, attention=attention, fresh=True, finish=kernel.Finish(out, None)
+        )
+        for launch in made.launches(call):
+            if tiles > 1 and launch.call["loads_scores"]:
+                launch.call["queries"] = 0
+            launch.start()
+        outs.append(out.get())
+        assert len(made.launches(call)) == (6 if keeps and tiles < 99 else 3)
+    assert_close(outs[1], exact(q, k, v, offset=60, scale=0.04)[0])
+    assert outs[0].tobytes() == outs[1].tobytes()
+
+
+@pytest.mark.parametrize(
+    ("dtype", "dim", "width"),
+    [
+        ("f2", 64, 1.0),
+        ("bfloat16", 300, np.linspace(1, 2, 300)),
+        ("f4", 20_000, 0.3),
+        ("f4", 300, 1e9),
+        ("f8", 40, 1e-3),
+    ],
+    ids=lambda one: "each" if np.ndim(one) else str(one),
+)
+def test_distances(dtype, dim, width):
     """Equal squares round alike, so one running sum of them would lose digits."""
     q, k = np.full((5, dim), 0.3, dtype), normal(40, dim, dtype=dtype)
     k[0] = 0.2
-    scores = -((q.astype("f8")[:, None] - k.astype("f8")) ** 2).sum(2) / 2
-    lse = host(cqsa.log_sum_exp(q, k, score=cqsa.gaussian(1.0), device="cuda:0"))
+    q, k = ((points * np.min(width)).astype(dtype) for points in (q, k))
+    scores = -(((q.astype("f8")[:, None] - k.astype("f8")) / width) ** 2).sum(2) / 2
+    lse = host(cqsa.log_sum_exp(q, k, score=cqsa.gaussian(width), device="cuda:0"))
     np.testing.assert_allclose(lse, np.logaddexp.reduce(scores, 1), rtol=1e-13 if dtype == "f8" else 1e-6)
 
 

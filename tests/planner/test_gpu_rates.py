@@ -56,12 +56,14 @@ def test_the_reference_has_the_rates_of_the_benchmark():
 
 
 def test_the_general_kernel_is_priced_by_its_arithmetic_and_its_slices():
-    """An A100 has too little shared memory for the tiles of half.cu. Each slice of 256 values has all scores."""
+    """The tiles of half.cu do not fit an A100. Slices of 256 values share scores only beyond 1024."""
     short, long, plain = planned("a100", dim=512), planned("a100", dim=1024), planned("t4", "bfloat16")
     assert all(plan.kernel.startswith("forward.cu") for plan in (short, long, plain))
     assert tflops(short) == pytest.approx(tflops(planned("a100", dim=256)) * 1024 / (2 * 768), rel=0.1)
     assert tflops(long) == pytest.approx(tflops(short) * 1.5 * 2048 / (4 * 1280), rel=0.2)
     assert long.part_rows < short.part_rows
+    assert "kept scores" in str(longest := planned("a100", dim=4096, tokens=1 << 16))
+    assert tflops(longest) > 2 * tflops(long)
     assert tflops(plain) < MODELS["t4"].float32_tflops < tflops(planned("t4"))
 
 
@@ -131,3 +133,19 @@ def test_prices_change_no_choice_and_no_stored_job(tokens):
     continued = adopted_plan(plan.problem, plan.budget, options, A100, "cuda:0", job)
     assert plan.identity == continued.identity == released.identity
     assert continued.expected_s == plan.expected_s > 10 * released.expected_s
+
+
+def test_slices_of_gradients_and_parts_of_top_k_are_priced():
+    def pair_s(dim):
+        x = np.broadcast_to(np.zeros(dim, "f2"), (1 << 14, dim))
+        plan = cqsa.attention_backward.plan(x, x, x, x, device="cuda:h200", options=cqsa.Options(host_memory="64GiB"))[
+            -1
+        ]
+        return gpu_pair_s(plan.problem, plan.chosen, H200) / dim
+
+    assert 10 < pair_s(4096) / pair_s(128) < 32
+    keys = np.broadcast_to(np.zeros(128, "f4"), (1 << 20, 128))
+    [plan] = cqsa.top_k.plan(keys[:100], keys, 10, device="cuda:h200")
+    kernel = gpu_rates.kernel_of(plan.problem, plan.chosen, H200)
+    assert kernel.key_parts > 10
+    assert kernel.similar == "split.cu"

@@ -19,6 +19,7 @@ from ...kernels.cuda.call import PART_UNIT, Finish
 from ...kernels.cuda.cubin import cache_file, load
 from ...kernels.cuda.few import merge_variant
 from ...kernels.cuda.kernel import CudaKernel
+from ...kernels.cuda.parts import kept_scores
 from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.variant import Variant
@@ -52,7 +53,7 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
         problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
         pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
-        tiles=slots_of("mask tiles"), check=partial(require_sound, problem),
+        tiles=slots_of("mask tiles"), scores=slots_of("kept scores"), check=partial(require_sound, problem),
     )  # fmt: skip
 
 
@@ -140,14 +141,16 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
     def blank(*shape: int, dtype: np.dtype = probe.real) -> np.ndarray:
         return np.broadcast_to(np.array(np.nan, dtype), shape)  # what the kernel fails to write stays NaN
 
-    q, k, v, bias, shown, bounds, numbers, parts, out, lse, *state = upload(
+    q, k, v, bias, shown, bounds, numbers, parts, scores, out, lse, *state = upload(
         probe.q, probe.k, probe.v, probe.bias, probe.shown, np.zeros((2, rows[2]), np.int64),
         blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]), blank(2 * HEADS * rows[2] * (value_dim + 2)),
+        blank(kept_scores(variant.element, head_dim, value_dim, HEADS, rows[2], probe.k.shape[2])),
         blank(*rows, value_dim, dtype=probe.q.dtype), blank(*rows), blank(*rows, value_dim), blank(*rows), blank(*rows),
     )  # fmt: skip
     kernel = CudaKernel(
         variant.element, head_dim=head_dim, value_dim=value_dim, attention=probe.attention, variant=variant,
         bounds=[bounds], numbers=[numbers], part_keys=PART_UNIT if merged else None, partial=[parts],
+        scores=[scores] if scores.size else (),
     )  # fmt: skip
     for keys, mask in probe.launches:
         calls, _copied = kernel.calls(

@@ -14,10 +14,10 @@ import numpy as np
 from ...kernels.base import KeyBlock, live_layers
 from ...kernels.cuda.call import PIECE_TOKENS, is_aligned, pack_call
 from ...kernels.cuda.cubin import load
-from ...kernels.cuda.kernel import copy_to_next, download, score_numbers, seen_keys
+from ...kernels.cuda.kernel import copy_to_next, download, resident_blocks, score_numbers, seen_keys
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
-from ...kernels.cuda.tiled.call import RESIDENT_WARPS, TILED_PIECES, max_parts, pack_arrays
+from ...kernels.cuda.tiled.call import TILED_PIECES, max_parts, pack_arrays
 from ...kernels.cuda.tiled.variants import TiledVariant
 from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from ...planner import Group, Problem
@@ -29,8 +29,6 @@ from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from . import self_test
 from .kernel import QueuedKernel
-
-_MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
 
 
 class Launcher:
@@ -125,9 +123,7 @@ class Launcher:
         # Tiles begin with their block. A part that ended within a tile would leave all of it to both neighbours.
         if self._room is None or any((block.start - columns.start) % tile for block in blocks):
             return 1
-        multiprocessors = cupy.cuda.runtime.deviceGetAttribute(_MULTIPROCESSORS, cupy.cuda.runtime.getDevice())
-        wanted = multiprocessors * RESIDENT_WARPS // self._variant.warps // grid
-        parts = min(wanted, self._room.nbytes // sum(field.nbytes for field in state))
+        parts = min(resident_blocks(self._variant) // grid, self._room.nbytes // sum(field.nbytes for field in state))
         if (parts := min(parts, max_parts(len(columns), state[0].shape[3]))) < 2:
             return 1
         call["part_keys"] = keys = -(-len(columns) // parts // tile) * tile

@@ -81,6 +81,11 @@ struct Call {
     int64 mask_start, mask_keys;
     double constants[CONSTANTS];
     int64 pair_step, mask_step;        // with TRANSPOSED: the elements from one key of `pairs` and `mask` to the next
+    // forward.cu: the first slice of long values stores the scores of each block's first `kept_tiles` tiles, and the others
+    // load them. So that these fit, a launch may have only the blocks from `first_block` on.
+    void *kept_scores;
+    int64 first_block;
+    int kept_tiles, loads_scores;
 };
 
 // The rows of some kernels of tiled/ are keys. They read bias and mask arrays across the contiguous vectors.
@@ -277,9 +282,9 @@ struct Walk {
 // has its last rows first, for under a causal mask they see most keys; the short section comes first for the same reason.
 constexpr uint32 SECTION_BLOCKS = 512;
 template <int ROWS>
-__device__ __forceinline__ Place place_of(const Call& call) {
+__device__ __forceinline__ Place place_of(const Call& call, uint32 index = blockIdx.x) {
     uint32 pairs = call.batches * call.heads, blocks = (call.query_tokens + ROWS - 1) / ROWS;
-    const uint32 part = blockIdx.x / (pairs * blocks), from_end = pairs * blocks - 1 - blockIdx.x % (pairs * blocks);
+    const uint32 part = index / (pairs * blocks), from_end = pairs * blocks - 1 - index % (pairs * blocks);
     const uint32 usual = (SECTION_BLOCKS + blocks - 1) / blocks, first = from_end / (usual * blocks) * usual;
     const uint32 heads = min(usual, pairs - first), inside = from_end - first * blocks, pair = first + inside % heads;
     return {int(pair / call.heads), int(pair % call.heads), int64(inside / heads) * ROWS, int(part)};

@@ -8,13 +8,15 @@
 // The values of a tile arrive while its scores are computed, which takes a second barrier.
 //
 // A block whose totals are not finite leaves its rows to `simple_rows`, where hidden keys have no effect and sums cannot overflow.
-// Defines: those of block.cuh. VALUE_DIM is 0 without values; longer values take a launch for each slice.
+// Defines: those of block.cuh. VALUE_DIM is 0 without values; longer values take a launch for each slice, which
+// computes the scores again unless they are kept.
 #include "plain.cuh"
 #include "tiled/block.cuh"
 
 constexpr REAL MAX_LAG = 0.5;
 typedef Sums<VALUE_DIM, VALUE_DIM ? VALUE_DIM : 16, false, false> ValueSums;
 constexpr int COLUMNS = VALUE_DIM ? ValueSums::COLUMNS : 0;
+constexpr bool MAY_KEEP = CHUNKED && VALUE_DIM == 256;  // shorter vectors are multiplied about as fast as scores are loaded
 
 struct Shared {
     Vectors<HEAD_DIM> keys[STAGES];
@@ -125,6 +127,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     const Factors<false> keys(block, shared.keys[0]);
     Totals totals;
     Span span;
+    int number = 0;  // of the tile
     block.walk(
         [&](const Tile& tile) { keys.fetch(tile); }, [](const Tile&) {},
         [&](const Tile& tile, const Tile& next) {
@@ -132,11 +135,18 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             Copies<true>{block}.copy_columns(shared.values, tile, 0);
 #endif
             Pairs x;
-            keys.multiply(x, tile);
-            block.score(x, tile);
+            const bool keeps = MAY_KEEP && number < call.kept_tiles, loads = keeps && call.loads_scores;
+            REAL* kept = static_cast<REAL*>(call.kept_scores) + (int64(blockIdx.x) * call.kept_tiles + number++) * BLOCK_ROWS * BLOCK_KEYS + threadIdx.x;
+            if (loads) {
+                Block::each_pair([&](int i, int n) { x[i][n] = kept[(i * KEYS + n) * THREADS]; });
+            } else {
+                keys.multiply(x, tile);
+                block.score(x, tile);
+                if (keeps) Block::each_pair([&](int i, int n) { kept[(i * KEYS + n) * THREADS] = x[i][n]; });
+            }
             span.weigh(x);
 #if VALUE_DIM
-            if (!CHUNKED) copies_issued(), copies_arrived(), __syncthreads();
+            if (!CHUNKED || loads) copies_issued(), copies_arrived(), __syncthreads();
             span.values.add(x, nullptr, shared.values, false, shared.exchange, call, 0);
 #endif
             const uint32 span_keys = call.span_keys;

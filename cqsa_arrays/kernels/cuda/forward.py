@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ...scoring.scores.score import Distance
 from .capabilities import has_products, shared_limit_bytes
 from .tiled.variants import TiledVariant, with_tiles
 from .variant import FORWARD, PADDED
@@ -53,6 +54,11 @@ class ForwardVariant(TiledVariant):
         for chunk_bytes, stages in ((256, 2), (128, 2), (128, 1)):
             if (chunk := chunk_bytes // np.dtype(self.element).itemsize) < self.head_dim:
                 yield replace(self, head_dim=chunk, chunked=True, stages=stages)
+
+
+def has_one_factor(score: Distance) -> bool:
+    """Return whether the sums of squares may be scaled in place of the differences: what underflows has no effect."""
+    return score.formula is None and len(set(score.bandwidth)) == 1 and 2.0**-20 < score.bandwidth[0] < 2.0**100
 
 
 def forward_variant(

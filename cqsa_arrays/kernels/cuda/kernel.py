@@ -7,9 +7,9 @@ on its group. Therefore the launches of a job begin at multiples of 32 rows of a
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise, product
 from typing import Any
 
@@ -28,19 +28,21 @@ from ..base import KeyBlock, in_token_order, live_layers
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from .bounds import BOUND_SLOTS, Diagonals, diagonals_of
 from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call
+from .capabilities import RESIDENT_WARPS
 from .cubin import load
 from .few import merge_variant
 from .heads import LaunchArrays
-from .parts import in_parts, is_one_run, key_count, sliced
+from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, layout_of, numbers_of
 from .tensor_maps import tensor_maps
-from .variant import Variant
+from .variant import FORWARD, Variant
 from .variants import variant_for
 
 # Launches in flight at most: enough to keep the device busy, few enough for an interruption to take effect soon.
 _LAUNCHES_AHEAD = BOUND_SLOTS - 1
 # The argument as one element without fields: otherwise CuPy has NumPy describe every field at every launch.
 _OPAQUE = np.dtype((np.void, CALL.itemsize))
+_MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
 
 
 @dataclass(slots=True, eq=False)
@@ -92,8 +94,9 @@ class CudaKernel:
     has one for the computed tiles of a mask.
     ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
     they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
-    states of all parts then, one for each stream. ``variant`` replaces the usual choice. ``check`` is called before a
-    variant is launched, with whether the merging kernel follows it, and may raise.
+    states of all parts then, one for each stream, and ``scores`` likewise for ``parts.kept_scores``. ``variant``
+    replaces the usual choice. ``check`` is called before a variant is launched, with whether the merging kernel
+    follows it, and may raise.
     """
 
     def __init__(
@@ -110,6 +113,7 @@ class CudaKernel:
         rows: int | None = None,
         part_keys: int | None = None,
         partial: Sequence[Any] = (),
+        scores: Sequence[Any] = (),
         variant: Variant | None = None,
         check: Callable[[Variant, bool], None] = lambda variant, merged: None,
     ) -> None:
@@ -121,8 +125,10 @@ class CudaKernel:
         self._device, self._check = device.id, check
         self._launches: deque[_InFlight] = deque()
         self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
-        self._part_keys, self._free_partial = part_keys, list(partial)
-        self._partial: dict[int, Any] = {}  # by stream
+        self._part_keys = part_keys
+        # By stream, for launches on different streams may run at the same time.
+        self._partial: dict[int, Any] = defaultdict(list(partial).pop)
+        self._scores: dict[int, Any] | None = defaultdict(list(scores).pop) if len(scores) else None
 
     def accumulate(
         self,
@@ -264,7 +270,7 @@ class CudaKernel:
         self._check(variant, bool(merged))
         if not merged:
             return self._slices(variant, call)
-        partial = self._partial_of_stream()
+        partial = self._partial[cupy.cuda.get_current_stream().ptr]
         first, second = in_parts(call, part if divided and part else keys, partial.data.ptr, partial.itemsize)
         return [*self._slices(variant, first), Launch.of(merge_variant(variant.element), self._device, second)]
 
@@ -274,14 +280,12 @@ class CudaKernel:
             return [Launch.of(variant, self._device, call)]
         real, element = (8, 8) if variant.element == "float64" else (4, 4 if variant.element == "float32" else 2)
         sizes = {"values": element, "acc": real, "out": (2, 2, 4, 8)[entry.out_kind]}
-        return [Launch.of(variant, self._device, each) for each in sliced(call, variant.value_dim, sizes)]
-
-    def _partial_of_stream(self) -> Any:
-        """Return the memory for the states of parts: launches on different streams may run at the same time."""
-        stream = cupy.cuda.get_current_stream().ptr
-        if stream not in self._partial:
-            self._partial[stream] = self._free_partial.pop()
-        return self._partial[stream]
+        slices = list(sliced(call, variant.value_dim, sizes))
+        if self._scores is None or variant.source != FORWARD or not entry.piece_count:
+            return [Launch.of(variant, self._device, each) for each in slices]
+        whole, room = Launch.of(variant, self._device, call), self._scores[cupy.cuda.get_current_stream().ptr]
+        waves = in_waves(slices, whole.blocks, resident_blocks(variant), variant, room)
+        return [replace(whole, call=each, blocks=blocks) for each, blocks in waves]
 
     def _report(self, max_in_flight: int) -> None:
         """Report finished launches; wait until at most ``max_in_flight`` are left."""
@@ -291,6 +295,12 @@ class CudaKernel:
             add_span("launch, until it was seen to end", launch.submitted, f"cuda:{self._device}")
             for _ in range(launch.heads):
                 launch.done(launch.rows)
+
+
+def resident_blocks(variant: Variant) -> int:
+    """Return how many thread blocks of a tiled kernel fill the current device."""
+    runtime = cupy.cuda.runtime
+    return int(runtime.deviceGetAttribute(_MULTIPROCESSORS, runtime.getDevice())) * RESIDENT_WARPS // variant.warps
 
 
 def seen_keys(layer: IntervalMask, rows: Range, slots: deque[Any]) -> tuple[Diagonals | Any, np.ndarray | None]:

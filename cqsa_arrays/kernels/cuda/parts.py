@@ -8,10 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
+from ...scoring.ranges import Range
 from .call import PART_UNIT, copy_call, fields_of
+from .capabilities import MAX_MULTIPROCESSORS
+from .variant import Variant
 
 # Blocks that keep a GPU busy: four for each of 132 multiprocessors. A constant, so that results do not depend on the
 # model of the GPU.
@@ -38,6 +42,35 @@ def part_keys(heads: int, rows: int, keys: int) -> int | None:
 def value_slice(dtype: str, head_dim: int) -> int:
     """Return how many columns of the values a launch computes at most: accumulators have to fit in registers."""
     return 128 if dtype == "float32" and head_dim > 256 else 256
+
+
+def kept_scores(dtype: str, head_dim: int, value_dim: int, heads: int, rows: int, keys: int) -> int:
+    """Return how many scores the first slice of long values keeps for the others. That changes no bit.
+
+    They are those of the rows that a GPU computes at once, where every GPU takes forward.cu.
+    """
+    if value_dim <= 256 or head_dim <= {"float32": 512, "float64": 256}.get(dtype, 1024):
+        return 0
+    row_blocks, key_blocks = (-(-count // _BLOCK_ROWS) for count in (rows, keys))
+    return min(heads * row_blocks, MAX_MULTIPROCESSORS) * key_blocks * _BLOCK_ROWS**2
+
+
+def in_waves(
+    slices: list[np.ndarray], blocks: int, wave: int, variant: Variant, room: Any
+) -> Iterator[tuple[np.ndarray, int]]:
+    """Yield the calls of ``slices`` that pass their scores through the array ``room``, with their thread blocks.
+
+    Each slice has ``blocks`` of these, and a launch has a multiple of ``wave``, or all that are left.
+    """
+    entry, tile, wave = fields_of(slices[0]), variant.block_rows * variant.block_keys, min(wave, blocks)
+    lengths = [entry.part_keys] if entry.parts > 1 else [piece.tokens for piece in entry.pieces[: entry.piece_count]]
+    tiles = min(sum(-(-length // variant.block_keys) for length in lengths), room.size // (wave * tile))
+    for some in Range(0, blocks).split(room.size // (tiles * tile) // wave * wave if tiles else blocks):
+        for number, call in enumerate(map(copy_call, slices)):
+            entry = fields_of(call)
+            entry.kept_scores, entry.kept_tiles, entry.loads_scores = room.data.ptr, tiles, number > 0
+            entry.first_block = some.start
+            yield call, len(some)
 
 
 def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[np.ndarray]:

@@ -25,7 +25,7 @@ from ...scoring.scores.bias import DistanceBias
 from ...scoring.scores.score import Distance, DotProduct, Score
 from .call import PART_UNIT
 from .score import hook_of
-from .variant import FEW, FEW_PLAIN, Variant
+from .variant import FEW, FEW_PLAIN, ONE_FACTOR, Variant
 
 HEADS = 2
 # Spans are cut to this many tiles, so that a probe runs the code that adds up the spans of long rows.
@@ -110,7 +110,7 @@ def make_probe(
         (Range(0, border), Window(rows // 2, 0, offset=-2)),
         (Range(border, keys), piecewise(table_of(np.arange(rows), low, high))),
     )
-    attention = _like(attention, head_dim)
+    attention = _like(attention, head_dim, has_one_factor=ONE_FACTOR in variant.hook)
     q, k = rng.standard_normal((1, HEADS, rows, head_dim)), rng.standard_normal((1, 1, keys, head_dim))
     v = rng.standard_normal((1, 1, keys, value_dim)).astype(variant.element)
     bias = None if pairs is None else _bias(rng, (1, 1, rows, keys), pairs)
@@ -128,14 +128,14 @@ def make_probe(
     return fallback or (probe, expected)
 
 
-def _like(attention: Attention, head_dim: int) -> Attention:
+def _like(attention: Attention, head_dim: int, *, has_one_factor: bool) -> Attention:
     """Return an attention that compiles to the same code, with numbers that suit the probe where those are known.
 
     The verdict holds for all numbers, so it must not rest on a scale that makes all weights equal, or all but one 0.
     """
     score, bias = attention.score, attention.bias
     if score.formula is None and isinstance(score, Distance):
-        score = Distance(score.kind, tuple(np.linspace(0.7, 1.4, head_dim).tolist()))
+        score = Distance(score.kind, tuple(np.linspace(0.7, 1.4, 1 if has_one_factor else head_dim).tolist()))
     elif isinstance(score, Distance):
         score = replace(score, bandwidth=score.bandwidth[:head_dim])
     elif score.formula is None and isinstance(score, DotProduct):

@@ -10,6 +10,8 @@ from .call import ELEMENT_KINDS
 # The kernel for any problem, the one with a row for each thread, those for few rows, and the second launch where keys
 # are divided.
 FORWARD, ROWS, FEW, FEW_PLAIN, MERGE = "forward.cu", "rows.cu", "few.cu", "few_plain.cu", "merge.cu"
+# The macro of a kernel for distances with the same bandwidth for all coordinates.
+ONE_FACTOR = "ONE_FACTOR=1"
 # Vectors are padded with zeros, in shared memory, to the next of these lengths.
 PADDED = (32, 64, 96, 128, 192, 256)
 # Keys that are accumulated from zero before their sums are added to the launch's; see ``Variant.span_keys``.

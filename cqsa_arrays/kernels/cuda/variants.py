@@ -16,10 +16,10 @@ from ...system.errors import ArgumentError
 from ...system.gpu_health import MIN_CAPABILITY
 from .capabilities import AMPERE, HOPPER, has_products, shared_limit_bytes
 from .few import few_variant
-from .forward import forward_variant
+from .forward import forward_variant, has_one_factor
 from .parts import value_slice
 from .score import hook_of
-from .variant import PADDED, ROWS, Variant
+from .variant import FORWARD, ONE_FACTOR, PADDED, ROWS, Variant
 
 # Queries and keys may also be padded to these lengths. Of longer values, a launch computes a slice.
 LONG = (384, 512, 768, 1024)
@@ -194,6 +194,8 @@ def variant_for(
     can_multiply = dtype in ("float32", "float64") or has_products(dtype, capability)
     if isinstance(score, Distance):
         variant = _variant_of_distances(dtype, head_dim, value_dim, capability)
+        if variant.source == FORWARD and has_one_factor(score):
+            hook += (ONE_FACTOR,)
     elif not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE:
         variant = forward_variant(dtype, head_dim, value_dim, capability)
     elif aligned and can_multiply and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:

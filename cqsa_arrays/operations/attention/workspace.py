@@ -7,7 +7,7 @@ from ...kernels.cuda.parts import value_slice
 from ...kernels.cuda.score import layout_of
 from ...kernels.selection import DEVICE_TILE_ROWS
 from ...planner import Problem
-from ...planner.buffers import keys_of_block, mask_tile_bytes
+from ...planner.buffers import keys_of_block, mask_tile_bytes, scores_of_launch
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 
 
@@ -47,6 +47,13 @@ def partial_buffer(problem: Problem, r: Residency) -> Buffer:
     return Buffer("partial states", "states of parts", MEMORY, (2 if size else 0, size), problem.compute_dtype)
 
 
+def scores_buffer(problem: Problem, r: Residency) -> Buffer:
+    """Return the buffer for the scores that slices of long values share. There is one for each compute stream."""
+    size = scores_of_launch(problem, r)
+    return Buffer("kept scores", "kept scores", MEMORY, (2 if size else 0, size), problem.compute_dtype)
+
+
 def device_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     """Return all of these buffers."""
-    return tuple(make(problem, sizes) for make in (bounds_buffer, mask_tiles_buffer, numbers_buffer, partial_buffer))
+    makers = bounds_buffer, mask_tiles_buffer, numbers_buffer, partial_buffer, scores_buffer
+    return tuple(make(problem, sizes) for make in makers)

@@ -20,8 +20,6 @@ from ...scoring.scores.score import Distance
 
 # Shorter vectors are scored as fast as they are screened.
 MIN_SCREENED_DIM = 32
-# With a narrower bandwidth, differences that are flushed to 0 would count.
-MIN_SCREENED_BANDWIDTH = 2.0**-40
 
 
 class TopKVariant(TiledVariant):
@@ -34,10 +32,7 @@ class TopKVariant(TiledVariant):
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
         """Screen float32 arithmetic, if a bound of the product or distance gives one of the score."""
         score = attention.score
-        if isinstance(score, Distance):
-            is_monotonic = score.formula is None and min(score.bandwidth) >= MIN_SCREENED_BANDWIDTH
-        else:
-            is_monotonic = score.is_product
+        is_monotonic = score.formula is None if isinstance(score, Distance) else score.is_product
         gains = not self.tensor and self.element != "float64" and self.head_dim >= MIN_SCREENED_DIM
         if gains and is_monotonic and attention.bias is None and pairs is None:
             return ScreenedVariant(self.source, self.element, self.head_dim, 0, 0, 0, 0, 0, hook=self.hook)

@@ -100,7 +100,7 @@ struct Block {
     const BlockView& view;
 
     __device__ __forceinline__ Block(const Call& call, const Arrays& arrays)
-        : call(call), arrays(arrays), place(place_of<BLOCK_ROWS>(call)),
+        : call(call), arrays(arrays), place(place_of<BLOCK_ROWS>(call, blockIdx.x + call.first_block)),
           pairs{place.batch, place.head * (TRANSPOSED ? arrays.heads_per_row : 1), place.row, place.part},
           columns{place.batch, pairs.head / arrays.heads_per_key}, view(view_of_rows<THREADS>(call, pairs, BLOCK_ROWS)) {}
 

@@ -9,8 +9,6 @@ import numpy as np
 
 # Blocks of columns in one launch: both arguments together may have 4 KiB.
 TILED_PIECES = 32
-# Warps that keep a multiprocessor busy, and rows that do so for the largest GPUs.
-RESIDENT_WARPS, RESIDENT_ROWS = 8, 160 * 256
 # A part of the columns has at least so many, and so many for each entry of a row's state, which it fills anew.
 _PART_COLUMNS, _COLUMNS_PER_ENTRY = 384, 8
 _ARRAY = np.dtype([("data", "u8"), ("strides", "i8", 3)])

@@ -4,6 +4,9 @@
 // eight neighbouring vectors, without bank conflicts. The bits of a lane are r0 k0 k1 k2 r1: a neighbour by bit 0 or 1 wants
 // the same word, so that shared memory serves 16 lanes at once (CUTLASS, gemm/warp/mma_simt_policy.h).
 #pragma once
+#ifndef ONE_FACTOR
+#define ONE_FACTOR 0
+#endif
 
 // Pair (i, n) of a thread is that of row `row_of(i)` of the block and column `first_key() + key_step(n)` of the tile.
 #if SCREENS  // the pairs of mma.cuh, which top_k estimates on tensor cores first
@@ -40,6 +43,9 @@ __device__ __forceinline__ void multiply_vectors(
     Pairs& x, const Element* rows, const Element* columns, const Call& call, int first, int dim) {
 #pragma unroll
     for (int pair = 0; pair < ROWS * KEYS; ++pair) x[pair / KEYS][pair % KEYS] = 0;
+    // With ONE_FACTOR for all coordinates, a pair takes two instructions for each instead of three. Coordinates are scaled
+    // exactly, by a power of two of at most 1, and the sums by the rest.
+    const REAL factor = factor_at<REAL>(call, 0), power = fminf(__int_as_float(__float_as_int(factor) & 0x7f800000), 1);
 #pragma unroll 2
     for (int d = 0; d < min(WIDTH, dim - first); d += PACK) {
         REAL a[ROWS][PACK], b[PACK], factors[PACK];
@@ -53,9 +59,17 @@ __device__ __forceinline__ void multiply_vectors(
 #pragma unroll
             for (int j = 0; j < PACK; ++j)
 #pragma unroll
-                for (int i = 0; i < ROWS; ++i)
-                    x[i][n] = DIFFERENCES ? with_coordinate(a[i][j], b[j], factors[j], x[i][n]) : fma(a[i][j], b[j], x[i][n]);
+                for (int i = 0; i < ROWS; ++i) {
+                    const REAL difference = fma(a[i][j], power, multiply_by(b[j], -power));
+                    if constexpr (ONE_FACTOR) x[i][n] = fma(difference, difference, x[i][n]);
+                    else x[i][n] = DIFFERENCES ? with_coordinate(a[i][j], b[j], factors[j], x[i][n]) : fma(a[i][j], b[j], x[i][n]);
+                }
         }
+    }
+    if constexpr (ONE_FACTOR) {
+        const REAL rest = factor / power;
+#pragma unroll
+        for (int pair = 0; pair < ROWS * KEYS; ++pair) x[pair / KEYS][pair % KEYS] *= rest * rest;
     }
 }
 
