@@ -23,7 +23,8 @@ from report import machine, store, table
 
 from cqsa_arrays.calls import arguments
 from cqsa_arrays.calls.options import Options
-from cqsa_arrays.calls.prepare import Job, Request, compute, prepared
+from cqsa_arrays.calls.prepare import Job, Request, prepared
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.diagnostics.tuning import seconds_of, try_plans
 from cqsa_arrays.planner import rivals, same_for
 

@@ -5,14 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .calls.batches import merged_batches
-from .calls.direct import run_directly
 from .calls.options import DEFAULTS, Options
-from .calls.placement import placed
-from .calls.prepare import prepared
 from .calls.request import Request
-from .calls.run import run_call
-from .operations.attention.reduction import LogSumExp, Statistics
+from .calls.run import plan_call, run_call
+from .operations.attention.reduction import LogSumExp, SoftmaxAttention, Statistics
 from .operations.entry import operation
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics
@@ -22,6 +18,10 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 
+_ATTENTION = SoftmaxAttention()
+
+
+@operation
 def attention(
     q: Any,
     k: Any,
@@ -39,7 +39,7 @@ def attention(
     dtype: Any = None,
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Any:
+) -> Request:
     """Compute exact softmax attention in bounded memory.
 
     The result is ``softmax(scale * q k^T) v``, where the softmax of a query runs over the keys that it sees.
@@ -127,16 +127,10 @@ def attention(
     >>> cqsa.attention(q, k, v, causal=True, memory="64MiB").shape
     (2, 100, 16)
     """
-    results = run_directly(  # even a Request would add a tenth to the time of a small call
-        "attention", q, k, v, causal, mask, scale, softcap, score, bias, layout, memory, device, dtype, out, options
-    )
-    if results is not None:
-        return results[0]
-    request = Request(
+    return Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options,
+        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, reduction=_ATTENTION,
     )  # fmt: skip
-    return run_call(request)["out"]
 
 
 def plan(
@@ -211,10 +205,9 @@ def plan(
     """
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, dry_run=True,
+        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, reduction=_ATTENTION,
     )  # fmt: skip
-    with prepared(placed(merged_batches(request)[0])) as job:
-        return job.plan
+    return plan_call(request)[0]
 
 
 def statistics(

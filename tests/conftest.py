@@ -103,10 +103,3 @@ def small_process():
     gc.collect()
     if hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)
-
-
-@pytest.fixture(autouse=True)
-def fresh_limits():
-    """No test gets the limits that a direct call of the one before it has read."""
-    if direct := sys.modules.get("cqsa_arrays.calls.direct.cpu"):
-        direct._limits.cache_clear()

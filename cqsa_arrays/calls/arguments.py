@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from numbers import Integral, Number
 from typing import Any
@@ -28,7 +28,9 @@ from ..storage import (
     match_arrays,
     unconverted,
 )
+from ..storage.adapters import is_plain
 from ..storage.contiguous import mapping_of
+from ..storage.dtypes import dtype_name
 from ..storage.source import content_key
 from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
@@ -42,6 +44,8 @@ from .options import Options
 FLOATS = ("float16", "bfloat16", "float32", "float64")
 # The longest vectors of operations on pairs, and of linear attention, whose state is a matrix.
 MAX_HEAD_DIM, MAX_LINEAR_DIM = 1 << 15, 1024
+_FLOAT64 = np.dtype("float64")
+_ARITHMETIC = frozenset((np.dtype("float32"), _FLOAT64))
 MAX_THREADS = 1 << 16
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5
@@ -63,8 +67,10 @@ def named_array(array: Any, argument: str, layout: str | None, options: Options)
     )
 
 
-def matched_arguments(given: Mapping[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
+def matched_arguments(given: dict[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
+    if all(array is None or is_plain(array) for array in given.values()):
+        return given
     layouts = dict.fromkeys((*"qkv", "grad_output"), layout)
     arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
     return match_arrays(arrays, layout)
@@ -79,6 +85,10 @@ def check_layout(layout: object) -> None:
 
 def check_shapes(inputs: Inputs, max_dim: int) -> None:
     """Raise ArgumentError unless the shapes of q, k and v match, and no vector is longer than ``max_dim``."""
+    q, k, v = inputs.q.shape, inputs.k.shape, inputs.named.get("v", inputs.k).shape
+    has_lengths = 0 not in q + k + v and q[3] <= max_dim >= v[3]
+    if has_lengths and (k[0], k[3]) == (q[0], q[3]) and k[:3] == v[:3] and not q[1] % k[1]:
+        return
     axes = ("batch", "heads", "tokens", "head_dim")
     shapes = {name: inputs.named.get(name, inputs.k).shape for name in "qkv"}  # without values, keys stand in
     for name, shape in shapes.items():
@@ -112,14 +122,17 @@ def check_shapes(inputs: Inputs, max_dim: int) -> None:
 
 def promoted(inputs: Inputs, reduction: Reduction, *least: np.dtype) -> Inputs:
     """Return ``inputs`` with the types that kernels read; see ``Input``."""
+    dtypes = {source.dtype for source in inputs.named.values()}
+    if len(dtypes) == 1 and dtypes <= _ARITHMETIC and not least:
+        return inputs
     read = [
         one
         for one in reduction.inputs
         if (one.along or (one.promoted and not one.carried)) and one.name in inputs.named
     ]
     dtype = common_dtype({*(inputs[one.name].dtype for one in read if one.promoted), *least})
-    dtypes = {one.name: dtype if one.promoted else np.dtype(compute_dtype(dtype)) for one in read}
-    return inputs.updated(**{name: converted(inputs[name], wanted, name) for name, wanted in dtypes.items()})
+    wanted = {one.name: dtype if one.promoted else np.dtype(compute_dtype(dtype)) for one in read}
+    return inputs.updated(**{name: converted(inputs[name], each, name) for name, each in wanted.items()})
 
 
 def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
@@ -150,8 +163,10 @@ def computing_devices(device: object, inputs: Inputs, out: Any, *, dry_run: bool
 
 def gpu_of_arrays(inputs: Inputs, out: Any) -> int | None:
     """Return the number of the GPU that holds ``out``, or else the first input on a GPU; None if all are elsewhere."""
-    sources = (source for source in map(unconverted, inputs.named.values()) if isinstance(source, DeviceSource))
-    return out.device.id if is_cupy(out) else next((source.device_index for source in sources), None)
+    for source in () if is_cupy(out) else inputs.named.values():
+        if (index := unconverted(source).device_index) is not None:
+            return index
+    return out.device.id if is_cupy(out) else None
 
 
 def check_options(options: object) -> None:
@@ -168,6 +183,12 @@ def check_options(options: object) -> None:
     check_depth(options.check_inputs)
     whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
     whole_number(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
+    if options.threads is not None:
+        whole_number(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
+    if (scratch := options.scratch) is not None and not (
+        isinstance(scratch, (str, os.PathLike)) and os.path.isdir(scratch)
+    ):
+        raise ArgumentError("scratch", shown(scratch), "an existing directory", "Create it, or leave it out.")
     for name in ("checkpoint_s", "max_time_s"):
         if getattr(options, name) is not None:
             parse_seconds(getattr(options, name), name)
@@ -204,11 +225,7 @@ def check_durable_inputs(inputs: Inputs) -> None:
 
 def machine(options: Options, gpu: Gpu | None) -> Machine:
     """Return the number of threads, the size of the page cache to expect, and whether a GPU computes."""
-    if options.threads is not None:
-        threads = whole_number(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
-    else:
-        threads = processors()
-    return Machine(threads, machine_bytes() // 2, Rates(), gpu is not None)
+    return Machine(int(options.threads or processors()), machine_bytes() // 2, Rates(), gpu is not None)
 
 
 def check_trace(path: Any, out: Any) -> None:
@@ -242,7 +259,7 @@ def whole_number(value: Any, argument: str, least: int, remedy: str, most: int |
     >>> whole_number(np.int64(3), "chunks", 1, "")
     3
     """
-    if isinstance(value, Integral) and not isinstance(value, bool) and int(value) >= least:
+    if (type(value) is int or (isinstance(value, Integral) and not isinstance(value, bool))) and int(value) >= least:
         if most is None or int(value) <= most:
             return int(value)
         raise ArgumentError(argument, shown(value), f"a whole number, at most {most}", remedy)
@@ -293,8 +310,6 @@ def _scratch(options: Options, out: Any) -> str | None:
     """Return the directory for states that do not fit in memory; None for the system's temporary directory."""
     if options.scratch is None:
         return os.path.dirname(os.path.abspath(os.fspath(out))) if isinstance(out, (str, os.PathLike)) else None
-    if not isinstance(options.scratch, (str, os.PathLike)) or not os.path.isdir(options.scratch):
-        raise ArgumentError("scratch", shown(options.scratch), "an existing directory", "Create it, or leave it out.")
     return os.fspath(options.scratch)
 
 
@@ -330,7 +345,7 @@ def check_visible(problem: Problem) -> None:
 
 def compute_dtype(dtype: np.dtype) -> str:
     """Return the dtype in which inputs of ``dtype`` are computed: "float64" or "float32"."""
-    return "float64" if dtype == np.float64 else "float32"
+    return "float64" if dtype == _FLOAT64 else "float32"
 
 
 def shared_problem(inputs: Inputs, problem: Problem) -> Problem:
@@ -350,14 +365,14 @@ def check_copied(source: TokenSource) -> None:
 
 def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     """Describe one input to the planner. A GPU reads elements as stored, and uses arrays in its memory in place."""
-    on_gpu = isinstance(source, DeviceSource) and gpu is not None and source.device_index == gpu.index
+    on_gpu = source.device_index is not None and gpu is not None and source.device_index == gpu.index
     if gpu is not None and not on_gpu:
         check_copied(source)
     read_as = source.dtype if gpu or source.dtype == np.bool_ else np.dtype(compute)
     in_place = on_gpu if gpu else source.in_place and source.dtype == read_as
     window_bytes, map_obstacle = mapping_of(source)
     return Operand(
-        source.shape, source.dtype.name, source.dtype.itemsize, in_place, source.token_major,
+        source.shape, dtype_name(source.dtype), source.dtype.itemsize, in_place, source.token_major,
         source.staging_bytes(read_as), source.held_bytes, source.description,
         not isinstance(unconverted(source), HostSource), source.touched_bytes,
         window_bytes=window_bytes, map_obstacle=map_obstacle,

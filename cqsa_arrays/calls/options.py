@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, fields
-from functools import wraps
 from typing import Any
 
 
@@ -121,17 +120,4 @@ _LISTED_NAMES = (
     "durable", "lanes", "checkpoint_s", "max_time_s", "restart", "check_inputs", "trace",
 )  # fmt: skip
 _LATER_NAMES = "locking", "check_inputs", "trace"
-_NAMES, _store_all = frozenset(field.name for field in fields(Options)), Options.__init__
-
-
-@wraps(_store_all)
-def _store_given(self: Options, **given: Any) -> None:
-    # The class has the defaults. Storing every field of a frozen dataclass takes a twentieth of a small call.
-    if _NAMES.issuperset(given) and type(self) is Options:
-        vars(self).update(given)
-    else:
-        _store_all(self, **given)
-
-
-Options.__init__ = _store_given  # type: ignore[method-assign]
 DEFAULTS = Options()

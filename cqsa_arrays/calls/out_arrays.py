@@ -1,28 +1,39 @@
-"""Check the arrays that a caller gives as ``out``."""
+"""The arrays that a caller gives as ``out``: their checks, and copies to them."""
 
 from __future__ import annotations
 
+from contextlib import closing
+from dataclasses import replace
 from itertools import combinations
 from typing import Any
 
 import numpy as np
 
 from ..engine import Inputs
+from ..planner.buffers import STAGING_BYTES
+from ..scoring.ranges import Range
 from ..storage import (
+    ArraySink,
     Output,
+    as_array,
+    as_source,
     is_on_gpu,
     overlaps_itself,
     refuse_mask,
     share_elements,
 )
+from ..storage.dtypes import dtype_name
+from ..storage.output import copy_output
 from ..system.errors import ArgumentError
-from ..system.gpu_scope import is_cupy
+from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted
 from .arguments import FLOATS, resolve_dtype
 
 
 def given_arrays(out: Any) -> tuple[Any, ...]:
     """Return the arrays of the argument ``out``: one, a tuple with one for each output, or none."""
+    if out is None:
+        return ()
     arrays = out if isinstance(out, tuple) else (out,)
     return arrays if all(isinstance(one, np.ndarray) or is_on_gpu(one) for one in arrays) else ()
 
@@ -34,7 +45,7 @@ def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
             view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
             remedy = f"Pass {view}, which shares its memory."
             raise ArgumentError("out", f"type {type(out).__name__} on a GPU", "a CuPy array there", remedy)
-    if (own := given[0].dtype).name not in FLOATS or not own.isnative:
+    if dtype_name(own := given[0].dtype) not in FLOATS or not own.isnative:
         raise ArgumentError("out", f"dtype {own}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
     if resolve_dtype(dtype, own) != own:
         raise ArgumentError("dtype", repr(dtype), f"{own}, as out has", "Leave dtype out.")
@@ -77,3 +88,29 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
         raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
     if isinstance(out, np.memmap):
         raise ArgumentError("out", "a memory map", "an array in memory or a path", "Pass the path of a new HDF5 file.")
+
+
+def copy_result(result: Any, output: Output, out: Any) -> Any:
+    """Copy the ``result`` of an earlier pass to the caller's array, unless it is that array. Return ``out``."""
+    if result is not out and is_cupy(out):
+        with scope_of(out):
+            _copy_to_gpu(as_array(result, output.name), out)
+    elif result is not out:
+        with closing(as_source(result, output.name, output.layout)) as source:
+            copy_output(replace(output, source=source), ArraySink({output.name: output.layout.logical(out)}))
+    return out
+
+
+def _copy_to_gpu(array: Any, out: Any) -> None:
+    """Copy in slices: ``asarray`` takes device memory and page-locked memory, which CuPy's pools then keep."""
+    import cupy
+
+    if is_cupy(array) and array.device == out.device:
+        out[...] = array
+    elif array.nbytes <= STAGING_BYTES:
+        out[...] = cupy.asarray(array)
+        synchronize(out)  # for the next slice to reuse the memory
+    else:
+        for part in Range(0, len(out)).split(max(1, len(out) * STAGING_BYTES // array.nbytes)):
+            at = part.slice if len(part) > 1 else (part.start, ...)
+            _copy_to_gpu(array[at], out[at])

@@ -1,104 +1,124 @@
-"""Check and plan all passes of a call before the first one runs."""
+"""Check and plan all passes of a call before the first one runs. Most calls have one."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Any
+from contextlib import ExitStack
+from dataclasses import replace
 
 from ..durable.call_record import pass_path
-from ..planner import Plan
-from ..planner.reduction import Reduction
-from ..storage import Output
+from ..planner.reduction import Fusing, Reduction
+from ..storage import is_on_gpu
 from ..storage.partfile import PASSES_SUFFIX
-from ..system.devices import resolve_devices
 from ..system.errors import BudgetError
 from ..system.gpu_scope import is_cupy
-from .arguments import check_options
-from .out_arrays import dtype_of, given_arrays
-from .prepare import prepared
-from .request import Pending, Request
-from .results import outputs_of
-
-_NO_LIMIT = 1 << 62
+from .out_arrays import check_arrays, dtype_of, given_arrays
+from .placement import BEGUN_THERE, device_for, place
+from .prepare import check_pass, checked_request, plan_pass
+from .request import Job, Pass, Pending, Request
+from .results import gpu_of_results
 
 
-@dataclass(frozen=True, slots=True)
-class Pass:
-    """One job of a call. In its ``request``, the outputs of earlier passes are ``Pending``."""
+def check_call(request: Request, stack: ExitStack, folder: str | None = None, *, weighs: bool = True) -> list[Pass]:
+    """Return the passes of a ``checked_request``, with their devices and open inputs, which ``stack`` closes.
 
-    request: Request
-    plan: Plan
-    outputs: tuple[Output, ...]
-
-
-def fused(request: Request) -> Request:
-    """Return the request with its fused reduction, if it has one and can use it; see ``Reduction.column_outputs``."""
-    if (reduction := request.reduction.fused) is None:
-        return request
-    check_options(options := request.options)
-    if options.durable or options.lanes > 1 or resolve_devices(request.device, None, planned=request.dry_run):
-        return request
-    return replace(request, reduction=reduction)
+    The results of earlier passes are files in ``folder``, by default beside an output file; or else new arrays.
+    ``weighs``: "auto" asks whether a GPU would pay. Raises ArgumentError, DeviceError or StorageError.
+    """
+    if request.out is not None and not given_arrays(request.out):
+        folder = f"{request.out}{PASSES_SUFFIX}"
+    fused, options = Fusing.of(request.reduction).fused, request.options
+    if fused is not None and not options.durable and options.lanes == 1 and not is_on_gpu(request.row_array):
+        passes = _check_passes(replace(request, reduction=fused), stack, folder, weighs, on_cpu=True)
+        if passes:  # see ``Reduction.column_outputs``
+            return passes
+    return _check_passes(request, stack, folder, weighs)
 
 
 def reductions_of(request: Request) -> list[Reduction]:
     """Return the passes that make the inputs which the caller has not given, in order, and then the call's own."""
     order: list[Reduction] = []
-
-    def add(reduction: Reduction) -> None:
-        for one in reduction.inputs:
-            if one.made_by and one.made_by not in order and one.name not in request.arrays:
-                add(one.made_by)
-        order.append(reduction)
-
-    add(request.reduction)
+    _add_passes(request.reduction, request, order)
     return order
 
 
-def plan_passes(request: Request) -> list[Pass]:
-    """Plan the passes. Their results stay in memory, unless the call writes a file or has no room beside ``out``."""
-    if outs := given_arrays(request.out):
-        carried = {one.name for one in request.reduction.inputs if one.carried}
-        names = request.reduction.returns
-        computed = tuple(out for name, out in zip(names, outs, strict=False) if name not in carried)
-        request = replace(
-            request, out=computed if len(outs) == len(names) else None, dtype=dtype_of(outs, request.dtype)
-        )
-    elif request.out is not None:
-        return planned_passes(request, f"{request.out}{PASSES_SUFFIX}")
-    try:
-        return planned_passes(request, None)
-    except BudgetError:
-        if not outs or is_cupy(outs[0]):
-            raise
-    return planned_passes(request, "scratch")
+def _add_passes(reduction: Reduction, request: Request, order: list[Reduction]) -> None:
+    for one in reduction.inputs:
+        if one.made_by and one.made_by not in order and request.argument(one.name) is None:
+            _add_passes(one.made_by, request, order)
+    order.append(reduction)
 
 
-def planned_passes(request: Request, folder: str | None) -> list[Pass]:
-    """Return the passes of ``request``. All but the last write to files in ``folder``, or with None to new arrays.
-
-    Raises as ``prepared`` does. A BudgetError is that of the pass which needs most.
-    """
-    passes, errors, earlier_bytes = [], [], 0
-    pending: Mapping[str, Any] = {}
-    for number, reduction in enumerate(reductions_of(request)):
-        own = replace(request, reduction=reduction, earlier_bytes=earlier_bytes).with_arrays(pending)
-        if reduction is not request.reduction:
-            own = replace(own, out=folder and pass_path(folder, number), options=replace(own.options, overwrite=False))
-        try:
-            passes.append(_planned(own))
-        except BudgetError as error:
-            errors.append(error)
-            passes.append(_planned(replace(own, memory=_NO_LIMIT, options=replace(own.options, host_memory=_NO_LIMIT))))
-        pending = {**pending, **{one.name: Pending(one, folder is not None) for one in passes[-1].outputs}}
-        problem = passes[-1].plan.problem
-        earlier_bytes += 0 if folder or problem.result.on_device else problem.output_bytes
-    if errors:
-        raise max(errors, key=lambda error: error.needed_bytes)
+def _check_passes(
+    request: Request, stack: ExitStack, folder: str | None, weighs: bool, *, on_cpu: bool = False
+) -> list[Pass]:
+    """Return the passes; none if they must be ``on_cpu``, but a GPU computes."""
+    reductions, outs, passes = reductions_of(request), given_arrays(request.out), list[Pass]()
+    pending, earlier_bytes, device = dict[str, Pending](), 0, (request.device, request.device_reason)
+    for number, reduction in enumerate(reductions):
+        own = request if len(reductions) == 1 else _request_of(request, reduction, pending, earlier_bytes)
+        if reduction is not request.reduction and folder:
+            own = replace(own, out=pass_path(folder, number), options=replace(own.options, overwrite=False))
+        passes.append(one := check_pass(own, stack))
+        if weighs and not number:
+            device = device_for(request, one)
+        place(one, *device)
+        if on_cpu and one.gpus:
+            return []
+        for output in one.outputs if reduction is not request.reduction else ():
+            pending[output.name] = Pending(output, folder is not None, gpu := gpu_of_results(one))
+            earlier_bytes += 0 if folder or gpu is not None else output.size_bytes
+    if outs and len(passes) > 1:
+        outputs = {output.name: output for one in passes for output in one.outputs}
+        for one in passes:
+            check_arrays(outs, [outputs[name] for name in request.reduction.returns], one.inputs)
     return passes
 
 
-def _planned(request: Request) -> Pass:
-    with prepared(request) as job:
-        return Pass(request, job.plan, outputs_of(job))
+def _request_of(request: Request, reduction: Reduction, pending: dict[str, Pending], earlier_bytes: int) -> Request:
+    """Return the request of one of several passes. The last gets the arrays of ``out`` that it computes itself."""
+    out, dtype, names = request.out, request.dtype, request.reduction.returns
+    if outs := given_arrays(out):
+        carried = {one.name for one in request.reduction.inputs if one.carried}
+        computed = tuple(array for name, array in zip(names, outs, strict=False) if name not in carried)
+        out, dtype = computed if len(outs) == len(names) else None, dtype_of(outs, dtype)
+    return replace(
+        request, reduction=reduction, others={**request.others, **pending}, earlier_bytes=earlier_bytes, dtype=dtype,
+        out=out if reduction is request.reduction else None,
+    )  # fmt: skip
+
+
+def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
+    """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most.
+
+    Earlier results go to files if the budget has no room for them beside ``out``, and a call that is too small for a
+    GPU goes there all the same if only its plan fits.
+    """
+    try:
+        return _plan_each(passes)
+    except BudgetError:
+        outs, first = given_arrays(request.out), passes[0]
+        if len(passes) > 1 and outs and not is_cupy(outs[0]) and first.request.out is None:
+            passes = check_call(request, stack, "scratch", weighs=first.device != request.device)
+        elif first.device_reason not in (request.device_reason, BEGUN_THERE):
+            passes = check_call(request, stack, weighs=False)
+        else:
+            raise
+    return plan_passes(request, passes, stack)
+
+
+def planned_passes(request: Request, folder: str | None, *, weighs: bool = False) -> list[Job]:
+    """Return the jobs of the passes of ``request`` as it is, not fused, with closed inputs; see ``check_call``."""
+    with ExitStack() as stack:
+        return _plan_each(_check_passes(checked_request(request), stack, folder, weighs))
+
+
+def _plan_each(passes: list[Pass]) -> list[Job]:
+    jobs, errors = [], []
+    for one in passes:
+        try:
+            jobs.append(plan_pass(one))
+        except BudgetError as error:
+            errors.append(error)
+    if errors:
+        raise max(errors, key=lambda error: error.needed_bytes)
+    return jobs

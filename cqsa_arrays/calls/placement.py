@@ -1,44 +1,67 @@
-"""Decide whether ``device="auto"`` looks for a GPU at all. The rule does not start CUDA, and holds for all passes."""
+"""Choose the devices that compute. Whether "auto" looks for a GPU at all is decided without starting CUDA."""
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-from dataclasses import replace
+import sys
+from functools import lru_cache
 from math import prod
+from typing import Any
 
 from ..durable import JobFolder
 from ..durable.call_record import unfinished_passes
 from ..durable.job_record import read_job_record
+from ..engine import Inputs
+from ..planner.reduction import OnGpu
+from ..planner.whole import Stateless
 from ..system import devices
-from ..system.errors import BudgetError
-from ..system.gpu_health import has_cupy
+from ..system.devices import Gpu
+from ..system.errors import ArgumentError, DeviceError
+from ..system.gpu_health import cublas_obstacle, has_cupy
+from ..system.gpu_scope import USE_THE_CPU
 from . import arguments
 from .out_arrays import given_arrays
-from .passes import plan_passes, reductions_of
-from .prepare import checked_request
-from .request import Request, open_inputs
+from .request import Pass, Request
 from .results import describe_result
 
+BEGUN_THERE = "the job was begun there"
 
-def placed(request: Request) -> Request:
-    """Return ``request`` with the device "cpu" if it says "auto" and no GPU would pay; otherwise unchanged.
 
-    An unfinished job keeps its device. A budget that only the GPU's plan fits goes to the GPU.
+def device_for(request: Request, first: Pass) -> tuple[Any, str]:
+    """Return the device of all passes of a call, and the reason if "auto" has become "cpu".
+
+    It does so if no GPU would pay for the ``first`` pass. An unfinished job keeps its device.
     """
-    if not (isinstance(request.device, str) and request.device == "auto" and has_cupy()):
-        return request
-    checked = checked_request(request)
-    if (stored := _stored_device(checked)) is not None:
-        return replace(request, device="cpu", device_reason="the job was begun there") if stored == "cpu" else request
-    if request.options.cpu_lanes or (work := _work_on_host_arrays(checked)) is None:
-        return request
-    if devices.gpu_pays(*work):
-        return request if devices.resolve_device("auto", None) else replace(request, device="cpu")
-    try:
-        plan_passes(replace(checked, device="cpu"))
-    except BudgetError:
-        return request
-    return replace(request, device="cpu", device_reason=_reason(*work))
+    if not (isinstance(request.device, str) and request.device == "auto"):
+        return request.device, request.device_reason
+    if not _has_cupy(sys.modules.get("cupy")):
+        return "cpu", ""
+    if (stored := _stored_device(request)) is not None:
+        return ("cpu", BEGUN_THERE) if stored == "cpu" else ("auto", "")
+    out, reduction = next(iter(given_arrays(request.out)), None), first.request.reduction
+    if request.options.cpu_lanes or arguments.gpu_of_arrays(first.inputs, out) is not None:
+        return "auto", ""
+    hides_plan = not request.dry_run and (request.out is None or out is not None)  # so the pairs need no count
+    if hides_plan and isinstance(reduction, Stateless):
+        pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
+        if pairs * pair_flops < devices.MIN_GPU_FLOPS:
+            return "cpu", "the call is small"
+    problem = arguments.build_problem(reduction, first.inputs, describe_result(first), first.attention, None)
+    flops = problem.pairs * problem.flops_per_pair
+    copied_bytes = problem.output_bytes + sum(prod(one.shape) * one.itemsize for one in problem.operands)
+    if devices.gpu_pays(flops, copied_bytes):
+        return "auto" if devices.resolve_device("auto", None) else "cpu", ""
+    if flops < devices.MIN_GPU_FLOPS:
+        return "cpu", f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
+    return "cpu", (
+        f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
+        f" {flops / copied_bytes:.2g}"
+    )
+
+
+@lru_cache(maxsize=1)
+def _has_cupy(imported: object) -> bool:
+    """The search for CuPy takes longer than a small call; importing it starts another."""
+    return has_cupy()
 
 
 def _stored_device(request: Request) -> str | None:
@@ -52,24 +75,24 @@ def _stored_device(request: Request) -> str | None:
     return None if job is None else job.device
 
 
-def _work_on_host_arrays(request: Request) -> tuple[int, int] | None:
-    """Return the operations of the first pass, and the bytes that it copies; None if an array is on a GPU."""
-    first = reductions_of(request)[0]
+def place(one: Pass, device: object, reason: str) -> None:
+    """Give a pass the GPUs of ``device``. Raises ArgumentError or DeviceError if they cannot compute it."""
+    one.device, one.device_reason = device, reason
+    if (device, one.request.device) != ("cpu", "auto"):  # else no array is on a GPU
+        one.gpus = _gpus(one.request, one.inputs, device)
+
+
+def _gpus(request: Request, inputs: Inputs, device: object) -> tuple[Gpu, ...]:
     out = next(iter(given_arrays(request.out)), None)
-    with ExitStack() as stack:
-        own = replace(request, reduction=first, out=None, options=replace(request.options, durable=False))
-        own, inputs, attention = open_inputs(own, stack)
-        if arguments.gpu_of_arrays(inputs, out) is not None:
-            return None
-        problem = arguments.build_problem(first, inputs, describe_result(own, inputs, None), attention, None)
-        flops = problem.pairs * problem.flops_per_pair
-    return flops, problem.output_bytes + sum(prod(one.shape) * one.itemsize for one in problem.operands)
-
-
-def _reason(flops: int, copied_bytes: int) -> str:
-    if flops < devices.MIN_GPU_FLOPS:
-        return f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
-    return (
-        f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
-        f" {flops / copied_bytes:.2g}"
-    )
+    if not request.reduction.runs_on_gpu:
+        if device not in ("auto", "cpu"):
+            raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
+        device = "cpu"
+    gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
+    needs_cublas = gpus and gpus[0].index is not None and OnGpu.of(request.reduction).uses_cublas
+    if needs_cublas and (obstacle := cublas_obstacle()):
+        if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
+            raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
+        devices.warn_of_cpu(obstacle)
+        return ()
+    return gpus

@@ -1,4 +1,4 @@
-"""Prepare and run one call: a request becomes a job with open inputs and a plan, and the job computes the result."""
+"""Check and plan one pass: a request becomes a ``Pass`` with open inputs, and that a ``Job`` with a plan."""
 
 from __future__ import annotations
 
@@ -6,55 +6,25 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import Any
 
 from ..compat.format1 import require_hdf5_name
 from ..durable import JobFolder, require_job
-from ..durable.temporary import remove_abandoned
-from ..engine import (
-    Inputs,
-    OutputResults,
-    Progress,
-    ProgressBar,
-    RunReport,
-    Silent,
-    make_ready,
-    run_lanes,
-)
-from ..planner import (
-    Problem,
-)
-from ..planner.reduction import OnGpu, Scored
-from ..storage import (
-    DeviceSource,
-    OutputFile,
-    Sink,
-    check_name,
-    target_of,
-)
-from ..storage.changes import ChangeWatch
-from ..system.devices import Gpu, warn_of_cpu
-from ..system.errors import ArgumentError, BudgetError, DeviceError, DeviceMemoryError
-from ..system.gpu_health import cublas_obstacle
-from ..system.gpu_scope import USE_THE_CPU, gpu_scope
+from ..planner import Plan, Problem
+from ..planner.reduction import Scored
+from ..storage import check_name, target_of
+from ..system.devices import Gpu
+from ..system.errors import BudgetError
+from ..system.gpu_scope import gpu_scope
 from . import arguments
-from .calibration import learn
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
-from .origins import input_paths, known_inputs, output_attributes
-from .out_arrays import given_arrays
-from .plans import adopted_plan, plan_for, smaller_plan, with_lanes
+from .options import DEFAULTS
+from .placement import place
+from .plans import adopted_plan, plan_for, with_lanes
 from .request import Job as Job
-from .request import Request, is_begun, open_inputs
-from .results import (
-    check_library,
-    describe_result,
-    file_outputs,
-    handed_back,
-    result_arrays,
-    stored_results,
-)
+from .request import Pass, Request, is_begun, open_inputs
+from .results import checked_outputs, describe_result
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has as many heads.
@@ -69,42 +39,21 @@ def prepared(request: Request) -> Iterator[Job]:
 
     Raises ArgumentError, BudgetError, DeviceError or StorageError if the request cannot be run.
     """
-    began, request = time.monotonic(), checked_request(request)
+    request = checked_request(request)
     with ExitStack() as stack:
-        request, inputs, attention = open_inputs(request, stack)
-        if request.layout is None and "q" in inputs.named:
-            warn_of_many_heads(*inputs.q.shape[1:3])
-        if request.options.durable:
-            arguments.check_durable_inputs(inputs)
-        gpus = _devices(request, inputs)
-        gpu = gpus[0] if gpus else None
-        result = describe_result(request, inputs, gpu)
-        if request.options.lanes > 1:
-            result = arguments.result_of_lanes(result)
-        if gpu is None:
-            arguments.share_threads(inputs, request.memory, request.options, begun=is_begun(request))
-        problem = arguments.build_problem(request.reduction, inputs, result, attention, gpu)
-        if Scored.of(request.reduction).needs_pairs:
-            arguments.check_visible(problem)
-        if gpu is None:
-            problem = with_cpu_kernel(request, problem)
-        as_statistics = request.out is None and not request.reduction.keeps_library
-        alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
-        job = _planned(request, inputs, problem, gpus[:1] if alone else gpus, began)
-        if request.device == "cuda" and len(gpus) > 1 and not as_statistics and job.plan.expected_s > WORTH_SHARING_S:
-            job = _planned(request, inputs, problem, gpus, began)
-        check_library(job)
-        yield job
+        place(one := check_pass(request, stack), request.device, request.device_reason)
+        yield plan_pass(one)
 
 
 def checked_request(request: Request) -> Request:
     """Check what needs no input, and return the request with the true path of its output. Raises ArgumentError."""
-    arguments.check_options(request.options)
-    request = with_kernel_device(request)
-    arguments.check_durable(request.options, request.out)
-    arguments.check_trace(request.options.trace, request.out)
+    if request.options is not DEFAULTS:
+        arguments.check_options(request.options)
+        request = with_kernel_device(request)
+        arguments.check_durable(request.options, request.out)
+        arguments.check_trace(request.options.trace, request.out)
     arguments.check_layout(request.layout)
-    if isinstance(request.out, (str, os.PathLike)):
+    if request.out is not None and isinstance(request.out, (str, os.PathLike)):
         arguments.check_out_path(request.out)
         request = replace(request, out=target_of(os.fspath(request.out)))
         if not request.options.restart:
@@ -113,25 +62,54 @@ def checked_request(request: Request) -> Request:
     return request
 
 
-def _devices(request: Request, inputs: Inputs) -> tuple[Gpu, ...]:
-    device, out = request.device, next(iter(given_arrays(request.out)), None)
-    if not request.reduction.runs_on_gpu:
-        if device not in ("auto", "cpu"):
-            raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
-        device = "cpu"
-    gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
-    needs_cublas = gpus and gpus[0].index is not None and OnGpu.of(request.reduction).uses_cublas
-    if needs_cublas and (obstacle := cublas_obstacle()):
-        if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
-            raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
-        warn_of_cpu(obstacle)
-        return ()
-    return gpus
+def check_pass(request: Request, stack: ExitStack) -> Pass:
+    """Open the inputs of a checked ``request``, which ``stack`` closes, and check them and its outputs."""
+    began = time.monotonic()
+    request, inputs, attention = open_inputs(request, stack)
+    rows = inputs.named[request.reduction.inputs[0].name]
+    if request.layout is None and "q" in inputs.named:
+        _, heads, tokens, _ = inputs.q.shape
+        if heads >= MANY_HEADS and heads > 8 * tokens:  # no check can notice that these axes were mistaken
+            logger.warning(
+                "q is read as %d heads of %d tokens; if its axes are in another order, pass the layout, such as nhd",
+                heads, tokens,
+            )  # fmt: skip
+    if request.options.durable:
+        arguments.check_durable_inputs(inputs)
+    return Pass(request, inputs, rows, attention, checked_outputs(request, inputs, rows), began)
 
 
-def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu, ...], began: float) -> Job:
-    """Return the job with its plan. Several GPUs share its lanes, of which each has at least one."""
-    gpu, options = gpus[0] if gpus else None, request.options
+def problem_of(one: Pass) -> Problem:
+    """Return the pass as the planner sees it. Raises ArgumentError, or DeviceError if the CPU has no sound kernel."""
+    request, result = one.request, describe_result(one)
+    if request.options.lanes > 1:
+        result = arguments.result_of_lanes(result)
+    if not one.gpus:
+        arguments.share_threads(one.inputs, request.memory, request.options, begun=is_begun(request))
+    problem = arguments.build_problem(request.reduction, one.inputs, result, one.attention, one.gpu)
+    if Scored.of(request.reduction).needs_pairs:
+        arguments.check_visible(problem)
+    return problem if one.gpus else with_cpu_kernel(request, problem)
+
+
+def plan_pass(one: Pass) -> Job:
+    """Return the pass with its plan. Raises BudgetError, and as ``problem_of`` does."""
+    request, problem, gpus = (
+        replace(one.request, device=one.device, device_reason=one.device_reason),
+        problem_of(one),
+        one.gpus,
+    )
+    as_statistics = request.out is None and not request.reduction.keeps_library
+    alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
+    plan = _planned(one, problem, used := gpus[:1] if alone else gpus)
+    if request.device == "cuda" and len(gpus) > 1 and not as_statistics and plan.expected_s > WORTH_SHARING_S:
+        plan = _planned(one, problem, used := gpus)
+    return Job(request, one.inputs, one.rows, one.attention, one.outputs, one.began, used, plan=plan)
+
+
+def _planned(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
+    """Return the plan. Several GPUs share its lanes, of which each has at least one."""
+    request, inputs, gpu, options = one.request, one.inputs, gpus[0] if gpus else None, one.request.options
     lanes = max(options.lanes, len(gpus))
     if len(gpus) > 1:
         problem = arguments.shared_problem(inputs, problem)
@@ -146,45 +124,7 @@ def _planned(request: Request, inputs: Inputs, problem: Problem, gpus: tuple[Gpu
         plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
-    return Job(request, inputs, gpus, replace(plan, device_reason=request.device_reason), began)
-
-
-def warn_of_many_heads(heads: int, tokens: int) -> None:
-    """Log a warning if the axes of heads and tokens were probably mistaken for each other: no check can notice it."""
-    if heads >= MANY_HEADS and heads > 8 * tokens:
-        logger.warning(
-            "q is read as %d heads of %d tokens; if its axes are in another order, pass the layout, such as nhd",
-            heads, tokens,
-        )  # fmt: skip
-
-
-def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any], RunReport]:
-    """Run the job. Return its outputs by name (new arrays, the caller's, or those of the new file) and a report.
-
-    A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` is that
-    of the call, if the job is one of its passes.
-    """
-    if watch is None:
-        with ExitStack() as stack:
-            return compute(job, ChangeWatch(stack))
-    watch.add(job.inputs)
-    request, result = job.request, job.plan.problem.result
-    make_ready(job.plan)
-    if (scratch := job.plan.budget.scratch) is not None:
-        remove_abandoned(scratch)
-    if result.place == "file":
-        with OutputFile.create(
-            request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
-            overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
-        ) as file:  # fmt: skip
-            report = _run(job, file)
-            watch.check()
-            file.finish()
-        return stored_results(request.out, request.reduction, request.locking), report
-    arrays, sink = result_arrays(job)
-    report = _run(job, sink, sink.first if result.holds_states else None)
-    watch.check()
-    return {name: handed_back(job, name, array) for name, array in arrays.items()}, report
+    return replace(plan, device_reason=one.device_reason)
 
 
 def wait_for_inputs(job: Job) -> None:
@@ -193,26 +133,9 @@ def wait_for_inputs(job: Job) -> None:
     Work there may still write inputs, also page-locked ones on the host, or use the memory of the result. A run has
     streams and threads of its own, which know nothing of it.
     """
-    holders = {source.device_index for source in job.inputs.named.values() if isinstance(source, DeviceSource)}
+    holders = {source.device_index for source in job.inputs.named.values()} - {None}
     for index in {gpu.index for gpu in job.gpus} | holders:
         import cupy
 
         with gpu_scope(index):
             cupy.cuda.get_current_stream().synchronize()
-
-
-def _run(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
-    problem = job.plan.problem
-    results = OutputResults.of_plan(job.plan, sink, accumulator)
-    progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
-    with closing(progress), closing(results):
-        plan = job.plan
-        wait_for_inputs(job)
-        while True:
-            try:
-                report = run_lanes(plan, job.inputs, results, progress)
-            except DeviceMemoryError as error:  # raised before anything is computed
-                plan = smaller_plan(plan, error, job.request.options, job.gpu)
-            else:
-                learn(plan, job.gpu, report, job.cpu_s)
-                return report

@@ -20,16 +20,18 @@ from ..engine import (
 )
 from ..planner import INPUTS, MASKS, Plan
 from ..planner.groups import ROWS, WHOLE
-from ..planner.reduction import Input, Reduction
+from ..planner.reduction import Compiled, Input, Reduction, Reshaping, Scored
 from ..scoring.attention import Attention
 from ..scoring.expressions.formula import needs_float64
+from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import GivenArray
-from ..scoring.masking.intervals import Full
+from ..scoring.masking.intervals import Causal, Full
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import DotProduct
 from ..storage import (
     DiskArray,
+    HostSource,
     Layout,
     Locking,
     MatchedArray,
@@ -39,40 +41,33 @@ from ..storage import (
     as_source,
     match_parameters,
 )
-from ..storage.adapters import check_open
-from ..storage.converted import ConvertedSource
+from ..storage.adapters import check_open, is_plain, memory_source
 from ..storage.matching import match_rows
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
-from .options import Options
+from .options import DEFAULTS, Options
+
+_SCORED, _FULL, _CAUSAL = frozenset("qk"), Full(), Causal()
 
 
-@dataclass(frozen=True, slots=True)
-class Pending:
-    """The ``output`` of a pass that has not run. Later passes are checked and planned with it."""
+class Pending(HostSource):
+    """The ``output`` of a pass that has not run. Later passes are checked and planned with it, and read zeros."""
 
-    output: Output
-    in_file: bool
+    content_key = None  # type: ignore[assignment]
 
-    def source(self) -> TokenSource:
-        return _PendingSource(self.output, in_file=self.in_file)
-
-
-class _PendingSource(ConvertedSource):
-    """Zeros that need as much memory to be read as the output will."""
-
-    def __init__(self, output: Output, *, in_file: bool) -> None:
-        zeros = np.broadcast_to(np.zeros(output.shape[3], output.dtype), output.physical_shape)
-        super().__init__(as_source(zeros, output.name, output.layout), output.dtype)
-        self.description, self.in_place = "the result of an earlier pass", not in_file
-        self._file_staging_bytes = output.staging_bytes if in_file else 0
+    def __init__(self, output: Output, in_file: bool, device_index: int | None) -> None:
+        shape, zeros = output.physical_shape, np.zeros(output.shape[3], output.dtype)
+        strides = [zeros.itemsize * (axis == "d") for axis in output.layout.name]
+        super().__init__(np.ndarray(shape, output.dtype, zeros, 0, strides), output.layout, output.name)
+        self.name, self.description, self.in_place = output.name, "the result of an earlier pass", not in_file
+        self.device_index, self._staging_bytes = None if in_file else device_index, in_file and output.staging_bytes
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        return super().staging_bytes(compute_dtype) + self._file_staging_bytes
+        return int(self._staging_bytes)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # never changed, but a frozen one would take a tenth of a small call to make
 class Request:
     """The arguments of a call, unchecked."""
 
@@ -97,7 +92,7 @@ class Request:
     device_reason: str = ""  # why "auto" has become "cpu"
     dtype: Any = None
     out: Any = None
-    options: Options = field(default_factory=Options)
+    options: Options = DEFAULTS
     moves: bool = False  # an unfinished job may continue on another device
     resumes: bool = False  # continue an existing job; never start a new one
     earlier_bytes: int = 0  # of the budget, which the results of earlier passes take
@@ -107,9 +102,14 @@ class Request:
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
 
     def __post_init__(self) -> None:
-        if isinstance(bias := BiasSum(self.bias, None) if isinstance(self.bias, DistanceBias) else self.bias, BiasSum):
-            object.__setattr__(self, "distance_bias", bias.by_distance)
-            object.__setattr__(self, "bias", bias.array)
+        if isinstance(self.bias, DistanceBias):
+            self.distance_bias, self.bias = self.bias, None
+        elif isinstance(self.bias, BiasSum):
+            self.distance_bias, self.bias = self.bias.by_distance, self.bias.array
+
+    def argument(self, name: str) -> Any:
+        """Return the argument that is the input ``name``, if there is one."""
+        return getattr(self, name) if name in INPUTS else self.others.get(name)
 
     @property
     def arrays(self) -> dict[str, Any]:
@@ -128,7 +128,7 @@ class Request:
     @property
     def row_array(self) -> Any:
         """The argument that gives the rows. New results are like it."""
-        return self.arrays.get(self.reduction.inputs[0].name)
+        return self.argument(self.reduction.inputs[0].name)
 
     @property
     def locking(self) -> Locking:
@@ -154,10 +154,12 @@ def _earlier_job(request: Request) -> JobRecord | None:
 
 def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
     """Open and check the inputs, which ``stack`` closes, and check what is to be computed from them."""
-    if {"q", "k"} <= {one.name for one in request.reduction.inputs}:
+    if {one.name for one in request.reduction.inputs} >= _SCORED:
         request, inputs, attention = _open_attention(request, stack)
     else:
-        inputs = arguments.promoted(_open_sources(request, _matched_rows(request), stack), request.reduction)
+        inputs = arguments.promoted(
+            _open_sources(request, request.arrays | _matched_rows(request), stack), request.reduction
+        )
         attention = Attention(Full(), DotProduct(1.0))
     return request, request.reduction.checked(inputs), attention
 
@@ -181,49 +183,77 @@ def _matched_rows(request: Request) -> dict[str, Any]:
     """Return the inputs along the rows and the weights, with their files found, and dimensions and labels matched."""
     reduction, arrays, layouts = request.reduction, {}, {}
     given = [one for one in reduction.inputs if not (one.scalars or one.made_by or request.resumes)]
+    if all(is_plain(request.argument(one.name)) for one in given):
+        return {}
     for one in given:
         if one.along == ROWS or one.features:
             arrays[one.name], layouts[one.name] = _array_and_layout(request, one, request.arrays.get(one.name))
-    labelled = "bn" + "h" * (not reduction.mixed_heads) + "d" * bool(reduction.labelled_like(reduction.returns[0])[1])
+    labelled = (
+        "bn"
+        + "h" * (not Reshaping.of(reduction).mixed_heads)
+        + "d" * bool(reduction.labelled_like(reduction.returns[0])[1])
+    )
     rows, features = {one.name for one in given if one.along == ROWS}, {one.name: one.features for one in given}
     return arrays and arrays | match_rows(arrays, layouts, dict.fromkeys(rows, labelled), features)
 
 
-def _open_sources(request: Request, matched: Mapping[str, Any], stack: ExitStack) -> Inputs:
+def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack) -> Inputs:
     """Open the inputs that the reduction lists."""
-    sources, arrays = {}, request.arrays | dict(matched)
+    sources: dict[str, TokenSource] = {}
     for one in request.reduction.inputs:
-        array, layout = _array_and_layout(request, one, arrays.get(one.name))
-        if isinstance(array, Pending):
-            sources[one.name] = array.source()
-            continue
-        if one.scalars and not isinstance(array, MatchedArray) and 1 <= (rank := len(np.shape(array))) <= 3:
-            array = MatchedArray(array, Layout("bhn"[-rank:]), {})
-        sources[one.name] = stack.enter_context(closing(as_source(array, one.name, layout)))
+        name, array = one.name, arrays.get(one.name)
+        if is_plain(array) and not (one.scalars or one.layouts or one.along == WHOLE):
+            sources[name] = memory_source(as_array(array, name), name, request.layout)
+        elif type(array) is Pending:
+            sources[name] = array
+        else:
+            array, layout = _array_and_layout(request, one, array)
+            if one.scalars and not isinstance(array, MatchedArray) and 1 <= (rank := len(np.shape(array))) <= 3:
+                array = MatchedArray(array, Layout("bhn"[-rank:]), {})
+            sources[name] = stack.enter_context(closing(as_source(array, name, layout)))
     return Inputs(**sources)
 
 
 def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
     options, stored = request.options, request.attention
-    if recipe_of(request.mask) or recipe_of(request.score):
+    if (request.mask is not None or request.score is not None) and (
+        recipe_of(request.mask) or recipe_of(request.score)
+    ):
         q, k = (arguments.named_array(getattr(request, name), name, request.layout, options) for name in "qk")
         remade = {name: match_parameters(getattr(request, name), q, k, request.layout) for name in ("mask", "score")}
         request = replace(request, **remade)
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     given["grad_output"] = request.others.get("grad_output")
     arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
-    if positions := _result_positions(request, arrays):
+    if arrays is not given and (positions := _result_positions(request, arrays)):
         request = replace(request, result_positions=positions)
-    inputs = _open_sources(request, arrays, stack)
+    inputs = _open_sources(request, {**request.others, **arrays}, stack)
     arguments.check_shapes(
-        inputs, arguments.MAX_HEAD_DIM if request.reduction.cpu_kernels else arguments.MAX_LINEAR_DIM
+        inputs, arguments.MAX_HEAD_DIM if Compiled.of(request.reduction).cpu_kernels else arguments.MAX_LINEAR_DIM
     )
     unpromoted, inputs = inputs, arguments.promoted(inputs, request.reduction)
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
     has_large_numbers = score.formula is not None and needs_float64(score.formula, inputs.lengths)
     is_masked = request.mask is not None or request.bias is not None
-    if has_large_numbers or request.reduction.needs_float64(inputs, score, is_masked=is_masked):
+    if has_large_numbers or Scored.of(request.reduction).needs_float64(inputs, score, is_masked=is_masked):
         request, inputs = _in_float64(request, unpromoted, inputs)
+    mask: Mask = _FULL
+    if is_masked or stored:
+        request, inputs, mask = _open_pairs(request, inputs, given, arrays["bias"], stack)
+    elif request.causal is not False:
+        mask = _CAUSAL if request.causal is True else masks.resolve_mask(request.causal, mask, inputs)
+    return (
+        request,
+        inputs,
+        stored or Attention(mask, score, scores.checked_bias(request.distance_bias, inputs.q.shape[1])),
+    )
+
+
+def _open_pairs(
+    request: Request, inputs: Inputs, given: dict[str, Any], matched_bias: Any, stack: ExitStack
+) -> tuple[Request, Inputs, Mask]:
+    """Open the arrays of the bias and the mask, and also return the mask. ``given`` are the unmatched inputs."""
+    options, stored = request.options, request.attention
 
     def opened(array: Any, name: str, transposed: bool = False) -> TokenSource:
         source = stack.enter_context(closing(masks.open_pairs(array, name, inputs, transposed=transposed)))
@@ -234,20 +264,22 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
             return opened(arguments.named_array(one.array, "mask", None, options), "mask", transposed=True)
         return opened(arguments.matched_arguments(given | {"mask": one.array}, request.layout, options)["mask"], "mask")
 
-    mask, bias = masks.checked_mask(request.mask), None if given["bias"] is None else opened(arrays["bias"], "bias")
+    mask, bias = masks.checked_mask(request.mask), None if given["bias"] is None else opened(matched_bias, "bias")
     if stored is not None:
         masks.check_sizes(stored.mask, inputs)
         arrays_of_mask = tuple(opened(one, "mask") for one in request.mask_arrays)
-        return request, inputs.updated(bias=bias).with_masks(arrays_of_mask), stored
+        return request, inputs.updated(bias=bias).with_masks(arrays_of_mask), stored.mask
     if bias is not None and bias.dtype == np.bool_:  # releases took it for a mask
         mask, bias = mask & request.bias, None
     mask_arrays = masks.given_arrays(mask)
-    inputs = inputs.updated(bias=bias).with_masks(tuple(map(opened_mask, mask_arrays)))
+    if bias is not None or mask_arrays:
+        inputs = inputs.updated(bias=bias, **dict(zip(MASKS, map(opened_mask, mask_arrays), strict=False)))
     resolved = masks.resolve_mask(request.causal, mask, inputs)
     if request.mask is not None and (record := _earlier_job(request)) is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
-    attention = Attention(resolved, score, scores.checked_bias(request.distance_bias, inputs.q.shape[1]))
-    return replace(request, mask_arrays=tuple(one.array for one in mask_arrays)), inputs, attention
+    if mask_arrays or request.mask_arrays:
+        request = replace(request, mask_arrays=tuple(one.array for one in mask_arrays))
+    return request, inputs, resolved
 
 
 def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tuple[str, str], np.ndarray]:
@@ -273,23 +305,35 @@ def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[R
     return request, arguments.promoted(unpromoted, request.reduction, np.dtype(np.float64))
 
 
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A checked request with its open inputs, the GPUs that compute (none for the CPU) and the plan."""
+@dataclass(slots=True)
+class Pass:
+    """A checked request of one reduction, with its open inputs, the first of which gives the ``rows``."""
 
     request: Request
     inputs: Inputs
-    gpus: tuple[Gpu, ...]
+    rows: TokenSource
+    attention: Attention
+    outputs: list[Output]
+    began: float  # time.monotonic() at the start of its check
+    # Set by ``placement.place``: the GPUs that compute (none for the CPU), and the device and reason that chose them.
+    gpus: tuple[Gpu, ...] = ()
+    device: Any = None
+    device_reason: str = ""
+
+    @property
+    def gpu(self) -> Gpu | None:
+        """The first GPU, which the others are like; None if the CPU computes."""
+        return self.gpus[0] if self.gpus else None
+
+
+@dataclass(slots=True, kw_only=True)
+class Job(Pass):
+    """A pass with its plan."""
+
     plan: Plan
-    began: float  # time.monotonic() at the start of the call
     began_cpu_s: float = field(default_factory=time.process_time)
 
     @property
     def cpu_s(self) -> float:
         """The processor time of this process since the job was planned."""
         return time.process_time() - self.began_cpu_s
-
-    @property
-    def gpu(self) -> Gpu | None:
-        """The first GPU, which the others are like; None if the CPU computes."""
-        return self.gpus[0] if self.gpus else None

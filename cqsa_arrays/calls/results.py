@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -10,10 +12,9 @@ import numpy as np
 
 from ..engine import Inputs
 from ..planner import Result
-from ..planner.reduction import Reduction
+from ..planner.reduction import Fusing, Reduction, Reshaping, StateOutputs
 from ..scoring.state_layout import Field
 from ..storage import (
-    ArraySink,
     DiskArray,
     Layout,
     Locking,
@@ -22,89 +23,114 @@ from ..storage import (
     TokenSource,
     check_like,
     dataset_in,
-    dlpack_importer,
     file_dimensions,
-    is_on_gpu,
     like,
     unconverted,
     with_dimensions,
     zarr_output,
 )
+from ..storage.adapters import is_plain
 from ..storage.dimensions import with_row_labels
-from ..system.devices import Gpu
+from ..storage.dtypes import dtype_name
+from ..storage.libraries.results import empty_for
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of
-from ..system.maps import allocate
 from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
 from .out_arrays import check_arrays, dtype_of, given_arrays
-from .request import Job, Request
+from .request import Job, Pass, Request
 
 MOVED_ELEMENTS = 1 << 13
 
 
-def describe_result(request: Request, inputs: Inputs, gpu: Gpu | None) -> Result:
-    """Describe the outputs to the planner: their types, and where they are written. Raises ArgumentError."""
+def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list[Output]:
+    """Return the outputs that a pass computes. Raises ArgumentError unless ``out``, or new arrays, can hold them."""
     reduction, given = request.reduction, given_arrays(request.out)
-    rows, in_file = inputs[reduction.inputs[0].name], request.out is not None and not given
-    is_integer = (
-        bool(given) and (isinstance(given[0], np.ndarray) or is_cupy(given[0])) and given[0].dtype.kind in "biu"
-    )
-    dtype = dtype_of(given, request.dtype) if given and not is_integer else resolve_dtype(request.dtype, rows.dtype)
-    fields = reduction.outputs(inputs, dtype.name, compute := compute_dtype(rows.dtype), in_file=in_file)
-    columns = reduction.column_outputs(inputs, dtype.name)
-    outputs = _outputs(reduction, inputs, fields, columns, in_file=in_file)
-    if fields[0].dtype in FLOATS:
-        dtype = outputs[0].dtype
-    if in_file:
-        check_out_path(request.out)
-        zarr_output.check_writable(os.fspath(request.out), dtype)
-        names = " and ".join(f"/{output.name}" for output in outputs)
-        # Scalars are written as they are computed.
-        staging = max((one.staging_bytes for one in outputs if "d" in one.layout.name), default=0)
-        description = f"{os.path.basename(request.out)}:{names}"
-        return Result(dtype.name, dtype.itemsize, "file", fields, staging, description, column_outputs=columns)
-    on_device = gpu is not None and is_on_gpu(given[0] if given else request.row_array)
-    holds_states = reduction.accumulates_in_output and dtype.name == compute and (gpu is None or on_device)
-    holds_states &= fields[0].dtype in (*FLOATS, "int64")
-    place, description = "new array", "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
+    _, of_rows, of_columns = _fields(request, inputs, rows, given)
+    outputs = [_output(field, rows, reduction) for field in of_rows]
+    for field in of_columns:
+        outputs.append(_output(field, inputs[reduction.labelled_like(field.name)[0]], reduction))
     if given:
         check_arrays(given, outputs, inputs)
+    elif request.out is not None:
+        check_out_path(request.out)
+        zarr_output.check_writable(os.fspath(request.out), outputs[0].dtype)
+        scalars = Layout(rows.layout.of_result.lse_name)  # they have the axes of the vectors beside them
+        return [one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs]
+    elif outputs[0].dtype != unconverted(rows).dtype and reduction.keeps_library:  # the library holds its own type
+        _check_library(request.row_array, outputs[0], unconverted(rows).device_index)
+    return outputs
+
+
+def _check_library(model: Any, output: Output, gpu: int | None) -> None:
+    """Raise ArgumentError if the library of ``model`` could not hold the floats of a new ``output``."""
+    if type(model) is not np.ndarray and not is_cupy(model) and dtype_name(output.dtype) in FLOATS:
+        with nullcontext() if gpu is None else gpu_scope(gpu):
+            _, views = result_arrays(
+                [Output("", (1, 1, 1, 1), output.dtype, Layout("bhnd"))], None, gpu is not None, model
+            )
+            check_like(views[""], model)
+
+
+def _fields(
+    request: Request, inputs: Inputs, rows: TokenSource, given: tuple[Any, ...]
+) -> tuple[str, tuple[Field, ...], tuple[Field, ...]]:
+    """Return the float type that is asked for, and the outputs along the rows and along the columns."""
+    if given and not ((isinstance(given[0], np.ndarray) or is_cupy(given[0])) and given[0].dtype.kind in "biu"):
+        dtype = dtype_name(dtype_of(given, request.dtype))
+    else:
+        dtype = dtype_name(resolve_dtype(request.dtype, rows.dtype))
+    reduction, in_file = request.reduction, request.out is not None and not given
+    of_rows = reduction.outputs(inputs, dtype, compute_dtype(rows.dtype), in_file=in_file)
+    return dtype, of_rows, Fusing.of(reduction).column_outputs(inputs, dtype)
+
+
+def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
+    (batch, heads, tokens, _), layout = rows.shape, rows.layout
+    shape = (
+        batch,
+        Reshaping.of(reduction).mixed_heads or heads,
+        reduction.row_count(tokens),
+        1 if field.width is None else field.width,
+    )
+    if field.width is None or StateOutputs.of(reduction).returns_state:  # heads before tokens, whatever the layout
+        return Output(field.name, shape, np.dtype(field.dtype), Layout(layout.lse_name + "d" * len(field.shape)))
+    return Output(field.name, shape, np.dtype(field.dtype), Reshaping.of(reduction).result_layout(layout))
+
+
+def gpu_of_results(one: Pass) -> int | None:
+    """Return the number of the GPU that holds the results; None if they are on the host or in a file."""
+    if (out := one.request.out) is None:
+        return unconverted(one.rows).device_index
+    return next((array.device.id for array in given_arrays(out) if is_cupy(array)), None)
+
+
+def describe_result(one: Pass) -> Result:
+    """Describe the outputs to the planner: their types, and where they are written."""
+    request, outputs, given = one.request, one.outputs, given_arrays(one.request.out)
+    dtype, fields, columns = _fields(request, one.inputs, one.rows, given)
+    dtype = fields[0].dtype if fields[0].dtype in FLOATS else dtype
+    itemsize = np.dtype(dtype).itemsize
+    if request.out is not None and not given:
+        # Scalars are written as they are computed.
+        staging = max((output.staging_bytes for output in outputs if "d" in output.layout.name), default=0)
+        description = f"{os.path.basename(request.out)}:{' and '.join(f'/{output.name}' for output in outputs)}"
+        return Result(dtype, itemsize, "file", fields, staging, description, column_outputs=columns)
+    on_device = gpu_of_results(one) is not None
+    holds_states = request.reduction.accumulates_in_output and (on_device or not one.gpus)
+    holds_states &= dtype == compute_dtype(one.rows.dtype) and fields[0].dtype in (*FLOATS, "int64")
+    place, description = "new array", "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
+    if given:
         place, description = "array", "the array given as out="
     for out in (*given[:1], *given[len(fields) :]):
         together = out.shape[-1] == 1 or out.strides[-1] == out.itemsize  # kernels write whole vectors
         holds_states &= together and (is_cupy(out) or out.flags.aligned)
     return Result(
-        dtype.name, dtype.itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes,
-        columns,
-    )  # fmt: skip
-
-
-def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
-    batch, heads, tokens, _ = rows.shape
-    shape = batch, reduction.mixed_heads or heads, reduction.row_count(tokens), field.shape[0] if field.shape else 1
-    layout = reduction.result_layout(rows.layout) if field.shape else Layout(rows.layout.lse_name)
-    return Output(field.name, shape, np.dtype(field.dtype), layout)
-
-
-def _outputs(
-    reduction: Reduction, inputs: Inputs, of_rows: tuple[Field, ...], of_columns: tuple[Field, ...], *, in_file: bool
-) -> list[Output]:
-    rows = inputs[reduction.inputs[0].name]
-    outputs = [_output(field, rows, reduction) for field in of_rows]
-    if in_file:  # scalars have the axes of the vectors beside them
-        scalars = Layout(rows.layout.of_result.lse_name)
-        outputs = [one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs]
-    return outputs + [_output(field, inputs[reduction.labelled_like(field.name)[0]], reduction) for field in of_columns]
-
-
-def outputs_of(job: Job) -> tuple[Output, ...]:
-    """Return the outputs that the job computes."""
-    reduction, result = job.request.reduction, job.plan.problem.result
-    return tuple(_outputs(reduction, job.inputs, result.outputs, result.column_outputs, in_file=result.place == "file"))
+        dtype, itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes, columns
+    )
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
     """Return the arrays of the job's file, with the names of their dimensions: those computed, then those carried."""
-    request, outputs = job.request, list(outputs_of(job))
+    request, outputs = job.request, list(job.outputs)
     for one in request.reduction.inputs:
         if one.carried:
             source = unconverted(job.inputs[one.name])
@@ -132,7 +158,9 @@ def _dimensions(job: Job, output: Output, arrays: dict[str, Any]) -> tuple[str, 
 
 def _new_axes(reduction: Reduction, features: str) -> dict[str, str]:
     """Return names for the axes that no input has."""
-    return ({} if features else {"d": reduction.new_axis}) | ({"h": "head"} if reduction.mixed_heads else {})
+    return ({} if features else {"d": Reshaping.of(reduction).new_axis}) | (
+        {"h": "head"} if Reshaping.of(reduction).mixed_heads else {}
+    )
 
 
 def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str, DiskArray]:
@@ -140,36 +168,39 @@ def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str
     return {name: dataset_in(out, f"/{name}", locking=locking, argument="out") for name in reduction.returns}
 
 
-def result_arrays(job: Job) -> tuple[dict[str, Any], ArraySink]:
-    """Return the caller's arrays or new ones by name, and the sink that writes to them."""
-    outputs = outputs_of(job)
-    if job.request.reduction.returns_state:  # heads before tokens, whatever the layout
-        rows = job.inputs[job.request.reduction.inputs[0].name].layout.lse_name
-        outputs = tuple(replace(one, layout=Layout(rows + "d" * ("d" in one.layout.name))) for one in outputs)
-    arrays = given_arrays(job.request.out) or [_empty(job, one.physical_shape, one.dtype) for one in outputs]
-    views = {}
-    for output, array in zip(outputs, arrays, strict=True):
-        view = output.layout.logical(array if is_cupy(array) else array.view(np.ndarray))  # not an np.matrix
-        views[output.name] = view if "d" in output.layout.name else view[..., 0]
-    return dict(zip(views, arrays, strict=True)), ArraySink(views)
+def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return by name the arrays of ``out``, or new ones on the current GPU or for the library of ``model``.
+
+    Also return their views (batch, heads, tokens), with any fourth axis.
+    """
+    given, arrays, views = given_arrays(out), {}, {}
+    for number, output in enumerate(outputs):
+        if given:
+            array = given[number]
+        else:
+            shape = output.physical_shape
+            array = sys.modules["cupy"].empty(shape, output.dtype) if on_gpu else empty_for(model, shape, output.dtype)
+        view = output.layout.logical(array.view(np.ndarray) if given and not on_gpu else array)  # not an np.matrix
+        arrays[output.name], views[output.name] = array, view if "d" in output.layout.name else view[..., 0]
+    return arrays, views
 
 
-def handed_back(job: Job, name: str, array: Any) -> Any:
-    """Return the new ``array`` of the output ``name`` in the caller's library, with any labels."""
-    request, (tokens, features) = job.request, job.request.reduction.labelled_like(name)
-    for output in outputs_of(job) if request.result_positions else ():
-        for axis, letter in enumerate(output.layout.name if output.name == name else ""):
-            if (positions := request.result_positions.get((name, letter))) is not None:
-                _move(array, axis, positions)
+def handed_back(one: Pass, output: Output, array: Any) -> Any:
+    """Return the ``array`` of an ``output`` in the caller's order, and a new one in the caller's library and labels."""
+    request = one.request
+    for axis, letter in enumerate(output.layout.name) if request.result_positions else ():
+        if (positions := request.result_positions.get((output.name, letter))) is not None:
+            _move(array, axis, positions)
     if request.out is not None or not request.reduction.keeps_library:
         return array
-    given = {key: one.array if isinstance(one, MatchedArray) else one for key, one in request.arrays.items()}
-    sources = (job.inputs[tokens], job.inputs[features or tokens])
-    array, reduction = like(array, given[tokens]), request.reduction
+    tokens, features = request.reduction.labelled_like(output.name)
+    if is_plain(model := request.argument(tokens)):
+        return like(array, model)
+    given = {key: each.array if isinstance(each, MatchedArray) else each for key, each in request.arrays.items()}
+    array, source = like(array, given[tokens]), one.inputs[tokens]
     if features:
-        return with_dimensions(array, given[tokens], given[features], *sources)
-    [layout] = (output.layout for output in outputs_of(job) if output.name == name)
-    return with_row_labels(array, layout, given[tokens], sources[0], _new_axes(reduction, features))
+        return with_dimensions(array, given[tokens], given[features], source, one.inputs[features])
+    return with_row_labels(array, output.layout, given[tokens], source, _new_axes(request.reduction, features))
 
 
 def _move(array: Any, axis: int, positions: np.ndarray) -> None:
@@ -181,20 +212,3 @@ def _move(array: Any, axis: int, positions: np.ndarray) -> None:
             for start in range(0, lines.shape[-2], step):
                 block = lines[at][start : start + step]
                 block[:, positions] = block.copy()
-
-
-def check_library(job: Job) -> None:
-    """Raise ArgumentError if the caller's library could not hold new results."""
-    if job.request.out is None and job.request.reduction.keeps_library:
-        check_like(_empty(job, (1, 1, 1, 1), np.dtype(job.plan.problem.result.dtype)), job.request.row_array)
-
-
-def _empty(job: Job, shape: tuple[int, ...], dtype: np.dtype) -> Any:
-    if job.gpu is not None and job.plan.problem.result.on_device:
-        import cupy
-
-        with gpu_scope(job.gpu.index):
-            return cupy.empty(shape, dtype)
-    if dlpack_importer(job.request.row_array) is not None:
-        return allocate(shape, dtype)  # page-aligned: JAX copies arrays that are not aligned to 64 bytes
-    return np.empty(shape, dtype)

@@ -1,93 +1,131 @@
-"""Run a call, in as many passes as its reduction needs."""
+"""The route of every call and command to its kernel: check, plan, run. Start reading at ``run_call``."""
 
 from __future__ import annotations
 
 import os
 import tempfile
-from contextlib import ExitStack, closing
+from collections.abc import Hashable, Mapping
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
-from ..durable import Share
-from ..durable.temporary import temporary_folder
+from ..durable import Ended, Share, Stop
+from ..durable.temporary import remove_abandoned, temporary_folder
+from ..engine import OutputResults, Progress, ProgressBar, RunReport, Silent, make_ready, run_lanes
 from ..planner import Plan
-from ..planner.buffers import STAGING_BYTES
-from ..scoring.ranges import Range
-from ..storage import ArraySink, MatchedArray, Output, as_array, as_source, check_target, dataset_in
+from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
 from ..storage.changes import ChangeWatch
-from ..storage.output import copy_output
-from ..system.errors import StorageError
-from ..system.gpu_scope import is_cupy, scope_of, synchronize
+from ..system.errors import DeviceMemoryError, StorageError
+from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded
 from .arguments import resolve_budget
 from .batches import merged_batches
-from .direct import run_request_directly
-from .origins import input_paths
-from .out_arrays import check_arrays, given_arrays
-from .passes import fused, plan_passes, reductions_of
-from .placement import placed
-from .prepare import checked_request, compute, prepared
-from .request import Request
-from .results import stored_results
-from .resumable.share import require_ended, run_job
-from .resumable.work import work_on
+from .calibration import learn
+from .call_cache import describe_call, remember, run_cached
+from .origins import input_paths, known_inputs, output_attributes
+from .out_arrays import copy_result, given_arrays
+from .passes import check_call, plan_passes
+from .plans import smaller_plan
+from .prepare import checked_request, prepared, wait_for_inputs
+from .request import Job, Request
+from .results import file_outputs, handed_back, result_arrays, stored_results
+from .resumable.share import NO_SIGNALS, require_ended, run_share
+from .resumable.work import run_durable_passes
+from .whole import plan_whole, read_inputs
 
 
 def run_call(request: Request) -> dict[str, Any]:
-    """Check, plan and run ``request``, and return by name what its reduction ``returns``."""
-    request, restored = merged_batches(request)
-    if (results := run_request_directly(request)) is not None:
-        return restored(results)
-    asked, request = request.device, fused(placed(request))
-    if request.device is not asked and (results := run_request_directly(request)) is not None:
-        return restored(results)
-    if len(reductions_of(request)) == 1:
-        with prepared(request) as job:
-            results = run_job(job)[0]
-    elif (request := checked_request(request)).options.durable:
-        require_ended(request.out, work_on(request, Share())[0])
-        results = stored_results(request.out, request.reduction, request.locking)
-    else:
-        with recorded(request.options.trace), ExitStack() as stack:
-            results = _run_passes(request, stack)
-    return restored({name: results[name] for name in request.reduction.returns})
+    """Return by name what the reduction of ``request`` returns. A small call like an earlier one only runs."""
+    request, restore_batches = merged_batches(checked_request(request))
+    described = describe_call(request)
+    results = (described and run_cached(request, *described)) or _check_plan_run(request, described)
+    return restore_batches({name: results[name] for name in request.reduction.returns})
+
+
+def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]] | None) -> dict[str, Any]:
+    with ExitStack() as opened:
+        passes, results = check_call(request, opened), None
+        if (whole := plan_whole(passes)) is not None:  # all is in memory, and fits
+            call, sources = whole
+            results = call.run(passes[-1].request, read_inputs(passes[0], sources))
+            if results is not None and described is not None:
+                remember(*described, passes, call, sources)
+        if results is None:
+            jobs = plan_passes(request, passes, opened)
+            if request.options.durable:
+                require_ended(request.out, _run_durable(jobs, opened, Share(), None, NO_SIGNALS)[0])
+                return stored_results(request.out, request.reduction, request.locking)
+            results = _run_jobs(jobs, opened)
+        if len(passes) > 1 and (outs := given_arrays(request.out)):  # the last pass has filled only its own
+            outputs = {output.name: output for one in passes for output in one.outputs}
+            for name, out in zip(request.reduction.returns, outs, strict=True):
+                results[name] = copy_result(results[name], outputs[name], out)
+        return results
 
 
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
-    request = checked_request(fused(placed(merged_batches(replace(request, dry_run=True))[0])))
-    return tuple(one.plan for one in plan_passes(request))
+    request = merged_batches(checked_request(replace(request, dry_run=True)))[0]
+    with ExitStack() as opened:
+        return tuple(job.plan for job in plan_passes(request, check_call(request, opened), opened))
 
 
-def _run_passes(request: Request, stack: ExitStack) -> dict[str, Any]:
-    passes, outs, names = plan_passes(request), given_arrays(request.out), request.reduction.returns
-    outputs = {output.name: output for one in passes for output in one.outputs}
-    watch, has_files = ChangeWatch(stack), any(type(array) is not np.ndarray for array in request.arrays.values())
-    for one in passes if request.out is not None or has_files else ():
-        with prepared(one.request) as job:
-            watch.add(job.inputs)  # each pass opens its files again
-            if outs:
-                check_arrays(outs, [outputs[name] for name in names], job.inputs)
-            elif request.out is not None:
-                check_target(request.out, input_paths(job.inputs), overwrite=request.options.overwrite, of_job=False)
-    folder = passes[0].request.out and _temporary_folder(request, stack)
-    results: dict[str, Any] = {}
-    for one in passes:
-        own = one.request.with_arrays({name: MatchedArray(a, outputs[name].layout, {}) for name, a in results.items()})
-        if in_file := bool(folder) and one is not passes[-1]:
-            own = replace(
-                own, out=os.path.join(folder, os.path.basename(own.out)), options=replace(own.options, sync=False)
-            )
-        with prepared(own) as job:
-            results |= compute(job, watch)[0]
-        for output in one.outputs if in_file else ():
-            results[output.name] = dataset_in(own.out, f"/{output.name}", locking=False, argument=output.name)
-    for name, out in zip(names, outs, strict=False):
-        if results[name] is not out:
-            _copy(results[name], outputs[name], out)
-    return results | dict(zip(names, outs, strict=False))
+def work_on(
+    request: Request, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS
+) -> tuple[Ended, Plan]:
+    """Compute a share of a durable call, for commands and workers; see ``run_share``.
+
+    Also return the plan of the last pass that it has met.
+    """
+    request = checked_request(request)
+    with ExitStack() as opened:
+        jobs = plan_passes(request, check_call(request, opened), opened)
+        return _run_durable(jobs, opened, share, stop, signals)
+
+
+def run_job(job: Job, stop: Stop | None = None) -> tuple[dict[str, Any], RunReport]:
+    """Run a prepared job as ``compute`` does. Raises JobBusyError if others compute the rest of a durable one."""
+    if not job.request.options.durable:
+        return compute(job)
+    require_ended(job.request.out, ended := run_share(job, Share(), stop))
+    return stored_results(job.request.out, job.request.reduction, job.request.locking), ended.report
+
+
+def _run_durable(
+    jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None, signals: Mapping[int, str]
+) -> tuple[Ended, Plan]:
+    if len(jobs) > 1:  # on the disk, they have a record of the call besides their own
+        opened.close()
+        return run_durable_passes(jobs, share, stop, signals)
+    ended = run_share(jobs[0], share, stop, signals)
+    return ended, replace(ended.plan or jobs[0].plan, device=jobs[0].plan.device)
+
+
+def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
+    """Run the jobs in turn. Of several, each opens its inputs again, with the results of those before it."""
+    request, results, made = jobs[-1].request, dict[str, Any](), dict[str, Any]()
+    with recorded(request.options.trace), ExitStack() as stack:
+        watch, folder = ChangeWatch(stack), None
+        if len(jobs) > 1:
+            for job in jobs:
+                watch.add(job.inputs)
+            if request.out is not None and not given_arrays(request.out):
+                paths = [path for job in jobs for path in input_paths(job.inputs)]
+                check_target(request.out, paths, overwrite=request.options.overwrite, of_job=False)
+            opened.close()
+            folder = jobs[0].request.out and _temporary_folder(request, opened)
+        for job in jobs:
+            own = job.request.with_arrays(made)
+            if in_file := bool(folder) and job is not jobs[-1]:
+                out = os.path.join(str(folder), os.path.basename(own.out))
+                own = replace(own, out=out, options=replace(own.options, sync=False))
+            with prepared(own) if len(jobs) > 1 else nullcontext(job) as ready:
+                results |= compute(ready, watch)[0]
+            for output in job.outputs if job is not jobs[-1] else ():
+                if in_file:
+                    results[output.name] = dataset_in(own.out, f"/{output.name}", locking=False, argument=output.name)
+                made[output.name] = MatchedArray(results[output.name], output.layout, {})
+    return results
 
 
 def _temporary_folder(request: Request, stack: ExitStack) -> str:
@@ -98,24 +136,49 @@ def _temporary_folder(request: Request, stack: ExitStack) -> str:
         raise StorageError(f"scratch: {error}. Choose a writable directory for the results of passes.") from error
 
 
-def _copy(result: Any, output: Output, out: Any) -> None:
-    """Copy the ``result`` of an earlier pass to the caller's array."""
-    if is_cupy(out):
-        with scope_of(out):
-            _copy_to_gpu(as_array(result, output.name), out)
-        return
-    with closing(as_source(result, output.name, output.layout)) as source:
-        copy_output(replace(output, source=source), ArraySink({output.name: output.layout.logical(out)}))
+def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any], RunReport]:
+    """Run the job. Return its outputs by name (new arrays, the caller's, or those of the new file) and a report.
+
+    A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` is that
+    of the call, if the job is one of its passes.
+    """
+    if watch is None:
+        with ExitStack() as stack:
+            return compute(job, ChangeWatch(stack))
+    watch.add(job.inputs)
+    request, result = job.request, job.plan.problem.result
+    make_ready(job.plan)
+    if (scratch := job.plan.budget.scratch) is not None:
+        remove_abandoned(scratch)
+    if result.place == "file":
+        with OutputFile.create(
+            request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
+            overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
+        ) as file:  # fmt: skip
+            report = _execute(job, file)
+            watch.check()
+            file.finish()
+        return stored_results(request.out, request.reduction, request.locking), report
+    with gpu_scope(job.gpus[0].index) if result.on_device else nullcontext():
+        arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
+    sink = ArraySink(views)
+    report = _execute(job, sink, sink.first if result.holds_states else None)
+    watch.check()
+    return {output.name: handed_back(job, output, arrays[output.name]) for output in job.outputs}, report
 
 
-def _copy_to_gpu(array: Any, out: Any) -> None:
-    """Copy in slices: ``asarray`` takes device memory and page-locked memory, which CuPy's pools then keep."""
-    import cupy
-
-    if array.nbytes <= STAGING_BYTES or (is_cupy(array) and array.device == out.device):
-        out[...] = cupy.asarray(array)
-        synchronize(out)  # for the next slice to reuse the memory, and for callers on other streams
-        return
-    for part in Range(0, len(out)).split(max(1, len(out) * STAGING_BYTES // array.nbytes)):
-        at = part.slice if len(part) > 1 else (part.start, ...)
-        _copy_to_gpu(array[at], out[at])
+def _execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
+    problem = job.plan.problem
+    results = OutputResults.of_plan(job.plan, sink, accumulator)
+    progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
+    with closing(progress), closing(results):
+        plan = job.plan
+        wait_for_inputs(job)
+        while True:
+            try:
+                report = run_lanes(plan, job.inputs, results, progress)
+            except DeviceMemoryError as error:  # raised before anything is computed
+                plan = smaller_plan(plan, error, job.request.options, job.gpu)
+            else:
+                learn(plan, job.gpu, report, job.cpu_s)
+                return report

@@ -15,16 +15,13 @@ import numpy as np
 
 from ..calls.arguments import resolve_dtype
 from ..calls.options import Options
-from ..calls.placement import placed
-from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.results import stored_results
 from ..calls.resumable.control import finished
 from ..calls.resumable.control import status as job_status
 from ..calls.resumable.share import processes, require_ended, resumed
-from ..calls.resumable.work import work_on
 from ..calls.resumable.workers import lane_of, take_lane
-from ..calls.run import plan_call
+from ..calls.run import plan_call, work_on
 from ..diagnostics.doctor import examine
 from ..diagnostics.reading import reading_cost
 from ..diagnostics.tuning import try_plans
@@ -196,13 +193,13 @@ def status(arguments: Namespace) -> bool:
 
 def plan(arguments: Namespace) -> bool:
     """Print the plan."""
-    with prepared(placed(request_of(arguments, progress=False))) as job:
-        expected = None if arguments.workers is None else forecast(job.plan, arguments.workers)
-        if arguments.json:
-            more = {} if expected is None else {"workers": asdict(expected)}
-            print(json.dumps({**json.loads(job.plan.to_json()), **more}, indent=1))
-        else:
-            print(job.plan, *([] if expected is None else ["", expected]), sep="\n")
+    [chosen] = plan_call(request_of(arguments, progress=False))
+    expected = None if arguments.workers is None else forecast(chosen, arguments.workers)
+    if arguments.json:
+        more = {} if expected is None else {"workers": asdict(expected)}
+        print(json.dumps({**json.loads(chosen.to_json()), **more}, indent=1))
+    else:
+        print(chosen, *([] if expected is None else ["", expected]), sep="\n")
     return True
 
 

@@ -15,8 +15,9 @@ import numpy as np
 
 from ..calls import arguments
 from ..calls.calibration import DISK_READ, DISK_WRITE, FOLDER, remember, speed_key, speed_of
-from ..calls.prepare import compute, prepared
+from ..calls.prepare import prepared
 from ..calls.request import Request
+from ..calls.run import compute
 from ..kernels.cpu.processor import processor_name, this_instruction_set
 from ..planner import Rates
 from ..system.cupy_internals import nvrtc_version

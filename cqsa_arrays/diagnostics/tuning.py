@@ -15,8 +15,9 @@ import numpy as np
 from ..calls import arguments
 from ..calls.calibration import remember_choices
 from ..calls.plans import with_kernel
-from ..calls.prepare import Job, compute, prepared
+from ..calls.prepare import Job, prepared
 from ..calls.request import Request
+from ..calls.run import compute
 from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, priced_on, rivals, same_for
 from ..system.units import counted, format_seconds
 

@@ -18,9 +18,8 @@ from ..calls.request import Request
 from ..calls.results import stored_results
 from ..calls.resumable.control import finished, output_path, status
 from ..calls.resumable.share import plan_of
-from ..calls.resumable.work import work_on
 from ..calls.resumable.workers import take_lane
-from ..calls.run import plan_call
+from ..calls.run import plan_call, work_on
 from ..durable import SavedJob, Share, Stop
 from ..durable.call_record import is_unfinished
 from ..durable.setup import BEGIN

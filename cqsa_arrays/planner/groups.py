@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import overload
+from typing import Any, overload
 
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
@@ -43,6 +43,11 @@ class Group:
             for length, wanted in zip(shape, (self.batch, self.heads_of(along), tokens), strict=False)
         )
         return batch, Range(0, shape[1]) if self.all_heads else heads, part
+
+    def part_of(self, array: Any, along: str) -> Any:
+        """Return its batch entries and heads of a whole ``array`` along that axis."""
+        batch, heads, _ = self.block_of(along, Range(0, 0), array.shape)
+        return array[batch.slice, heads.slice]
 
     def share(self, attention: Attention) -> Attention:
         """Return the attention of its heads, which all see the same keys."""

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from typing import Any, Protocol
 
 from ..kernels.cpu.tiles import largest_scratch_bytes
+from ..scoring.attention import Attention
+from ..storage.inputs import Inputs
 from .candidates import CHUNK_TABLE_BYTES, Candidate, cqs_candidate
 from .enumeration import head_groups, min_parts
 from .machine import Machine
@@ -14,8 +18,27 @@ from .sizes import MEMORY
 
 # Larger inputs that need a conversion are left to the search, which reuses one small buffer for all heads.
 MAX_COPIED_ELEMENTS = 1 << 24
-# No thread needs more scratch and stack for vectors of up to this length.
-MAX_THREAD_BYTES, MAX_DIRECT_DIM = 8 << 20, 1024
+
+
+class WholeKernel(Protocol):
+    """Computes a whole problem in memory, in ``size_bytes`` besides its inputs and outputs."""
+
+    size_bytes: int
+
+    def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        """Write the ``outputs``, or on a GPU queue that on the current stream. Arrays are as in a ``Block``."""
+
+
+class Stateless:
+    """A reduction with a ``WholeKernel`` of its own. It needs no ``Problem``, which takes as long as a small call."""
+
+    def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
+        """Return the number of pairs if all were visible, and ``Problem.flops_per_pair``."""
+        raise NotImplementedError
+
+    def whole_kernel(self, inputs: Inputs, attention: Attention, threads: int, *, gpu: bool) -> WholeKernel | None:
+        """Return the kernel, with the bits of the whole plan; None if it has none for this attention."""
+        raise NotImplementedError
 
 
 def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
@@ -32,7 +55,7 @@ def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
 
 
 def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: int) -> int:
-    """Return a bound on its memory for attention on the CPU, without copies of inputs, accumulator and result.
+    """Return a bound on its memory for attention on the CPU, without copies of inputs and the result.
 
     ``shape`` is that of the queries. The exact memory table takes longer than a small call.
     """
@@ -40,5 +63,5 @@ def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: 
     token_bytes = heads * (value_dim + 2) * itemsize
     piece_bytes = min(rows * token_bytes, 3 * OUTPUT_PIECE_BYTES + token_bytes)
     scratch_bytes = largest_scratch_bytes(dtype, 1 << rows.bit_length(), head_dim, value_dim)
-    shared_bytes = 2 * batch * heads * rows * itemsize + THREAD_BYTES + CHUNK_TABLE_BYTES
+    shared_bytes = batch * rows * token_bytes + THREAD_BYTES + CHUNK_TABLE_BYTES
     return threads * (scratch_bytes + piece_bytes + 2 * THREAD_BYTES) + shared_bytes

@@ -16,8 +16,8 @@ import numpy as np
 from ..calls.options import Options
 from ..calls.prepare import prepared
 from ..calls.request import Request
-from ..calls.resumable.share import resumed, run_job
-from ..calls.run import plan_call, run_call
+from ..calls.resumable.share import resumed
+from ..calls.run import plan_call, run_call, run_job
 from ..diagnostics.doctor import examine
 from ..durable import Stop
 from ..operations import Case, collect

@@ -15,18 +15,17 @@ from .. import api
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.options import Options
-from ..calls.passes import Pass, planned_passes
-from ..calls.placement import placed
+from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
 from ..calls.run import run_call
 from ..engine import Inputs
-from ..operations.attention.reduction import SoftmaxAttention, Statistics
+from ..operations.attention.reduction import Statistics
 from ..operations.exact import unit_roundoff
 from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
+from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice
@@ -55,16 +54,17 @@ def verify_result(
     # Like arrays to fill, results lose their further batch axes together with the inputs.
     request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
     options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
-    passes = planned_passes(placed(replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True)), None)
+    passes = planned_passes(
+        replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True), None, weighs=True
+    )
     with ExitStack() as stack:
         job = stack.enter_context(prepared(passes[-1].request))
         wait_for_inputs(job)
         device = "cuda" if any(map(is_on_gpu, request.out)) else job.plan.device
         computation = replace(computation_of(job), device=device, by_numba=_uses_numba(job))
         expected = {output.name: output for one in passes for output in one.outputs}
-        if isinstance(result, BlockStatistics):  # heads before tokens, whatever the layout
-            axes = job.inputs.q.layout.lse_name
-            expected = {"out": replace(expected["acc"], layout=Layout(f"{axes}d")), "lse": expected["m"]}
+        if isinstance(result, BlockStatistics):
+            expected = {"out": expected["acc"], "lse": expected["m"]}
         outputs = {
             name: stack.enter_context(closing(_source(array, name, expected[name], job.request)))
             for name, array in zip(arrays, request.out, strict=True)
@@ -83,8 +83,7 @@ def computation_of(job: Job) -> Computation:
 
 def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:
     """Return the request of the call, without what says only how its result was stored or sped up."""
-    reductions = {api.attention: SoftmaxAttention(), api.statistics: Statistics()}
-    if not hasattr(function, "request") and function not in reductions:
+    if not hasattr(function, "request") and function is not api.statistics:
         found, expected = f"the function {getattr(function, '__name__', function)}", "an operation, such as cqsa.top_k"
         raise ArgumentError("arguments", found, expected, "To compare two arrays use compare.")
     keywords = {name: value for name, value in keywords.items() if name not in ("out", "forward")}
@@ -93,8 +92,8 @@ def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: M
     except TypeError as error:
         remedy = "Pass them after the result, as in verify(out, q, k, v)."
         raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
-    if function in reductions:
-        request = Request(reduction=reductions[function], **given)
+    if function is api.statistics:
+        request = Request(reduction=Statistics(), **given)
     else:
         request = function.request(*arguments, **keywords)  # type: ignore[attr-defined]
     if isinstance(options := request.options, Options):
@@ -144,7 +143,7 @@ def _uses_numba(job: Job) -> bool:
     return with_cpu_kernel(replace(job.request, dry_run=False), job.plan.problem).reduction.uses_numba
 
 
-def _forward_statistics(first: Pass, computation: Computation) -> dict[str, TokenSource]:
+def _forward_statistics(first: Job, computation: Computation) -> dict[str, TokenSource]:
     """Return the numbers of each query that a file would hold for the check of the keys, computed again.
 
     They are checked like those of a file. The ``delta`` that the kernel has used may differ by ``delta_error``.

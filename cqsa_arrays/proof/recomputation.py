@@ -14,7 +14,7 @@ import numpy as np
 from ..calls.arguments import compute_dtype, whole_number
 from ..calls.prepare import prepared
 from ..calls.request import Request
-from ..calls.resumable.share import run_job
+from ..calls.run import run_job
 from ..engine import Inputs
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source

@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 
 from ..calls.passes import planned_passes
-from ..calls.prepare import compute, prepared
+from ..calls.prepare import prepared
 from ..calls.request import Request
+from ..calls.run import compute
 from ..operations.backward.reduction import Gradients, KeyGradients, QueryGradients
 from ..operations.layers.rotation import Rotary
 from ..operations.linear_attention.reduction import LinearAttention

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from .disk_array import DiskArray
 from .dtypes import element_dtype
 from .layout import Layout, parse_layout
 from .libraries.device import DeviceSource
-from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack, refuse_negated
+from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack, import_tensor, refuse_negated
 from .libraries.gpu_import import as_cupy, is_on_gpu
 from .libraries.host import HostSource, MemmapSource, base_memmap
 from .libraries.sliced import SlicedSource, element_type, is_sliced
@@ -50,6 +51,8 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     positions = None
     if isinstance(array, MatchedArray):
         array, layout, positions = array.array, array.layout, array.positions
+    if is_plain(array):
+        return memory_source(as_array(array, argument), argument, layout)
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
         return _with_layout(array, layout, argument).source()
@@ -61,13 +64,29 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         parsed = parse_layout(layout, len(array.shape), argument)
         source = SlicedSource(array, elements, parsed, argument, positions=positions)
         return with_missing(source, missing_marks(array, argument), argument)
-    found = as_array(array, argument)
-    element_dtype(np.dtype(found.dtype), argument)
-    parsed = parse_layout(layout, found.ndim, argument)
-    if is_cupy(found):
-        return DeviceSource(found, parsed, argument)
-    owner = base_memmap(found)
-    return HostSource(found, parsed, argument) if owner is None else MemmapSource(found, parsed, argument, owner)
+    return memory_source(as_array(array, argument), argument, layout)
+
+
+def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:
+    """Return ``as_source`` of a NumPy or CuPy array. It needs no closing."""
+    element_dtype(array.dtype, argument)
+    parsed = parse_layout(layout, array.ndim, argument)
+    if type(array) is not np.ndarray:
+        return DeviceSource(array, parsed, argument)
+    owner = None if array.base is None else base_memmap(array)
+    return HostSource(array, parsed, argument) if owner is None else MemmapSource(array, parsed, argument, owner)
+
+
+def is_plain(array: Any) -> bool:
+    """Whether ``array`` is only elements in memory: without a file, names, labels or missing values."""
+    return type(array) is np.ndarray or _is_plain_class(array.__class__)
+
+
+@lru_cache
+def _is_plain_class(kind: Any) -> bool:
+    if issubclass(kind, np.ndarray):
+        return False
+    return hasattr(kind, "__dlpack__") and not any(hasattr(kind, name) for name in ("dims", "dimensions", "axes"))
 
 
 def is_dataset(array: object) -> bool:
@@ -98,6 +117,10 @@ def check_comparable(array: object, argument: str) -> None:
 
 def as_array(array: object, argument: str) -> Any:
     """Return ``array``, of any library, as a NumPy or CuPy array over the same memory. Raises as ``as_source`` does."""
+    if type(array) is np.ndarray or is_cupy(array):
+        return array
+    if (tensor := import_tensor(array)) is not None:
+        return tensor
     return as_cupy(array, argument) if is_on_gpu(array) else _host_array(array, argument)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import lru_cache
 from itertools import permutations
 
 import ml_dtypes
@@ -25,6 +26,12 @@ SLICE_BYTES = 1 << 20
 """Maximum bytes converted at a time, so that a type conversion never needs a large temporary array."""
 
 
+@lru_cache
+def dtype_name(dtype: np.dtype) -> str:
+    """Return ``dtype.name``, which NumPy takes microseconds to compute."""
+    return dtype.name
+
+
 def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
     """Return ``dtype`` if ``argument`` may have it: floats or integers in either byte order, or booleans of a mask.
 
@@ -33,7 +40,8 @@ def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
     >>> element_dtype(np.dtype("float32"), "q")
     dtype('float32')
     """
-    if dtype.name in (*SUPPORTED, *INTEGERS) or (dtype == np.bool_ and argument not in VECTOR_INPUTS):
+    name = dtype_name(dtype)
+    if name in SUPPORTED or name in INTEGERS or (name == "bool" and argument not in VECTOR_INPUTS):
         return dtype
     remedy = {
         "c": "Pass the real and imaginary parts as separate coordinates.",

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
+from functools import cache
+from operator import itemgetter
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -12,7 +14,6 @@ from ..system.errors import ArgumentError
 LOGICAL_AXES = "bhnd"
 LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
 LSE_LAYOUTS = ("bhn", "hn", "n")
-_BY_RANK = {4: "bhnd", 3: "hnd", 2: "nd"}
 # Arguments whose one-dimensional arrays have a number for each key of all queries. Others have one for each token.
 PAIR_INPUTS = ("mask", "bias")
 _AXIS_NAMES = {"b": "batch", "h": "heads", "n": "tokens", "d": "head_dim"}
@@ -43,7 +44,7 @@ class Layout:
     @property
     def lse_name(self) -> str:
         """Layout of the log-sum-exp for an output in this layout: bhn, hn or n, with tokens always last."""
-        return "".join(axis for axis in "bhn" if axis in self.name)
+        return "b" * ("b" in self.name) + "h" * ("h" in self.name) + "n" * ("n" in self.name)
 
     @property
     def of_result(self) -> Layout:
@@ -63,10 +64,10 @@ class Layout:
         >>> Layout("nhd").logical(np.zeros((10, 2, 64))).shape
         (1, 2, 10, 64)
         """
-        view = array.transpose([self.name.index(axis) for axis in LOGICAL_AXES if axis in self.name])
-        if view.ndim == len(LOGICAL_AXES):
-            return view
-        return np.expand_dims(view, tuple(i for i, axis in enumerate(LOGICAL_AXES) if axis not in self.name))
+        if self.name == LOGICAL_AXES:
+            return array
+        order, lengths = _to_logical(self.name)
+        return array.transpose(order).reshape(lengths((*array.shape, 1)))
 
     def physical(self, block: np.ndarray) -> np.ndarray:
         """View of ``block``, (batch, heads, tokens, head_dim), in this layout: the inverse of ``logical``."""
@@ -76,8 +77,7 @@ class Layout:
 
     def logical_shape(self, shape: tuple[int, ...]) -> Shape4:
         """(batch, heads, tokens, head_dim) of an array of ``shape`` in this layout."""
-        b, h, n, d = (shape[self.name.index(axis)] if axis in self.name else 1 for axis in LOGICAL_AXES)
-        return b, h, n, d
+        return _to_logical(self.name)[1]((*shape, 1))
 
     def physical_shape(self, logical_shape: Shape4) -> tuple[int, ...]:
         """Shape, in this layout, of an array with the given ``logical_shape``.
@@ -87,9 +87,10 @@ class Layout:
         >>> Layout("nhd").physical_shape((1, 2, 10, 64))
         (10, 2, 64)
         """
-        lengths = dict(zip(LOGICAL_AXES, logical_shape, strict=True))
-        for axis, length in lengths.items():
-            if axis not in self.name and length != 1:
+        if self.name == LOGICAL_AXES:
+            return logical_shape
+        for axis, length in zip(LOGICAL_AXES, logical_shape, strict=True):
+            if length != 1 and axis not in self.name:
                 found = f"{self.name!r} for {length} {_AXIS_NAMES[axis]}"
                 raise ArgumentError("layout", found, f"a layout with the axis {axis!r}", "Use 'bhnd' or 'bnhd'.")
         return self.order(logical_shape)
@@ -100,15 +101,25 @@ class Layout:
         >>> Layout("nhd").order((0, 3, 5, 0))
         (5, 3, 0)
         """
-        return tuple(values[LOGICAL_AXES.index(axis)] for axis in self.name)
+        return tuple([values[LOGICAL_AXES.index(axis)] for axis in self.name])
 
     def __str__(self) -> str:
         return self.name
 
 
+_BY_RANK = {4: Layout("bhnd"), 3: Layout("hnd"), 2: Layout("nd")}
+
+
+@cache
+def _to_logical(name: str) -> tuple[tuple[int, ...], Any]:
+    """The transposition that orders the axes of a layout, and what picks the logical shape from ``(*shape, 1)``."""
+    places = [name.find(axis) for axis in LOGICAL_AXES]
+    return tuple(place for place in places if place >= 0), itemgetter(*places)
+
+
 def default_layout(rank: int) -> Layout | None:
     """The layout of a ``rank``-dimensional array if none is named; None for ranks other than 2, 3 and 4."""
-    return Layout(_BY_RANK[rank]) if rank in _BY_RANK else None
+    return _BY_RANK.get(rank)
 
 
 def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
@@ -119,6 +130,8 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     >>> parse_layout(None, 3, "q").name
     'hnd'
     """
+    if text is None and rank in _BY_RANK:
+        return _BY_RANK[rank]
     if isinstance(text, Layout):
         if len(text.name) == rank:
             return text
@@ -126,10 +139,9 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     vector = "d" if argument in PAIR_INPUTS else "n"
     if rank == 1 and text in (None, "nd", vector):
         return Layout(vector)
-    if text is None and rank not in _BY_RANK:
+    if (name := text) is None:
         remedy = "Give it 2 (tokens, head_dim), 3 (heads, tokens, head_dim) or 4 axes."
         raise ArgumentError(argument, f"{rank} dimensions", "1 to 4 dimensions", remedy)
-    name = _BY_RANK[rank] if text is None else text
     if name not in LAYOUTS:
         remedy = "b = batch, h = heads, n = tokens, d = head dim."
         raise ArgumentError(argument, f"unknown layout {name!r}", f"one of {', '.join(LAYOUTS)}", remedy)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -40,6 +41,10 @@ class Output:
     @property
     def physical_shape(self) -> tuple[int, ...]:
         return self.layout.physical_shape(self.shape)
+
+    @property
+    def size_bytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
 
     @property
     def dataset(self) -> NewDataset:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.lazy import lazy_attribute
+from .dtypes import dtype_name
 from .layout import Layout, Shape4
 
 
@@ -25,6 +27,7 @@ class TokenSource(ABC):
     description: str  # the name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"
     identity: dict[str, object]  # what distinguishes this input from others, ready for JSON
     in_place = False  # whether ``view`` works: native float32, float64 or booleans in memory, with contiguous vectors
+    device_index: int | None = None  # the GPU on which it can be used in place
     held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
 
@@ -59,6 +62,25 @@ class TokenSource(ABC):
 
     def close(self) -> None:  # noqa: B027 - the caller owns arrays in memory
         """Close files. Nothing can be read afterwards."""
+
+
+class MemorySource(TokenSource):
+    """A source over a NumPy or CuPy ``array`` of logical shape. What only plans and records need is computed late."""
+
+    array: Any
+    bytes_read: int = 0
+
+    @lazy_attribute
+    def token_major(self) -> bool:
+        return self.layout.tokens_outside_heads and self.shape[1] > 1
+
+    @lazy_attribute
+    def cell(self) -> Shape4:
+        return 1, 1, 1, self.shape[3]
+
+    @lazy_attribute
+    def identity(self) -> dict[str, object]:
+        return {"shape": list(self.layout.order(self.shape)), "dtype": dtype_name(self.dtype)}
 
 
 class PlainRuns(NamedTuple):

@@ -12,7 +12,7 @@ import xarray as xr
 import zarr
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import prepare as job
+from cqsa_arrays.calls import run as job
 
 Q, OLD, NEW = np.random.default_rng(0).standard_normal((3, 2, 2100, 64), "float32")
 pytestmark = pytest.mark.usefixtures("folder")

@@ -12,7 +12,7 @@ import pytest
 from support import tiny_library
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import prepare as job
+from cqsa_arrays.calls import run as job
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]
@@ -34,7 +34,7 @@ def no_work(monkeypatch):
     def refuse(*_: object, **__: object) -> None:
         raise AssertionError("work was begun")
 
-    for name in ("run_lanes", "make_ready"):
+    for name in ("run_lanes", "make_ready", "read_inputs"):
         monkeypatch.setattr(job, name, refuse)
 
 

@@ -17,7 +17,7 @@ from support.command_line import environment, run_without_trial
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import run_job
+from cqsa_arrays.calls.run import run_job
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.durable.claims import Claims
 from cqsa_arrays.storage import InputSpec, make_inputs

@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
-from itertools import product
 from types import SimpleNamespace
 from unittest import mock
 from unittest.mock import Mock
@@ -21,16 +20,12 @@ from support.our_threads import ours_alive
 from support.peak import resident_bytes
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import arguments
-from cqsa_arrays.calls.direct import cpu
-from cqsa_arrays.kernels.cpu.tiles import largest_scratch_bytes
-from cqsa_arrays.planner.memory_table import THREAD_BYTES
-from cqsa_arrays.planner.whole import MAX_THREAD_BYTES
+from cqsa_arrays.calls import arguments, whole
 
 
 @pytest.fixture(autouse=True)
 def two_processors(monkeypatch):
-    for module in (arguments, cpu):
+    for module in (arguments, whole):
         monkeypatch.setattr(module, "processors", lambda: 2)  # one thread helps the caller, on any machine
 
 
@@ -202,12 +197,6 @@ def test_a_row_that_is_not_a_number_changes_no_other(dtype, large) -> None:
     assert np.isfinite(expected).all()
 
 
-def test_no_thread_needs_more_than_the_rough_bound():
-    dims = 1, 8, 64, 100, 256, 512, 1024
-    for dtype, head_dim, value_dim in product(("float32", "float64"), dims, (0, *dims)):
-        assert largest_scratch_bytes(dtype, 1 << 30, head_dim, value_dim) + 2 * THREAD_BYTES < MAX_THREAD_BYTES
-
-
 @pytest.mark.parametrize("argument", ["q", "v", "bias"])
 @pytest.mark.parametrize("library", ["torch", "imitation"])
 def test_a_negated_view_is_refused(argument, library) -> None:
@@ -222,17 +211,7 @@ def test_a_negated_view_is_refused(argument, library) -> None:
         cqsa.attention(**{"q": x, "k": x, "v": x, argument: view}, device="cpu")
 
 
-def test_limits_are_read_once_a_period_and_for_each_large_call(monkeypatch) -> None:
-    readings, clock, large = [], [-cpu.LIMITS_PERIOD_NS], np.ones((1 << 18, 4), "f4")
-    monkeypatch.setattr(cpu, "monotonic_ns", lambda: clock[0])
-    monkeypatch.setattr(cpu, "own_limits", lambda: readings.append(clock[0]))
-    for later_ns, q, expected in (0, X, 1), (1, X, 1), (cpu.LIMITS_PERIOD_NS, X, 2), (0, large, 3):
-        clock[0] += later_ns
-        cqsa.attention(q, X[0], X[0], device="cpu")
-        assert len(readings) == expected
-
-
-def test_refused_memory_is_left_to_the_general_path(monkeypatch) -> None:
-    monkeypatch.setattr(cpu, "empty_for", Mock(side_effect=MemoryError))
+def test_refused_memory_is_left_to_the_executor(monkeypatch) -> None:
+    monkeypatch.setattr(whole, "result_arrays", Mock(side_effect=MemoryError))
     np.testing.assert_allclose(cqsa.attention(X, X, X, device="cpu"), X, rtol=1e-6)
-    cpu.empty_for.assert_called()
+    whole.result_arrays.assert_called()

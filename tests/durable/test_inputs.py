@@ -28,7 +28,7 @@ from support.cases.input_cases import (
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import run_job
+from cqsa_arrays.calls.run import run_job
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.storage.content import BLOCKS
 

@@ -6,7 +6,7 @@ from support.direct import PlannedError, assert_same_both_ways, assert_whole_pla
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.direct import gpu
+from cqsa_arrays.calls import call_cache, whole
 
 
 @pytest.fixture
@@ -37,14 +37,14 @@ def test_any_call_has_the_bits_of_the_engine(cupy) -> None:
 
 
 def test_the_engine_computes_if_the_pool_has_no_workspace(arrays, monkeypatch) -> None:
-    from cqsa_arrays.engine.cuda.whole import WholeLaunches
+    from cqsa_arrays.operations.attention.cuda_whole import DeviceWhole
     from cqsa_arrays.system.cupy_internals import pool_error
 
     def refuse(*_):
         raise pool_error()()
 
     expected = cqsa.attention(*arrays).get()
-    monkeypatch.setattr(WholeLaunches, "start", refuse)
+    monkeypatch.setattr(DeviceWhole, "run", refuse)
     assert np.array_equal(cqsa.attention(*arrays).get(), expected)
 
 
@@ -62,11 +62,12 @@ def test_the_result_may_not_be_an_input(arrays) -> None:
 
 
 def test_host_arrays_and_long_calls_are_left_to_the_engine(arrays, monkeypatch) -> None:
-    for keywords in ({"bias": np.zeros(40, "f4")}, {"mask": np.eye(40, dtype=bool)}, {"device": "cpu"}):
+    for keywords in ({"bias": np.zeros(40, "f4")}, {"mask": np.eye(40, dtype=bool)}):
         with directly(), pytest.raises(PlannedError):
             cqsa.attention(*arrays, **keywords)
     with directly(), pytest.raises(PlannedError):
         cqsa.attention(*(array.get() for array in arrays))  # "auto" is the GPU
-    monkeypatch.setattr(gpu, "DEVICE_PART_S", 1e-12)
+    monkeypatch.setattr(call_cache, "_CALLS", {})
+    monkeypatch.setattr(whole, "DEVICE_PART_S", 1e-12)
     with directly(), pytest.raises(PlannedError):
         cqsa.attention(*arrays)

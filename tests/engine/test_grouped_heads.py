@@ -18,7 +18,8 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, compute, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.storage import Layout

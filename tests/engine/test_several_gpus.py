@@ -18,7 +18,7 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls import prepare as jobs
-from cqsa_arrays.calls.resumable.share import run_job
+from cqsa_arrays.calls.run import run_job
 from cqsa_arrays.durable import claims, lanes, together
 from cqsa_arrays.engine import lanes as in_memory
 from cqsa_arrays.planner import lanes_read_bytes

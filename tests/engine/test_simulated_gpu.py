@@ -23,7 +23,8 @@ from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, compute, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.operations.attention.reduction import Statistics
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.storage import OutputFile

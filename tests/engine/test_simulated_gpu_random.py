@@ -16,7 +16,8 @@ from test_simulated_gpu import exact
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, compute, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
 
 RANDOM = examples(80)

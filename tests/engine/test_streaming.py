@@ -11,8 +11,9 @@ import pytest
 from support.cases.planner_cases import plan_for, problem
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import compute, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.request import Request
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.durable import checkpoint
 from cqsa_arrays.engine import pages, results
 from cqsa_arrays.engine.pace import Pace
@@ -193,9 +194,7 @@ def test_the_kernel_reads_no_interleaved_short_or_grouped_heads(streamed, tmp_pa
 def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path, monkeypatch) -> None:
     _, k, v = stored(tmp_path)
     # The last moment before the run: a change before it is noticed without a read.
-    monkeypatch.setattr(
-        "cqsa_arrays.calls.prepare.wait_for_inputs", lambda job: os.truncate(tmp_path / "in.h5", 500_000)
-    )
+    monkeypatch.setattr("cqsa_arrays.calls.run.wait_for_inputs", lambda job: os.truncate(tmp_path / "in.h5", 500_000))
     with pytest.raises(cqsa.StorageError, match="truncated"):
         cqsa.attention(np.array(k[..., :2, :]), k, v, device="cpu")
 

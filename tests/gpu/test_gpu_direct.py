@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.gpu_cases import DTYPES, device_free, host, qkv, sized
-from support.direct import assert_same_both_ways, directly
+from support.direct import assert_same_both_ways, directly, operation_calls
 
 import cqsa_arrays as cqsa
 
@@ -61,6 +62,23 @@ def test_a_growing_cache_neither_plans_nor_waits(cached, launches, mask) -> None
                 mock_cuda.calls.clear()
     assert mock_cuda.calls["cuLaunchKernel"] == 3 * launches
     assert not [name for name in mock_cuda.calls if name.endswith(("Synchronize", "Malloc", "Free", "Memcpy"))]
+
+
+@pytest.mark.mock_ci(cases="backward, padded|column_sums|top_k|linear_attention|linear")
+@pytest.mark.parametrize("name", operation_calls())
+def test_every_operation_makes_no_streams_allocations_or_waits(name) -> None:
+    function, arguments, keywords = operation_calls("f2", cupy.asarray)[name]
+    keywords["options"] = cqsa.Options(sync=False, host_memory="1GiB", check_inputs="full")
+    assert_same_both_ways(function, *arguments, **keywords)
+    if mock_cuda.enabled():  # only the mock counts calls
+        with directly():
+            function(*arguments, **keywords)  # the executor has emptied CuPy's pool
+            mock_cuda.calls.clear()
+            function(*arguments, **keywords)
+        assert mock_cuda.calls["cuLaunchKernel"]
+        assert not [
+            call for call in mock_cuda.calls if re.search("Synchronize|Malloc|Alloc|Free|StreamCreate|Memcpy$", call)
+        ]
 
 
 @pytest.mark.mock_ci

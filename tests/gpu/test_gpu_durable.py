@@ -12,7 +12,8 @@ from support.cases.gpu_cases import least_bytes, qkv, sized
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import resumed, run_job
+from cqsa_arrays.calls.resumable.share import resumed
+from cqsa_arrays.calls.run import run_job
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.proof.partial import verify_partial

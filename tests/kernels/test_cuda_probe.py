@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, compute, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.kernels.cuda.variants import variant_for

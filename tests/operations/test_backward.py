@@ -327,7 +327,7 @@ def test_bad_input_is_refused_before_any_work(monkeypatch):
         "out.*shape": {"out": tuple(map(np.empty_like, (q, k, k)))},
         "input": {"forward": "forward.h5", "out": "forward.h5"},
     }
-    monkeypatch.delattr("cqsa_arrays.calls.prepare.run_lanes")
+    monkeypatch.delattr("cqsa_arrays.calls.run.run_lanes")
     for message, change in cases.items():
         for route in ({}, TWO_PASSES):
             with pytest.raises(cqsa.ArgumentError, match=message):

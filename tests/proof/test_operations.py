@@ -11,7 +11,7 @@ from support.cases import operation_calls
 from support.cases.operation_calls import GRAD, K, Q, V
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.resumable.work import work_on
+from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import Share
 from cqsa_arrays.durable.saved import SavedRows

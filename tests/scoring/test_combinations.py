@@ -16,7 +16,8 @@ from support.command_line import run_command
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, compute, prepared
+from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.run import compute
 from cqsa_arrays.kernels import selection
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device

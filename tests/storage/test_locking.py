@@ -19,7 +19,8 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import resumed, run_job
+from cqsa_arrays.calls.resumable.share import resumed
+from cqsa_arrays.calls.run import run_job
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.durable.ending import was_finished
 from cqsa_arrays.durable.folder import JobFolder

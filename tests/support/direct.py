@@ -1,4 +1,4 @@
-"""Force a call the direct or the general way, and draw calls that can go both."""
+"""Force a call to run as a whole ("directly") or through the executor ("generally"), and draw calls for both."""
 
 from unittest import mock
 
@@ -6,41 +6,67 @@ import ml_dtypes
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import prepare as job
-from cqsa_arrays.calls.direct import entry
+from cqsa_arrays.calls import run
 
 DTYPES = "f4", "f4", "f8", "f2", ml_dtypes.bfloat16
 
 
 class PlannedError(Exception):
-    """A call went the general way."""
+    """A call was planned for the executor."""
 
 
 def directly():
-    return mock.patch.object(job, "open_inputs", side_effect=PlannedError)
+    return mock.patch.object(run, "plan_passes", side_effect=PlannedError)
 
 
 def generally():
-    return mock.patch.object(entry, "_call", side_effect=entry.DeclinedError)
+    return mock.patch.multiple(run, plan_whole=lambda _: None, describe_call=lambda _: None)
+
+
+def arrays_of(result):
+    if isinstance(result, cqsa.BlockStatistics):
+        return result.acc, result.m, result.l
+    return result if isinstance(result, tuple) else (result,)
 
 
 def described(result):
     """The types, shapes and bytes of a result."""
-    arrays = (result.acc, result.m, result.l) if isinstance(result, cqsa.BlockStatistics) else (result,)
-    return [(type(x), x.dtype, x.shape, (x.get() if hasattr(x, "get") else x).tobytes()) for x in arrays]
+    return [(type(x), x.dtype, x.shape, (x.get() if hasattr(x, "get") else x).tobytes()) for x in arrays_of(result)]
 
 
 def assert_same_both_ways(function, *arrays, **keywords):
     out = keywords.get("out")
     with directly():
         result = function(*arrays, **keywords)
-    direct = described(result)
-    if out is not None:
-        assert result is out
-        out[...] = 7
+        direct = described(result)
+        assert described(function(*arrays, **keywords)) == direct, "a cached call differs"
+    for returned, given in zip(arrays_of(result), arrays_of(out), strict=True) if out is not None else ():
+        assert returned is given
+        given[...] = 7
     with generally():
         is_same = described(function(*arrays, **keywords)) == direct
-    assert is_same, (function.__name__, [(x.shape, x.dtype) for x in arrays], keywords)
+    assert is_same, (function.__name__, list(map(np.shape, arrays)), keywords)
+
+
+def operation_calls(dtype="f4", put=np.asarray):
+    """A small call of each operation besides attention, by name: its function, arguments and keywords."""
+    rng = np.random.default_rng(0)
+    q, grad = put(rng.standard_normal((2, 2, 2, 20, 16)).astype(dtype))
+    k, v = put(rng.standard_normal((2, 2, 2, 30, 16)).astype(dtype))
+    up, padded = put(rng.standard_normal((16, 16)).astype(dtype)), cqsa.lengths([30, 7])
+    return {
+        "backward": (cqsa.attention_backward, (q, k, v, grad), {"causal": True}),
+        "backward, padded": (cqsa.attention_backward, (q, k[:, :1], v[:, :1], grad), {"mask": padded}),
+        "backward, out": (cqsa.attention_backward, (q, k, v, grad), {"out": (q.copy(), k.copy(), v.copy())}),
+        "column_sums": (cqsa.column_sums, (q, k), {"mask": padded}),
+        "top_k": (cqsa.top_k, (q, k, 3), {"causal": True}),
+        "linear_attention": (cqsa.linear_attention, (k, k, v), {"causal": True, "decay": 0.9}),
+        "linear": (cqsa.linear, (q, up), {"residual": grad}),
+        "split heads": (cqsa.linear, (q[:, 0], up), {"split_heads": 2}),
+        "feed_forward": (cqsa.feed_forward, (q, up, up), {"activation": "silu"}),
+        "rms_norm": (cqsa.rms_norm, (q, up[0]), {"out": q.copy()}),
+        "rotary": (cqsa.rotary, (q,), {"offset": 3}),
+    }
 
 
 def least_direct_budget(function, *arrays, **keywords):
@@ -110,6 +136,6 @@ def drawn_call(seed, many_keys, to_device=None):
 def assert_whole_plan_fits(function, arrays, keywords):
     """With the least budget of the direct way, the planner chooses the plan that this way computes."""
     memory = least_direct_budget(function, *arrays, **keywords)
-    with generally(), mock.patch.object(job, "make_ready", wraps=job.make_ready) as ready:
+    with generally(), mock.patch.object(run, "make_ready", wraps=run.make_ready) as ready:
         function(*arrays, memory=memory, **keywords)
     assert ready.call_args.args[0].reason == "the whole problem fits the budget"

@@ -362,7 +362,7 @@ import os, sys, threading, time, _thread
 import numpy as np
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine import progress
-from cqsa_arrays.calls import prepare as job
+from cqsa_arrays.calls import run as job
 
 class Interrupting:
     def __init__(self, *sizes): self.told = False

@@ -18,7 +18,7 @@ from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Shar
 from ...durable.call_record import PassesRecord
 from ...durable.inputs import read_known_inputs
 from ...durable.temporary import remove_abandoned
-from ...engine import Progress, ProgressBar, RunReport, Silent, make_ready
+from ...engine import Progress, ProgressBar, Silent, make_ready
 from ...planner import Plan
 from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
@@ -39,9 +39,9 @@ from ..calibration import learn
 from ..options import Options
 from ..origins import input_paths, known_inputs, output_attributes
 from ..plans import adopted_plan, smaller_plan, with_lanes
-from ..prepare import Job, compute, wait_for_inputs
-from ..request import Request
-from ..results import file_outputs, stored_results
+from ..prepare import wait_for_inputs
+from ..request import Job, Request
+from ..results import file_outputs
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
 JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")
@@ -52,19 +52,6 @@ MOST_PROCESSES_NAMED = 4
 NO_INPUTS: Mapping[str, Any] = MappingProxyType({})
 NO_SIGNALS: Mapping[int, str] = {}
 CTRL_C = {int(signal.SIGINT): "interrupted"}
-
-
-def run_job(job: Job, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS) -> tuple[Any, RunReport]:
-    """Run the job, and return its outputs and a report as ``job.compute`` does.
-
-    Raises JobBusyError if other processes compute what is left of a durable job.
-    """
-    if not job.request.options.durable:
-        with recorded(job.request.options.trace):
-            return compute(job)
-    ended = run_share(job, Share(), stop, signals)
-    require_ended(job.request.out, ended)
-    return stored_results(job.request.out, job.request.reduction, job.request.locking), ended.report
 
 
 def require_ended(out: str, ended: Ended) -> None:

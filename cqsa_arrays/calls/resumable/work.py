@@ -34,11 +34,9 @@ from ...storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
 from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ...system.trace import recorded
 from ..origins import input_paths
-from ..passes import Pass, planned_passes, reductions_of
-from ..placement import placed
-from ..prepare import checked_request, prepared
-from ..request import Pending, Request
-from .share import JOB_OPTIONS, NO_SIGNALS, run_share, setup_of, stopping
+from ..prepare import prepared
+from ..request import Job, Pending, Request
+from .share import JOB_OPTIONS, run_share, setup_of, stopping
 
 # How often a waiting worker looks for the output of a pass. It looks ever more rarely for lanes that others have left,
 # because that opens and hashes the inputs.
@@ -46,18 +44,13 @@ POLL_S, MAX_WAIT_S = 0.5, 60.0
 KEPT_OPTIONS = (*JOB_OPTIONS, "scratch")
 
 
-def work_on(
-    request: Request, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS
+def run_durable_passes(
+    passes: list[Job], share: Share, stop: Stop | None, signals: Mapping[int, str]
 ) -> tuple[Ended, Plan]:
-    """Compute a share of a durable call; see ``run_share``. Also return the plan of the last pass that it has met."""
-    began, request = time.monotonic(), checked_request(placed(request))
-    if len(reductions_of(request)) == 1:
-        with prepared(request) as job:
-            ended = run_share(job, share, stop, signals)
-            return ended, replace(ended.plan or job.plan, device=job.plan.device)
-    out, passes = request.out, planned_passes(request, request.out + PASSES_SUFFIX)
+    """Compute a share of a call of several ``passes``, whose inputs are closed; see ``run.work_on``."""
+    request, out = passes[-1].request, passes[-1].request.out
     try:
-        with recorded(request.options.trace), stopping(request, began, stop, signals) as (stop, signals):
+        with recorded(request.options.trace), stopping(request, passes[0].began, stop, signals) as (stop, signals):
             with stopped_by(signals, stop):
                 record, last = _join(passes, stop)
             ended = Ended(NO_WORK)
@@ -82,7 +75,7 @@ class _Worker:
     """This process in the call of ``record``. ``last`` describes the last pass, with closed inputs."""
 
     record: PassesRecord
-    passes: list[Pass]
+    passes: list[Job]
     last: Setup
     stop: Stop
     signals: Mapping[int, str]
@@ -186,7 +179,7 @@ class _Worker:
             return run_share(job, share, self.stop, self.signals, self.record)
 
 
-def _join(passes: list[Pass], stop: Stop) -> tuple[PassesRecord | None, Setup]:
+def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
     """Begin the call, or check that it is the unfinished one. Return its record, unless it has ended, and last pass."""
     request = passes[-1].request
     out, options = request.out, request.options

@@ -13,9 +13,9 @@ from ...system.units import parse_seconds
 from ..arguments import check_depth
 from ..options import Options
 from ..request import Request
+from ..run import work_on
 from .control import finished, output_path
 from .share import NO_INPUTS, NO_SIGNALS, processes, resumed
-from .work import work_on
 
 # What is left of a job that is finished.
 FINISHED = Ended(RunReport(0.0, 0, 0, 0))

@@ -1,112 +1,50 @@
-"""Attention of arrays on a GPU as launches alone, on the caller's stream and with memory of CuPy's pool."""
+"""A whole problem on a GPU as launches alone: on the caller's stream, with memory of CuPy's pool, without a wait."""
 
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
-from functools import partial
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import cupy
 
-from ...kernels.base import KeyBlock
-from ...kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
-from ...kernels.cuda.call import Finish
-from ...kernels.cuda.kernel import CudaKernel
-from ...kernels.cuda.parts import part_keys, value_slice
-from ...kernels.cuda.score import layout_of
-from ...planner.groups import COLUMNS, ROWS, Group, Groups
-from ...planner.sizes import DEVICE_ALIGNMENT, aligned
-from ...scoring.attention import Attention
-from ...scoring.block_statistics import BlockStatistics
-from ...scoring.ranges import Range
-from .arena import OUT_OF_MEMORY as OUT_OF_MEMORY
-from .self_test import require_sound
+from ...planner.reduction import OnGpu
+from ...system.cupy_internals import without_tf32
+from ..whole import HostStep
+from .kernel import CupyKernel, QueuedKernel
+from .states import DeviceState
 
 # Host arrays that are still to be copied to a device, with an event that follows the copies.
 _COPIED: deque[tuple[cupy.cuda.Event, list[Any]]] = deque()
 
 
-class WholeLaunches:
-    """The launches that the engine would make for the plan of ``planner.whole``, whose memory is at most
-    ``planned_bytes``. Arrays are as in ``CudaKernel.accumulate``.
-    """
+class DeviceStep(HostStep):
+    """The ``WholeKernel`` of any reduction whose device kernel is a ``QueuedKernel``, on the current GPU."""
 
-    def __init__(
-        self, q: Any, k: Any, v: Any, bias: Any, booleans: Any, attention: Attention, dtype: str, *, keeps_state: bool
-    ) -> None:
-        (batch, heads, rows, self.head_dim), (_, key_heads, keys, self.value_dim) = q.shape, v.shape
-        self.attention, self.bias_dtype, mask = attention, None if bias is None else bias.dtype.name, attention.mask
-        self._inputs, self._dtype = (q, k, v, bias, booleans), dtype
-        self._groups: list[Group] = []
-        if mask.by_batch or mask.by_head:
-            self._groups += Groups(batch, 1, heads, 1 if mask.by_head else heads, heads // key_heads)
-            layers = max(len(mask.of(one.batch.start, one.query_heads.start).layers) for one in self._groups)
-            batch, self._bounds = 1, layers
-            heads, key_heads = (1, 1) if mask.by_head else (heads, key_heads)
-        else:
-            layers, self._bounds = len(mask.layers), list(map(diagonals_of, mask.layers)).count(None)
-        is_plain = attention.bias is None and attention.score.is_product
-        self._numbers = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
-        self._rows, self._keeps_state = rows * heads // key_heads, keeps_state or layers > 1
-        self._part_keys = part_keys(batch * key_heads, self._rows, keys)
-        state = batch * heads * rows * (self.value_dim + 2)
-        is_merged = self._part_keys or (self._keeps_state and self.value_dim > value_slice(dtype, self.head_dim))
-        self._partial = -(-keys // (self._part_keys or keys)) * state if is_merged else 0
-        self._real, itemsize = ("f8", 8) if dtype == "float64" else ("f4", 4)
-        numbers = 2 * self._partial + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
-        self.planned_bytes = numbers * itemsize + BOUND_SLOTS * self._bounds * aligned(16 * rows) + 5 * DEVICE_ALIGNMENT
-
-    def start(self, out: Any = None, lse: Any = None, state: tuple[Any, ...] = ()) -> None:
-        """Queue the launches that write ``out`` and any ``lse``, or else the arrays of a ``state``."""
-        problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
-        # Launches of one stream follow each other, so they share one slot of each kind.
-        kernel = CudaKernel(
-            self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
-            pairs=self.bias_dtype, rows=self._rows, part_keys=self._part_keys, check=partial(require_sound, problem),
-            bounds=list(cupy.empty((self._bounds, 2, self._inputs[0].shape[2]), "i8")) if self._bounds else (),
-            numbers=[cupy.empty((1, self._numbers), self._real)] if self._numbers else (),
-            partial=[cupy.empty(self._partial, self._real)] if self._partial else (),
-        )  # fmt: skip
-        arrays = *self._inputs, out, lse, *state
-        copied: list[Any] = []
+    def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        problem, sizes, held = self.problem, self.plan.chosen.residency, []
+        problem.reduction.load(problem, sizes, gpu=True)
+        kernel: QueuedKernel = OnGpu.of(problem.reduction).device_kernel(problem, sizes, self._slots)
         try:
-            if not self._groups:
-                self._launch(kernel, copied, self.attention, *arrays)
-            for group in self._groups:
-                parts = (_part(array, group, COLUMNS if n in (1, 2) else ROWS) for n, array in enumerate(arrays))
-                self._launch(kernel, copied, group.share(self.attention), *parts)
+            with without_tf32() if isinstance(kernel, CupyKernel) else nullcontext():
+                for part, own in self.parts(inputs, outputs, {}):
+                    if sizes.state is None:  # each launch finishes its rows
+                        held.append(kernel.launch(part, own))
+                        continue
+                    state = self.new_state(cupy, problem.state, part, own)
+                    held.append(kernel.launch(part, kernel.initialized(DeviceState(state, fresh=True))))
+                    kernel.finalize(DeviceState(state, fresh=False), own)
         finally:
-            if self._bounds or self._numbers:
-                _keep_until_copied(copied)
+            keep_until_copied(held)
 
-    def _launch(self, kernel: CudaKernel, copied: list[Any], attention: Attention, *arrays: Any) -> None:
-        q, k, v, bias, booleans, out, lse, *fields = arrays
-        if self._keeps_state and not fields:
-            in_out = lse is None and out.dtype == self._real
-            acc = out if in_out else cupy.empty((*q.shape[:3], self.value_dim), self._real)
-            fields = [acc, *cupy.empty((2, *q.shape[:3]), self._real)]
-        state = BlockStatistics(*fields) if fields else None
-        calls, host_arrays = kernel.calls(
-            q, 0, [KeyBlock(0, k, v)], state, attention=attention, bias=bias, mask=booleans, fresh=True,
-            finish=None if fields else Finish(out, None),
-        )  # fmt: skip
-        copied += host_arrays
-        for call in calls:
-            for launch in kernel.launches(call):
-                launch.start()
-        if state is not None and out is not None:
-            kernel.finish(state, Finish(out, lse), fresh=False)
+    def _slots(self, name: str) -> list[Any]:
+        buffer = self.plan.chosen.buffer(name)
+        return [cupy.empty(buffer.shape[1:], buffer.dtype) for _ in range(buffer.shape[0])]
 
 
-def _part(array: Any, group: Group, along: str) -> Any:
-    if array is None:
-        return None
-    batch, heads, _ = group.block_of(along, Range(0, 0), array.shape)
-    return array[batch.slice, heads.slice]
-
-
-def _keep_until_copied(arrays: list[Any]) -> None:
+def keep_until_copied(arrays: list[Any]) -> None:
+    """Keep host ``arrays`` alive until the current stream has done what is on it now."""
     event = cupy.cuda.Event(disable_timing=True)
     event.record()
     _COPIED.append((event, arrays))

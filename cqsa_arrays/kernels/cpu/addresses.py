@@ -1,4 +1,4 @@
-"""The addresses and strides of Python's objects, for descriptors. ``array.ctypes.data`` alone takes a microsecond."""
+"""The addresses and strides of Python's objects, for descriptors. ``array.ctypes.data`` takes microseconds."""
 
 from __future__ import annotations
 
@@ -6,25 +6,32 @@ import ctypes
 
 import numpy as np
 
-# In the C interfaces of NumPy and CPython, an array's first field points to its data, and bytes end with theirs.
-_ARRAY_DATA, _BYTES_DATA = object.__basicsize__, bytes.__basicsize__ - 1
-_integer_at = ctypes.c_int64.from_address
+
+class _ArrayInterface(ctypes.Structure):
+    """The first fields of the C structure of NumPy's array interface."""
+
+    _fields_ = (
+        ("two", ctypes.c_int), ("nd", ctypes.c_int), ("typekind", ctypes.c_char), ("itemsize", ctypes.c_int),
+        ("flags", ctypes.c_int), ("shape", ctypes.c_void_p), ("strides", ctypes.c_void_p), ("data", ctypes.c_size_t),
+    )  # fmt: skip
+
+
+_capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
+    ("PyCapsule_GetPointer", ctypes.pythonapi)
+)
+bytes_address = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyBytes_AsString", ctypes.pythonapi))
+"""The address of the first of some bytes."""
 NO_ARRAY = (0, 0, 0, 0, 0)
 _NO_SCALARS = 2 * NO_ARRAY
 _ZEROS = [(0,) * (4 - rank) for rank in range(5)]
-
-
-def bytes_address(data: bytes) -> int:
-    """The address of the first byte."""
-    return id(data) + _BYTES_DATA
 
 
 def array_fields(array: np.ndarray) -> tuple[int, ...]:
     """The fields of ``records.Strided`` for an array of at most four axes. Missing leading axes get stride 0."""
     if not isinstance(array, np.ndarray):
         raise TypeError(f"the CPU kernel takes NumPy arrays, not {type(array).__name__}")
-    address, strides = (_integer_at(id(array) + _ARRAY_DATA).value,), array.strides
-    return address + _ZEROS[len(strides)] + strides
+    capsule, strides = array.__array_struct__, array.strides
+    return _ArrayInterface.from_address(_capsule_pointer(capsule, None)).data, *_ZEROS[len(strides)], *strides
 
 
 def strided(array: np.ndarray) -> tuple[int, ...]:

@@ -35,6 +35,7 @@ def attend(
     booleans: np.ndarray | None = None,
     normalizer: np.ndarray | None = None,
     done: Callable[[Range], None] | None = None,
+    needs_panels: bool = False,
 ) -> None:
     """Write the output to ``out`` (B, H, Nq, Dv), and the log-sum-exp to any ``lse`` (B, H, Nq).
 
@@ -45,7 +46,7 @@ def attend(
 
     With a ``normalizer``, (out, lse, normalizer) are instead acc, m and l of a state, which is updated. ``done`` is as
     in ``Kernel.accumulate``. A thread takes up to ``tiles.largest_scratch_bytes``, and ``panels.LAYER_BYTES`` a layer.
-    Raises KernelError if the kernel does not compile or fails its self-test.
+    ``needs_panels`` rules out the row kernel. Raises KernelError if the kernel does not compile or fails its self-test.
     """
     if v is None or out is None:
         v, out = k[..., :0], q[..., :0]
@@ -58,13 +59,13 @@ def attend(
         arrays = {"q": q, "k": k, "v": v, "out": out, "lse": lse, "normalizer": normalizer}
         for name, pairs in (("bias", bias), ("booleans", booleans)):
             arrays[name] = None if pairs is None else pairs[(None,) * (4 - pairs.ndim)]
-        _attend_each_mask(arrays, attention, threads, done)
+        _attend_each_mask(arrays, attention, threads=threads, done=done, needs_panels=needs_panels)
         return
     if not q.strides[3] == k.strides[3] == v.strides[3] == out.strides[3] == q.itemsize:
         q, k, v, acc = (x if x.shape[3] < 2 or x.strides[3] == x.itemsize else x.copy() for x in (q, k, v, out))
     dtype, max_panels = DTYPE_NAMES[q.dtype], 0
     biased = bias is not None or booleans is not None or attention.bias is not None
-    by_rows = suits(dtype, rows, head_dim, value_dim, keys, biased) and attention.score.is_product
+    by_rows = not needs_panels and suits(dtype, rows, head_dim, value_dim, keys, biased) and attention.score.is_product
     require_sound(dtype, by_rows, attention, head_dim, bias is not None, booleans is not None)
     if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
         tile, row_keys = host_tile(dtype), 1 + mask.work(Range(0, rows), Range(0, keys)) // rows
@@ -76,9 +77,7 @@ def attend(
         out[...] = acc
 
 
-def _attend_each_mask(
-    arrays: dict[str, Any], attention: Attention, threads: int, done: Callable[[Range], None] | None
-) -> None:
+def _attend_each_mask(arrays: dict[str, Any], attention: Attention, **keywords: Any) -> None:
     """Make a call for each group of heads of a plan: segments of keys, and so the bits, depend on a call's heads."""
     (batches, heads), mask = arrays["q"].shape[:2], attention.mask
 
@@ -89,4 +88,4 @@ def _attend_each_mask(
     for b, h in np.ndindex(batches, heads if mask.by_head else 1):
         own = attention.of(b, Range(h, h + 1 if mask.by_head else heads))
         parts = {name: part(array, b, h) for name, array in arrays.items() if array is not None}
-        attend(**parts, attention=own, threads=threads, done=done)
+        attend(**parts, attention=own, **keywords)

@@ -15,8 +15,10 @@ from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import NUMBA, VECTOR, Expected, HostKernel, Input, Reduction, Sample, Slots
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
+from ...planner.whole import Stateless, WholeKernel, overhead_bytes
+from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.masking.condition import is_computed
+from ...scoring.masking.condition import intervals_of, is_computed
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from ...storage.inputs import Inputs
@@ -24,6 +26,7 @@ from ...system.devices import Gpu
 from ...system.forks import preload
 from ..exact import exact_lse
 from . import cpu, workspace
+from .whole import MAX_DIM, TABULATED_MASKS, HostWhole, shows_pairs
 
 _INPUTS = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
 
@@ -34,7 +37,7 @@ def statistics_fields(value_dim: int, dtype: str) -> tuple[Field, ...]:
 
 
 @dataclass(frozen=True)
-class SoftmaxAttention(Reduction):
+class SoftmaxAttention(Reduction, Stateless):
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"
@@ -94,6 +97,28 @@ class SoftmaxAttention(Reduction):
         if self.uses_numba:
             return cpu.NumbaAttention(sizes.threads)
         return cpu.HostAttention(problem, sizes, slots_of, self.needs_panels)
+
+    def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
+        (batch, heads, rows, dim), value_dim = inputs.q.shape, inputs.v.shape[3] if "v" in inputs.named else 0
+        return batch * heads * rows * inputs.k.shape[2], 2 * (dim + value_dim) + attention.score.extra_flops(dim)
+
+    def whole_kernel(self, inputs: Inputs, attention: Attention, threads: int, *, gpu: bool) -> WholeKernel | None:
+        q, mask = inputs.q, attention.mask
+        if is_computed(mask) or type(intervals_of(mask)) not in TABULATED_MASKS:
+            return None
+        if self.needs_pairs and not shows_pairs(mask, q.shape, inputs.k.shape[2]):
+            return None
+        if gpu:
+            return preload(f"{__package__}.cuda_whole").DeviceWhole(
+                inputs, attention, keeps_state="out" not in self.returns
+            )
+        dtype, value_dim = (
+            "float64" if q.dtype.itemsize == 8 else "float32",
+            inputs.v.shape[3] if "v" in inputs.named else 0,
+        )
+        if max(q.shape[3], value_dim) > MAX_DIM:
+            return None
+        return HostWhole(attention, threads, self.needs_panels, overhead_bytes(dtype, q.shape, value_dim, threads))
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim

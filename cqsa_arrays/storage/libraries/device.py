@@ -12,28 +12,24 @@ from ...system.gpu_scope import is_cupy, scope_of, synchronize
 from ..chunk_grid import ChunkGrid
 from ..dtypes import copy_elements
 from ..layout import Layout
-from ..source import TokenSource
+from ..source import MemorySource
 from .overlap import share_elements
 
 
-class DeviceSource(TokenSource):
+class DeviceSource(MemorySource):
     """A TokenSource over the CuPy ``array`` in ``layout``. Only GPUs can use it."""
 
     in_place = True
-    bytes_read = 0
+    device_index: int
 
     def __init__(self, array: Any, layout: Layout, label: str) -> None:
-        self.layout = layout
-        self._array = with_usual_strides(layout.logical(array))
-        if self._array.shape[3] > 1 and self._array.strides[3] != array.itemsize:
+        self.array = view = with_usual_strides(layout.logical(array))
+        self.layout, self.shape, self.dtype, self.device_index = layout, view.shape, view.dtype, array.data.device_id
+        if self.shape[3] > 1 and view.strides[3] != view.itemsize:
             found = "a GPU array whose vectors are not contiguous"
             remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
             raise ArgumentError(label, found, "contiguous vectors", remedy)
-        self.shape, self.dtype, self.cell = self._array.shape, np.dtype(array.dtype), (1, 1, 1, self._array.shape[3])
-        self.device_index: int = array.device.id
-        self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
         self.description = f"{label}, on cuda:{self.device_index}"
-        self.identity = {"shape": list(array.shape), "dtype": array.dtype.name}
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box on the host if the elements are converted. Otherwise nothing is read."""
@@ -45,10 +41,10 @@ class DeviceSource(TokenSource):
 
     def synchronize(self) -> None:
         """Wait for the caller's stream, which computes the array, so that other threads can ``read`` it."""
-        synchronize(self._array)
+        synchronize(self.array)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        with scope_of(self._array):
+        with scope_of(self.array):
             for box, target in self._grid.targets(batch, heads, tokens, out):
                 bits = self.view(*box).view(f"u{self.dtype.itemsize}")  # CuPy cannot copy every element type
                 copy_elements(target, bits.get(order="C").view(self.dtype))
@@ -56,13 +52,13 @@ class DeviceSource(TokenSource):
     @property
     def in_order(self) -> bool:
         """Whether tokens follow each other in memory and do not overlap, so that other GPUs can copy them."""
-        return self._array.shape[2] == 1 or self._array.strides[2] >= self._array.shape[3] * self._array.itemsize
+        return self.array.shape[2] == 1 or self.array.strides[2] >= self.array.shape[3] * self.array.itemsize
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
-        return self._array[batch.slice, heads.slice, tokens.slice]
+        return self.array[batch.slice, heads.slice, tokens.slice]
 
     def overlaps(self, array: Any) -> bool:
-        return is_cupy(array) and share_elements(self._array, array)
+        return is_cupy(array) and share_elements(self.array, array)
 
 
 def with_usual_strides(array: Any) -> Any:

@@ -7,9 +7,13 @@ https://github.com/dmlc/dlpack.
 from __future__ import annotations
 
 import ctypes
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
+
+import numpy as np
 
 from ...system.errors import ArgumentError
 from ..dtypes import BFLOAT16
@@ -79,6 +83,30 @@ def import_dlpack(array: Any, from_dlpack: Callable[[Any], Any]) -> Any:
             return from_dlpack(WithTypeCode(array, BFLOAT, UINT)).view(BFLOAT16)
         except DLPACK_ERRORS:
             raise error from None
+
+
+@lru_cache
+def torch_of(kind: type) -> Any:
+    """Return PyTorch if ``kind`` is its class of tensors, whose own DLPack methods are slow Python code; else None."""
+    torch = sys.modules.get("torch")
+    return torch if kind is getattr(torch, "Tensor", None) else None
+
+
+class _Exported(tuple[Any]):
+    """A DLPack capsule, for ``np.from_dlpack``."""
+
+    def __dlpack__(self, **_: Any) -> Any:
+        return self[0]
+
+
+def import_tensor(array: Any) -> np.ndarray | None:
+    """Return a NumPy array over an ordinary tensor of PyTorch on the host; None for anything else."""
+    if (torch := torch_of(array.__class__)) and array.is_cpu and not (array.requires_grad or array.is_neg()):
+        try:  # Tensor.numpy would forbid to resize the tensor from then on
+            return np.from_dlpack(_Exported((torch.to_dlpack(array),)))
+        except DLPACK_ERRORS:  # bfloat16, or a tensor that is refused
+            return None
+    return None
 
 
 def refuse_negated(array: Any, argument: str) -> None:

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.lazy import lazy_attribute
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout
-from ..source import PlainRuns, TokenSource
+from ..source import MemorySource, PlainRuns, TokenSource
 from ..strides import compact_slices
 from .overlap import share_elements
 
@@ -22,41 +23,35 @@ cache uses them."""
 ADVICE_BYTES = 128 << 10
 """Bytes per call of madvise for read-ahead. Linux reads at most one read-ahead window (128 KiB by default) per call."""
 
+_KERNEL_DTYPES = frozenset(map(np.dtype, ("float32", "float64", "bool")))
 
-class HostSource(TokenSource):
+
+class HostSource(MemorySource):
     """A TokenSource over a NumPy ``array`` in memory, in ``layout``. Only the blocks that are read are copied."""
 
-    bytes_read = 0
-
     def __init__(self, array: np.ndarray, layout: Layout, label: str) -> None:
-        self.layout, self.shape, self.dtype = layout, layout.logical_shape(array.shape), array.dtype
-        self._array = layout.logical(array)
-        self._label = label
-        self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
-        self.cell = 1, 1, 1, self.shape[3]
-        self.vectors_together = self._array.shape[3] == 1 or self._array.strides[3] == array.itemsize
-        self.in_place = array.dtype in ("f4", "f8", "?") and self._array.flags.aligned and self.vectors_together
-        self.description = f"{label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
-        self.identity = {"shape": list(array.shape), "dtype": array.dtype.name}
+        self.array = view = layout.logical(array)
+        self.layout, self.shape, self.dtype, self._label = layout, view.shape, view.dtype, label
+        self.vectors_together = view.strides[3] == view.itemsize or self.shape[3] == 1
+        self.in_place = self.vectors_together and self.dtype in _KERNEL_DTYPES and view.flags.aligned
 
-    @property
-    def array(self) -> np.ndarray:
-        """The whole array as a view of shape (batch, heads, tokens, head_dim)."""
-        return self._array
+    @lazy_attribute
+    def description(self) -> str:
+        return f"{self._label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
 
     @property
     def content_key(self) -> tuple[object, ...]:
-        return self._array.ctypes.data, self._array.strides, self.shape, self.dtype, self.token_major
+        return self.array.ctypes.data, self.array.strides, self.shape, self.dtype, self.token_major
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
-        block = self._array[batch.slice, heads.slice, tokens.slice]
+        block = self.array[batch.slice, heads.slice, tokens.slice]
         copy_elements(out, block)
         self.bytes_read += block.nbytes
 
     def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
         """See ``PlainRuns``."""
-        block = self._array[batch.slice, heads.slice, tokens.slice]
+        block = self.array[batch.slice, heads.slice, tokens.slice]
         if self.token_major:
             block, out = block.swapaxes(1, 2)[None], out.swapaxes(1, 2)[None]
         if not block[0, 0].flags.c_contiguous:
@@ -69,10 +64,10 @@ class HostSource(TokenSource):
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         if not self.in_place:
             return super().view(batch, heads, tokens)
-        return self._array[batch.slice, heads.slice, tokens.slice]
+        return self.array[batch.slice, heads.slice, tokens.slice]
 
     def overlaps(self, array: np.ndarray) -> bool:
-        return isinstance(array, np.ndarray) and share_elements(self._array, array)
+        return isinstance(array, np.ndarray) and share_elements(self.array, array)
 
 
 class MemmapSource(TokenSource):

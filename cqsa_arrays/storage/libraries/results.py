@@ -10,9 +10,10 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import scope_of
+from ...system.maps import allocate
 from ..adapters import as_source, type_name
 from ..dtypes import BFLOAT16
-from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode
+from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode, torch_of
 
 
 def dlpack_importer(model: Any) -> Callable[[Any], Any] | None:
@@ -37,14 +38,24 @@ def like(array: Any, model: Any) -> Any:
     Returns ``array`` unchanged if that library cannot import it through DLPack, or cannot hold its indices. The memory
     is shared unless the library copies it.
     """
-    take = None if type(array) is type(model) else dlpack_importer(model)
-    if take is None:
+    if type(array) is type(model):
+        return array
+    if (torch := torch_of(model.__class__)) and type(array) is np.ndarray and array.dtype != BFLOAT16:
+        return torch.from_numpy(array)
+    if (take := dlpack_importer(model)) is None:
         return array
     with scope_of(array):  # CuPy orders the importer's stream after the stream of the current device
         result = take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
         # By default, JAX silently keeps the lower 32 bits of integers.
         is_truncated = array.dtype == np.int64 and "int32" in str(result.dtype) and array.max() >= 1 << 31
         return array if is_truncated else result
+
+
+def empty_for(model: Any, shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+    """Return a new array that the library of ``model`` takes without a copy. JAX needs an alignment of 64 bytes."""
+    if type(model) is np.ndarray or torch_of(model.__class__) or dlpack_importer(model) is None:
+        return np.empty(shape, dtype)
+    return allocate(shape, dtype)
 
 
 def check_like(array: Any, model: Any) -> None:

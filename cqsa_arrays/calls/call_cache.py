@@ -1,0 +1,116 @@
+"""The cache of small whole calls: checks and plans take as long as their arithmetic, and loops repeat them.
+
+Its key has all that the checks and the plan read of a request. A call for which that is in doubt has none.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from ..engine.whole import HostStep
+from ..planner.reduction import Scored
+from ..planner.whole import Stateless
+from ..scoring.masking.intervals import Causal, Window
+from ..scoring.scores.score import Distance
+from ..storage import Layout, TokenSource, as_array
+from ..storage.adapters import is_plain
+from ..storage.libraries.device import with_usual_strides
+from ..storage.libraries.host import base_memmap
+from ..system.devices import MIN_GPU_FLOPS
+from ..system.limits import processors
+from .options import DEFAULTS
+from .request import Pass, Request
+from .whole import WholeCall, allows_whole
+
+MAX_CALLS = 256
+# With twice as many keys, a call of this size still has the same device and plan.
+MAX_PAIRS, MAX_FLOPS = 1 << 22, MIN_GPU_FLOPS // 2
+# Arguments of these classes cannot change, and are small.
+_VALUES = frozenset((type(None), bool, int, float, str, type, Causal, Window, Distance))
+_KEY_AXES = {"k": -2, "v": -2, "bias": -1, "mask1": -1}
+_CALLS: dict[Hashable, tuple[WholeCall, dict[str, Layout]]] = {}
+
+
+def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
+    """Return the key of a checked ``request``, and its inputs as NumPy or CuPy arrays. Raises ArgumentError."""
+    r, options, mask, out = request, request.options, request.mask, request.out
+    if not (options is DEFAULTS or allows_whole(r)) or r.attention is not None or r.keeps_alive is not None:
+        return None
+    given = {"q": r.q, "k": r.k, "v": r.v, "bias": r.bias, **r.others}
+    if mask is not None and is_plain(mask):
+        given["mask1"], mask = mask, None
+    values: tuple[Any, ...] = (
+        r.causal,
+        mask,
+        r.scale,
+        r.softcap,
+        r.score,
+        r.distance_bias,
+        r.layout,
+        r.memory,
+        r.device,
+        r.dtype,
+    )
+    values += options.host_memory, options.kernel
+    if not _VALUES.issuperset(types := tuple(map(type, values))):
+        return None
+    key = [r.reduction, values, types, options.threads or processors(), options.cpu_lanes, sys.modules.get("cupy")]
+    arrays, keys, may_grow = {}, 0, mask is None and isinstance(r.reduction, Stateless)
+    for name, argument in given.items():
+        if argument is None:
+            continue
+        if (kind := type(argument)) is not np.ndarray and not is_plain(argument):
+            return None
+        arrays[name] = array = argument if kind is np.ndarray else as_array(argument, name.removesuffix("1"))
+        if not (shape := array.shape):
+            return None
+        if type(array) is not np.ndarray:
+            key += name, kind, shape, array.dtype, array.strides[-1], array.data.device_id
+            continue
+        if array.base is not None and base_memmap(array) is not None:
+            return None
+        if may_grow and name in _KEY_AXES:  # as in decoding: only their magnitude counts
+            axis = max(-len(shape), _KEY_AXES[name] - (name in "kv" and r.layout in ("bnhd", "nhd")))
+            shape, keys = list(shape), keys or shape[axis]
+            shape[axis] = keys.bit_length(), shape[axis] - keys
+            shape = tuple(shape)
+        key += name, kind, shape, array.dtype, array.strides[-1], array.flags.aligned
+    if out is not None:
+        if type(out) is not np.ndarray or any(
+            type(x) is not np.ndarray or np.may_share_memory(x, out) for x in arrays.values()
+        ):
+            return None
+        key += out.shape, out.dtype, out.strides, out.flags.num
+    return tuple(key), arrays
+
+
+def run_cached(request: Request, key: Hashable, arrays: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the results of a call like an earlier one; None if there was none, or as ``WholeCall.run`` does."""
+    if (cached := _CALLS.get(key)) is None:
+        return None
+    call, layouts = cached
+    inputs: dict[Hashable, Any] = {name: layout.logical(arrays[name]) for name, layout in layouts.items()}
+    return call.run(request, inputs if call.gpu is None else {n: with_usual_strides(x) for n, x in inputs.items()})
+
+
+def remember(
+    key: Hashable, arrays: Mapping[str, Any], passes: Sequence[Pass], call: WholeCall,
+    sources: Mapping[Hashable, TokenSource],
+) -> None:  # fmt: skip
+    """Keep a ``call`` that is small, uses the ``arrays`` in place, and whose checks have not read their elements."""
+    first = passes[0]
+    if not sources.keys() <= arrays.keys() or (len(passes) > 1 and passes[-1].request.out is not None):
+        return
+    if type(Scored.of(first.request.reduction)).needs_float64 is not Scored.needs_float64:
+        return
+    if isinstance(reduction := first.request.reduction, Stateless) and not first.gpus:
+        pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
+        if pairs > MAX_PAIRS or pairs * pair_flops > MAX_FLOPS or isinstance(call.steps[0][0], HostStep):
+            return
+    if len(_CALLS) >= MAX_CALLS:
+        _CALLS.clear()
+    _CALLS[key] = call, {str(name): source.layout for name, source in sources.items()}

@@ -1,0 +1,202 @@
+"""Plan and run a call whose arrays are in memory and fit its budget: each pass is one step, without the executor.
+
+That step is the plan which ``choose`` would return, and has its bits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, cast
+
+import numpy as np
+
+from ..engine.allocation import HEAP_BYTES
+from ..engine.whole import HostStep
+from ..planner import Budget, Machine, Plan, Problem, Rates
+from ..planner.candidates import DEVICE_PART_S
+from ..planner.reduction import NUMBA, Blocked
+from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_candidate
+from ..scoring.masking.condition import is_computed
+from ..scoring.ranges import Range
+from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
+from ..storage.dtypes import SLICE_BYTES, dtype_name
+from ..storage.halves import load_conversions
+from ..storage.source import MemorySource, content_key
+from ..system.errors import DeviceError, DeviceMemoryError, KernelError
+from ..system.forks import preload
+from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
+from ..system.limits import processors, room_bytes
+from ..system.workers import stack_bytes
+from .arguments import DEFAULT_SHARE, compute_dtype, resolve_budget
+from .out_arrays import given_arrays
+from .prepare import problem_of
+from .request import Pass, Pending, Request
+from .results import gpu_of_results, result_arrays
+
+# The C heap and CuPy's pool keep the workspace after the call. The executor returns a larger one to the system.
+MAX_WORKSPACE_BYTES = 64 << 20
+# Plans for a GPU count the host memory of its threads.
+MIN_HOST_BYTES = 16 << 20
+_BOOL, _RATES = np.dtype(bool), Rates()
+
+
+@dataclass(slots=True)
+class WholeCall:
+    """The kernel of each pass, the keys of its inputs by name, and its outputs. It refers to no arrays.
+
+    ``models`` names for each result the argument whose library it gets, if any. ``waits``: other libraries than CuPy
+    own inputs on the ``gpu``, and may reuse their memory on other streams.
+    """
+
+    steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]]
+    models: dict[str, str]
+    gpu: int | None
+    waits: bool
+
+    def run(self, request: Request, inputs: dict[Hashable, Any]) -> dict[str, Any] | None:
+        """Return the results by name; None if memory or a kernel is lacking, for which the executor has remedies.
+
+        ``request`` is that of the last pass, and ``inputs`` are as kernels read them.
+        """
+        try:
+            if self.gpu is None:
+                return self._run(request, inputs)
+            with gpu_scope(self.gpu):
+                results = self._run(request, inputs)
+        except (KernelError, MemoryError, DeviceMemoryError):
+            return None
+        except DeviceError as error:
+            if getattr(error.__cause__, "status", None) != preload("cqsa_arrays.engine.cuda.arena").OUT_OF_MEMORY:
+                raise
+            return None
+        if self.waits:
+            synchronize(next(iter(inputs.values())))
+        return results
+
+    def _run(self, request: Request, inputs: dict[Hashable, Any]) -> dict[str, Any]:
+        results, model = dict[str, Any](), request.row_array
+        for step in self.steps:
+            (kernel, keys, outputs), is_last = step, step is self.steps[-1]
+            arrays, views = result_arrays(outputs, request.out if is_last else None, self.gpu is not None, model)
+            kernel.run({name: inputs[key] for name, key in keys.items()}, views)
+            for output in () if is_last else outputs:
+                inputs[output.name] = output.layout.logical(arrays[output.name])
+            results |= arrays
+        for name, argument in self.models.items():
+            results[name] = like(results[name], request.argument(argument))
+        return results
+
+
+def allows_whole(request: Request) -> bool:
+    """Whether neither the options nor an output file need the executor."""
+    options = request.options
+    if options.durable or options.lanes > 1 or options.cover != "auto" or options.chunks is not None:
+        return False
+    return not options.progress and options.trace is None and (request.out is None or bool(given_arrays(request.out)))
+
+
+def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenSource]] | None:
+    """Return the call of the ``passes``, and the sources of its inputs by key; None if it needs the executor."""
+    request, gpus = passes[-1].request, passes[-1].gpus
+    if not allows_whole(request) or len(gpus) > 1 or request.result_positions:
+        return None
+    threads, steps, sources = int(request.options.threads or processors()), [], dict[Hashable, TokenSource]()
+    for one in passes:
+        keys = _input_keys(one, sources) if one.gpus == gpus else None
+        if keys is None or (kernel := _kernel(one, threads)) is None:
+            return None
+        steps.append((kernel, keys, one.outputs))
+    needed_bytes = max(kernel.size_bytes for kernel, _, _ in steps)
+    if copies := [source for key, source in sources.items() if not isinstance(key, str)]:
+        real = _real(passes[0])
+        needed_bytes += sum(math.prod(source.shape) for source in copies) * real.itemsize
+        needed_bytes += 2 * SLICE_BYTES + max(source.staging_bytes(real) for source in copies)
+    for one in () if gpus else passes:
+        needed_bytes += 0 if one.request.out is not None else sum(output.size_bytes for output in one.outputs)
+    if not _fits(needed_bytes, passes[-1], threads):
+        return None
+    returned = request.reduction.returns if request.out is None and request.reduction.keeps_library else ()
+    waits = bool(gpus) and not all(
+        type(x) is Pending or is_cupy(getattr(x, "array", x)) for x in request.arrays.values()
+    )
+    models = {name: request.reduction.labelled_like(name)[0] for name in returned}
+    return WholeCall(steps, models, gpus[0].index if gpus else None, waits), sources
+
+
+def _input_keys(one: Pass, sources: dict[Hashable, TokenSource]) -> dict[str, Hashable] | None:
+    """Return a key for each input that the kernel reads, and add those of the caller to ``sources``.
+
+    It is the name of the array if that is used in place, or else a key of the copy. None: the pass is streamed.
+    """
+    index, real, keys, copied = one.gpus[0].index if one.gpus else None, _real(one), dict[str, Hashable](), 0
+    if one.gpus and (gpu_of_results(one) != index or is_computed(one.attention.mask)):
+        return None
+    for name, source in one.inputs.named.items():
+        if source.device_index == index and (one.gpus or (source.in_place and source.dtype in (real, _BOOL))):
+            keys[name] = source.name if type(source) is Pending else name
+        elif one.request.reduction.axis_of(name) is not None:
+            copied += math.prod(source.shape)
+            if one.gpus or type(unconverted(source)) is not HostSource or copied > MAX_COPIED_ELEMENTS:
+                return None
+            keys[name] = content_key(source) or (name, type(source))
+        if name in keys and type(source) is not Pending:
+            sources[keys[name]] = source
+    return keys
+
+
+def _real(one: Pass) -> np.dtype:
+    return SUPPORTED[compute_dtype(one.rows.dtype)]
+
+
+def _fits(needed_bytes: int, one: Pass, threads: int) -> bool:
+    budget = resolve_budget(one.request.memory, one.request.options, None, one.gpus)
+    if one.gpus:
+        return (
+            needed_bytes <= min(budget.memory_bytes, MAX_WORKSPACE_BYTES) and (budget.host_bytes or 0) >= MIN_HOST_BYTES
+        )
+    room = room_bytes()  # a thread that the system refuses cannot be handled
+    has_room = room is None or needed_bytes + threads * stack_bytes() + HEAP_BYTES <= room * DEFAULT_SHARE
+    return has_room and needed_bytes <= budget.memory_bytes
+
+
+def _kernel(one: Pass, threads: int) -> WholeKernel | None:
+    reduction, gpu = one.request.reduction, one.gpu
+    if isinstance(reduction, Stateless) and one.request.options.kernel != NUMBA:
+        if gpu and _device_s(reduction, one) > DEVICE_PART_S:
+            return None  # the executor launches parts, between which it can be interrupted
+        kernel = reduction.whole_kernel(one.inputs, one.attention, threads, gpu=gpu is not None)
+        if kernel or gpu:
+            return kernel
+    return _step(problem_of(one), threads, gpu is not None)
+
+
+def _device_s(reduction: Stateless, one: Pass) -> float:
+    pairs, pair_flops = reduction.max_work(one.inputs, one.attention)
+    return pairs * _RATES.device_s(dtype_name(one.rows.dtype), pair_flops)
+
+
+@lru_cache(maxsize=256)
+def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
+    """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
+    chosen = whole_candidate(problem, Machine(threads, 0, _RATES, gpu, Blocked.of(problem.reduction).tile_rows))
+    if chosen is None or chosen.part_rows < problem.query_tokens or chosen.memory_bytes > MAX_WORKSPACE_BYTES:
+        return None
+    plan = Plan(problem, "cuda" if gpu else "cpu", Budget(chosen.memory_bytes, "", None), chosen, None, "")
+    return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan) if gpu else HostStep(plan)
+
+
+def read_inputs(first: Pass, sources: Mapping[Hashable, TokenSource]) -> dict[Hashable, Any]:
+    """Return the inputs as kernels read them. Copies share one block, which the C heap reuses for the next call."""
+    copied = {key: source for key, source in sources.items() if not isinstance(key, str)}
+    inputs = {key: cast("MemorySource", source).array for key, source in sources.items() if key not in copied}
+    if copied:
+        load_conversions()
+        block = np.empty(sum(math.prod(source.shape) for source in copied.values()), _real(first))
+        for key, source in copied.items():
+            size, dtype = math.prod(source.shape), _BOOL if source.dtype == _BOOL else block.dtype
+            inputs[key], block = block[:size].view(dtype)[:size].reshape(source.shape), block[size:]
+            source.read(Range(0, source.shape[0]), Range(0, source.shape[1]), Range(0, source.shape[2]), inputs[key])
+    return inputs

@@ -1,0 +1,101 @@
+"""Attention of arrays on a GPU as launches alone, which need no plan."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import cupy
+
+from ...engine.cuda.self_test import require_sound
+from ...engine.cuda.whole import keep_until_copied
+from ...kernels.base import KeyBlock
+from ...kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
+from ...kernels.cuda.call import Finish
+from ...kernels.cuda.kernel import CudaKernel
+from ...kernels.cuda.parts import part_keys, value_slice
+from ...kernels.cuda.score import layout_of
+from ...planner.groups import COLUMNS, ROWS, Group, Groups
+from ...planner.sizes import DEVICE_ALIGNMENT, aligned
+from ...scoring.attention import Attention
+from ...scoring.block_statistics import BlockStatistics
+from ...storage.dtypes import dtype_name
+from ...storage.inputs import Inputs
+
+
+class DeviceWhole:
+    """The ``WholeKernel`` of attention on a GPU: the launches that the executor would make."""
+
+    def __init__(self, inputs: Inputs, attention: Attention, *, keeps_state: bool) -> None:
+        (batch, heads, rows, self.head_dim), (_, key_heads, keys, _) = inputs.q.shape, inputs.k.shape
+        self.attention, self.value_dim = attention, inputs.v.shape[3] if "v" in inputs.named else 0
+        self.bias_dtype, mask = None if inputs.bias is None else dtype_name(inputs.bias.dtype), attention.mask
+        self._dtype = dtype = dtype_name(inputs.q.dtype)
+        self._groups: list[Group] = []
+        if mask.by_batch or mask.by_head:
+            self._groups += Groups(batch, 1, heads, 1 if mask.by_head else heads, heads // key_heads)
+            layers = max(len(mask.of(one.batch.start, one.query_heads.start).layers) for one in self._groups)
+            batch, self._bounds = 1, layers
+            heads, key_heads = (1, 1) if mask.by_head else (heads, key_heads)
+        else:
+            layers, self._bounds = len(mask.layers), list(map(diagonals_of, mask.layers)).count(None)
+        is_plain = attention.bias is None and attention.score.is_product
+        self._numbers = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
+        self._rows, self._keeps_state = rows * heads // key_heads, keeps_state or layers > 1
+        self._part_keys = part_keys(batch * key_heads, self._rows, keys)
+        state = batch * heads * rows * (self.value_dim + 2)
+        is_merged = self._part_keys or (self._keeps_state and self.value_dim > value_slice(dtype, self.head_dim))
+        self._partial = -(-keys // (self._part_keys or keys)) * state if is_merged else 0
+        self._real, itemsize = ("f8", 8) if dtype == "float64" else ("f4", 4)
+        numbers = 2 * self._partial + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
+        self.size_bytes = numbers * itemsize + BOUND_SLOTS * self._bounds * aligned(16 * rows) + 5 * DEVICE_ALIGNMENT
+
+    def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        q, k, out, lse, state = inputs["q"], inputs["k"], outputs.get("out"), outputs.get("lse"), []
+        if "m" in outputs:
+            acc = outputs["acc"] if "acc" in outputs else outputs["m"][..., None][..., :0]
+            state = [acc, outputs["m"], outputs["l"]]
+        elif lse is not None:
+            out = lse[..., None]  # gets no element
+        problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
+        # Launches of one stream follow each other, so they share one slot of each kind.
+        kernel = CudaKernel(
+            self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
+            pairs=self.bias_dtype, rows=self._rows, part_keys=self._part_keys, check=partial(require_sound, problem),
+            bounds=list(cupy.empty((self._bounds, 2, q.shape[2]), "i8")) if self._bounds else (),
+            numbers=[cupy.empty((1, self._numbers), self._real)] if self._numbers else (),
+            partial=[cupy.empty(self._partial, self._real)] if self._partial else (),
+        )  # fmt: skip
+        v = inputs["v"] if "v" in inputs else k[..., :0]
+        arrays = q, k, v, inputs.get("bias"), inputs.get("mask1"), out, lse, *state
+        copied: list[Any] = []
+        try:
+            if not self._groups:
+                self._launch(kernel, copied, self.attention, *arrays)
+            for group in self._groups:
+                parts = (
+                    x if x is None else group.part_of(x, COLUMNS if n in (1, 2) else ROWS) for n, x in enumerate(arrays)
+                )
+                self._launch(kernel, copied, group.share(self.attention), *parts)
+        finally:
+            if self._bounds or self._numbers:
+                keep_until_copied(copied)
+
+    def _launch(self, kernel: CudaKernel, copied: list[Any], attention: Attention, *arrays: Any) -> None:
+        q, k, v, bias, booleans, out, lse, *fields = arrays
+        if self._keeps_state and not fields:
+            in_out = lse is None and out.dtype == self._real
+            acc = out if in_out else cupy.empty((*q.shape[:3], self.value_dim), self._real)
+            fields = [acc, *cupy.empty((2, *q.shape[:3]), self._real)]
+        state = BlockStatistics(*fields) if fields else None
+        calls, host_arrays = kernel.calls(
+            q, 0, [KeyBlock(0, k, v)], state, attention=attention, bias=bias, mask=booleans, fresh=True,
+            finish=None if fields else Finish(out, None),
+        )  # fmt: skip
+        copied += host_arrays
+        for call in calls:
+            for launch in kernel.launches(call):
+                launch.start()
+        if state is not None and out is not None:
+            kernel.finish(state, Finish(out, lse), fresh=False)

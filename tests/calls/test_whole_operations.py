@@ -1,0 +1,71 @@
+"""Small calls of every operation run as a whole, whatever their options, with the bits of the executor."""
+
+import numpy as np
+import pytest
+from support.direct import (
+    assert_same_both_ways,
+    assert_whole_plan_fits,
+    described,
+    directly,
+    drawn_call,
+    operation_calls,
+)
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.engine import whole
+from cqsa_arrays.system.maps import heap_bytes
+
+
+@pytest.fixture(autouse=True)
+def used_scratch(monkeypatch):
+    """The heap returns memory as it was left."""
+
+    def filled(count):
+        (memory := heap_bytes(count)).fill(255)
+        return memory
+
+    monkeypatch.setattr(whole, "heap_bytes", filled)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f2"])
+@pytest.mark.parametrize("name", operation_calls())
+def test_each_operation_has_the_bits_of_the_executor(name, dtype) -> None:
+    function, arguments, keywords = operation_calls(dtype)[name]
+    assert_same_both_ways(function, *arguments, device="cpu", **keywords)
+
+
+@pytest.mark.parametrize("name", ["backward", "top_k", "linear"])
+def test_the_least_budget_of_a_whole_call_holds_its_plan(name) -> None:
+    function, arguments, keywords = operation_calls("f2")[name]
+    assert_whole_plan_fits(function, arguments, {**keywords, "device": "cpu"})
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("seed", range(1, 200))
+def test_any_call_on_pairs_has_the_bits_of_the_executor(seed) -> None:
+    _, (q, k, *v), keywords = drawn_call(seed, 3000)
+    keywords = {name: value for name, value in keywords.items() if name not in ("out", "dtype")} | {"device": "cpu"}
+    if v:
+        grad = np.random.default_rng(seed).standard_normal((*q.shape[:-1], v[0].shape[-1])).astype(k.dtype)
+        assert_same_both_ways(cqsa.attention_backward, q, k, *v, grad, **keywords)
+    assert_same_both_ways(cqsa.top_k, q, k, 3, **keywords)
+    assert_same_both_ways(cqsa.column_sums, q, k, **keywords)
+
+
+def test_options_that_change_nothing_need_no_executor(tmp_path) -> None:
+    x = np.random.default_rng(0).standard_normal((2, 40, 8))
+    options = cqsa.Options(
+        sync=False, host_memory="1GiB", scratch=tmp_path, overwrite=True, follow_links=True, locking=False, lanes=1,
+        checkpoint_s=60, check_inputs="full", reads="positioned", kernel="vector", threads=np.int64(2),
+    )  # fmt: skip
+    with directly():
+        for function in (cqsa.log_sum_exp, cqsa.column_sums):
+            assert described(function(x, x, options=options, memory="64MiB")) == described(function(x, x, device="cpu"))
+
+
+@pytest.mark.parametrize(
+    "keywords", [{"options": cqsa.Options(kernel="numba")}, {"mask": lambda query, key: (query * key) % 3 == 0}]
+)
+def test_attention_without_a_stateless_kernel_is_one_step_too(keywords) -> None:
+    x = np.random.default_rng(0).standard_normal((2, 40, 8))
+    assert_same_both_ways(cqsa.attention, x, x, x, device="cpu", **keywords)
