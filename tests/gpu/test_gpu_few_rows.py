@@ -33,12 +33,8 @@ def divided(monkeypatch):
     def divide(family: str, dim: int = 64, value_dim: int = 64):
         kernel = kernel_of(family, dim, value_dim)
         monkeypatch.setattr(kernel, "_part_keys", 768)
-        monkeypatch.setattr(
-            kernel,
-            "_free_partial",
-            [cupy.full(sized(1 << 22, 1 << 16), np.nan, "f8" if FAMILIES[family][0] == "float64" else "f4")],
-        )
-        monkeypatch.setattr(kernel, "_partial", {})
+        room = cupy.full(sized(1 << 22, 1 << 16), np.nan, "f8" if FAMILIES[family][0] == "float64" else "f4")
+        monkeypatch.setattr(kernel, "_partial", {cupy.cuda.get_current_stream().ptr: room})
         return kernel
 
     return divide
