@@ -6,12 +6,23 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from ..planner.deal import CYCLIC
 from ..storage.inputs import MASKS
 
 
 def ignored_encodings(version: str) -> bool:
     """Whether ``version`` read scales and fill values as plain numbers. It may be the text of an output's attribute."""
     return bool(re.match(r'(cqsa_arrays |\[")?0\.1\.0\b', version))
+
+
+def implied_fields(job_format: int) -> dict[str, Any]:
+    """The fields of a job's record that ``job_format`` did not store."""
+    return {"deal": CYCLIC, "cpu_lanes": 0, "cpu_arithmetic": ""} if job_format < 4 else {}
+
+
+def successor_of(arithmetic: str) -> str:
+    """The arithmetic that continues a job whose kernel is gone."""
+    return arithmetic.replace("simple.cu", "forward.cu")
 
 
 def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from ..compat.records import upgraded
+from ..compat.records import implied_fields, successor_of, upgraded
 from ..planner import DISK, HOST, MAX_LANES, MEMORY, Plan
 from ..planner.deal import BALANCED, CYCLIC
 from ..storage import Locking
@@ -123,28 +123,21 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
             job = _parse_moved(job, read_record(moved))
         except FileNotFoundError:  # the job has just ended
             break
-    job = replace(job, arithmetic=job.arithmetic.replace("simple.cu", "forward.cu"))  # its successor
-    return replace(job, problem=upgraded(job.problem, job.inputs), request=upgraded(job.request, job.inputs))
+    problem, request = upgraded(job.problem, job.inputs), upgraded(job.request, job.inputs)
+    return replace(job, problem=problem, request=request, arithmetic=successor_of(job.arithmetic))
 
 
 def parse_job(fields: Fields) -> JobRecord:
     """Read the record of a job of any released format. Raises StorageError if it is invalid."""
-    if fields.whole("format") < 4:
-        fields = Fields({**fields.found, "deal": CYCLIC, "cpu_lanes": 0, "cpu_arithmetic": ""}, fields.path)
-    states = fields.text("states")
-    try:
-        possible = not states or os.path.isabs(os.fsdecode(os.fsencode(states)))
-    except UnicodeEncodeError:  # a lone surrogate
-        possible = False
-    if not possible:
-        raise fields.wrong("states")
+    fields = Fields({**fields.found, **implied_fields(fields.whole("format"))}, fields.path)
     return JobRecord(
         mark=fields.text("mark", KEY), key=fields.text("key", KEY), package=fields.text("package", VERSION),
         identity=fields.text("identity", r"[0-9a-f]{1,64}"), device=fields.text("device", _DEVICE),
         arithmetic=fields.text("arithmetic", _ARITHMETIC),
         lanes=fields.whole("lanes", 1, MAX_LANES), chosen=_chosen(fields.within("chosen")),
         problem=fields.mapping("problem"), inputs=fields.mapping("inputs"), request=fields.mapping("request"),
-        states=states, overwrite=fields.flag("overwrite"), pairs=fields.whole("pairs"), flops=fields.whole("flops"),
+        states=fields.file_name("states", r"(/[^\0]*)?"), overwrite=fields.flag("overwrite"),
+        pairs=fields.whole("pairs"), flops=fields.whole("flops"),
         begun=fields.number("begun"), cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
         cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC), deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
     )  # fmt: skip

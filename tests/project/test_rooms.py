@@ -32,7 +32,7 @@ LAYERS = (
 )
 HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
 # Any room may call ``compat``. These of its modules work with the parts of a room, and import what that room may.
-SERVES = {"format1": "durable", "earlier_masks": "durable", "records": "storage", "reference": "proof"}
+SERVES = {"format1": "durable", "earlier_masks": "durable", "records": "durable", "reference": "proof"}
 
 
 def imports(path: Path) -> Iterator[tuple[str, int]]:
