@@ -157,24 +157,8 @@ def plan(
     ----------
     q, k, v : array_like
         Queries, keys and values, as for `attention`.
-    causal : bool, default False
-        Whether query i sees only the keys ``j <= i``.
-    mask : Mask or array of bool, optional
-        The keys that each query sees, as for `attention`. By default it sees all of them.
-    scale : float or (heads,) floats, optional
-        Factor of the scores, of all heads or of each. The default is ``1 / sqrt(D)``.
-    softcap : float, optional
-        Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
-    score : Distance or function, optional
-        What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
-        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
-    bias : DistanceBias or array_like, optional
-        What is added to the scores after scaling, as for `attention`.
-    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes, as for `attention`.
-    memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
+    causal, mask, scale, softcap, score, bias, layout, memory : optional
+        As for `attention`.
     device : str, default "auto"
         "auto", "cpu", "cuda" or "cuda:1", or a GPU model that this machine lacks, such as "cuda:h200". On a machine
         without a GPU, "cuda" plans for an H100.
@@ -232,26 +216,8 @@ def statistics(
     ----------
     q, k, v : array_like
         Queries, keys and values, as for `attention`.
-    causal : bool, default False
-        Whether query i sees only the keys ``j <= i``.
-    mask : Mask or array of bool, optional
-        The keys that each query sees, as for `attention`. By default it sees all of them.
-    scale : float or (heads,) floats, optional
-        Factor of the scores, of all heads or of each. The default is ``1 / sqrt(D)``.
-    softcap : float, optional
-        Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
-    score : Distance or function, optional
-        What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
-        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
-    bias : DistanceBias or array_like, optional
-        What is added to the scores after scaling, as for `attention`.
-    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes, as for `attention`.
-    memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
-    device : str, default "auto"
-        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    causal, mask, scale, softcap, score, bias, layout, memory, device : optional
+        As for `attention`.
     options : Options, optional
         Less common settings.
 
@@ -314,26 +280,8 @@ def log_sum_exp(
     ----------
     q, k : array_like
         Queries and keys, as for `attention`.
-    causal : bool, default False
-        Whether query i sees only the keys ``j <= i``.
-    mask : Mask or array of bool, optional
-        The keys that each query sees, as for `attention`. By default it sees all of them.
-    scale : float or (heads,) floats, optional
-        Factor of the scores, of all heads or of each. The default is ``1 / sqrt(D)``.
-    softcap : float, optional
-        Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
-    score : Distance or function, optional
-        What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
-        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
-    bias : DistanceBias or array_like, optional
-        What is added to the scores, as for `attention`. Logarithms of the weights of keys are a bias of shape (Nk,).
-    layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes, as for `attention`.
-    memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
-    device : str, default "auto"
-        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
+    causal, mask, scale, softcap, score, bias, layout, memory, device : optional
+        As for `attention`. Logarithms of the weights of keys are a bias of shape (Nk,).
     out : array or path, optional
         An array to fill, or a new file, which gets the result as /lse; as for `attention`.
     options : Options, optional

@@ -31,6 +31,7 @@ from ..storage import (
 from ..storage.adapters import is_plain
 from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
+from ..storage.layout import PAIR_INPUTS
 from ..storage.source import content_key
 from ..system.devices import Gpu, resolve_devices
 from ..system.errors import ArgumentError
@@ -71,7 +72,7 @@ def matched_arguments(given: dict[str, Any], layout: str | None, options: Option
     """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
     if all(array is None or is_plain(array) for array in given.values()):
         return given
-    layouts = dict.fromkeys((*"qkv", "grad_output"), layout)
+    layouts = dict.fromkeys(given.keys() - PAIR_INPUTS, layout)
     arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
     return match_arrays(arrays, layout)
 
@@ -126,9 +127,7 @@ def promoted(inputs: Inputs, reduction: Reduction, *least: np.dtype) -> Inputs:
     if len(dtypes) == 1 and dtypes <= _ARITHMETIC and not least:
         return inputs
     read = [
-        one
-        for one in reduction.inputs
-        if (one.along or (one.promoted and not one.carried)) and one.name in inputs.named
+        one for one in reduction.inputs if (one.along or (one.promoted and not one.copied)) and one.name in inputs.named
     ]
     dtype = common_dtype({*(inputs[one.name].dtype for one in read if one.promoted), *least})
     wanted = {one.name: dtype if one.promoted else np.dtype(compute_dtype(dtype)) for one in read}

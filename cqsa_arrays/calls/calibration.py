@@ -85,7 +85,7 @@ def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.in
     problem = plan.problem
     alone = plan.lanes == 1 and problem.skipping is None and (gpu is None or not problem.on_disk_bytes)
     # The speed of a processor is that of ordinary attention.
-    if gpu is None and (problem.reduction.to_dict() or is_symmetric(problem, plan.chosen.residency)):
+    if gpu is None and (not Compiled.of(problem.reduction).calibrates or is_symmetric(problem, plan.chosen.residency)):
         return
     alone &= gpu is not None or cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
     if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:

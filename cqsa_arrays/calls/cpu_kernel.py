@@ -9,7 +9,7 @@ from functools import lru_cache
 from ..durable import JobFolder
 from ..durable.job_record import read_job_record
 from ..planner import Problem
-from ..planner.reduction import NUMBA, VECTOR
+from ..planner.reduction import NUMBA, VECTOR, Compiled
 from ..planner.symmetry import SYMMETRIC
 from ..storage import is_on_gpu
 from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError
@@ -27,7 +27,7 @@ def with_kernel_device(request: Request) -> Request:
         raise ArgumentError("kernel", f"{kernel!r:.60}", f"one of {', '.join(KERNELS)}", "Leave it out for 'auto'.")
     if kernel == "auto":
         return request
-    if kernel not in request.reduction.cpu_kernels:
+    if kernel not in Compiled.of(request.reduction).cpu_kernels:
         remedy = "Leave it out. Only attention, statistics and log_sum_exp have both kernels."
         raise ArgumentError("kernel", repr(kernel), f"'auto': {_operation(request)} has no such kernel", remedy)
     if request.device not in ("auto", "cpu"):
@@ -52,12 +52,12 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
         remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
         raise ArgumentError("kernel", repr(asked), f"{begun!r}, as in the unfinished job", remedy)
     kernel = begun or asked
-    if kernel != NUMBA and VECTOR in reduction.cpu_kernels and not request.dry_run:
+    if kernel != NUMBA and VECTOR in Compiled.of(reduction).cpu_kernels and not request.dry_run:
         try:
-            reduction.require_vector_kernel(problem)
+            Compiled.of(reduction).require_vector_kernel(problem)
         except KernelError as error:
             cause = str(error)
-            if NUMBA not in reduction.cpu_kernels:
+            if NUMBA not in Compiled.of(reduction).cpu_kernels:
                 raise DeviceError(f"cpu: {cause}, and {_operation(request)} has no Numba kernel. {_REPORT}") from None
             if begun:
                 text = f"cpu: {cause}, but the job of {request.out} began with it. Continue on another machine. "
@@ -66,12 +66,12 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
                 raise DeviceError(f"cpu: {cause}. {_REPORT} Meanwhile pass ", Choice("kernel", NUMBA), ".") from None
             _warn(cause)
             kernel = NUMBA
-    return replace(problem, reduction=reduction.with_numba()) if kernel == NUMBA else problem
+    return replace(problem, reduction=Compiled.of(reduction).with_numba()) if kernel == NUMBA else problem
 
 
 def _kernel_of_job(request: Request) -> str | None:
     """Return the kernel with which the unfinished job of the request computes on the CPU, if there is one."""
-    if request.options.restart or NUMBA not in request.reduction.cpu_kernels or not is_begun(request):
+    if request.options.restart or NUMBA not in Compiled.of(request.reduction).cpu_kernels or not is_begun(request):
         return None
     if (folder := JobFolder(request.out)).is_old:
         return VECTOR

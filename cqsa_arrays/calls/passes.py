@@ -78,8 +78,8 @@ def _request_of(request: Request, reduction: Reduction, pending: dict[str, Pendi
     """Return the request of one of several passes. The last gets the arrays of ``out`` that it computes itself."""
     out, dtype, names = request.out, request.dtype, request.reduction.returns
     if outs := given_arrays(out):
-        carried = {one.name for one in request.reduction.inputs if one.carried}
-        computed = tuple(array for name, array in zip(names, outs, strict=False) if name not in carried)
+        copied = {one.name for one in request.reduction.inputs if one.copied}
+        computed = tuple(array for name, array in zip(names, outs, strict=False) if name not in copied)
         out, dtype = computed if len(outs) == len(names) else None, dtype_of(outs, dtype)
     return replace(
         request, reduction=reduction, others={**request.others, **pending}, earlier_bytes=earlier_bytes, dtype=dtype,

@@ -84,7 +84,7 @@ def place(one: Pass, device: object, reason: str) -> None:
 
 def _gpus(request: Request, inputs: Inputs, device: object) -> tuple[Gpu, ...]:
     out = next(iter(given_arrays(request.out)), None)
-    if not request.reduction.runs_on_gpu:
+    if not isinstance(request.reduction, OnGpu):
         if device not in ("auto", "cpu"):
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"

@@ -10,7 +10,7 @@ from functools import partial
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
-from ..planner.reduction import NUMBA
+from ..planner.reduction import NUMBA, Compiled, StateOutputs
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
@@ -43,13 +43,13 @@ def plan_for(
     try:
         plan, machine = _with_threads(plan_on, options, gpu, lanes)
         free = options.cover == "auto" and chunks is None and lanes == 1 and not begun
-        if free and not problem.reduction.uses_numba and (choices := tuned(problem, budget, machine, gpu)):
+        if free and not Compiled.of(problem.reduction).uses_numba and (choices := tuned(problem, budget, machine, gpu)):
             reason = "the fastest that cqsa tune has tried"
             plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)
         return with_kernel(calibrated(plan, machine, gpu), gpu)
     except BudgetError as error:
         # The result could go to a file instead, but statistics cannot.
-        if problem.result.place != "new array" or problem.reduction.returns_state:
+        if problem.result.place != "new array" or StateOutputs.of(problem.reduction).returns_state:
             raise
         if gpu and (error.needed_bytes or problem.result.on_device):  # only the host's budget counts a result
             raise
@@ -73,7 +73,7 @@ def _with_threads(
 
 def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
-    if plan.problem.reduction.uses_numba:
+    if Compiled.of(plan.problem.reduction).uses_numba:
         return replace(plan, kernel="plain Numba loops in float64", arithmetic=NUMBA)
     if gpu is None and is_symmetric(plan.problem, plan.chosen.residency):
         kernel_name = "symmetric: one weight serves both directions"

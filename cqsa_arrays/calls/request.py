@@ -223,7 +223,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
         remade = {name: match_parameters(getattr(request, name), q, k, request.layout) for name in ("mask", "score")}
         request = replace(request, **remade)
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
-    given["grad_output"] = request.others.get("grad_output")
+    given |= {one.name: request.others.get(one.name) for one in request.reduction.inputs if one.like_result}
     arrays = given if request.resumes else arguments.matched_arguments(given, request.layout, options)
     if arrays is not given and (positions := _result_positions(request, arrays)):
         request = replace(request, result_positions=positions)

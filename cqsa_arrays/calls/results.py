@@ -129,10 +129,10 @@ def describe_result(one: Pass) -> Result:
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
-    """Return the arrays of the job's file, with the names of their dimensions: those computed, then those carried."""
+    """Return the arrays of the job's file, with the names of their dimensions: those computed, then those copied."""
     request, outputs = job.request, list(job.outputs)
     for one in request.reduction.inputs:
-        if one.carried:
+        if one.copied:
             source = unconverted(job.inputs[one.name])
             layout = Layout(source.layout.lse_name) if one.scalars else source.layout.of_result
             outputs.append(Output(one.name, source.shape, source.dtype, layout, source=source))

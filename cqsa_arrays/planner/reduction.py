@@ -41,13 +41,14 @@ class Input:
 
     Inputs that are ``promoted`` get one common type. Others are converted to that of the arithmetic. With ``scalars``
     it has no last axis, like a log-sum-exp. If the caller does not give it, an earlier pass computes it: it is the
-    output of the same name of ``made_by``. An input that is ``carried`` is also copied to the results; if it lies along
+    output of the same name of ``made_by``. An input that is ``copied`` is also among the results; if it lies along
     None, kernels do not get it. With ``layouts`` it has the one of its rank, whatever layout the call names.
 
     ``tokens_per_row`` of its tokens belong to each row or column: several if that stands for a chunk of them, a
     fraction if it has one entry for a chunk of rows or columns.
 
-    ``features`` names its last axes. Axes of one name are matched by their labels, to the first that has them.
+    ``features`` names its last axes. Axes of one name are matched by their labels, to the first that has them. Beside
+    q, k and v, an input ``like_result`` is matched as if it were the result of attention.
     """
 
     name: str
@@ -55,10 +56,11 @@ class Input:
     promoted: bool = True
     scalars: bool = False
     made_by: Reduction | None = None
-    carried: bool = False
+    copied: bool = False
     layouts: tuple[str, ...] = ()
     tokens_per_row: int | Fraction = 1
     features: tuple[str, ...] = ()
+    like_result: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,6 +273,8 @@ class Compiled(_Protocol):
     uses_numba: ClassVar[bool] = False
     # The rows that keep a thread busy, for estimates of time.
     item_rows: ClassVar[int] = 768
+    # Its runs measure the speed of the processor, for the estimates of all reductions.
+    calibrates: ClassVar[bool] = False
 
     def require_vector_kernel(self, problem: Problem) -> None:
         """Raise KernelError unless the vector kernel compiles and passes its self-test."""
@@ -366,7 +370,7 @@ class Fusing(_Protocol):
 
 
 @dataclass(frozen=True)
-class Reduction(Core, Scored, Compiled, OnGpu, StateOutputs, Blocked, Reshaping, Fusing):
+class Reduction(Core, Scored, Compiled, StateOutputs, Blocked, Reshaping, Fusing):
     """Reduces the columns that each row sees to a state, and the state to outputs.
 
     A subclass defines the ``Core``. It is a frozen dataclass whose fields, its parameters, are plain JSON values.
@@ -375,10 +379,6 @@ class Reduction(Core, Scored, Compiled, OnGpu, StateOutputs, Blocked, Reshaping,
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
             _KINDS[cls.kind] = cls
-
-    @property
-    def runs_on_gpu(self) -> bool:
-        return type(self).device_kernel is not OnGpu.device_kernel
 
     @property
     def all_inputs(self) -> tuple[Input, ...]:

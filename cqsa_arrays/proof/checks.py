@@ -110,7 +110,7 @@ class Computation:
         reduction, inputs, shapes = self.reduction, self.inputs, self._row_shapes(self.reduction)
         for field in Fusing.of(reduction).column_outputs(inputs, self.dtype.name):
             shapes[field.name] = *inputs[reduction.labelled_like(field.name)[0]].shape[:3], field.width or 1
-        for one in filter(lambda one: one.carried, reduction.inputs):
+        for one in filter(lambda one: one.copied, reduction.inputs):
             shapes[one.name] = self._row_shapes(one.made_by)[one.name] if one.made_by else inputs[one.name].shape
         return shapes
 

@@ -22,7 +22,7 @@ from ..calls.run import run_call
 from ..engine import Inputs
 from ..operations.attention.reduction import Statistics
 from ..operations.exact import unit_roundoff
-from ..planner.reduction import NUMBA
+from ..planner.reduction import NUMBA, Compiled, StateOutputs
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
@@ -69,7 +69,7 @@ def verify_result(
             name: stack.enter_context(closing(_source(array, name, expected[name], job.request)))
             for name, array in zip(arrays, request.out, strict=True)
         }
-        if any(one.carried for one in request.reduction.inputs):
+        if any(one.copied for one in request.reduction.inputs):
             outputs |= _forward_statistics(passes[0], computation)
         return computation.check(Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
 
@@ -104,7 +104,7 @@ def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: M
 def _arrays(result: Any, request: Request) -> dict[str, Any]:
     """Return the arrays of ``result`` by name."""
     names = request.reduction.returns
-    if request.reduction.returns_state and isinstance(result, BlockStatistics):
+    if StateOutputs.of(request.reduction).returns_state and isinstance(result, BlockStatistics):
         names, result = ("out", "lse"), (result.output(), result.lse())
     parts = result if isinstance(result, tuple) else (result,)
     if len(parts) != len(names):
@@ -138,9 +138,9 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
 
 def _uses_numba(job: Job) -> bool:
     """Whether the call asks for the Numba kernel, or gets it in this process."""
-    if job.gpus or NUMBA not in job.request.reduction.cpu_kernels:
+    if job.gpus or NUMBA not in Compiled.of(job.request.reduction).cpu_kernels:
         return False
-    return with_cpu_kernel(replace(job.request, dry_run=False), job.plan.problem).reduction.uses_numba
+    return Compiled.of(with_cpu_kernel(replace(job.request, dry_run=False), job.plan.problem).reduction).uses_numba
 
 
 def _forward_statistics(first: Job, computation: Computation) -> dict[str, TokenSource]:

@@ -16,6 +16,7 @@ from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import run_job
 from ..engine import Inputs
+from ..planner.reduction import Compiled
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source
 from ..system.tables import html_of_text
@@ -122,7 +123,8 @@ def _compare_attention(
     )  # fmt: skip
     with prepared(request) as job:
         again = run_job(job)[0]["out"]
-    computation = replace(computation, by_numba=computation.by_numba or job.plan.problem.reduction.uses_numba)
+    if Compiled.of(job.plan.problem.reduction).uses_numba:
+        computation = replace(computation, by_numba=True)
     reference = computation.attention_rows(np.arange(chosen.start, chosen.stop), compute_dtype(outputs["lse"].dtype))
     stored_as, again_as = (tolerance_dtype(dtype, inputs.q.dtype, where) for where in (computation.device, device))
     out, lse = (read_tokens(outputs[name], chosen).astype(np.float64) for name in ("out", "lse"))

@@ -33,11 +33,12 @@ _TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
 
 # For each axis of an input, the input and axis whose order it must have.
 _PARTNERS = {
+    "q": {},
     "k": {"b": "qb", "h": "qh", "d": "qd"},
     "v": {"b": "kb", "h": "kh", "n": "kn"},
-    "grad_output": {"b": "qb", "h": "qh", "n": "qn", "d": "vd"},
     **{name: {"b": "qb", "h": "qh", "n": "qn", "d": "kn"} for name in PAIR_INPUTS},
 }
+_LIKE_RESULT = {"b": "qb", "h": "qh", "n": "qn", "d": "vd"}
 
 
 @dataclass(slots=True)
@@ -69,9 +70,10 @@ class _Axes:
 def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
 
-    Raises ArgumentError if names leave the token axis open, or if labels contradict each other.
+    Other arrays have the axes of the result. Raises ArgumentError if names leave the token axis open, or if labels
+    contradict each other.
     """
-    layouts = dict.fromkeys((*"qkv", "grad_output"), layout)
+    layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
     with ExitStack() as stack:
         axes = {name: _axes_of(array, name, layouts.get(name), stack) for name, array in arrays.items()}
         return _matched(arrays, axes, layout)
@@ -79,7 +81,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
 
 def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str | None) -> dict[str, Any]:
     matched = dict(arrays)
-    if named := [name for name in ("q", *_PARTNERS) if name in axes and axes[name].letters]:
+    if named := [name for name in axes if axes[name].letters]:
         if layout is None:
             _choose_query_axes(axes["q"], axes["k"])
         _match_names(axes)
@@ -217,8 +219,8 @@ def _match_names(axes: Mapping[str, _Axes]) -> None:
     q, k, v = (axes[name] for name in "qkv")
     k.letters = k.letters_for(q.letter_by_name)
     v.letters = v.letters_for(k.letter_by_name or q.letter_by_name)
-    if (gradient := axes.get("grad_output")) is not None:
-        gradient.letters = gradient.letters_for(q.letter_by_name)
+    for name in axes.keys() - _PARTNERS.keys():
+        axes[name].letters = axes[name].letters_for(q.letter_by_name)
     of_pairs = {q.name_of(letter): letter for letter in "bh"}
     queries, keys = q.name_of("n"), k.name_of("n") or v.name_of("n")
     if queries != keys and None not in (queries, keys):  # else the name may stand for either
@@ -238,7 +240,7 @@ def _has_labels(pairs: _Axes, rows: _Axes, columns: _Axes) -> bool:
 def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndarray]:
     """Return the indices that give axes of ``argument`` the order of their partners, and note the new order."""
     own, positions = axes[argument], {}
-    for letter, partner in _PARTNERS.get(argument, {}).items():
+    for letter, partner in _PARTNERS.get(argument, _LIKE_RESULT).items():
         labels, wanted = own.labels_of(letter), axes[partner[0]].labels_of(partner[1])
         if (indices := _reordering(labels, wanted, argument, partner)) is not None:
             positions[letter], own.labels[own.letters.index(letter)] = indices, wanted

@@ -79,7 +79,7 @@ class Means(Neighbours):
     def inputs(self):
         first = Neighbours(self.radius)
         count = Input("count", ROWS, promoted=False, scalars=True, made_by=first)
-        return Input("points", ROWS), Input("others", None), Input("total", ROWS, made_by=first, carried=True), count
+        return Input("points", ROWS), Input("others", None), Input("total", ROWS, made_by=first, copied=True), count
 
     def outputs(self, inputs, dtype, compute, *, in_file):
         return (Field("mean", 3, dtype),)

@@ -13,7 +13,20 @@ from ...kernels.cuda.variants import variant_for
 from ...kernels.plain.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import NUMBA, VECTOR, Expected, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.reduction import (
+    NUMBA,
+    VECTOR,
+    Compiled,
+    Expected,
+    HostKernel,
+    Input,
+    OnGpu,
+    Reduction,
+    Sample,
+    Scored,
+    Slots,
+    StateOutputs,
+)
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...planner.whole import Stateless, WholeKernel, overhead_bytes
 from ...scoring.attention import Attention
@@ -37,11 +50,11 @@ def statistics_fields(value_dim: int, dtype: str) -> tuple[Field, ...]:
 
 
 @dataclass(frozen=True)
-class SoftmaxAttention(Reduction, Stateless):
+class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Stateless):
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"
-    accumulates_in_output = True
+    accumulates_in_output = calibrates = True
     relevance: ClassVar[Relevance] = WEIGHTS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
@@ -154,7 +167,7 @@ class Statistics(SoftmaxAttention):
     kind = "attention.statistics"
     returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
     returns_state = True
-    keeps_library = needs_pairs = False
+    keeps_library = needs_pairs = calibrates = False
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return statistics_fields(inputs.v.shape[3], compute)
@@ -172,7 +185,7 @@ class LogSumExp(SoftmaxAttention):
     kind = "attention.log_sum_exp"
     relevance = NORMALIZER
     returns, finishes_in_field = ("lse",), "m"
-    accumulates_in_output = keeps_library = needs_pairs = False
+    accumulates_in_output = keeps_library = needs_pairs = calibrates = False
 
     @property
     def inputs(self) -> tuple[Input, ...]:

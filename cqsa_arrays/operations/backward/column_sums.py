@@ -41,7 +41,7 @@ class ColumnSums(WeightedSums):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        m = Input("m", COLUMNS, promoted=False, scalars=True, made_by=Normalizers(), carried=True)
+        m = Input("m", COLUMNS, promoted=False, scalars=True, made_by=Normalizers(), copied=True)
         return Input("k", ROWS), Input("q", COLUMNS), m, replace(m, name="l")
 
     def checked(self, inputs: Inputs) -> Inputs:

@@ -34,6 +34,7 @@ from .workspace import ITEM_ROWS, host_workspace
 
 # With more queries for each key, its running sums are kept in float64.
 MAX_NARROW_TERMS = 1 << 16
+_GRADIENT = Input("grad_output", None, like_result=True)
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,7 @@ class SavedStatistics(Statistics):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        return *super().inputs, Input("grad_output", None)
+        return *super().inputs, _GRADIENT
 
 
 @dataclass(frozen=True)
@@ -103,9 +104,9 @@ class Gradients(WeightedSums, Fusing):
     cuda_family = GradientsVariant
     normalized: bool = False
 
-    def statistics(self, along: str, *, carried: bool) -> tuple[Input, ...]:
+    def statistics(self, along: str, *, copied: bool) -> tuple[Input, ...]:
         """Return the inputs m and l."""
-        m = Input("m", along, promoted=False, scalars=True, made_by=SavedStatistics(), carried=carried)
+        m = Input("m", along, promoted=False, scalars=True, made_by=SavedStatistics(), copied=copied)
         return (m,) if self.normalized else (m, replace(m, name="l"))
 
     def checked(self, inputs: Inputs) -> Inputs:
@@ -134,9 +135,9 @@ class QueryGradients(Gradients):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        given = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS), Input("grad_output", ROWS)
+        given = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS), replace(_GRADIENT, along=ROWS)
         acc = Input("acc", ROWS, promoted=False, made_by=SavedStatistics())
-        return *given, acc, *self.statistics(ROWS, carried="dk" in self.returns)
+        return *given, acc, *self.statistics(ROWS, copied="dk" in self.returns)
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return Field("dq", inputs.q.shape[3], dtype), Field("delta", None, compute)
@@ -156,10 +157,10 @@ class KeyGradients(Gradients):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        given = Input("k", ROWS), Input("v", ROWS), Input("q", COLUMNS), Input("grad_output", COLUMNS)
-        dq = Input("dq", None, promoted=False, made_by=QueryGradients(self.normalized), carried=True)
+        given = Input("k", ROWS), Input("v", ROWS), Input("q", COLUMNS), replace(_GRADIENT, along=COLUMNS)
+        dq = Input("dq", None, promoted=False, made_by=QueryGradients(self.normalized), copied=True)
         delta = replace(dq, name="delta", along=COLUMNS, scalars=True)
-        return *given, dq, delta, *self.statistics(COLUMNS, carried=True)
+        return *given, dq, delta, *self.statistics(COLUMNS, copied=True)
 
     @property
     def fused(self) -> Reduction:
