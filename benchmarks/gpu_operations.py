@@ -267,23 +267,49 @@ def layers() -> Iterator[Case]:
     def feed_forward(x: torch.Tensor, up: torch.Tensor, down: torch.Tensor) -> torch.Tensor:
         return functional.linear(functional.gelu(functional.linear(x, up)), down)
 
-    def flash_linear() -> torch.Tensor:
-        from fla.ops.linear_attn import chunk_linear_attn
+    def swiglu(x: torch.Tensor, up: torch.Tensor, down: torch.Tensor, gate: torch.Tensor) -> torch.Tensor:
+        return functional.linear(functional.silu(functional.linear(x, gate)) * functional.linear(x, up), down)
 
-        return chunk_linear_attn(*tensors, scale=1.0, normalize=False)
+    def gated(x: cupy.ndarray, up: cupy.ndarray, down: cupy.ndarray, gate: cupy.ndarray) -> cupy.ndarray:
+        return cqsa.feed_forward(x, up, down, gate=gate, activation="silu")
+
+    def rotary(x: torch.Tensor) -> torch.Tensor:
+        """As transformers does it, with tables that are made beforehand."""
+        return x * cosines + torch.cat([-x[..., 64:], x[..., :64]], -1) * sines
 
     x, up, down = normal(131072, 1024), normal(4096, 1024) / 32, normal(1024, 4096) / 64
     yield case("linear to 4096", cqsa.linear, functional.linear, x, up)
     yield case("linear to 4096", cqsa.linear, functional.linear, x.float(), up.float())
     yield case("feed-forward through 4096", cqsa.feed_forward, feed_forward, x, up, down)
     yield case("layer norm", cqsa.layer_norm, partial(functional.layer_norm, normalized_shape=(1024,)), x)
-    tensors, plain = normal(3, 1, 32768, 8, 64), {"feature_map": "identity", "normalize": False, "layout": "bnhd"}
-    ours = partial(cqsa.linear_attention, *as_cupy(*tensors), causal=True, **plain)
-    yield Case("linear attention, bfloat16, D = 64, N = 32768, causal", ours, {"flash-linear-attention": flash_linear})
+    yield case("linear to 4096 with a bias", cqsa.linear, functional.linear, x, up, normal(4096))
+    yield case("SwiGLU through 4096", gated, swiglu, x, up, down, up.flip(0))
+    yield case("RMS norm", cqsa.rms_norm, lambda x, weight: functional.rms_norm(x, (1024,), weight, 1e-5), x, x[0])
+    steps = torch.arange(131072, device="cuda", dtype=F64)
+    angles = torch.outer(steps, 10000 ** (-steps[:64] / 64)).repeat(1, 2)
+    cosines, sines = angles.cos().to(BF16), angles.sin().to(BF16)
+    yield case("rotary of 8 heads", cqsa.rotary, rotary, x.view(8, 131072, 128))
+
+
+def linear_attention() -> Iterator[Case]:
+    def flash_linear(tensors: torch.Tensor) -> torch.Tensor:
+        from fla.ops.linear_attn import chunk_linear_attn
+
+        return chunk_linear_attn(*tensors, scale=1.0, normalize=False)
+
+    ours = partial(cqsa.linear_attention, causal=True, feature_map="identity", normalize=False, layout="bnhd")
+    for dtype, tokens, heads, dim in (BF16, 32768, 8, 64), (BF16, 8192, 16, 128), (F32, 8192, 16, 128):
+        tensors = normal(3, 1, tokens, heads, dim, dtype=dtype)
+        name = f"linear attention, {str(dtype).removeprefix('torch.')}, {heads} x {tokens} x {dim}, causal"
+        yield Case(name, partial(ours, *as_cupy(*tensors)), {"flash-linear-attention": partial(flash_linear, tensors)})
+    host = normal(3, 1, 1 << 18, 8, 64, dtype=F16).cpu()
+    streamed = partial(ours, *host.numpy(), device="cuda:0")
+    peers = {"its copies alone": lambda: host.cuda()[0].cpu()}
+    yield Case("linear attention, float16, 8 x 262144 x 64, streamed", lambda: torch.from_numpy(streamed()), peers)
 
 
 def main() -> None:
-    every = forward, shapes, variants, backward, neighbours, general, distances, layers
+    every = forward, shapes, variants, backward, neighbours, general, distances, layers, linear_attention
     sections = {one.__name__: one for one in every}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=sections, default=list(sections))

@@ -149,12 +149,13 @@ def estimate_device_s(
     copied_s = moved.input_read_bytes / rates.copied_bytes
     first_bytes = sum(
         operand.file_bytes / (problem.batch * operand.shape[1] * operand.shape[2]) * heads * first_tokens
+        * problem.tokens_per_row[name]
         for along, heads, first_tokens in (
             (ROWS, residency.query_heads, residency.query_chunk),
             (COLUMNS, residency.key_heads, access.first_keys),
         )
-        for operand in problem.along(along).values()
-    )
+        for name, operand in problem.along(along).items()
+    )  # fmt: skip
     last_bytes = output_bytes / (problem.batch * problem.query_heads * problem.query_tokens)
     last_bytes *= residency.query_heads * residency.state_rows
     input_byte_s = (1 - from_disk) / rates.copied_bytes + from_disk / rates.disk_read_bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice, product
@@ -37,6 +38,8 @@ KEY_BLOCK_TOKENS = 1 << 20
 LIGHT_KEY_FLOPS = 2048
 # Most key blocks of which all are resident on a GPU.
 MAX_RESIDENT_BLOCKS = 64
+# Tiles of a streamed chunk on a GPU, each for a thread block: enough to fill it, and few enough to overlap the copies.
+DEVICE_CHUNK_TILES = 256
 # With fewer tiles, lanes that get one more would take much longer than the others.
 MIN_SHORT_TILES_PER_LANE = 16
 
@@ -176,18 +179,26 @@ def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int
     """Return the fewest query tiles to try. Without columns short ones are faster, because they stay in the cache."""
     if (block_rows := Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu)) is None:
         return 1
-    blocks = max(Blocked.of(problem.reduction).chunk_blocks, 1 if machine.gpu else machine.threads)
+    blocks = _chunk_blocks(problem, machine)
     tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
     if Blocked.of(problem.reduction).tile_rows:  # a block is a tile of one key head
         tiles = -(-blocks * problem.heads_per_key // (group[0] * group[1]))
     return -(-machine.tiles(problem.query_tokens) // tiles)
 
 
+def _chunk_blocks(problem: Problem, machine: Machine) -> int:
+    """Return the most blocks of a chunk. A GPU launches all its tiles at once, and is limited only by copies."""
+    blocked = Blocked.of(problem.reduction)
+    if machine.gpu and blocked.tile_rows:
+        return sys.maxsize if problem.result.on_device and not problem.file_bytes else DEVICE_CHUNK_TILES
+    return max(blocked.chunk_blocks, 1 if machine.gpu else machine.threads)
+
+
 def _streamed(
     problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int], lanes: int
 ) -> Candidate | None:
     """Return short query tiles and as many key blocks, if the mask is narrow, they fit and each lane gets some."""
-    if Blocked.of(problem.reduction).tile_rows and not (machine.gpu or problem.keys_in_place) and lanes == 1:
+    if Blocked.of(problem.reduction).tile_rows and not problem.keys_in_place and lanes == 1:
         return _equal_blocks(problem, machine, budget_bytes, group)
     parts = short_tiles(problem, machine, group[0] * group[1])
     if parts is None or (lanes > 1 and parts < MIN_SHORT_TILES_PER_LANE * lanes):
@@ -222,7 +233,7 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     is_light = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
     longest = min(tiles, (KEY_BLOCK_TOKENS << is_light) // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
     if Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
-        longest = min(longest, max(Blocked.of(problem.reduction).chunk_blocks, machine.threads))
+        longest = min(longest, _chunk_blocks(problem, machine))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.

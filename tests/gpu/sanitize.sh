@@ -28,7 +28,8 @@ for tool in ${2:-memcheck synccheck racecheck}; do
     echo "check $tool tiled '(test_dimensions or test_masks_and_scores and hooks) and $operation'"
   done
   echo "check $tool top_k 'test_the_screen and f4-32 or test_parts_span'"
-  echo "check $tool 'layers linear_attention' 'test_activations or test_norms_of_any or test_heads_are_joined or test_arrays_on_the_gpu'"
+  echo "check $tool layers 'test_activations or test_norms_of_any or test_types_and and (turned or partial)'"
+  echo "check $tool linear_attention 'test_types_and or test_masks_and and (segments or decay)'"
   # Every kernel with a score; rows.cu has no other use. And merge.cu.
   echo "check $tool 'variants few_rows' 'test_scores or test_parts_of_the_keys_are_merged and random-37'"
 done | xargs -d '\n' -P "${1:-8}" --process-slot-var=slot -I{} bash -c '{}'

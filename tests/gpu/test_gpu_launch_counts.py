@@ -63,3 +63,19 @@ def test_a_layer_is_its_products_and_one_launch_for_each_step_between_them(name)
 def test_16_bit_weights_are_not_widened():
     x, weight = np.zeros((1, 2048), "f2"), np.zeros((2048, 2048), "f2")
     assert cqsa.linear.plan(x, weight, device="cuda:0")[0].memory_bytes < 1.01 * weight.nbytes
+
+
+@pytest.mark.mock_ci
+def test_linear_attention_is_one_launch_for_each_pass(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.operations.linear_attention.api.chunk_tokens", lambda *_: 32)
+    q, k = (cupy.asarray(normal(2, heads, 160, 8, dtype="f2")) for heads in (4, 2))
+    assert launches(lambda: cqsa.linear_attention(q, k, k, causal=True, decay=0.9)) == {"attend": 3}
+
+
+@pytest.mark.parametrize("xp", [np, cupy], ids=["streamed", "resident"])
+def test_the_launches_of_linear_attention_at_full_size(monkeypatch, xp):
+    x = xp.empty((16, 8192, 128), "f2")
+    monkeypatch.setattr("cqsa_arrays.operations.linear_attention.cuda_probe.require_sound", lambda *_: None)
+    monkeypatch.setattr("support.mock_cuda.kernels.Machine.run", lambda _: None)  # count without computing
+    counts = launches(lambda: cqsa.linear_attention(x, x, x, causal=True, device="cuda:0"))
+    assert counts.total() <= (3 if xp is cupy else 24)

@@ -95,7 +95,7 @@ def test_without_cublas_only_its_operations_leave_the_gpu():
         square = np.ones((1024, 1024), "f4")
         print(cqsa.linear(square, square)[0, 0], repr(cqsa.plan(large, large, large)))
         try:
-            cqsa.linear_attention(x, x, x, device="cuda:0")
+            cqsa.linear(x, x[0], device="cuda:0")
         except cqsa.DeviceError as error:
             print(error)
     """)

@@ -1,4 +1,4 @@
-"""The arithmetic of linear attention within a chunk, for NumPy and CuPy alike.
+"""The arithmetic of linear attention within a chunk on the CPU.
 
 Runs of tokens, each (batch, heads, tokens, dim), are padded with zeros and stacked to blocks, (runs, batch, heads,
 blocks, tokens, dim). A *sum* is that of ``outer(phi(k), v)`` over some keys, decayed to the last of them. To normalize,
@@ -11,7 +11,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
@@ -30,23 +29,22 @@ def block_tokens(dim: int, width: int) -> int:
     return min(256, max(32, 1 << min(dim, width).bit_length() - 1))
 
 
-def scratch_elements(tokens: int, dim: int, width: int, *, gpu: bool) -> tuple[int, int]:
+def scratch_elements(tokens: int, dim: int, width: int) -> tuple[int, int]:
     """Return the elements of scratch for so many padded tokens, and a bound on those of temporary arrays."""
     block = block_tokens(dim, width)
     sums = tokens // block * dim * width
     scratch = tokens * (2 * dim + width + max(dim, block + 3 * width)) + sums + 10 * ALIGNMENT
     temporaries = 4 * sums + tokens * (max(width, block) + 8)
-    return scratch, temporaries + 2 * scratch * gpu  # CuPy copies strided operands, and its pool has gaps
+    return scratch, temporaries
 
 
 @dataclass(slots=True)
 class Products:
-    """Computes in ``scratch`` with the module ``xp``. ``decays`` are those of the heads.
+    """Computes in ``scratch``. ``decays`` are those of the heads.
 
     Methods take their arrays from the front of ``scratch``, and keep them. Call them on a copy to get them back.
     """
 
-    xp: Any
     scratch: Array
     feature_map: str
     normalize: bool
@@ -57,7 +55,7 @@ class Products:
         block = math.gcd(tokens, max(SUMMED_KEYS, block_tokens(keys[0].shape[3], values[0].shape[3] + self.normalize)))
         k, v = self._features(keys, tokens, block, at_end=True), self._values(values, tokens, block, at_end=True)
         self._decay(v, np.arange(block)[None, ::-1, None])
-        blocks = self.xp.matmul(k.swapaxes(4, 5), v, out=self._empty(*k.shape[:4], k.shape[5], v.shape[5]))
+        blocks = np.matmul(k.swapaxes(4, 5), v, out=self._empty(*k.shape[:4], k.shape[5], v.shape[5]))
         self._decay(blocks, np.arange(0, tokens, block)[::-1, None, None])
         sums = blocks.sum(axis=3, dtype=np.float64)
         for total, run, prefix in zip(sums, keys, prefixes, strict=False):
@@ -69,9 +67,9 @@ class Products:
         """Write the outputs of runs whose rows all see the same keys."""
         tokens = max(run.shape[2] for run in queries)
         q = self._features(queries, tokens, tokens)
-        result = self.xp.matmul(q, sums[:, :, :, None], out=self._empty(*q.shape[:5], sums.shape[4]))
-        if not self._is_finite(result):
-            result += self.xp.multiply(result, 0, out=self._empty(*result.shape))
+        result = np.matmul(q, sums[:, :, :, None], out=self._empty(*q.shape[:5], sums.shape[4]))
+        if not np.isfinite(result).all():
+            result += np.multiply(result, 0, out=self._empty(*result.shape))
         self._finish(result, outs, [0] * len(outs))
 
     def prepare(
@@ -87,7 +85,7 @@ class Products:
                 first[...] = prefix
         if tokens > block:
             decayed = self._decay(v, np.arange(block)[None, ::-1, None], self._empty(*v.shape))
-            self.xp.matmul(k[:, :, :, :-1].swapaxes(4, 5), decayed[:, :, :, :-1], out=sums[:, :, :, 1:])
+            np.matmul(k[:, :, :, :-1].swapaxes(4, 5), decayed[:, :, :, :-1], out=sums[:, :, :, 1:])
             self._scan(sums, block)
         self.scratch = free
         return k, v, sums
@@ -97,21 +95,21 @@ class Products:
     ) -> None:
         """Write the outputs of causal runs, whose first rows are level with the keys ``starts``."""
         k, v, sums = prepared
-        xp, (blocks, block) = self.xp, k.shape[3:5]
+        blocks, block = k.shape[3:5]
         q = self._features(queries, blocks * block, block, starts=starts)
-        weights = xp.matmul(q, k.swapaxes(4, 5), out=self._empty(*k.shape[:5], block))
+        weights = np.matmul(q, k.swapaxes(4, 5), out=self._empty(*k.shape[:5], block))
         weights *= self._triangle(block)
-        result = xp.matmul(weights, v, out=self._empty(*v.shape))
-        other = xp.matmul(q, sums, out=self._empty(*v.shape))
+        result = np.matmul(weights, v, out=self._empty(*v.shape))
+        other = np.matmul(q, sums, out=self._empty(*v.shape))
         result += self._decay(other, np.arange(1, block + 1)[None, :, None])
-        if not self._is_finite(result):  # 0 * NaN may have reached earlier rows
-            xp.copyto(weights, 0, where=xp.asarray(~np.tri(block, dtype=bool)))
-            other += xp.cumsum(xp.multiply(v, 0, out=result), axis=4)
+        if not np.isfinite(result).all():  # 0 * NaN may have reached earlier rows
+            np.copyto(weights, 0, where=~np.tri(block, dtype=bool))
+            other += np.cumsum(np.multiply(v, 0, out=result), axis=4)
             finite = self._empty(*v.shape)
             finite[...] = 0
-            xp.copyto(finite, v, where=xp.isfinite(v))
-            xp.add(xp.matmul(weights, finite, out=result), other, out=result)
-            result += xp.multiply(result, 0, out=other)
+            np.copyto(finite, v, where=np.isfinite(v))
+            np.add(np.matmul(weights, finite, out=result), other, out=result)
+            result += np.multiply(result, 0, out=other)
         self._finish(result, outs, starts)
 
     def fade(self, out: Array, distance: int, step: int) -> None:
@@ -134,29 +132,29 @@ class Products:
         result = result.reshape(*result.shape[:3], -1, result.shape[5])
         if self.normalize:
             result, weights = result[..., :-1], result[..., -1:]
-            self.xp.copyto(weights, np.inf, where=weights == 0)
+            np.copyto(weights, np.inf, where=weights == 0)
         for number, (out, start) in enumerate(zip(outs, starts, strict=True)):
             rows = number, ..., slice(start, start + out.shape[2]), slice(None)
             if not self.normalize:
                 out[...] = result[rows]
             else:
-                self.xp.divide(result[rows], weights[rows], out=out)
+                np.divide(result[rows], weights[rows], out=out)
 
     def _features(
         self, runs: Sequence[Array], tokens: int, block: int, *, starts: Sequence[int] = (), at_end: bool = False
     ) -> Array:
         shape = len(runs), *runs[0].shape[:2], tokens // block, block, runs[0].shape[3]
-        xp, x, free = self.xp, self._empty(*shape), self.scratch
+        x, free = self._empty(*shape), self.scratch
         is_whole = len(runs) == 1 and runs[0].shape[2] == tokens and runs[0].dtype == x.dtype
         if is_whole and self.feature_map != "identity":
             given = runs[0].reshape(shape)
         else:
             _stack(runs, given := x, starts, at_end)
         if self.feature_map == "elu":
-            below = xp.clip(given, -np.inf, 0, out=self._empty(*shape))
-            xp.add(xp.clip(given, 0, np.inf, out=x), xp.exp(below, out=below), out=x)
+            below = np.clip(given, -np.inf, 0, out=self._empty(*shape))
+            np.add(np.clip(given, 0, np.inf, out=x), np.exp(below, out=below), out=x)
         elif self.feature_map == "relu":
-            xp.clip(given, 0, np.inf, out=x)
+            np.clip(given, 0, np.inf, out=x)
         self.scratch = free
         return x
 
@@ -173,23 +171,19 @@ class Products:
         """Return ``array`` decayed by the ``distances`` along its axes after the heads, by default in place."""
         if not self._has_decay:
             return array
-        return self.xp.multiply(array, self._powers(distances), out=array if out is None else out)
+        return np.multiply(array, self._powers(distances), out=array if out is None else out)
 
     def _powers(self, distances: np.ndarray) -> Array:
         """Distances are never negative, so no power overflows. Each is rounded once."""
-        return self.xp.asarray(np.power.outer(self.decays, distances).astype(self.scratch.dtype))
+        return np.power.outer(self.decays, distances).astype(self.scratch.dtype)
 
     def _triangle(self, block: int) -> Array:
         """Return the factors of the pairs of a block, (heads, 1, rows, keys)."""
         if not self._has_decay:
-            return self.xp.asarray(_ones_below(block, dtype=self.scratch.dtype))
+            return _ones_below(block, dtype=self.scratch.dtype)
         line = np.zeros((len(self.decays), 1, 2 * block - 1), self.scratch.dtype)
         line[:, 0, :block] = np.power.outer(self.decays, np.arange(block)[::-1])
-        return self.xp.asarray(sliding_window_view(line, block, axis=2)[:, :, ::-1].copy())
-
-    def _is_finite(self, array: Array) -> bool:
-        """A GPU is not asked, because the host would have to wait."""
-        return self.xp is np and bool(np.isfinite(array).all())
+        return sliding_window_view(line, block, axis=2)[:, :, ::-1].copy()
 
     def _empty(self, *shape: int) -> Array:
         size = math.prod(shape)

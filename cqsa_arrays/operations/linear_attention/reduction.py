@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from ...planner import Problem
-from ...planner.candidates import DEVICE_PART_TILES
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Blocked, Expected, GpuCode, HostKernel, Input, OnGpu, Reduction, Sample, Scored, Slots
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
@@ -19,13 +18,17 @@ from ...scoring.masking.intervals import Causal, Full
 from ...scoring.state_layout import Field
 from ...storage.inputs import Inputs
 from ...system.blas import BLAS_THREAD_BYTES
-from ...system.devices import Gpu
+from ...system.devices import Gpu, describe_gpu
 from ...system.forks import preload
-from ..blocks import HostTasks, Tasks, cupy_code
+from ...system.lazy import plan_cache
+from ..blocks import HostTasks
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows
-from .segments import last_keys, segments_of
+from .segments import Segments, last_keys, segments_of
 from .tasks import ChunkTasks
+from .variants import MAX_RUNS, RUN_BYTES, ChunksVariant, chunks_variant, slice_dims
+
+_segments_of = plan_cache(maxsize=2)(segments_of)  # each pass asks, also in a call that takes microseconds
 
 
 @dataclass(frozen=True)
@@ -60,53 +63,74 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
     def block_rows(self, problem: Problem, *, gpu: bool) -> int | None:
         return self.tile_rows
 
-    def _division(self, sizes: Residency, gpu: bool) -> tuple[int, int]:
-        """Return the threads, and the tokens of a task. A GPU takes several chunks at once."""
-        chunks = sizes.key_heads * -(-sizes.query_chunk // self.tile_rows)
-        if gpu:
-            return 1, self.chunk << min(DEVICE_PART_TILES, chunks).bit_length() - 1
-        return min(sizes.threads, chunks), self.chunk
-
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
-        threads, tokens = self._division(sizes, gpu)
-        scratch, temporaries = self._elements(tokens, gpu)
-        size_bytes = aligned(temporaries * problem.compute_itemsize + (0 if gpu else BLAS_THREAD_BYTES))
+        if gpu:
+            return self._device_workspace(problem, sizes)
+        threads = min(sizes.threads, sizes.key_heads * -(-sizes.query_chunk // self.tile_rows))
+        scratch, temporaries = self._elements()
+        size_bytes = aligned(temporaries * problem.compute_itemsize + BLAS_THREAD_BYTES)
         return (
             Buffer("scratch", "scratch of the blocks", MEMORY, (threads, scratch), problem.compute_dtype),
             Buffer("temporaries", "temporaries", MEMORY, (threads, size_bytes), "uint8"),
         )
 
-    def _elements(self, tokens: int, gpu: bool) -> tuple[int, int]:
-        return scratch_elements(tokens, *self._sum_shape, gpu=gpu)
+    def _elements(self) -> tuple[int, int]:
+        return scratch_elements(self.chunk, *self._sum_shape)
 
-    def _tasks(self, xp: Any, problem: Problem, sizes: Residency) -> Tasks:
-        entries = segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
-        chunks = ChunkTasks(
-            xp, self.feature_map, self.normalize, self._decays(problem.key_heads), entries, self.chunk,
-            self._division(sizes, xp is not np)[1], max(self.shape[:2]), *self._sum_shape, self.offsets,
-        )  # fmt: skip
-        [name] = self.returns
-        tasks = {"sums": chunks.chunk_sums, "prefixes": chunks.prefix_sums, "out": chunks.outputs}[name]
-        return lambda part, state: map(np.errstate(all="ignore"), tasks(part, state[name]))
+    def _device_workspace(self, problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
+        """A table has the decays, and runs or a flag for each chunk."""
+        entries_bytes = max(RUN_BYTES * min(MAX_RUNS, sizes.query_chunk), -(-self.shape[1] // self.chunk))
+        table_bytes, weights = self._decays(problem.key_heads).nbytes + entries_bytes, 0
+        if self.normalize and self._keeps_partial_rows(problem):
+            slices = -(-self.shape[3] // slice_dims(problem.rows.dtype, *self.shape[2:])[1])
+            weights = sizes.query_heads * sizes.query_chunk * slices
+        return (
+            Buffer("table", "table of runs", MEMORY, (1, table_bytes), "uint8"),
+            Buffer("weights", "sums of weights", MEMORY, (1, weights), problem.compute_dtype),
+        )
+
+    def _keeps_partial_rows(self, problem: Problem) -> bool:
+        """Whether a GPU adds the rows of this pass up from several slices of the keys' vectors."""
+        return self.returns == ("out",) and self.shape[2] > slice_dims(problem.rows.dtype, *self.shape[2:])[0]
+
+    def _segments(self, problem: Problem) -> list[Segments]:
+        return _segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        return HostTasks(self._tasks(np, problem, sizes), slots_of("scratch"))
+        chunks = ChunkTasks(
+            self.feature_map, self.normalize, self._decays(problem.key_heads), self._segments(problem), self.chunk,
+            max(self.shape[:2]), *self._sum_shape, self.offsets,
+        )  # fmt: skip
+        [name], quiet = self.returns, np.errstate(all="ignore")
+        tasks = {"sums": chunks.chunk_sums, "prefixes": chunks.prefix_sums, "out": chunks.outputs}[name]
+        return HostTasks(lambda part, state: map(quiet, tasks(part, state[name])), slots_of("scratch"))
 
-    @property
-    def uses_cublas(self) -> bool:
-        return True
+    def _variant(self, problem: Problem, gpu: Gpu | None = None) -> ChunksVariant:
+        """Return the kernel of the chunks for ``gpu``, by default the current one."""
+        capability = (gpu or describe_gpu(preload("cupy").cuda.runtime.getDevice())).capability
+        return chunks_variant(problem.rows.dtype, *self.shape[2:], self.feature_map, self.normalize, capability)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
-        if gpu:
-            preload(f"{__package__}.cuda").require_sound(self.feature_map, problem.compute_dtype)
+        if gpu and self.returns != ("prefixes",):  # the other passes test its kernel, too
+            preload(f"{__package__}.cuda_probe").require_sound(self._variant(problem), *self.shape[2:])
+
+    def finishes_in_one_launch(self, problem: Problem) -> bool:
+        # A job that is saved within a chunk needs the state of its rows.
+        return problem.result.place != "file" and not self._keeps_partial_rows(problem)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
-        return cupy_code(problem)
+        variant = self._variant(problem, gpu)
+        similar = "double.cu" if variant.element == "float64" else "split.cu" if variant.tensor else "single.cu"
+        method = "products on tensor cores" if variant.tensor else "plain arithmetic"
+        description = "prefixes.cu, a scan in float64" if self.returns == ("prefixes",) else f"chunks.cu, {method}"
+        return GpuCode(self.kind, description, similar, self.tile_rows)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        return preload(f"{__package__}.cuda").DeviceTasks(
-            problem, self._tasks(preload("cupy"), problem, sizes), slots_of
-        )
+        cuda, memory = preload(f"{__package__}.cuda"), (next(iter(slots_of(x)), None) for x in ("table", "weights"))
+        return cuda.DevicePass(
+            problem, cuda.Launcher(self._variant(problem), self.chunk, *memory), self._segments(problem),
+            self._decays(problem.key_heads), self.offsets, has_state=sizes.state is not None,
+        )  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -164,7 +188,10 @@ class PrefixSums(_Pass):
     def block_rows(self, problem: Problem, *, gpu: bool) -> None:
         """Each tile of rows scans the columns again, so tiles should be long."""
 
-    def _elements(self, tokens: int, gpu: bool) -> tuple[int, int]:
+    def finishes_in_one_launch(self, problem: Problem) -> bool:
+        return problem.keys_in_place and super().finishes_in_one_launch(problem)  # then they are one block
+
+    def _elements(self) -> tuple[int, int]:
         return 1, 10 * aligned(math.prod(self._sum_shape))  # five sums in float64
 
 
@@ -188,8 +215,7 @@ class LinearAttention(_Pass):
         return "q", "v"
 
     def oriented(self, problem: Problem) -> Attention:
-        entries = segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
-        return replace(problem.definition, mask=last_keys(entries, self.shape[0]))
+        return replace(problem.definition, mask=last_keys(self._segments(problem), self.shape[0]))
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 4 * math.prod(self._sum_shape) + 2 * block_tokens(*self._sum_shape) * sum(self._sum_shape)

@@ -24,7 +24,10 @@ from ..exact import key_runs, read_tokens, unit_roundoff
 SPAN_ELEMENTS, MAX_THREADS = 1 << 17, 8
 # The error of a sum, in unit roundoffs of the sum of its absolute terms, besides one for every four features.
 ROUNDINGS = 32
-_FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
+# Tensor cores round both features and the sum to 16 bits. That changes each sum by so many unit roundoffs of itself,
+# and of the norm of its terms, whose errors add up like a random walk.
+SUM_ROUNDINGS, TERM_ROUNDINGS = 3, 2
+FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "elu": lambda x: np.exp(np.minimum(x, 0)) + np.maximum(x, 0),
     "relu": lambda x: np.maximum(x, 0),
     "identity": lambda x: x,
@@ -34,18 +37,22 @@ _FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
 @cache
 def _features_of_halves(feature_map: str, dtype: np.dtype) -> np.ndarray:
     """Return the feature of every 16-bit float, by its bits: exponentials in float64 would take most of the time."""
-    return _FEATURE_MAPS[feature_map](np.arange(1 << 16, dtype=np.uint16).view(dtype).astype(np.float64))
+    return FEATURE_MAPS[feature_map](np.arange(1 << 16, dtype=np.uint16).view(dtype).astype(np.float64))
 
 
 class _KeyHead:
-    """Sums the keys of one head with one decay. Sums are (2, D, Dv + 1): signed and absolute, with the weights last."""
+    """Sums the keys of one head with one decay. Sums are (2, D, Dv + 1): signed and absolute, with the weights last.
+
+    For arithmetic of 16 bits, the sums of the squared terms follow.
+    """
 
     def __init__(self, sample: Sample, batch: int, head: int, feature_map: str, decay: float) -> None:
         self._k, self._v, self._feature_map, self._decay = sample.inputs.k, sample.inputs.v, feature_map, decay
         self._place, self._lock = (Range(batch, batch + 1), Range(head, head + 1)), Lock()
         self._span = min(self._k.shape[2], SPAN_ELEMENTS // max(self._k.shape[3], self._v.shape[3]))
         self._powers = decay ** np.arange(self._span - 1.0, -1, -1)
-        self._buffers = local()
+        self._buffers, self._has_squares = local(), _has_16_bits(sample)
+        self._exponents = np.array([1, 1, 2])[: 2 + self._has_squares, None, None]
 
     def sums(self, bounds: list[Range], pool: Pool) -> Iterator[tuple[Range, np.ndarray]]:
         """Yield growing ranges of keys with their sums. The sorted ``bounds`` are among them."""
@@ -56,7 +63,9 @@ class _KeyHead:
                 pending.append((*following, pool.submit(self._sum, following[1])))
             while len(pending) > (0 if following is None else 2 * MAX_THREADS):
                 low, keys, future = pending.popleft()
-                total = future.result() + (total * self._decay ** len(keys) if keys.start > low else 0)
+                total = future.result() + (
+                    total * self._decay ** (self._exponents * len(keys)) if keys.start > low else 0
+                )
                 yield Range(low, keys.stop), total
 
     def _spans(self, bounds: list[Range]) -> Iterator[tuple[int, Range]]:
@@ -89,14 +98,22 @@ class _KeyHead:
             _features_of_halves(self._feature_map, k.dtype).take(bits, out=features, mode="wrap")
         else:
             np.copyto(features, k)
-            features = _FEATURE_MAPS[self._feature_map](features)
+            features = FEATURE_MAPS[self._feature_map](features)
         powers = self._powers[-len(keys) :]
         if self._decay < 1:
             values *= powers[:, None]
         products, weights = np.dot(features.T, values), np.dot(powers, features)
         sizes = np.dot(powers, np.abs(features, out=features)) if self._feature_map == "identity" else weights
         absolute = np.dot(features.T, np.abs(values, out=values))
-        return np.array([np.column_stack([products, weights]), np.column_stack([absolute, sizes])])
+        sums = [(products, weights), (absolute, sizes)]
+        if self._has_squares:
+            np.square(features, out=features)
+            sums.append((np.dot(features.T, np.square(values, out=values)), np.dot(powers**2, features)))
+        return np.array(list(map(np.column_stack, sums)))
+
+
+def _has_16_bits(sample: Sample) -> bool:
+    return sample.arithmetic in ("float16", "bfloat16")
 
 
 @np.errstate(all="ignore")
@@ -106,7 +123,7 @@ def exact_rows(
     """Return the output of the sampled queries. ``decays`` are (key heads, 1 or query heads of each)."""
     (batch, heads, queries, dim), (_, _, tokens, width) = sample.inputs.q.shape, sample.inputs.v.shape
     rows, mask, together = sample.rows(queries), sample.attention.mask, heads // decays.size
-    sums = np.zeros((2, batch, heads, len(rows), width + 1))
+    sums = np.zeros((2 + _has_16_bits(sample), batch, heads, len(rows), width + 1))
     with single_threaded_blas(), closing(Pool(min(MAX_THREADS, processors()), "verify")) as pool:
         for done, (b, (number, decay)) in enumerate(product(range(batch), enumerate(decays.ravel().tolist()))):
             own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
@@ -114,10 +131,12 @@ def exact_rows(
                 for keys in key_runs(mask, b, 0, row, tokens):
                     seeing[keys].append(at)
             q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[own.slice]])
-            features = np.array([q := _FEATURE_MAPS[feature_map](q), np.abs(q)])
+            features = np.array([q := FEATURE_MAPS[feature_map](q), np.abs(q), np.abs(q)][: len(sums)])
             head = _KeyHead(sample, b, number // decays.shape[1], feature_map, decay)
             for keys, total in head.sums(sorted(seeing), pool):
                 if places := seeing.get(keys):
+                    if _has_16_bits(sample):
+                        total = np.array([*total[:2], SUM_ROUNDINGS * abs(total[0]) + TERM_ROUNDINGS * total[2] ** 0.5])
                     gaps = 0 if normalize else rows[places, None] + offsets[b % len(offsets)] + 1 - keys.stop
                     sums[:, b][:, own.slice, places] = features[:, :, places] @ total[:, None] * decay**gaps
                 sample.progress((done + keys.stop / tokens) / (batch * decays.size))
@@ -125,6 +144,7 @@ def exact_rows(
     errors = (ROUNDINGS + dim / 4) * unit_roundoff(arithmetic) * sums[1]
     errors += np.sqrt(tokens) * unit_roundoff("float64") * sums[1] / 16  # of this reference
     errors += float(np.finfo(arithmetic).tiny) * (sums[1] > 0)  # underflow
+    errors += unit_roundoff(sample.arithmetic) * sums[2:].sum(0)
     values, allowed = np.where(np.isfinite(sums[0]), sums[0], np.nan), errors
     if normalize:
         values = values / (weights := np.where(values[..., -1:] == 0, np.inf, values[..., -1:]))

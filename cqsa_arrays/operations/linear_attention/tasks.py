@@ -1,4 +1,4 @@
-"""The work of each pass on one part, as tasks that threads may compute in any order."""
+"""The work of each pass on the CPU: tasks of one part that threads may compute in any order."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
-from typing import Any
 
 import numpy as np
 
@@ -21,19 +20,17 @@ from .segments import Run, Segments
 
 @dataclass(frozen=True, slots=True)
 class ChunkTasks:
-    """What the passes know of a call. A task has at most ``capacity`` padded tokens, of all its heads.
+    """What the passes know of a call. A task has at most ``chunk`` padded tokens, of all its heads.
 
     ``decays`` are (key heads, variants): a key head has sums for each of its query heads if their decays differ. The
     sums of a chunk are stored as one vector, (variants, dim, width).
     """
 
-    xp: Any
     feature_map: str
     normalize: bool
     decays: np.ndarray
     entries: list[Segments]
     chunk: int
-    capacity: int
     tokens: int  # of the queries or the keys, whichever are more
     dim: int
     width: int
@@ -45,14 +42,14 @@ class ChunkTasks:
 
         def add(b: int, h: int, variant: int, rows: Range, scratch: Array) -> None:
             entry, at = self.entries[part.group.batch.start + b], (slice(b, b + 1), slice(h, h + 1))
-            stops = range((rows.start + 1) * self.chunk, (rows.stop + 1) * self.chunk, self.chunk)
-            runs = [slice(max(stop - self.chunk, entry.start_of(stop)) - origin, stop - origin) for stop in stops]
-            keys, values = ([part.rows[name][*at, run] for run in runs] for name in "kv")
+            stop = rows.stop * self.chunk
+            run = slice(max(stop - self.chunk, entry.start_of(stop)) - origin, stop - origin)
+            keys, values = ([part.rows[name][*at, run]] for name in "kv")
             totals = self._products(part, at[1], variant, scratch).sums(keys, values, (), self.chunk)
             self._unpacked(sums)[b, h, rows.within(part.rows.tokens), variant] = totals[:, 0, 0]
 
         for b, h, variant in np.ndindex(*sums.shape[:2], self.decays.shape[1]):
-            for rows in part.rows.tokens.split(self.capacity // self.chunk):
+            for rows in part.rows.tokens.split(1):
                 yield partial(add, b, h, variant, rows)
 
     def prefix_sums(self, part: Part, prefixes: Array) -> Iterator[Task]:
@@ -68,10 +65,10 @@ class ChunkTasks:
             )
             for block in part.columns:
                 sums, columns = self._unpacked(block["earlier_sums"])[b, h, :, variant], block.tokens
-                total = self.xp.zeros(sums.shape[1:], np.float64)
+                total = np.zeros(sums.shape[1:], np.float64)
                 for row in range(max(first, columns.start) + 1, min(rows.stop, columns.stop + 1)):
                     restarts = entry.start_of(row * self.chunk) > (row - 1) * self.chunk
-                    total = sums[row - 1 - columns.start] + (self.xp.zeros_like(total) if restarts else factor * total)
+                    total = sums[row - 1 - columns.start] + (np.zeros_like(total) if restarts else factor * total)
                     if row >= rows.start:
                         own[row - rows.start] += total
                 for row in range(max(rows.start, columns.stop + 1), rows.stop):
@@ -83,7 +80,7 @@ class ChunkTasks:
 
     def outputs(self, part: Part, out: Array) -> Iterator[Task]:
         """Compute each row from the chunk of its last key. Heads of short sequences share a task."""
-        together, key_heads = max(1, self.capacity // self._padded(self.tokens)), len(part.group.key_heads)
+        together, key_heads = max(1, self.chunk // self._padded(self.tokens)), len(part.group.key_heads)
         entry, grouped = self.entries[part.group.batch.start], out.shape[1] // key_heads
         offset = self.offsets[part.group.batch.start % len(self.offsets)]
         last_sums: dict[int, tuple[object, Array]] = {}  # by scratch: rows that see the same keys span many tasks
@@ -93,7 +90,7 @@ class ChunkTasks:
             for run in entry.runs(rows, block.tokens, self.chunk):
                 similar[run.is_causal, self._padded(max(len(run.rows), len(run.keys)))].append(run)
             for (_, tokens), runs in similar.items():
-                for some in Range(0, len(runs)).split(self.capacity // (len(batch) * len(heads) * tokens)):
+                for some in Range(0, len(runs)).split(self.chunk // (len(batch) * len(heads) * tokens)):
                     attend_runs((batch.slice, heads.slice), block, runs[some.slice], scratch)
 
         def attend_runs(at: tuple[slice, slice], block: Block, runs: list[Run], scratch: Array) -> None:
@@ -121,7 +118,7 @@ class ChunkTasks:
                     level = run.rows.stop if is_causal else run.rows.start + 1
                     products.fade(own, level + offset - run.keys.stop, int(not is_causal))
 
-        cells = product(part.rows.tokens.split(self.capacity), part.columns)
+        cells = product(part.rows.tokens.split(self.chunk), part.columns)
         live = [(block, rows) for rows, block in cells if any(entry.runs(rows, block.tokens, self.chunk))]
         batches, heads = Range(0, len(out)).split(max(1, together // key_heads)), Range(0, key_heads).split(together)
         return (partial(attend, batch, some, *cell) for batch, some, cell in product(batches, heads, live))
@@ -131,7 +128,7 @@ class ChunkTasks:
 
     def _products(self, part: Part, heads: slice, variant: int, scratch: Array) -> Products:
         decays = self.decays[part.group.key_heads.slice][heads, variant]
-        return Products(self.xp, scratch, self.feature_map, self.normalize, decays)
+        return Products(scratch, self.feature_map, self.normalize, decays)
 
     def _unpacked(self, sums: Array) -> Array:
         return sums.reshape(*sums.shape[:3], -1, self.dim, self.width)

@@ -1,0 +1,65 @@
+"""Choose the tiles of chunks.cu. They fit 64 KiB of shared memory, so every GPU has the same."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cache, lru_cache
+from pathlib import Path
+
+import numpy as np
+
+from ...kernels.cuda.variant import Variant
+
+TILE_TOKENS = 32
+# The runs of one launch, and the size of ``struct Run``.
+MAX_RUNS, RUN_BYTES = 1024, 56
+# With fewer warps, each thread would copy too much of a tile.
+_MIN_WARPS = 4
+
+
+@dataclass(frozen=True)
+class ChunksVariant(Variant):
+    """A variant of chunks.cu or prefixes.cu. The head and value dimensions are those of a slice."""
+
+    feature_map: str = "identity"
+    normalize: bool = False
+    tensor: bool = False
+
+    @property
+    def path(self) -> Path:
+        return Path(__file__).with_name(self.source)
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        flags = f"-DNORMALIZE={self.normalize:d}", f"-DTENSOR={self.tensor:d}"
+        return *super().options, f"-DFEATURE={self.feature_map.upper()}", *flags
+
+
+def slice_dims(element: str, dim: int, value_dim: int) -> tuple[int, int]:
+    """Return the coordinates of keys and of values whose sums a thread block has in registers."""
+    most, most_values = {"float64": (32, 32), "float32": (128, 64)}.get(element, (128, 128))
+    slices = -(-value_dim // most_values)
+    return min(most, max(16, 1 << (dim - 1).bit_length())), 16 * -(-value_dim // (16 * slices))
+
+
+@lru_cache(maxsize=64)
+def chunks_variant(
+    element: str, dim: int, value_dim: int, feature_map: str, normalize: bool, capability: tuple[int, int]
+) -> ChunksVariant:
+    """Return the kernel of the first and the last pass."""
+    dim, value_dim = slice_dims(element, dim, value_dim)
+    tensor = element == "float16" or (element == "bfloat16" and capability >= (8, 0))
+    real, owners = max(4, np.dtype(element).itemsize), value_dim // 16 + normalize
+    operands = TILE_TOKENS * ((2 * dim + 16 * owners + TILE_TOKENS) * (2 if tensor else real) + 4 * 16)
+    variant = ChunksVariant(
+        "chunks.cu", element, dim, value_dim, TILE_TOKENS, TILE_TOKENS, max(_MIN_WARPS, owners),
+        operands + 4 * (TILE_TOKENS + 1) * real, feature_map=feature_map, normalize=normalize, tensor=tensor,
+    )  # fmt: skip
+    # A second block computes while the first waits at a barrier.
+    return replace(variant, blocks=2 if variant.warps <= 5 and dim <= 64 else 1)
+
+
+@cache
+def prefixes_variant(dtype: str) -> ChunksVariant:
+    """Return the kernel of the second pass, for sums of ``dtype``."""
+    return ChunksVariant("prefixes.cu", dtype, 0, 0, 0, 0, 8, 0)
