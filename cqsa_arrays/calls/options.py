@@ -6,6 +6,8 @@ import os
 from dataclasses import dataclass, fields
 from typing import Any
 
+from ..compat.pickles import listed_options
+
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
@@ -108,16 +110,7 @@ class Options:
         return f"Options({', '.join(f'{f.name}={getattr(self, f.name)!r}' for f in changed)})"
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        if isinstance(state, list):
-            names = [name for name in _LISTED_NAMES if len(state) == len(_LISTED_NAMES) or name not in _LATER_NAMES]
-            state = dict(zip(names, state, strict=True))
-        vars(self).update(state)
+        vars(self).update(listed_options(state) if isinstance(state, list) else state)
 
 
-# The releases pickled a list of values in this order. dc534db lacks the later names.
-_LISTED_NAMES = (
-    "host_memory", "scratch", "cover", "chunks", "threads", "overwrite", "follow_links", "locking", "progress",
-    "durable", "lanes", "checkpoint_s", "max_time_s", "restart", "check_inputs", "trace",
-)  # fmt: skip
-_LATER_NAMES = "locking", "check_inputs", "trace"
 DEFAULTS = Options()

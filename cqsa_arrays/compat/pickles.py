@@ -7,6 +7,19 @@ from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
 
+# The releases pickled ``Options`` as a list of values in this order. dc534db lacks the later names.
+_OPTIONS = (
+    "host_memory", "scratch", "cover", "chunks", "threads", "overwrite", "follow_links", "locking", "progress",
+    "durable", "lanes", "checkpoint_s", "max_time_s", "restart", "check_inputs", "trace",
+)  # fmt: skip
+_LATER_OPTIONS = "locking", "check_inputs", "trace"
+
+
+def listed_options(values: list[Any]) -> dict[str, Any]:
+    """Name the values of ``Options`` that a release has pickled."""
+    names = [name for name in _OPTIONS if len(values) == len(_OPTIONS) or name not in _LATER_OPTIONS]
+    return dict(zip(names, values, strict=True))
+
 
 def defaults_for_new_fields(cls: Class) -> Class:
     """Decorate a frozen dataclass with slots, whose pickle is a list of values. New fields go last, with a default."""
