@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice, product
@@ -247,8 +248,4 @@ def _first_fitting(parts: Sequence[int], fits: Callable[[int], bool]) -> int | N
         return parts[0]
     if not fits(parts[-1]):
         return None
-    low, high = 0, len(parts) - 1
-    while low < high:
-        middle = (low + high) // 2
-        low, high = (low, middle) if fits(parts[middle]) else (middle + 1, high)
-    return parts[low]
+    return parts[bisect_left(parts, True, hi=len(parts) - 1, key=fits)]
