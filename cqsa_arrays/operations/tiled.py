@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 from ..kernels.cuda.bounds import diagonals_of
 from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
+from ..kernels.cuda.parts import resident_pairs
 from ..kernels.cuda.score import layout_of
 from ..kernels.cuda.tiled.call import max_parts
 from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
@@ -48,14 +49,29 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         bounded = mask.by_batch or mask.by_head or any(diagonals_of(layer) is None for layer in mask.layers)
         numbers = layout_of(attention, max(sizes.query_heads, sizes.key_heads), problem.head_dim).ends[-1]
         tile = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
-        room = aligned(self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
+        kept_bytes = self._kept_bytes(problem, sizes)
+        room = aligned(kept_bytes or self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
+        term = "kept weights" if kept_bytes else "states of parts"
         return (
             Buffer("bounds", "bounds of the rows", MEMORY, (streams * bounded, 2, rows), "int64"),
             Buffer(
                 "numbers", "numbers of the scores", MEMORY, (streams * bool(numbers), 1, numbers), problem.compute_dtype
             ),
             Buffer("mask tiles", "mask tiles", MEMORY, (int(is_computed(mask)), 1, tile), "bool"),
-            Buffer("partial states", "states of parts", MEMORY, (streams * bool(room), room), "uint8"),
+            Buffer("room", term, MEMORY, (streams * bool(room), room), "uint8"),
+        )
+
+    def _kept_bytes(self, problem: Problem, sizes: Residency) -> int:
+        """Return the bytes that the first slice of long vectors keeps for the others. They change no bit."""
+        keys, is_transposed = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots), problem.axes["q"] == COLUMNS
+        pairs = resident_pairs(sizes.query_heads, sizes.query_chunk, keys) * max(
+            1, sizes.key_heads // sizes.query_heads
+        )
+        dims = problem.head_dim, problem.value_dim
+        return (
+            0
+            if sizes.lean_scratch
+            else self.cuda_family.kept_bytes(problem.q.dtype, dims, pairs, transposed=is_transposed)
         )
 
     def _parts(self, problem: Problem, sizes: Residency) -> int:
@@ -79,7 +95,8 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
         dims = problem.head_dim, problem.value_dim
-        work = 1 + (variant.slices(*dims) - 1) * 2 * sum(dims) / problem.flops_per_pair  # each slice has all scores
+        repeats = 0 if self._kept_bytes(problem, sizes) else variant.slices(*dims) - 1  # of all scores
+        work = 1 + repeats * 2 * sum(dims) / problem.flops_per_pair
         parts = max(1, self._parts(problem, sizes))
         return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows, work=work, key_parts=parts)
 

@@ -6,18 +6,20 @@ import numpy as np
 import pytest
 from support.cases.gpu_cases import assert_close, assert_lse_close, exact, host, normal, qkv, sized
 from test_gpu_durable import StopAt, run
-from test_gpu_tiled import CASES, assert_right, by_operation, inputs
+from test_gpu_tiled import CASES, Case, assert_right, by_operation, inputs, same_bits
 from test_gpu_tiled import run as run_operation
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.job_record import JobRecord
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.forward import forward_variant
+from cqsa_arrays.operations.backward.cuda import GradientsVariant
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.scoring.scores.score import DotProduct
 
 cupy = pytest.importorskip("cupy")
+tiled = pytest.importorskip("cqsa_arrays.engine.cuda.tiled")
 pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
 
 
@@ -96,6 +98,27 @@ def test_the_other_operations(operation, dtype, dim, value_dim, name):
     shapes = {"batch": 2} if name == "all hooks" else {"heads": (1, 1), "tokens": (9, 50)}
     arrays = inputs(dtype, dim, value_dim, **shapes)
     assert_right(operation, run_operation(operation, arrays, **CASES[name].keywords), arrays, CASES[name])
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4"])
+@pytest.mark.parametrize("share", [1, 16], ids=["one wave", "waves"])
+def test_slices_of_gradients_share_their_weights_and_keep_their_bits(monkeypatch, dtype, share):
+    """Query heads share keys, and a hidden value is NaN."""
+    arrays, call = inputs(dtype, 520, 140, batch=2, heads=(4, 2), tokens=(9, 40)), {"mask": lambda key: key != 7}
+    call["forward"] = cqsa.statistics(*arrays[:3], device="cpu", **call)
+    arrays[2][1, 0, 7] = np.nan
+    tile_bytes, loads, queue = GradientsVariant.kept_tile_bytes.fget, [], tiled.Launcher._queue
+    run_operation("backward", arrays, **call)  # the self-test
+    monkeypatch.setattr(tiled, "resident_blocks", lambda _: 1)
+    monkeypatch.setattr(tiled.Launcher, "_queue", lambda *a: loads.append(a[2]["loads_scores"][0]) or queue(*a))
+    monkeypatch.setattr(GradientsVariant, "kept_tile_bytes", property(lambda self: share * tile_bytes(self)))
+    results = run_operation("backward", arrays, **call)
+    assert 0 < loads.count(0) <= loads.count(1)
+    assert (loads.count(1) > loads.count(0)) == (share > 1)  # waves take a launch for each slice
+    monkeypatch.setattr(tiled.Launcher, "_share_weights", lambda self, *a: queue(self, a[2] * a[3], *a[:2]))
+    assert same_bits(results, run_operation("backward", arrays, **call))
+    arrays[2][1, 0, 7] = 0
+    assert_right("backward", results, arrays, Case(visible=np.arange(40) != 7))
 
 
 def test_a_job_that_the_plain_kernel_began_resumes(gpu, folder, monkeypatch):

@@ -143,7 +143,8 @@ def test_slices_of_gradients_and_parts_of_top_k_are_priced():
         ]
         return gpu_pair_s(plan.problem, plan.chosen, H200) / dim
 
-    assert 10 < pair_s(4096) / pair_s(128) < 32
+    assert 2 < pair_s(512) / pair_s(128) < 4
+    assert pair_s(4096) == pytest.approx(pair_s(128))  # its slices share their weights
     keys = np.broadcast_to(np.zeros(128, "f4"), (1 << 20, 128))
     [plan] = cqsa.top_k.plan(keys[:100], keys, 10, device="cuda:h200")
     kernel = gpu_rates.kernel_of(plan.problem, plan.chosen, H200)

@@ -15,6 +15,7 @@ from ...kernels.base import KeyBlock, live_layers
 from ...kernels.cuda.call import PIECE_TOKENS, is_aligned, pack_call
 from ...kernels.cuda.cubin import load
 from ...kernels.cuda.kernel import copy_to_next, download, resident_blocks, score_numbers, seen_keys
+from ...kernels.cuda.parts import in_waves, resident_pairs
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.tiled.call import TILED_PIECES, max_parts, pack_arrays
@@ -34,7 +35,7 @@ from .kernel import QueuedKernel
 class Launcher:
     """Puts launches of ``variant`` on one stream, whose order lets them share one slot of each buffer.
 
-    ``room`` has bytes for the states of parts of the columns, or is None.
+    ``room`` has bytes for the states of parts of the columns or for what slices keep, or is None.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class Launcher:
     def accumulate(self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention) -> object:
         """Merge ``columns`` into the fields of ``state``. Return the host arrays that are being copied for that."""
         pieces = [block.part(tokens) for block in columns for tokens in block.tokens.split(PIECE_TOKENS)]
-        if self._room is not None:  # parts count from the first piece
+        if self._variant.divides_columns:  # parts count from the first piece
             pieces.sort(key=lambda piece: piece.tokens.start)
         if isinstance(mask := attention.mask, Condition) and is_computed(mask):
             for some in rows.tokens.split(DEVICE_TILE_ROWS):
@@ -106,12 +107,25 @@ class Launcher:
         if variant.transposed:
             _set_steps(call, bias, mask, blocks[0].tokens)
         arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, column_heads)
-        grid = batches * heads * -(-count // variant.block_rows) * variant.slices(dim, own.values.shape[3])
-        parts = self._divide(call, grid, blocks, state)
-        self._queue(grid * parts, call, arrays)
-        if parts > 1:
+        grid, slices = batches * heads * -(-count // variant.block_rows), variant.slices(dim, own.values.shape[3])
+        if self._room is not None and slices > 1:
+            self._share_weights(call, arrays, grid, slices)
+        elif (parts := self._divide(call, grid, blocks, state)) > 1:
+            self._queue(grid * parts, call, arrays)
             call["merged"] = parts
             self._queue(batches * heads * -(-count // variant.warps), call, arrays)
+        else:
+            self._queue(grid * slices, call, arrays)
+
+    def _share_weights(self, call: np.ndarray, arrays: np.ndarray, grid: int, slices: int) -> None:
+        """Launch the first slice of ``grid`` thread blocks, wave by wave, and the others with the weights it keeps."""
+        variant, heads = self._variant, int(arrays["heads_per_row"][0])
+        room = self._room.data.ptr, self._room.nbytes // variant.kept_tile_bytes
+        for some in in_waves(call, grid, resident_blocks(variant), variant.block_keys, *room, heads):
+            # The blocks of consecutive slices follow each other only if a wave has all of them.
+            for share in Range(0, 1), *Range(1, slices).split(slices if len(some) == grid else 1):
+                call["first_block"], call["loads_scores"] = share.start * grid + some.start, share.start > 0
+                self._queue(len(share) * len(some), call, arrays)
 
     def _queue(self, grid: int, *arguments: np.ndarray) -> None:
         opaque = tuple(one.view((np.void, one.itemsize)) for one in arguments)
@@ -121,7 +135,11 @@ class Launcher:
         """Divide the columns of ``call`` until its ``grid`` fills the GPU, and return the number of parts."""
         tile, columns = self._variant.block_keys, Range(blocks[0].start, blocks[-1].tokens.stop)
         # Tiles begin with their block. A part that ended within a tile would leave all of it to both neighbours.
-        if self._room is None or any((block.start - columns.start) % tile for block in blocks):
+        if (
+            self._room is None
+            or not self._variant.divides_columns
+            or any((block.start - columns.start) % tile for block in blocks)
+        ):
             return 1
         parts = min(resident_blocks(self._variant) // grid, self._room.nbytes // sum(field.nbytes for field in state))
         if (parts := min(parts, max_parts(len(columns), state[0].shape[3]))) < 2:
@@ -168,7 +186,7 @@ class TiledKernel(QueuedKernel):
         super().__init__(problem)
         require_sound(problem, variant, attention)
         self._variant, self._attention = variant, attention
-        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles", "partial states")]
+        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles", "room")]
         self._launchers: dict[int, Launcher] = {}  # by stream
 
     def launch(self, part: Part, state: State) -> object:
@@ -209,7 +227,10 @@ def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tup
     dims, divided = (problem.head_dim, problem.value_dim), variant.divides_columns
     probe, _ = make_probe(variant, *dims, attention, problem.bias_dtype, divided=divided)
     case, numbers = variant.probe(probe), layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
-    room = np.zeros(2 * sum(field.nbytes for field in case.state), np.uint8) if divided else None
+    pairs = resident_pairs(HEADS, probe.q.shape[2], probe.k.shape[2])
+    size_bytes = variant.kept_bytes(variant.element, dims, pairs, transposed=variant.transposed)
+    size_bytes += 2 * divided * sum(field.nbytes for field in case.state)
+    room = np.zeros(size_bytes, np.uint8) if size_bytes else None
     slots = np.zeros((1, 2, probe.q.shape[2]), np.int64), np.zeros((1, 1, numbers), probe.real), room
     copies = iter(self_test.upload(*slots, *case.queries.values(), *case.keys.values(), *case.state))
     launcher = Launcher(variant, next(copies), next(copies), (), next(copies))

@@ -81,11 +81,10 @@ struct Call {
     int64 mask_start, mask_keys;
     double constants[CONSTANTS];
     int64 pair_step, mask_step;        // with TRANSPOSED: the elements from one key of `pairs` and `mask` to the next
-    // forward.cu: the first slice of long values stores the scores of each block's first `kept_tiles` tiles, and the others
-    // load them. So that these fit, a launch may have only the blocks from `first_block` on.
+    // The first slice of long vectors stores the scores of the first `kept_tiles` tiles of `kept_blocks` blocks, and the others
+    // load them (tiled/block.cuh). So that these fit, a launch may have only the blocks from `first_block` on.
     void *kept_scores;
-    int64 first_block;
-    int kept_tiles, loads_scores;
+    int first_block, kept_blocks, kept_tiles, loads_scores;
 };
 
 // The rows of some kernels of tiled/ are keys. They read bias and mask arrays across the contiguous vectors.

@@ -43,7 +43,7 @@ CALL = np.dtype(
     + [("pairs", "u8"), ("pair_strides", _STRIDES), ("pair_keys", "i8")]
     + [("mask", "u8"), ("mask_strides", _STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
     + [("constants", "f8", CONSTANTS), ("pair_step", "i8"), ("mask_step", "i8")]
-    + [("kept_scores", "u8"), ("first_block", "i8"), ("kept_tiles", "i4"), ("loads_scores", "i4")]
+    + [("kept_scores", "u8"), *((name, "i4") for name in ("first_block", "kept_blocks", "kept_tiles", "loads_scores"))]
 )
 
 

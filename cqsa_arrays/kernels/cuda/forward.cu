@@ -127,7 +127,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     const Factors<false> keys(block, shared.keys[0]);
     Totals totals;
     Span span;
-    int number = 0;  // of the tile
+    Kept<ROWS * KEYS> kept = {call};
     block.walk(
         [&](const Tile& tile) { keys.fetch(tile); }, [](const Tile&) {},
         [&](const Tile& tile, const Tile& next) {
@@ -135,15 +135,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             Copies<true>{block}.copy_columns(shared.values, tile, 0);
 #endif
             Pairs x;
-            const bool keeps = MAY_KEEP && number < call.kept_tiles, loads = keeps && call.loads_scores;
-            REAL* kept = static_cast<REAL*>(call.kept_scores) + (int64(blockIdx.x) * call.kept_tiles + number++) * BLOCK_ROWS * BLOCK_KEYS + threadIdx.x;
-            if (loads) {
-                Block::each_pair([&](int i, int n) { x[i][n] = kept[(i * KEYS + n) * THREADS]; });
-            } else {
-                keys.multiply(x, tile);
-                block.score(x, tile);
-                if (keeps) Block::each_pair([&](int i, int n) { kept[(i * KEYS + n) * THREADS] = x[i][n]; });
-            }
+            [[maybe_unused]] const bool loads = kept.share<MAY_KEEP>(
+                [&] { keys.multiply(x, tile), block.score(x, tile); },
+                [&](auto visit) { Block::each_pair([&](int i, int n) { visit(i * KEYS + n, x[i][n]); }); });
             span.weigh(x);
 #if VALUE_DIM
             if (!CHUNKED || loads) copies_issued(), copies_arrived(), __syncthreads();

@@ -280,12 +280,15 @@ class CudaKernel:
             return [Launch.of(variant, self._device, call)]
         real, element = (8, 8) if variant.element == "float64" else (4, 4 if variant.element == "float32" else 2)
         sizes = {"values": element, "acc": real, "out": (2, 2, 4, 8)[entry.out_kind]}
-        slices = list(sliced(call, variant.value_dim, sizes))
         if self._scores is None or variant.source != FORWARD or not entry.piece_count:
-            return [Launch.of(variant, self._device, each) for each in slices]
+            return [Launch.of(variant, self._device, each) for each in sliced(call, variant.value_dim, sizes)]
         whole, room = Launch.of(variant, self._device, call), self._scores[cupy.cuda.get_current_stream().ptr]
-        waves = in_waves(slices, whole.blocks, resident_blocks(variant), variant, room)
-        return [replace(whole, call=each, blocks=blocks) for each, blocks in waves]
+        launches, keys, tiles = [], variant.block_keys, room.size // (variant.block_rows * variant.block_keys)
+        for some in in_waves(call, whole.blocks, resident_blocks(variant), keys, room.data.ptr, tiles):
+            for number, each in enumerate(sliced(call, variant.value_dim, sizes)):
+                fields_of(each).loads_scores = number > 0
+                launches.append(replace(whole, call=each, blocks=len(some)))
+        return launches
 
     def _report(self, max_in_flight: int) -> None:
         """Report finished launches; wait until at most ``max_in_flight`` are left."""

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from .call import PART_UNIT, copy_call, fields_of
 from .capabilities import MAX_MULTIPROCESSORS
-from .variant import Variant
 
 # Blocks that keep a GPU busy: four for each of 132 multiprocessors. A constant, so that results do not depend on the
 # model of the GPU.
@@ -45,32 +43,31 @@ def value_slice(dtype: str, head_dim: int) -> int:
 
 
 def kept_scores(dtype: str, head_dim: int, value_dim: int, heads: int, rows: int, keys: int) -> int:
-    """Return how many scores the first slice of long values keeps for the others. That changes no bit.
+    """Return how many scores the first slice of long values keeps for the others, where every GPU takes forward.cu."""
+    is_long = value_dim > 256 and head_dim > {"float32": 512, "float64": 256}.get(dtype, 1024)
+    return resident_pairs(heads, rows, keys) if is_long else 0
 
-    They are those of the rows that a GPU computes at once, where every GPU takes forward.cu.
-    """
-    if value_dim <= 256 or head_dim <= {"float32": 512, "float64": 256}.get(dtype, 1024):
-        return 0
+
+def resident_pairs(heads: int, rows: int, keys: int) -> int:
+    """Return the pairs of the rows that a GPU computes at once, in whole tiles."""
     row_blocks, key_blocks = (-(-count // _BLOCK_ROWS) for count in (rows, keys))
     return min(heads * row_blocks, MAX_MULTIPROCESSORS) * key_blocks * _BLOCK_ROWS**2
 
 
 def in_waves(
-    slices: list[np.ndarray], blocks: int, wave: int, variant: Variant, room: Any
-) -> Iterator[tuple[np.ndarray, int]]:
-    """Yield the calls of ``slices`` that pass their scores through the array ``room``, with their thread blocks.
+    call: np.ndarray, blocks: int, wave: int, tile_keys: int, room: int, room_tiles: int, heads: int = 1
+) -> Iterator[Range]:
+    """Yield the ``blocks`` of each slice in ranges whose scores fit ``room_tiles`` tiles at the address ``room``.
 
-    Each slice has ``blocks`` of these, and a launch has a multiple of ``wave``, or all that are left.
+    A range has a multiple of ``wave`` blocks, or all that are left; ``call`` is told where their scores are. Each block
+    walks the keys of ``call`` for so many ``heads``. Kept scores change no bit.
     """
-    entry, tile, wave = fields_of(slices[0]), variant.block_rows * variant.block_keys, min(wave, blocks)
+    entry, wave = fields_of(call), min(wave, blocks)
     lengths = [entry.part_keys] if entry.parts > 1 else [piece.tokens for piece in entry.pieces[: entry.piece_count]]
-    tiles = min(sum(-(-length // variant.block_keys) for length in lengths), room.size // (wave * tile))
-    for some in Range(0, blocks).split(room.size // (tiles * tile) // wave * wave if tiles else blocks):
-        for number, call in enumerate(map(copy_call, slices)):
-            entry = fields_of(call)
-            entry.kept_scores, entry.kept_tiles, entry.loads_scores = room.data.ptr, tiles, number > 0
-            entry.first_block = some.start
-            yield call, len(some)
+    tiles = min(heads * sum(-(-length // tile_keys) for length in lengths), room_tiles // wave)
+    for some in Range(0, blocks).split(room_tiles // tiles // wave * wave if tiles else blocks):
+        entry.kept_scores, entry.kept_blocks, entry.kept_tiles, entry.first_block = room, len(some), tiles, some.start
+        yield some
 
 
 def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[np.ndarray]:

@@ -14,7 +14,7 @@ from ...kernels.base import KeyBlock
 from ...kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
-from ...kernels.cuda.parts import part_keys, value_slice
+from ...kernels.cuda.parts import kept_scores, part_keys, value_slice
 from ...kernels.cuda.score import layout_of
 from ...planner.groups import COLUMNS, ROWS, Group, Groups
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
@@ -48,7 +48,8 @@ class DeviceWhole:
         is_merged = self._part_keys or (self._keeps_state and self.value_dim > value_slice(dtype, self.head_dim))
         self._partial = -(-keys // (self._part_keys or keys)) * state if is_merged else 0
         self._real, itemsize = ("f8", 8) if dtype == "float64" else ("f4", 4)
-        numbers = 2 * self._partial + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
+        self._scores = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
+        numbers = 2 * (self._partial + self._scores) + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
         self.size_bytes = numbers * itemsize + BOUND_SLOTS * self._bounds * aligned(16 * rows) + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
@@ -66,6 +67,7 @@ class DeviceWhole:
             bounds=list(cupy.empty((self._bounds, 2, q.shape[2]), "i8")) if self._bounds else (),
             numbers=[cupy.empty((1, self._numbers), self._real)] if self._numbers else (),
             partial=[cupy.empty(self._partial, self._real)] if self._partial else (),
+            scores=[cupy.empty(self._scores, self._real)] if self._scores else (),
         )  # fmt: skip
         v = inputs["v"] if "v" in inputs else k[..., :0]
         arrays = q, k, v, inputs.get("bias"), inputs.get("mask1"), out, lse, *state

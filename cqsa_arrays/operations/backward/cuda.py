@@ -20,6 +20,8 @@ from ...scoring.scores.score import Distance, DotProduct
 TENSOR_SPAN, PLAIN_SPAN = 8192, 256
 # Registers of a thread for sums. More would spill.
 _SUM_REGISTERS = 128
+# The slices of longer gradients share their weights through memory.
+_MAX_RECOMPUTED_DIM = 512
 
 
 class GradientsVariant(TiledVariant):
@@ -40,6 +42,17 @@ class GradientsVariant(TiledVariant):
             return [self.head_dim]
         dims = [self.head_dim, self.value_dim]
         return [dim // 2 if dim > _SUM_REGISTERS and sum(dims) > 2 * _SUM_REGISTERS else dim for dim in dims]
+
+    @property
+    def kept_tile_bytes(self) -> int:
+        return ((1 + self.transposed) * self.block_rows * self.block_keys + self.threads) * self.real.itemsize
+
+    @staticmethod
+    def kept_bytes(element: str, dims: tuple[int, int], pairs: int, *, transposed: bool) -> int:
+        """One or two weights of a pair, and a flag of a thread, which has at least eight pairs."""
+        if (max(dims) if transposed else dims[0]) <= _MAX_RECOMPUTED_DIM:
+            return 0
+        return ((1 + transposed) * pairs + pairs // 8) * (8 if element == "float64" else 4)
 
     @staticmethod
     def hook_for(attention: Attention, pairs: str | None) -> tuple[str, ...]:

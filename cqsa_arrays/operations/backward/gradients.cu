@@ -8,7 +8,7 @@
 //
 // Sums stay in registers for a span of `span_keys` columns, at fixed places of a piece. Then they are added to the state,
 // and what that rounds off begins the next span. If they do not fit the registers, each slice of coordinates has thread
-// blocks of its own (`Place::part`), which compute the weights again.
+// blocks of its own (`Place::part`), which compute the weights again unless they are kept.
 #include "weights.cuh"
 
 #ifndef SLOPE
@@ -105,6 +105,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
 #pragma unroll
     for (int i = 0; i < ROWS; ++i)
         if (!TRANSPOSED) read_scalars(of_rows[i], block, i);
+    Kept<1 + (1 + TRANSPOSED) * ROWS * KEYS> kept = {call};
     block.walk(
         [&](const Tile& tile) {
             keys.fetch(tile), values.fetch(tile);
@@ -116,23 +117,35 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
         [&](const Tile& tile, const Tile& next) {
             auto scalar = [&](int which, int i, int n) { return TRANSPOSED ? shared.scalars.at(tile, which, n) : of_rows[i][which]; };
             Pairs p, w;
-            keys.multiply(p, tile), values.multiply(w, tile);
-            const bool careful = irregular(p, w);
-            Block::each_pair([&](int i, int n) {
-                const REAL slope = slope_of(p[i][n], {call, block.pairs, block.row(i), tile.token(call) + first_key(), key_step(n)});
-                w[i][n] = (w[i][n] - scalar(DELTA, i, n)) * slope;
-            });
-            block.score(p, tile);
-            auto weigh = [&](bool hides) {
+            REAL is_careful;
+            auto compute = [&] {
+                keys.multiply(p, tile), values.multiply(w, tile);
+                const bool careful = irregular(p, w);
+                is_careful = careful;
                 Block::each_pair([&](int i, int n) {
-                    const bool hidden = hides && p[i][n] == negative_infinity(REAL(0));
-                    const REAL weight = probability(p[i][n], scalar(M, i, n), scalar(L, i, n));
-                    p[i][n] = hidden ? REAL(-0.0) : weight, w[i][n] = hidden ? REAL(-0.0) : weight * w[i][n];
+                    const REAL slope = slope_of(p[i][n], {call, block.pairs, block.row(i), tile.token(call) + first_key(), key_step(n)});
+                    w[i][n] = (w[i][n] - scalar(DELTA, i, n)) * slope;
                 });
+                block.score(p, tile);
+                auto weigh = [&](bool hides) {
+                    Block::each_pair([&](int i, int n) {
+                        const bool hidden = hides && p[i][n] == negative_infinity(REAL(0));
+                        const REAL weight = probability(p[i][n], scalar(M, i, n), scalar(L, i, n));
+                        p[i][n] = hidden ? REAL(-0.0) : weight, w[i][n] = hidden ? REAL(-0.0) : weight * w[i][n];
+                    });
+                };
+                // Only beside tensor cores do these selections take noticeable time.
+                if (TENSOR && !SCORED && !careful && tile.full(call, block.view)) weigh(false);
+                else weigh(true);
             };
-            // Only beside tensor cores do these selections take noticeable time.
-            if (TENSOR && !SCORED && !careful && tile.full(call, block.view)) weigh(false);
-            else weigh(true);
+            kept.share<CHUNKED>(compute, [&](auto visit) {
+                visit(0, is_careful);
+                Block::each_pair([&](int i, int n) {
+                    visit(1 + i * KEYS + n, w[i][n]);
+                    if (TRANSPOSED) visit(1 + (ROWS + i) * KEYS + n, p[i][n]);
+                });
+            });
+            const bool careful = is_careful;
             if (TRANSPOSED) of_values.add(p, tile, careful, shared.exchange);
             of_keys.add(w, tile, careful, shared.exchange);
             if (next.piece == tile.piece && (next.offset ^ tile.offset) < call.span_keys) return;  // a power of two

@@ -315,3 +315,27 @@ struct Factors : Copies<VALUES> {
         __syncthreads();
     }
 };
+
+// What the first slice of long vectors computes of each tile, and keeps for the others: COUNT numbers of each thread.
+template <int COUNT>
+struct Kept {
+    const Call& call;
+    int tiles = 0;
+
+    // Call `compute()` for the next tile, or load its numbers and return true. `each(visit)` calls `visit(n, number)`.
+    template <bool MAY_KEEP, typename Compute, typename Each>
+    __device__ __forceinline__ bool share(Compute compute, Each each) {
+        const bool keeps = MAY_KEEP && tiles < call.kept_tiles, loads = keeps && call.loads_scores;
+        auto first = [&] {
+            const int64 tile = int64(blockIdx.x % call.kept_blocks) * call.kept_tiles + tiles++;
+            return static_cast<REAL*>(call.kept_scores) + tile * COUNT * THREADS + threadIdx.x;
+        };
+        if (loads) {
+            each([from = first()](int n, REAL& number) { number = from[n * THREADS]; });
+        } else {
+            compute();
+            if (keeps) each([to = first()](int n, REAL& number) { to[n * THREADS] = number; });
+        }
+        return loads;
+    }
+};

@@ -63,6 +63,16 @@ class TiledVariant(Variant):
         """The coordinates of each vector of the state that one thread block sums."""
         return []
 
+    @property
+    def kept_tile_bytes(self) -> int:
+        """The bytes that the first slice keeps of a tile for the others."""
+        raise NotImplementedError
+
+    @staticmethod
+    def kept_bytes(element: str, dims: tuple[int, int], pairs: int, *, transposed: bool) -> int:
+        """Return the most bytes that it keeps of so many ``pairs``, with any tiles; 0 if that gains little."""
+        return 0
+
     def slices(self, *dims: int) -> int:
         """Return how many thread blocks share the rows, for these head and value dimensions."""
         return max((-(-dim // width) for dim, width in zip(dims, self.slice_dims, strict=False)), default=1)
