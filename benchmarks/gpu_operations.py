@@ -190,6 +190,7 @@ def backward() -> Iterator[Case]:
     for dtype, tokens, dim, causal, backend in (
         (BF16, 32768, 64, True, "cuDNN"), (BF16, 32768, 128, False, "cuDNN"), (BF16, 4096, 64, True, "cuDNN"),
         (F32, 8192, 64, False, "memory-efficient"), (F64, 4096, 64, False, "PyTorch"),
+        (BF16, 2048, 1536, False, "memory-efficient"),
     ):  # fmt: skip
         *tensors, gradient = (normal(1, 8, tokens, dim, dtype=dtype).requires_grad_() for _ in range(4))
         arrays, out = as_cupy(*tensors, gradient), sdpa(tensors, backend, is_causal=causal)[backend]()
