@@ -23,7 +23,7 @@ class HostStep:
 
     def __init__(self, plan: Plan) -> None:
         self.plan, self.problem, self.groups = plan, plan.problem, list(plan.groups)
-        self.size_bytes = plan.memory_bytes + plan.problem.output_bytes  # ``finalize`` may copy
+        self.size_bytes = plan.memory_bytes + plan.problem.output_bytes * (not plan.no_states)  # ``finalize`` may copy
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         problem, reduction, sums = self.problem, self.problem.reduction, {}

@@ -68,8 +68,9 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     kernel, model = kernel_of(problem, candidate, gpu), closest_model(gpu.model, gpu.total_bytes, gpu.capability)
     (units, tflops), dtype = MEASURED[_timed_source(kernel)], problem.compute_dtype
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
+    bandwidth = BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb
     if isinstance(kernel, GpuCode):
-        return kernel.work * problem.flops_per_pair / rate
+        return max(kernel.work * problem.flops_per_pair / rate, kernel.pair_bytes / bandwidth)
     # Kernels compute their padding too, and all scores again for each slice of long values.
     head_dim, value_dim = -(-problem.head_dim // kernel.head_dim) * kernel.head_dim, kernel.value_dim
     slices = -(-problem.value_dim // value_dim) if problem.value_dim else 1
@@ -85,7 +86,7 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
         exp_s = Rates().device_pair_s * _peak_flops(REFERENCE, "loads") / _peak_flops(model, "loads")
     compute_s = slices * padding * max(2 * (head_dim + value_dim) / rate + score_s, exp_s)
     read_bytes = (problem.head_dim + problem.value_dim) * problem.k.itemsize / rows
-    return max(compute_s, read_bytes / (BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb))
+    return max(compute_s, read_bytes / bandwidth)
 
 
 @plan_cache(maxsize=64)

@@ -141,6 +141,7 @@ class GpuCode:
     block_rows: int
     work: float = 1.0  # the operations that it does for each one of the problem
     key_parts: int = 1  # thread blocks that may share the keys of a row
+    pair_bytes: float = 0  # of the GPU's memory that a pair reads and writes, if that may take longer
 
     def __str__(self) -> str:
         return self.description

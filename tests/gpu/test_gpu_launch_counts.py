@@ -1,6 +1,7 @@
 """How many launches and copies an operation takes. Only the mock counts them."""
 
 from collections import Counter
+from functools import partial
 
 import numpy as np
 import pytest
@@ -79,3 +80,16 @@ def test_the_launches_of_linear_attention_at_full_size(monkeypatch, xp):
     monkeypatch.setattr("support.mock_cuda.kernels.Machine.run", lambda _: None)  # count without computing
     counts = launches(lambda: cqsa.linear_attention(x, x, x, causal=True, device="cuda:0"))
     assert counts.total() <= (3 if xp is cupy else 24)
+
+
+def test_rows_on_the_gpu_are_sliced_only_for_scratch_and_the_call_does_not_wait(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.operations.layers.layer.RESIDENT_SCRATCH_BYTES", 0)
+    x, weight = normal(3, 2000, 8), normal(8, 8)
+    on_gpu = cupy.asarray(x), cupy.asarray(weight)
+    assert launches(lambda: cqsa.linear(*on_gpu)) == {"gemm": 1}
+    call = partial(cqsa.linear, split_heads=2, rotary={})
+    assert launches(lambda: call(*on_gpu, residual=call(*on_gpu))) == {"gemm": 8, "attend": 8}
+    mock_cuda.calls.clear()
+    out = call(*on_gpu, residual=call(*on_gpu))
+    assert not [name for name in mock_cuda.calls if name.endswith("Synchronize")]
+    np.testing.assert_allclose(out.get(), 2 * call(x, weight, device="cpu"), atol=2e-5)

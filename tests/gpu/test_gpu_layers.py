@@ -25,7 +25,7 @@ def test_a_layer_allocates_only_its_plan(name, dtype):
     with cupy.cuda.using_allocator(pool.malloc):
         layer(x, **arguments, residual=x, out=out)
     assert_close(out.get(), formula(X.astype("f8")) + X, 2e-6 if dtype == "f4" else 1e-13)
-    assert pool.total_bytes() == 0
+    assert pool.total_bytes() <= layer.plan(x, **arguments, residual=x, out=out)[0].memory_bytes
 
 
 @pytest.mark.mock_ci(cases="bfloat16")

@@ -13,7 +13,6 @@ from ...kernels.cuda.bounds import BOUND_SLOTS
 from ...planner import Problem
 from ...planner.reduction import Part
 from ...scoring.state_layout import State
-from ...system.cupy_internals import without_tf32
 from .states import DeviceState
 
 
@@ -81,13 +80,3 @@ class QueuedKernel(ABC):
         if state.fresh:
             self.problem.state.clear(state.fields, whole=True)
         return state.fields
-
-
-class CupyKernel(QueuedKernel):
-    """A kernel of CuPy's functions."""
-
-    is_serial = True
-
-    def accumulate(self, part: Part, state: DeviceState, out: Any, loaded: Callable[[], None]) -> cupy.cuda.Event:
-        with without_tf32():
-            return super().accumulate(part, state, out, loaded)

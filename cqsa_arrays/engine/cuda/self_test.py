@@ -27,7 +27,6 @@ from ...planner import Problem
 from ...planner.buffers import keys_of_block
 from ...planner.sizes import Residency, aligned
 from ...scoring.block_statistics import BlockStatistics
-from ...system.cupy_internals import without_tf32
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceError
 from ...system.gpu_health import driver_version
@@ -114,7 +113,7 @@ def _self_test(problem: Problem, variants: tuple[Variant, ...], trial: Trial) ->
 
 
 def require_cupy_passed(name: str, probe: object, trial: Callable[[], str]) -> None:
-    """Like ``require_passed`` for the operation ``name``, which CuPy's functions compute.
+    """Like ``require_passed`` for the operation ``name``, which has a probe of its own.
 
     ``trial`` computes what ``repr(probe)`` describes, and returns what is wrong or "". Only a pass is cached.
     """
@@ -123,9 +122,7 @@ def require_cupy_passed(name: str, probe: object, trial: Callable[[], str]) -> N
         return
     machine = f"{describe_gpu(index).model}, driver {driver_version()}, CuPy {cupy.__version__}"
     if (passed := cache_file((name, probe, machine, __version__), "passed")).load() is None:
-        with without_tf32():
-            mismatch = trial()
-        if mismatch:
+        if mismatch := trial():
             raise DeviceError(
                 f"cuda:{index}: {name} fails its self-test on {machine}, and is not used: {mismatch}. {_REPORT} ",
                 USE_THE_CPU,

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 import cupy
 
 from ...planner.reduction import OnGpu
-from ...system.cupy_internals import without_tf32
 from ..whole import HostStep
-from .kernel import CupyKernel, QueuedKernel
+from .kernel import QueuedKernel
 from .states import DeviceState
 
 # Host arrays that are still to be copied to a device, with an event that follows the copies.
@@ -27,14 +26,13 @@ class DeviceStep(HostStep):
         problem.reduction.load(problem, sizes, gpu=True)
         kernel: QueuedKernel = OnGpu.of(problem.reduction).device_kernel(problem, sizes, self._slots)
         try:
-            with without_tf32() if isinstance(kernel, CupyKernel) else nullcontext():
-                for part, own in self.parts(inputs, outputs, {}):
-                    if sizes.state is None:  # each launch finishes its rows
-                        held.append(kernel.launch(part, own))
-                        continue
-                    state = self.new_state(cupy, problem.state, part, own)
-                    held.append(kernel.launch(part, kernel.initialized(DeviceState(state, fresh=True))))
-                    kernel.finalize(DeviceState(state, fresh=False), own)
+            for part, own in self.parts(inputs, outputs, {}):
+                if sizes.state is None:  # each launch finishes its rows
+                    held.append(kernel.launch(part, own))
+                    continue
+                state = self.new_state(cupy, problem.state, part, own)
+                held.append(kernel.launch(part, kernel.initialized(DeviceState(state, fresh=True))))
+                kernel.finalize(DeviceState(state, fresh=False), own)
         finally:
             keep_until_copied(held)
 

@@ -29,8 +29,9 @@ from .step import MAX_BLOCK_ELEMENTS
 BLOCK_ELEMENTS = 1 << 18
 # Blocks of a GPU are this many times as large, because Python launches each of their steps.
 DEVICE_BLOCK_FACTOR = 16
-# Elements of the widest array of a block of products whose rows need no copies: it outlasts its launches.
-RESIDENT_ELEMENTS = 1 << 25
+# Rows that are on a GPU already make blocks of up to so many operations. Those that need scratch are cut again: into
+# slices of about so many bytes of it, but no fewer rows than keep cuBLAS fast.
+RESIDENT_FLOPS, RESIDENT_SCRATCH_BYTES, MIN_RESIDENT_ROWS = 1 << 41, 60 << 20, 2048
 # The operands of a problem or the open inputs, by name: both have a logical ``shape``.
 Shaped = Mapping[str, Any]
 # Returns the errors, in units of roundoff, with which a device stores these intermediate results.
@@ -147,11 +148,23 @@ class Layer(BlockReduction):
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> int:
         rows = self.matrix_rows(problem.named) * (DEVICE_BLOCK_FACTOR if gpu else 1)
-        if problem.result.on_device and problem.rows.in_place:
-            widths = self.device_widths(problem.named)
-            elements = RESIDENT_ELEMENTS if widths else MAX_BLOCK_ELEMENTS
-            rows = max(rows, elements // max(widths, default=self.in_width(problem.named)))
+        if _is_resident(problem):
+            width = max(self.in_width(problem.named), self.out_width(problem.named))
+            row_flops = self.flops_per_pair(problem) * (self.split_heads or 1)
+            rows = max(MIN_RESIDENT_ROWS, min(MAX_BLOCK_ELEMENTS // width, RESIDENT_FLOPS // row_flops))
         return rows * (self.split_heads or 1)
+
+    def slice_rows(self, problem: Problem, sizes: Residency) -> int:
+        """Return the rows of a block for which a GPU has scratch."""
+        rows, row_bytes = self.block_rows(problem, gpu=True), self._device_row_bytes(problem, sizes)
+        if _is_resident(problem) and row_bytes:
+            return min(rows, max(MIN_RESIDENT_ROWS, RESIDENT_SCRATCH_BYTES // row_bytes) * (self.split_heads or 1))
+        return rows
+
+    def _device_row_bytes(self, problem: Problem, sizes: Residency) -> int:
+        widths, itemsize = self.device_widths(problem.named), problem.rows.itemsize
+        is_widened = _written_dtype(problem, sizes) != problem.rows.dtype
+        return sum(widths) * itemsize + is_widened * sum(widths[-1:]) * (problem.compute_itemsize - itemsize)
 
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
         width = self.in_width(problem.named) + self.out_width(problem.named) + self.scratch_width(problem.named)
@@ -160,16 +173,11 @@ class Layer(BlockReduction):
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         if not gpu:
             return super().workspace(problem, sizes, gpu=gpu)
-        tokens, named = sizes.max_block_tokens(self.block_rows(problem, gpu=True)), problem.named
-        rows, widths = sizes.query_heads // (self.split_heads or 1) * tokens, self.device_widths(named)
-        row_bytes = sum(widths) * problem.rows.itemsize
-        if _written_dtype(problem, sizes) != problem.rows.dtype:
-            row_bytes += sum(widths[-1:]) * (problem.compute_itemsize - problem.rows.itemsize)
+        rows = sizes.query_heads // (self.split_heads or 1) * sizes.max_block_tokens(self.slice_rows(problem, sizes))
+        size_bytes = rows * self._device_row_bytes(problem, sizes) + ALIGNMENT * len(self.device_widths(problem.named))
         return (
-            Buffer(
-                "scratch", "scratch of the blocks", MEMORY, (1, rows * row_bytes + ALIGNMENT * len(widths)), "uint8"
-            ),
-            Buffer("frequencies", "frequencies", MEMORY, (1, self.frequency_count(named)), "float64"),
+            Buffer("scratch", "scratch of the blocks", MEMORY, (1, size_bytes), "uint8"),
+            Buffer("frequencies", "frequencies", MEMORY, (1, self.frequency_count(problem.named)), "float64"),
         )
 
     def finishes_in_one_launch(self, problem: Problem) -> bool:
@@ -184,7 +192,10 @@ class Layer(BlockReduction):
         has_tensor_cores = dtype == "float16" or (dtype == "bfloat16" and gpu.capability >= (8, 0))
         similar = "double.cu" if dtype == "float64" else "hopper.cu" if has_tensor_cores else "single.cu"
         products = f", and products of {dtype} by cuBLAS" if self.matrices else ""
-        return GpuCode(self.kind, f"step.cu{products}", similar, 128)
+        # Hidden activations are written and read twice.
+        elements = self.in_width(problem.named) + 4 * sum(self.device_widths(problem.named)[1:-1])
+        pair_bytes = elements * problem.rows.itemsize / (self.split_heads or 1) + problem.result.row_bytes
+        return GpuCode(self.kind, f"step.cu{products}", similar, 128, pair_bytes=pair_bytes)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         self.load(problem, sizes, gpu=True)
@@ -236,6 +247,10 @@ class Layer(BlockReduction):
         values = values + residual
         errors = np.nan_to_num(errors + rounding(residual) + 2 * np.abs(values), posinf=0)
         return values, np.hypot.reduce(unit * errors, axis=3)
+
+
+def _is_resident(problem: Problem) -> bool:
+    return problem.result.on_device and problem.rows.in_place
 
 
 def _written_dtype(problem: Problem, sizes: Residency) -> str:

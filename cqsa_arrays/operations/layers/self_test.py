@@ -59,7 +59,7 @@ def _mismatch(layer: Layer, dtype: str, result: str, tokens: int, width: int, is
     weights = {name: device[name] for name in layer.given if name != "residual"}
     exact = {name: array[at[name]].astype(np.float64) for name, array in arrays.items()}
     has_residual, launcher = "residual" in layer.given, Launcher(layer, weights, frequencies, scratch)
-    launcher.compute(device["x"], device["residual"] if has_residual else None, device["out"], 0)
+    launcher.compute(device["x"], device["residual"] if has_residual else None, device["out"], 0, tokens)
     values, allowed = layer.expected(
         exact["x"], exact["residual"] * has_residual, np.arange(tokens), {name: exact[name][0, 0] for name in weights},
         dtype,

@@ -18,6 +18,7 @@ THREADS, KEPT_PACKS = 256, 4
 MAX_BLOCK_ELEMENTS = 1 << 30
 # Heads that a thread of rotary turns by the same angles. More would leave too few threads.
 HEADS_TOGETHER = 8
+ITEMSIZES = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 _ARGUMENTS = struct.Struct("=" + "Q5q" * 4 + "4Qqd12I")
 _RECORD = np.dtype((np.void, _ARGUMENTS.size))
 _ABSENT = (0,) * 6
@@ -62,6 +63,10 @@ class Rows(NamedTuple):
     @property
     def fields(self) -> tuple[int, ...]:
         return self.address, *self.strides, self.head_stride, self.dim
+
+    def moved(self, axis: int, count: int) -> Rows:
+        """Return the rows from index ``count`` of an ``axis`` on."""
+        return self._replace(address=self.address + count * self.strides[axis] * ITEMSIZES[self.dtype])
 
     def is_aligned(self, pack: int) -> bool:
         outer, middle, inner = self.strides

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import astuple, dataclass, replace
 from fractions import Fraction
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -20,15 +21,12 @@ from ...storage.inputs import Inputs
 from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu, describe_gpu
 from ...system.forks import preload
-from ...system.lazy import plan_cache
 from ..blocks import HostTasks
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows
 from .segments import Segments, last_keys, segments_of
 from .tasks import ChunkTasks
 from .variants import MAX_RUNS, RUN_BYTES, ChunksVariant, chunks_variant, slice_dims
-
-_segments_of = plan_cache(maxsize=2)(segments_of)  # each pass asks, also in a call that takes microseconds
 
 
 @dataclass(frozen=True)
@@ -94,7 +92,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         return self.returns == ("out",) and self.shape[2] > slice_dims(problem.rows.dtype, *self.shape[2:])[0]
 
     def _segments(self, problem: Problem) -> list[Segments]:
-        return _segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
+        return segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         chunks = ChunkTasks(
@@ -123,7 +121,8 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         similar = "double.cu" if variant.element == "float64" else "split.cu" if variant.tensor else "single.cu"
         method = "products on tensor cores" if variant.tensor else "plain arithmetic"
         description = "prefixes.cu, a scan in float64" if self.returns == ("prefixes",) else f"chunks.cu, {method}"
-        return GpuCode(self.kind, description, similar, self.tile_rows)
+        moved_bytes = problem.output_bytes + sum(math.prod(one.shape) * one.itemsize for one in problem.operands)
+        return GpuCode(self.kind, description, similar, self.tile_rows, pair_bytes=moved_bytes / max(1, problem.pairs))
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         cuda, memory = preload(f"{__package__}.cuda"), (next(iter(slots_of(x)), None) for x in ("table", "weights"))
@@ -131,6 +130,11 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
             problem, cuda.Launcher(self._variant(problem), self.chunk, *memory), self._segments(problem),
             self._decays(problem.key_heads), self.offsets, has_state=sizes.state is not None,
         )  # fmt: skip
+
+
+@lru_cache(maxsize=16)  # a call asks for its inputs many times
+def _earlier(kind: type[_Pass], later: _Pass) -> _Pass:
+    return kind(*astuple(later))
 
 
 @dataclass(frozen=True)
@@ -165,7 +169,7 @@ class PrefixSums(_Pass):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        return Input("sums", ROWS, made_by=ChunkSums(*astuple(self))), *(Input(x, None, promoted=False) for x in "qk")
+        return Input("sums", ROWS, made_by=_earlier(ChunkSums, self)), *(Input(x, None, promoted=False) for x in "qk")
 
     def checked(self, inputs: Inputs) -> Inputs:
         return inputs.updated(earlier_sums=inputs["sums"])
@@ -204,7 +208,7 @@ class LinearAttention(_Pass):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        given, earlier = (Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)), PrefixSums(*astuple(self))
+        given, earlier = (Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)), _earlier(PrefixSums, self)
         prefixes = Input("prefixes", COLUMNS, promoted=False, made_by=earlier, tokens_per_row=Fraction(1, self.chunk))
         return (*given, prefixes) if self.shape[1] > self.chunk else given
 

@@ -14,6 +14,7 @@ from ...scoring.masking.head_masks import HeadMasks, head_masks
 from ...scoring.masking.intervals import PiecewiseMask, piecewise
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
+from ...system.lazy import plan_cache
 
 
 class Run(NamedTuple):
@@ -54,6 +55,7 @@ class Segments:
                 yield Run(own, keys, bool(slope), low < start)
 
 
+@plan_cache(maxsize=2)  # each pass asks, also in a call that takes microseconds
 def segments_of(mask: Mask, batch: int, queries: int, keys: int) -> list[Segments]:
     """Return the segments of each batch entry. Raises ArgumentError for a mask that has none."""
     masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
