@@ -178,6 +178,8 @@ def check_options(options: object) -> None:
     if not (isinstance(options.reads, str) and options.reads in READS):
         remedy = "'auto' lets the planner choose."
         raise ArgumentError("reads", shown(options.reads), f"one of {', '.join(READS)}", remedy)
+    if not isinstance(options.skip, (bool, np.bool_)):
+        raise ArgumentError("skip", shown(options.skip), "True or False", "Leave it out to skip where that pays.")
     check_locking(options.locking)
     check_depth(options.check_inputs)
     whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)

@@ -38,6 +38,9 @@ class Options:
         How contiguous data sets in files are read: through windows of a memory map, or by positioned reads. "auto" maps
         files on a local disk, unless that would slow a job that is bound by reading. The plan says which is used, and
         why. The result is the same, and a truncated file raises StorageError either way.
+    skip : bool, default True
+        Whether a large call with a distance or ALiBi first proves which pairs cannot matter, and leaves them out. The
+        result is as exact either way. An unfinished job continues as it began.
     overwrite : bool, default False
         Whether an existing output file may be replaced.
     sync : bool, default True
@@ -104,6 +107,7 @@ class Options:
     sync: bool = True
     kernel: str = "auto"
     reads: str = "auto"
+    skip: bool = True
 
     def __repr__(self) -> str:
         changed = (f for f in fields(self) if getattr(self, f.name) != f.default)

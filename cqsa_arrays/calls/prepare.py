@@ -101,13 +101,13 @@ def plan_pass(one: Pass) -> Job:
     )
     as_statistics = request.out is None and not request.reduction.keeps_library
     alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
-    plan = _planned(one, problem, used := gpus[:1] if alone else gpus)
+    plan = plan_problem(one, problem, used := gpus[:1] if alone else gpus)
     if request.device == "cuda" and len(gpus) > 1 and not as_statistics and plan.expected_s > WORTH_SHARING_S:
-        plan = _planned(one, problem, used := gpus)
+        plan = plan_problem(one, problem, used := gpus)
     return Job(request, one.inputs, one.rows, one.attention, one.outputs, one.began, used, plan=plan)
 
 
-def _planned(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
+def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
     """Return the plan. Several GPUs share its lanes, of which each has at least one."""
     request, inputs, gpu, options = one.request, one.inputs, gpus[0] if gpus else None, one.request.options
     lanes = max(options.lanes, len(gpus))
@@ -127,7 +127,7 @@ def _planned(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
     return replace(plan, device_reason=one.device_reason)
 
 
-def wait_for_inputs(job: Job) -> None:
+def wait_for_inputs(job: Pass) -> None:
     """Wait for the caller's current stream on each GPU that computes or holds an input.
 
     Work there may still write inputs, also page-locked ones on the host, or use the memory of the result. A run has

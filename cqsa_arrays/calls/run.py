@@ -31,6 +31,7 @@ from .request import Job, Request
 from .results import file_outputs, handed_back, result_arrays, stored_results
 from .resumable.share import NO_SIGNALS, require_ended, run_share
 from .resumable.work import run_durable_passes
+from .skipping import announced, may_skip, seems_to_skip, skipping
 from .whole import plan_whole, read_inputs
 
 
@@ -45,10 +46,11 @@ def run_call(request: Request) -> dict[str, Any]:
 def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]] | None) -> dict[str, Any]:
     with ExitStack() as opened:
         passes, results = check_call(request, opened), None
-        if (whole := plan_whole(passes)) is not None:  # all is in memory, and fits
+        first = may_skip(passes[0])
+        if not seems_to_skip(passes[0], first) and (whole := plan_whole(passes)):  # all is in memory, and fits
             call, sources = whole
             results = call.run(passes[-1].request, read_inputs(passes[0], sources))
-            if results is not None and described is not None:
+            if results is not None and described is not None and first is None:
                 remember(*described, passes, call, sources)
         if results is None:
             jobs = plan_passes(request, passes, opened)
@@ -67,7 +69,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
     request = merged_batches(checked_request(replace(request, dry_run=True)))[0]
     with ExitStack() as opened:
-        return tuple(job.plan for job in plan_passes(request, check_call(request, opened), opened))
+        return tuple(map(announced, plan_passes(request, check_call(request, opened), opened)))
 
 
 def work_on(
@@ -146,6 +148,11 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
         with ExitStack() as stack:
             return compute(job, ChangeWatch(stack))
     watch.add(job.inputs)
+    with skipping(job) as job:
+        return _compute(job, watch)
+
+
+def _compute(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
     request, result = job.request, job.plan.problem.result
     make_ready(job.plan)
     if (scratch := job.plan.budget.scratch) is not None:
@@ -180,5 +187,8 @@ def _execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
             except DeviceMemoryError as error:  # raised before anything is computed
                 plan = smaller_plan(plan, error, job.request.options, job.gpu)
             else:
-                learn(plan, job.gpu, report, job.cpu_s)
-                return report
+                break
+    learn(plan, job.gpu, report, job.cpu_s)
+    if problem.order is not None:
+        problem.order.restore(sink)
+    return report

@@ -163,7 +163,7 @@ def _summary(report: RunReport, plan: Plan) -> str:
         f"{format_seconds(report.elapsed_s)}, {report.rate / 1e9:.1f} GFLOP/s, {plan.cover_name} cover,"
         f" read {format_bytes(report.input_read_bytes)}, moved {format_bytes(report.state_moved_bytes)} of states,"
         f" used at most {format_bytes(plan.memory_bytes)} on {plan.device}"
-    )
+    ) + (f"\nskipped {plan.problem.skipping}: {plan.problem.pairs:.3g} pairs are left" if plan.problem.skipping else "")
 
 
 def submit(arguments: Namespace) -> bool:

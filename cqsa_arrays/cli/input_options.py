@@ -96,6 +96,10 @@ def _add_scores(parser: Parser) -> None:
         help="add an array (batch, heads, queries, keys) to the scores, in which axes of length 1 count for all "
         "(default: none)",
     )  # fmt: skip
+    add(
+        "--no-skip", dest="skip", action="store_false",
+        help="compute every pair, also those that a distance or ALiBi proves negligible",
+    )  # fmt: skip
 
 
 def listed(names: tuple[str, ...]) -> str:

@@ -30,7 +30,7 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
         lanes=_lanes(arguments), cpu_lanes=arguments.cpu_lanes, checkpoint_s=arguments.checkpoint_s,
         restart=getattr(arguments, "restart", False), follow_links=arguments.follow_links, locking=arguments.locking,
         check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
-        kernel=arguments.kernel, reads=arguments.reads,
+        kernel=arguments.kernel, reads=arguments.reads, skip=getattr(arguments, "skip", True),
     )  # fmt: skip
     if arguments.command in OPERATIONS:
         return _operation_request(OPERATIONS[arguments.command], arguments, options)

@@ -132,7 +132,7 @@ def _merge_parts(out: str, job: Job) -> int:
     """Return how many workers can merge the lanes of the job at the same time, at least 1."""
     try:
         saved = SavedJob.of(out, lambda record: plan_of(job, record))
-    except (ArgumentError, StorageError):  # it is finished
+    except (ArgumentError, BudgetError, StorageError):  # it is finished, or its plan fits only because it skips
         return 1
     return max(1, saved.plan.merge_parts)
 

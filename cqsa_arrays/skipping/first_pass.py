@@ -17,22 +17,25 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance, DotProduct
-from ..storage import Layout, TokenSource, as_source
 from ..storage.inputs import Inputs
 from ..storage.source import content_key
 from ..system.lazy import lazy_attribute
-from ..system.maps import allocate
 from . import window
-from .order import MAX_TOKENS, Order, sorted_copy, spatial_order
-from .points import Search
+from .boxes import MAX_NODES
+from .points import SAMPLE_POINTS, Search
 from .reading import Resources, Side, read_block
+from .sorting import MAX_TOKENS, Sorting
 from .verdict import SORTED, STORED, WINDOW, Relevance, Verdict
 
 # The first pass must save this many pairs for each token that it reads: of a search for points, and of a window. A GPU
 # computes so many times as fast as the host that makes the pass.
-MIN_SEARCH_PAIRS, MIN_WINDOW_PAIRS, GPU_SPEED = 3000, 1000, 32
+MIN_SEARCH_PAIRS, MIN_WINDOW_PAIRS, GPU_SPEED = 6000, 1000, 128
+# It must also save the time of planning twice, in operations of the CPU. An exponential counts as many as the second.
+MIN_SAVED_FLOPS, EXP_FLOPS = 4e9, 32
 # A sparse mask costs more for each pair, so it must leave no more than this share.
 MAX_LIVE_SHARE = 0.75
+# So many pairs of a sample must be negligible.
+MIN_FAR_SHARE = 0.5
 # A mask with more intervals for each row is sparse already, and slow to intersect.
 MAX_LAYERS = 4
 # Queries that share a search: a panel of the CPU kernel, or a part of a GPU's launch; more if there are too many.
@@ -41,10 +44,14 @@ CPU_LEAF, GPU_LEAF, MAX_LEAVES = 48, 384, 1 << 19
 RESERVED_SHARE = 1 / 8
 
 
-def has_bounds(attention: Attention, inputs: Inputs) -> bool:
-    """Whether scores of this kind can be bounded. An array or a formula can hide a near key, or raise a far one."""
+def has_bounds(attention: Attention, inputs: Inputs, *, at_any_size: bool) -> bool:
+    """Whether the scores can be bounded, and are enough to try. An array or a formula can hide or raise any key."""
     score, mask = attention.score, attention.mask
-    if isinstance(score, Distance) != (attention.bias is None) or score.formula is not None or inputs.bias is not None:
+    if (type(score) is Distance) != (attention.bias is None) or score.formula is not None or inputs.bias is not None:
+        return False
+    if min(*inputs.q.shape, *inputs.k.shape) == 0:
+        return False
+    if not at_any_size and min(inputs.q.shape[2], inputs.k.shape[2]) < MIN_WINDOW_PAIRS:
         return False
     return not isinstance(mask, Condition) and is_listed(mask) and len(mask.layers) <= MAX_LAYERS
 
@@ -66,10 +73,12 @@ class FirstPass:
     threads: int
     on_gpu: bool
     may_sort: bool
+    scratch: str | None = None
 
     @lazy_attribute
     def _resources(self) -> Resources:
-        return Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads)
+        token_bytes = max(self.queries.token_bytes, self.keys.token_bytes)
+        return Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads, MAX_NODES * token_bytes)
 
     @lazy_attribute
     def _pairs(self) -> int:
@@ -83,7 +92,8 @@ class FirstPass:
 
     def _saves(self, live_pairs: float, pairs_per_token: int) -> bool:
         tokens = math.prod(self.queries.points.shape[:2]) * (self.queries.tokens + self.keys.tokens)
-        cost = tokens * pairs_per_token * (GPU_SPEED if self.on_gpu else 1)
+        min_pairs = MIN_SAVED_FLOPS / (4 * self.keys.points.shape[3] + EXP_FLOPS)
+        cost = max(tokens * pairs_per_token, min_pairs) * (GPU_SPEED if self.on_gpu else 1) if pairs_per_token else 0
         return live_pairs <= MAX_LIVE_SHARE * self._pairs and self._pairs - live_pairs >= cost
 
     def may_pay(self) -> bool:
@@ -92,17 +102,22 @@ class FirstPass:
             return False
         if self.attention.bias is None:
             return self._saves(0, MIN_SEARCH_PAIRS) and bool(np.isfinite(self._search.factors).all())
-        if not self._saves(0, MIN_WINDOW_PAIRS):
-            return False
-        reaches = self._reaches(np.zeros(self.queries.points.shape[1]))
-        return self._saves(self._count(self._windowed(reaches)), MIN_WINDOW_PAIRS)
+        return self._saves(0, MIN_WINDOW_PAIRS) and self._window_pays(np.zeros(self.queries.points.shape[1]))
+
+    def _window_pays(self, products: np.ndarray) -> bool:
+        return self._saves(self._count(self._windowed(self._reaches(products))), MIN_WINDOW_PAIRS)
 
     def sample_pays(self) -> bool:
-        """Whether a sample of the points lets the pass seem worth trying. The larger the call, the less is risked."""
-        if self.attention.bias is not None or self._saves(0, 100 * MIN_SEARCH_PAIRS):
+        """Whether a sample of the tokens lets the pass seem worth trying. The larger the call, the less is risked."""
+        if isinstance(score := self.attention.score, DotProduct):
+            products = window.largest_products(score, self.queries, self.keys, self._resources, SAMPLE_POINTS)
+            return self._window_pays(products)
+        if self._saves(0, 100 * MIN_SEARCH_PAIRS):
             return True
-        looseness = 2.0 if self._saves(0, 10 * MIN_SEARCH_PAIRS) else 3.0
-        return self._search.far_share(looseness) >= 0.5
+        looseness = 2.0 if self._saves(0, 5 * MIN_SEARCH_PAIRS) else 3.0
+        if self._search.far_share(looseness, in_stored_order=False) < MIN_FAR_SHARE:
+            return False
+        return self._sorts or self._search.far_share(looseness, in_stored_order=True) >= MIN_FAR_SHARE
 
     def run(self) -> tuple[Mask, Verdict] | None:
         """Return the mask of the pairs that may matter, and how it was made; None if it saves too little."""
@@ -113,7 +128,7 @@ class FirstPass:
         else:
             leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
             leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
-            found = self._near_keys(leaf, sorts=self.obstacle_to_sorting(self._is_square) is None, is_bound=False)
+            found = self._near_keys(leaf, sorts=self._sorts, is_bound=False)
         return found if found is not None and self._saves(self._count(found[0]), 0) else None
 
     def repeat(self, stored: Mapping[str, Any]) -> tuple[Mask, Verdict] | None:
@@ -160,42 +175,33 @@ class FirstPass:
                 return False
         return True
 
+    @lazy_attribute
+    def _sorts(self) -> bool:
+        return self.obstacle_to_sorting(self._is_square) is None
+
     def obstacle_to_sorting(self, is_square: bool) -> str | None:
         """Return why the points stay in stored order, if they do."""
-        search, tokens = replace(self._search, is_square=is_square), max(self.queries.tokens, self.keys.tokens)
+        search = replace(self._search, is_square=is_square)
         if not self.may_sort:
             return "this kernel needs it"
         if not (search.hides_nothing or search.hides_only_own):
             return "the mask depends on it"
-        orders, copies = self._sorted_bytes(is_square)
-        needed = orders + max(copies, tokens * search.factors.nbytes) + 8 * tokens
-        if tokens > MAX_TOKENS or needed > self.room_bytes * (1 - 2 * RESERVED_SHARE):
-            return "sorted inputs do not fit the budget"
-        return None
+        return None if self._sorting(is_square).fits else "the coordinates do not fit the budget"
 
-    def _copies(self, is_square: bool) -> dict[object, tuple[bool, TokenSource, list[str]]]:
-        """Return the distinct sorted copies: whether each is in the order of the keys, its source and its names."""
-        copies: dict[object, tuple[bool, TokenSource, list[str]]] = {}
-        for of_keys, side in ((is_square, self.queries), (True, self.keys)):
-            for name, source in side.sources.items():
-                original = self.keys.points if is_square and source is side.points else source
-                key = of_keys, content_key(original) or id(original)
-                copies.setdefault(key, (of_keys, original, []))[2].append(name)
-        return copies
+    def _sorting(self, is_square: bool) -> Sorting:
+        return Sorting(self.queries, self.keys, is_square, self._kept_bytes, self._resources)
 
-    def _sorted_bytes(self, is_square: bool) -> tuple[int, int]:
-        """Return the memory of the orders, and that of the sorted inputs."""
-        sides = (self.keys,) if is_square else (self.queries, self.keys)
-        sources = (source for _, source, _ in self._copies(is_square).values())
-        copies = sum(math.prod(source.shape) * source.dtype.itemsize for source in sources)
-        return sum(4 * math.prod(side.points.shape[:3]) for side in sides), copies
+    @property
+    def _kept_bytes(self) -> int:
+        return int(self.room_bytes * (1 - 2 * RESERVED_SHARE))
 
     def _near_keys(self, leaf: int, *, sorts: bool, is_bound: bool) -> tuple[Mask, Verdict] | None:
         """Search for the keys near each ``leaf`` queries: for more if memory is short, unless a job ``is_bound``."""
         search, order = replace(self._search, is_square=self._is_square), None
-        held_bytes, room_bytes = 0, int(self.room_bytes * (1 - 2 * RESERVED_SHARE))
+        held_bytes, room_bytes = 0, self._kept_bytes
         if sorts:
-            order, held_bytes = self._sorted(), sum(self._sorted_bytes(self._is_square))
+            sorting = self._sorting(self._is_square)
+            order, held_bytes = sorting.run(search.factors, self.outputs, self.scratch), sorting.held_bytes
             queries, keys = (
                 replace(side, sources={name: order.inputs[name] for name in side.sources})
                 for side in (self.queries, self.keys)
@@ -209,17 +215,3 @@ class FirstPass:
             order = replace(order, spare_bytes=room_bytes - held_bytes)
             checksum = zlib.crc32(order.keys.data, zlib.crc32(order.queries.data, checksum))
         return mask, Verdict(SORTED if sorts else STORED, (leaf,), self.attention.mask, checksum, held_bytes, order)
-
-    def _sorted(self) -> Order:
-        def order_of(side: Side) -> np.ndarray:
-            order = allocate(side.points.shape[:3], np.int32)
-            for head in np.ndindex(order.shape[:2]):
-                spatial_order(side, head, self._search.factors, self._resources, order[head])
-            return order
-
-        of_keys, sources = order_of(self.keys), dict[str, TokenSource]()
-        of_queries = of_keys if self._is_square else order_of(self.queries)
-        for along_keys, source, names in self._copies(self._is_square).values():
-            copy = sorted_copy(source, of_keys if along_keys else of_queries, self._resources)
-            sources |= {name: as_source(copy, f"{name}, sorted in space", Layout("bhnd")) for name in names}
-        return Order(Inputs(**sources), of_queries, of_keys, self.outputs, self._resources)

@@ -11,18 +11,21 @@ from ..scoring.masking import algebra
 from ..scoring.masking.base import Mask
 from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, Window
-from ..scoring.masking.patterns import of_intervals
+from ..scoring.masking.patterns import of_intervals, runs_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
+from ..storage import HostSource
 from ..system.lazy import lazy_attribute
 from .boxes import MAX_NODES, Tree, boxes_of
-from .order import CELL
 from .reading import MIN_SLICE_BYTES, Resources, Side, read_block
+from .sorting import CELL
 from .verdict import Relevance
 
 # Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
 RUN_BYTES = 224
 SAMPLE_POINTS = 64
+# The search of a head ends if so many leaves from all over it need more than this share of the keys.
+TRIALS, DENSE_SHARE = 6, 0.9
 
 
 @dataclass(frozen=True)
@@ -75,14 +78,23 @@ class Search:
         roundings = 4 * (len(self.factors) + 8)
         return radii * (1 + roundings * info.eps) + roundings * info.tiny
 
-    def far_share(self, looseness: float) -> float:
+    @np.errstate(all="ignore")
+    def far_share(self, looseness: float, *, in_stored_order: bool) -> float:
         """Estimate the share of the pairs that can be skipped, if boxes multiply distances by ``looseness``."""
-        head = self.heads[-1]
-        queries, keys = _sample(self.queries, head, 1), _sample(self.keys, self.key_head(head), 3)
-        with np.errstate(all="ignore"):
-            squares = np.square((queries[::2, None] - keys) * self.factors) @ np.ones_like(self.factors)
-            nearest = np.fmin.reduce(squares, axis=1, keepdims=True)
-            return float(np.mean(squares > self.radii(nearest * looseness**2)))
+        head, far = self.heads[-1], 0
+        places = np.arange(SAMPLE_POINTS) * (self.keys.tokens - CELL) // SAMPLE_POINTS
+        keys, extent = _points_at(self.keys, self.key_head(head), places.clip(0)), 0.0
+        if in_stored_order:  # of the box of consecutive keys
+            following = _points_at(self.keys, self.key_head(head), places + CELL - 1)
+            extent = np.median(np.square((following - keys) * self.factors).sum(axis=1))
+        places = (4 * np.arange(SAMPLE_POINTS // 2) + 1) * self.queries.tokens // (2 * SAMPLE_POINTS)
+        queries = _points_at(self.queries, head, places)
+        for some in self.resources.slices(len(queries), keys.nbytes):
+            differences = (queries[some.slice, None] - keys) * self.factors
+            squares = np.einsum("qkd,qkd->qk", differences, differences)
+            nearest = np.fmax(np.fmin.reduce(squares, axis=1, keepdims=True), extent)
+            far += int(np.count_nonzero(squares > self.radii(nearest * looseness**2)))
+        return far / (len(queries) * len(keys))
 
     def live_mask(self, leaf: int, room_bytes: int) -> tuple[Mask, int, int] | None:
         """Return the mask in which each ``leaf`` queries see the keys near them, its memory and its checksum.
@@ -96,8 +108,8 @@ class Search:
             if (runs := self._runs(head, leaf, cell, (room_bytes - held_bytes) // RUN_BYTES)) is None:
                 return None
             held_bytes, checksum = held_bytes + RUN_BYTES * runs.shape[1], zlib.crc32(runs.data, checksum)
-            starts = np.arange(0, self.queries.tokens, leaf)
-            live = of_intervals(starts, np.bincount(runs[0], minlength=len(starts)), runs[1], runs[2])
+            firsts, starts = runs_of(runs[0])
+            live = of_intervals(starts, np.diff(firsts, append=runs.shape[1]), runs[1], runs[2])
             mask, is_exact = algebra.combined("and", live, self.mask.of(*head))
             assert is_exact, "the mask has few layers"
             masks.append(mask)
@@ -105,34 +117,42 @@ class Search:
         return head_masks([masks[at : at + heads] for at in range(0, len(masks), heads)]), held_bytes, checksum
 
     def _runs(self, head: tuple[int, int], leaf: int, cell: int, max_runs: int) -> np.ndarray | None:
-        if max_runs < self.queries.tokens // leaf:
+        """Return the runs of keys of all leaves of a head, as ``_search`` does; None if they are too many."""
+        if max_runs < (leaves := self.queries.tokens // leaf):
             return None
         tree, counts = Tree(self.keys, self.key_head(head), cell, self.factors, self.resources), list[int]()
-        lowest = (leaf // 2 // cell).bit_length() - 1
-        leaves_at_once = max(1, self.resources.slice_bytes // (MAX_NODES * max(8, self.factors.nbytes)))
 
-        def search(rows: Range) -> list[np.ndarray]:
-            if sum(counts) > max_runs:
-                return []
-            points, _, special = self.queries.read(head, rows)
-            anchors = np.maximum.reduceat(self._anchors(tree, head, rows, points), np.arange(0, len(rows), leaf))
-            boxes, has_special = boxes_of(points, special, leaf)
-            radii, found = np.where(has_special, np.inf, self.radii(anchors)), []
-            homes = np.arange(rows.start, rows.stop, leaf) if self.is_square else tree.descend(points[::leaf], 0) * cell
-            for some in Range(0, len(radii)).split(leaves_at_once):
-                runs = tree.within(boxes[:, some.slice], radii[some.slice], lowest)
-                home = homes[some.slice][runs[0]]
-                runs[0] += rows.start // leaf + some.start
-                found.append(runs[:, np.argsort(2 * runs[0] - ((runs[1] <= home) & (home < runs[2])), kind="stable")])
-                counts.append(runs.shape[1])
-            return found
+        def search(rows: Range) -> np.ndarray:
+            runs = self._search(tree, head, leaf, rows) if sum(counts) <= max_runs else np.zeros((3, 0), np.intp)
+            counts.append(runs.shape[1])
+            return runs
 
-        found = self.resources.map(
-            search, self.resources.slices(self.queries.tokens, max(16, self.queries.token_bytes), leaf)
-        )
-        return (
-            None if sum(counts) > max_runs else np.ascontiguousarray(np.hstack([one for some in found for one in some]))
-        )
+        def is_dense(number: int) -> bool:
+            start = (2 * number + 1) * leaves // (2 * TRIALS) * leaf
+            _, low, high = self._search(tree, head, leaf, Range(start, start + leaf))
+            return (high - low).sum() > DENSE_SHARE * tree.tokens
+
+        with np.errstate(all="ignore"):
+            if leaves > 32 * TRIALS and all(map(is_dense, range(TRIALS))):
+                return np.array([[0], [0], [tree.tokens]])
+        slices = self.resources.slices(self.queries.tokens, max(16, self.queries.token_bytes), leaf)
+        found = self.resources.map(search, slices)
+        return None if sum(counts) > max_runs else np.ascontiguousarray(np.hstack(found))
+
+    def _search(self, tree: Tree, head: tuple[int, int], leaf: int, rows: Range) -> np.ndarray:
+        """Return the runs (3, n) that the leaves of ``rows`` need: first row, first key, end. The nearest is first."""
+        points, _, special = self.queries.read(head, rows)
+        starts, found = np.arange(0, len(rows), leaf), []
+        boxes, has_special = boxes_of(points, special, leaf)
+        radii = self.radii(np.maximum.reduceat(self._anchors(tree, head, rows, points), starts))
+        radii[has_special] = np.inf
+        homes = rows.start + starts if self.is_square else tree.descend(points[::leaf], 0) * tree.cell
+        for some in self.resources.slices(len(starts), MAX_NODES * max(8, self.factors.nbytes)):
+            runs = tree.within(boxes[:, some.slice], radii[some.slice], (leaf // 2 // tree.cell).bit_length() - 1)
+            home = homes[some.slice][runs[0]]
+            runs[0] = rows.start + starts[some.slice][runs[0]]
+            found.append(runs[:, np.argsort(runs[0] - ((runs[1] <= home) & (home < runs[2])), kind="stable")])
+        return np.hstack(found)
 
     @lazy_attribute
     def _own_key_suffices(self) -> bool:
@@ -159,9 +179,10 @@ class Search:
         return anchors
 
 
-def _sample(side: Side, head: tuple[int, int], phase: int) -> np.ndarray:
-    """Return points from all over a head. Each ``phase``, from 0 to 3, gives other tokens."""
-    places = (4 * np.arange(SAMPLE_POINTS) + phase) * side.tokens // (4 * SAMPLE_POINTS)
+def _points_at(side: Side, head: tuple[int, int], places: np.ndarray) -> np.ndarray:
+    """Return the points at ascending ``places``. Those that are near each other are read together."""
+    if side.points.in_place and isinstance(side.points, HostSource):
+        return side.points.array[head][places]
     reads = np.split(places, np.flatnonzero(np.diff(places * side.token_bytes // MIN_SLICE_BYTES)) + 1)
     blocks = (read_block(side.points, head, Range(int(at[0]), int(at[-1]) + 1), side.dtype)[at - at[0]] for at in reads)
     return np.concatenate(list(blocks))

@@ -27,11 +27,11 @@ class Resources:
     slice_bytes: int
 
     @classmethod
-    def within(cls, room_bytes: int, threads: int) -> Resources:
+    def within(cls, room_bytes: int, threads: int, min_slice_bytes: int) -> Resources:
         """Return resources whose temporary arrays take at most ``room_bytes``, if one thread can do with so few."""
-        slices_bytes = room_bytes // TEMPORARY_SLICES
-        threads = max(1, min(threads, slices_bytes // MIN_SLICE_BYTES))
-        return cls(threads, max(MIN_SLICE_BYTES, min(MAX_SLICE_BYTES, slices_bytes // threads)))
+        slices_bytes, least = room_bytes // TEMPORARY_SLICES, max(MIN_SLICE_BYTES, min_slice_bytes)
+        threads = max(1, min(threads, slices_bytes // least))
+        return cls(threads, max(least, min(MAX_SLICE_BYTES, slices_bytes // threads)))
 
     @property
     def size_bytes(self) -> int:

@@ -27,22 +27,24 @@ PRODUCT_SLACK, BIAS_SLACK = 1 + 2**-6, 2**-16
 MAX_PRODUCT = 1e30
 
 
-def largest_products(score: DotProduct, queries: Side, keys: Side, resources: Resources) -> np.ndarray:
-    """Return a bound on the size of the scores of each query head, without bias; inf if a token is special."""
-    of_queries = _largest_norms(queries, resources)
-    of_keys = of_queries if list(keys.distinct) == list(queries.distinct) else _largest_norms(keys, resources)
+def largest_products(
+    score: DotProduct, queries: Side, keys: Side, resources: Resources, tokens: int = tables.MAX_TOKENS
+) -> np.ndarray:
+    """Return for each query head a bound on the size of products of the first ``tokens``; inf if one is special."""
+    of_queries = _largest_norms(queries, resources, tokens)
+    of_keys = of_queries if list(keys.distinct) == list(queries.distinct) else _largest_norms(keys, resources, tokens)
     with np.errstate(all="ignore"):
         bounds = abs(score.scale) * PRODUCT_SLACK * of_queries * of_keys.repeat(len(of_queries) // len(of_keys))
     return np.where(bounds < MAX_PRODUCT, np.minimum(bounds, (score.softcap or np.inf) * PRODUCT_SLACK), np.inf)
 
 
-def _largest_norms(side: Side, resources: Resources) -> np.ndarray:
-    def largest(head: tuple[int, int], tokens: Range) -> float:
-        _, norms, special = side.read(head, tokens)
+def _largest_norms(side: Side, resources: Resources, tokens: int) -> np.ndarray:
+    def largest(head: tuple[int, int], some: Range) -> float:
+        _, norms, special = side.read(head, some)
         return math.inf if special.any() else float(norms.max())
 
     batch, heads, _, dim = side.points.shape
-    slices = resources.slices(side.tokens, side.token_bytes)
+    slices = resources.slices(min(tokens, side.tokens), side.token_bytes)
     squares = [max(resources.map(partial(largest, (b, h)), slices)) for b in range(batch) for h in range(heads)]
     return np.sqrt(np.reshape(squares, (batch, heads)).max(axis=0) + dim * float(np.finfo(side.dtype).tiny))
 

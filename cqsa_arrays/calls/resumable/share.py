@@ -42,6 +42,7 @@ from ..plans import adopted_plan, smaller_plan, with_lanes
 from ..prepare import wait_for_inputs
 from ..request import Job, Request
 from ..results import file_outputs
+from ..skipping import skipping
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
 JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")
@@ -74,7 +75,7 @@ def run_share(
     when one of ``signals`` arrives; these map signal numbers to reasons. Without ``stop``, the time limit of the
     request stops the job, and so does Ctrl-C, which then raises KeyboardInterrupt. It may be a pass of a ``call``.
     """
-    with recorded(job.request.options.trace):
+    with recorded(job.request.options.trace), skipping(job) as job:
         make_ready(job.plan)
         if (scratch := job.plan.budget.scratch) is not None:
             remove_abandoned(scratch)
@@ -183,6 +184,7 @@ def _request_record(job: Job) -> dict[str, object]:
             "scratch": None if options.scratch is None else os.path.abspath(options.scratch),
             "locking": request.locking,
             "reads": options.reads,
+            "skip": bool(options.skip),
         },
     }
 
@@ -233,7 +235,7 @@ def resumed(
         kept = {"cpu_lanes": 0, **stored["options"]}  # formats 1 and 3 have no lanes for processors
         chosen = replace(
             options, durable=True, overwrite=overwrite, restart=False, locking=locking,
-            reads=kept.get("reads", "auto"),
+            reads=kept.get("reads", "auto"), skip=kept.get("skip") is True,
             **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
         )  # fmt: skip
         return Request(

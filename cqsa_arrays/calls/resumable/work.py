@@ -67,7 +67,7 @@ def run_durable_passes(
         if isinstance(error, CqsaError):
             raise
         raise StorageError(f"{error.filename or out}: {error.strerror}. The job keeps its files there.") from error
-    return replace(ended, others=(), left=0), passes[-1].plan
+    return replace(ended, others=(), left=0), ended.plan or passes[-1].plan
 
 
 @dataclass(slots=True)
@@ -162,7 +162,8 @@ class _Worker:
         """Return the request of a pass, with the files of those before it."""
         request, paths = self.passes[number].request, self.record.outputs
         overwrite = paths[number] == self.record.out and (request.options.overwrite or self.record.overwrite)
-        options = replace(request.options, restart=False, trace=None, overwrite=overwrite)
+        skip = self.record.request["options"].get("skip") is True
+        options = replace(request.options, restart=False, trace=None, overwrite=overwrite, skip=skip)
         made = {one.name: f"{paths[n]}:/{one.name}" for n in range(number) for one in self.passes[n].outputs}
         return replace(request, out=paths[number], options=options).with_arrays(made)
 

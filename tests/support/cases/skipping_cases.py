@@ -30,7 +30,7 @@ def cloud(kind, rng, points, dim, dtype="float32"):
 @pytest.fixture
 def verdicts(monkeypatch):
     """Calls of any size skip. The list gets the method of each first pass, and the share of the pairs that it left."""
-    for name, value in {"MIN_SEARCH_PAIRS": 0, "MIN_WINDOW_PAIRS": 0, "MAX_LIVE_SHARE": 1}.items():
+    for name, value in {"MIN_SEARCH_PAIRS": 0, "MIN_WINDOW_PAIRS": 0, "MAX_LIVE_SHARE": 1, "MIN_FAR_SHARE": 0}.items():
         monkeypatch.setattr(first_pass, name, value)
     seen, run = [], first_pass.FirstPass.run
 

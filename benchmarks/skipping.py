@@ -1,0 +1,134 @@
+"""What skipping gains, as ratios to peers in the same run; and two jobs that would take days without it.
+
+    python benchmarks/skipping.py calls [--json benchmarks/results/skipping.json]
+    python benchmarks/skipping.py alibi --directory DIR [--tokens N] [--slope 0.00390625 --device cuda] [--json ...]
+    python benchmarks/skipping.py density --directory DIR [--tokens N] [--json ...]
+
+"calls" needs scikit-learn and SciPy. Each job is killed after a commit, resumed, and verified on 16 rows against all
+keys. DIR needs 37 bytes a token for "alibi", whose q, k and v are one data set, and 24 for "density".
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import h5py
+import numpy as np
+from billion import drop_from_cache, has_committed, run
+from report import machine, store, table
+
+import cqsa_arrays as cqsa
+
+TIMING_S, MIN_TURNS = 3.0, 3
+JOBS = {"alibi": (1 << 30, 37), "density": (10**8, 24)}  # tokens, and bytes on the disk for each
+ALL_PAIRS = cqsa.Options(skip=False)
+Row = dict[str, object]
+
+
+def compared(call: str, peer: str, ours: Callable[[], object], theirs: Callable[[], object]) -> Row:
+    """Return the best times of alternating calls."""
+    times: list[list[float]] = [[], []]
+    while len(times[0]) < MIN_TURNS or sum(map(sum, times)) < TIMING_S:
+        for function, own in zip((ours, theirs), times, strict=True):
+            began = time.perf_counter()
+            function()
+            own.append(time.perf_counter() - began)
+    our_s, their_s = map(min, times)
+    return {"call": call, "peer": peer, "ours, s": our_s, "peer, s": their_s, "ratio": their_s / our_s}
+
+
+def bandwidth_for(points: int) -> float:
+    """Return the bandwidth at which 100 points of the unit square lie within five of them."""
+    return math.sqrt(4 / (math.pi * points))
+
+
+def calls() -> Iterator[Row]:
+    from scipy.spatial import KDTree
+    from sklearn.neighbors import KernelDensity
+
+    rng = np.random.default_rng(0)
+
+    def density(x: np.ndarray, h: float) -> Callable[..., object]:
+        return partial(cqsa.log_sum_exp, x, x, score=cqsa.gaussian(h))
+
+    def neighbours(name: str, q: np.ndarray, k: np.ndarray) -> Row:
+        ours = partial(cqsa.top_k, q, k, 10, score=cqsa.gaussian(1.0))
+        return compared(f"10 neighbours, {name}", "SciPy's KDTree", ours, lambda: KDTree(k).query(q, 10, workers=-1))
+
+    plane, space, others = rng.random((200_000, 2)), *rng.random((2, 200_000, 3))
+    tree = KernelDensity(bandwidth=0.001, rtol=1e-10)
+    yield compared(
+        "density of 200,000 points, D = 2, h = 0.001", "scikit-learn's tree",
+        density(plane, 0.001), lambda: tree.fit(plane).score_samples(plane),
+    )  # fmt: skip
+    yield neighbours("200,000 points, D = 3", space, space)
+    yield neighbours("200,000 other queries, D = 3", others, space)
+    clusters = rng.random((30, 3))[rng.integers(30, size=200_000)] + 0.01 * rng.standard_normal((200_000, 3))
+    clusters[::100] = others[::100]
+    yield neighbours("200,000 points in 30 clusters and outliers, D = 3", clusters, clusters)
+    yield neighbours("200,000 points, D = 6", six := rng.random((200_000, 6)), six)
+    attend = partial(cqsa.attention, *rng.standard_normal((3, 65536, 64), np.float32), bias=cqsa.alibi([1 / 16]))
+    window = partial(attend, mask=cqsa.window(880, 0))
+    yield compared("causal ALiBi, 65,536 tokens, slope 1/16", "a window of 880", partial(attend, causal=True), window)
+    wide = rng.random((20_000, 32), np.float32)
+    for name, call in {
+        "density of 20,000 points, D = 2, h = 1": density(plane[:20_000], 1.0),
+        "density of 500 points": density(plane[:500], 0.001),
+        "10 neighbours, 20,000 points, D = 32": partial(cqsa.top_k, wide, wide, 10, score=cqsa.gaussian(1.0)),
+    }.items():
+        yield compared(f"nothing to skip: {name}", "skip=False", call, partial(call, options=ALL_PAIRS))
+    many, few = (density(rng.random((n, 2), np.float32), bandwidth_for(n)) for n in (2_000_000, 200_000))
+    yield compared("density of 200,000 points, D = 2", "ten times the points", few, many)
+
+
+def job(name: str, tokens: int, slope: float, device: str) -> Iterator[Row]:
+    if name == "alibi":
+        yield run(f"make x.h5 --tokens {tokens} --head-dim 8 --dtype float16 --layout nd --shared")
+        command = f"attend x.h5 -o out.h5 --causal --alibi {slope} --memory 1GiB"
+    else:
+        with h5py.File("x.h5", "w") as file:
+            points, rng = file.create_dataset("q", (tokens, 2), np.float32), np.random.default_rng(0)
+            for start in range(0, tokens, 1 << 22):
+                points[start : start + (1 << 22)] = rng.random((min(1 << 22, tokens - start), 2), np.float32)
+            file["k"] = points
+        command = f"log-sum-exp x.h5 -o out.h5 --gaussian {bandwidth_for(tokens):.3g} --memory 4GiB"
+    drop_from_cache("x.h5")
+    interval_s = min(10.0, tokens / 1e7)  # so that there is a commit before the end
+    yield run(f"{command} --device {device} --checkpoint {interval_s:.2g}s", partial(has_committed, "out.h5"))
+    yield run("resume out.h5")
+    yield run("verify out.h5 --rows 16")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=["calls", *JOBS])
+    parser.add_argument("--tokens", type=int, help="enough for a job of some seconds")
+    parser.add_argument("--slope", type=float, default=0.25)
+    parser.add_argument("--device", default="cpu")
+    parser.add_argument("--directory", type=lambda path: Path(path).resolve())
+    parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
+    arguments = parser.parse_args()
+    if arguments.what == "calls":
+        results = {"rows": table(calls())}
+    else:
+        tokens, token_bytes = arguments.tokens or JOBS[arguments.what][0], JOBS[arguments.what][1]
+        if arguments.directory is None or shutil.disk_usage(arguments.directory).free < token_bytes * tokens:
+            parser.error(f"--directory needs {token_bytes * tokens / 2**30:.1f} GiB")
+        with tempfile.TemporaryDirectory(dir=arguments.directory) as folder:
+            os.chdir(folder)
+            results = {"tokens": tokens, "rows": table(job(arguments.what, tokens, arguments.slope, arguments.device))}
+            os.chdir(arguments.directory)
+    if arguments.json:
+        store(arguments.json, {"machine": machine(), **results})
+
+
+if __name__ == "__main__":
+    main()

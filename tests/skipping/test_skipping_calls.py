@@ -1,0 +1,180 @@
+"""Calls that skip give the results of those that compute every pair."""
+
+import gc
+import weakref
+from dataclasses import replace
+from functools import partial
+from itertools import product
+
+import h5py
+import numpy as np
+import pytest
+from support.cases.skipping_cases import CLOUDS, cloud, skipped
+from support.fresh_process import in_fresh_process
+from support.peak import added_by
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.skipping import first_pass, order, sorting
+
+ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
+rng = np.random.default_rng(0)
+X, OTHERS, VALUES = cloud("uniform", rng, 3000, 2), cloud("uniform", rng, 2000, 2), cloud("uniform", rng, 3000, 3)
+
+
+def assert_same(function, *arrays, tolerance=2e-5, **keywords):
+    """Return the results. Even the smallest have the same digits, unless terms of both signs make them."""
+    results, expected = function(*arrays, **keywords), function(*arrays, **keywords | {"options": ALL_PAIRS})
+    for result, wanted in zip(*((x if isinstance(x, tuple) else (x,)) for x in (results, expected)), strict=True):
+        noise = tolerance * {cqsa.attention_backward: np.abs(wanted).max(), cqsa.log_sum_exp: 1}.get(function, 0)
+        np.testing.assert_allclose(result, wanted, tolerance, noise + 1e-29 * bool(tolerance), strict=True)
+    return results
+
+
+@pytest.mark.parametrize("kind", CLOUDS)
+def test_neighbours_and_their_ties_are_the_same(verdicts, kind):
+    rng = np.random.default_rng(3)
+    q, k = cloud(kind, rng, 1500, 2), cloud(kind, rng, 3000, 2)
+    for queries, count, mask in ((q, 1, None), (k, 13, None), (k, 5, ~cqsa.window(0, 0))):
+        assert_same(cqsa.top_k, queries, k, count, score=cqsa.laplacian(1.0), mask=mask, tolerance=0)
+        assert skipped(verdicts, "sorted", share=0.8)
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+def test_every_operation_sorts_and_restores_batches_and_grouped_heads(verdicts, dtype):
+    rng = np.random.default_rng(4)
+    q, k, v, g = (
+        rng.random((2, n, h, d)).astype(dtype) for n, h, d in ((700, 4, 2), (900, 2, 2), (900, 2, 3), (700, 4, 3))
+    )
+    same = partial(
+        assert_same, score=cqsa.gaussian([0.002, 0.003]), layout="bnhd", tolerance=2e-3 if dtype == "float16" else 2e-5
+    )
+    for function, arrays, passes in (
+        (cqsa.attention, (q, k, v), 1), (cqsa.log_sum_exp, (q, k), 1), (cqsa.top_k, (q, k, 3), 1),
+        (cqsa.column_sums, (q, k), 2), (cqsa.attention_backward, (q, k, v, g), 2),
+        (lambda *x, **keywords: cqsa.statistics(*x, **keywords).output(), (q, k, v), 1),
+    ):  # fmt: skip
+        same(function, *arrays)
+        assert skipped(verdicts, "sorted", passes, 0.9)
+
+
+def test_every_operation_takes_the_window_of_each_head(verdicts):
+    q, k, v, g = np.random.default_rng(5).random((4, 2, 3, 1200, 8), "f")
+    keywords = {"bias": cqsa.alibi([2, 0.5, 0.001]), "causal": True, "mask": cqsa.lengths([1200, 1100])}
+    for function, arrays, passes in (
+        (cqsa.attention, (q, k, v), 1), (cqsa.log_sum_exp, (q, k), 1), (cqsa.top_k, (q, k, 3), 1),
+        (cqsa.column_sums, (q, k), 2), (cqsa.attention_backward, (q, k, v, g), 2),
+    ):  # fmt: skip
+        assert_same(function, *arrays, **keywords)
+        assert skipped(verdicts, "window", passes)
+
+
+def test_small_outputs_keep_their_digits(verdicts):
+    x = np.random.default_rng(6).permutation(np.linspace(0, 1, 3000, dtype="f"))[:, None]
+    out = assert_same(cqsa.attention, x, x, (x == 0).astype("f"), score=NARROW)
+    sums = assert_same(cqsa.column_sums, x[:1500] / 2, x, score=NARROW)
+    assert ((out > 1e-27) & (out < 1e-23)).any()
+    assert ((sums > 1e-27) & (sums < 1e-23)).any()
+    assert skipped(verdicts, "sorted", 3)
+
+
+@pytest.mark.parametrize(("name", "number"), [*product("qkv", [np.nan, np.inf]), *product("qk", [-3e38, 1e6])])
+def test_special_numbers_reach_the_same_rows(verdicts, name, number):
+    arrays = {"q": OTHERS.copy(), "k": X.copy(), "v": VALUES.copy()}
+    arrays[name][[5, 1234], 1] = number
+    q, k, v = arrays.values()
+    assert_same(cqsa.attention, q, k, v, score=NARROW)
+    assert_same(cqsa.top_k, q, k, 2, score=NARROW, tolerance=0)
+    assert skipped(verdicts, "sorted", 2)
+    assert_same(cqsa.attention, q, k, v, bias=cqsa.alibi([1.0]))
+
+
+def test_a_nan_in_the_gradient_of_one_query_reaches_all_keys(verdicts):
+    (grad_output := VALUES.copy())[7, 0] = np.nan
+    dv = cqsa.attention_backward(X, X, VALUES, grad_output, score=NARROW)[2]
+    expected = cqsa.attention_backward(X, X, VALUES, grad_output, score=NARROW, options=ALL_PAIRS)[2]
+    np.testing.assert_allclose(dv, expected, 2e-5)
+    assert skipped(verdicts, "sorted", 2)
+
+
+def test_a_mask_keeps_the_stored_order_and_may_hide_the_nearest_keys(verdicts):
+    walk = np.cumsum(VALUES - 0.4, axis=0) / 30
+    for mask in (cqsa.causal(), cqsa.causal(offset=-300), cqsa.segments(np.arange(3000) // 1400)):
+        assert_same(cqsa.attention, walk, walk, VALUES, score=NARROW, mask=mask)
+        assert_same(cqsa.top_k, walk, walk, 4, score=NARROW, mask=mask, tolerance=0)
+        assert skipped(verdicts, "stored", 2)
+    assert "stored order: the mask depends on it" in str(cqsa.plan(walk, walk, VALUES, score=NARROW, causal=True))
+
+
+def test_scores_without_a_bound_compute_every_pair(verdicts):
+    for keywords in (
+        {"score": NARROW, "bias": np.linspace(0, 1e5, 3000)}, {"score": NARROW, "mask": X[:, 0] < 0.1},
+        {"score": lambda squared_distance: squared_distance}, {"score": NARROW, "bias": cqsa.alibi([-50.0])},
+        {"bias": cqsa.alibi([-1.0])},
+    ):  # fmt: skip
+        assert_same(cqsa.log_sum_exp, X, X, **keywords, tolerance=0)
+    assert all(share == 1 for _, share in verdicts)
+
+
+def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
+    passes, run = [], first_pass.FirstPass.run
+    monkeypatch.setattr(first_pass.FirstPass, "run", lambda self: passes.append(self.queries.tokens) or run(self))
+    x = cloud("uniform", np.random.default_rng(7), 16_000, 2)
+    cqsa.log_sum_exp(x[:100], x, score=NARROW)
+    cqsa.log_sum_exp(x, x, score=cqsa.gaussian(1.0))
+    cqsa.log_sum_exp(x, x, score=NARROW, options=ALL_PAIRS)
+    plan = cqsa.plan(x, x, x, score=NARROW)
+    assert not passes
+    assert "sorted in space" in str(plan)
+    assert "upper bound" in str(plan)
+    assert "skip" not in str(cqsa.plan(x, x, x, score=NARROW, options=ALL_PAIRS))
+    cqsa.log_sum_exp(x, x, score=NARROW)
+    assert passes == [16_000]
+
+
+@pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
+def test_a_file_gets_the_callers_order_column_by_column(verdicts, tmp_path, monkeypatch, out):
+    monkeypatch.setattr(first_pass, "replace", order_without_room)
+    q, v = (np.stack([x, x[::-1]], axis=1) for x in (X, VALUES))
+    expected = cqsa.attention(q, q, v, score=NARROW, layout="nhd", options=ALL_PAIRS)
+    found = cqsa.attention(q, q, v, score=NARROW, layout="nhd", out=tmp_path / out)
+    np.testing.assert_allclose(found[...], expected, 2e-5)
+    assert skipped(verdicts, "sorted")
+
+
+def order_without_room(one, **new):
+    return replace(one, **new | ({"spare_bytes": 0} if isinstance(one, order.Order) else {}))
+
+
+def test_no_cache_keeps_the_sorted_inputs(verdicts, monkeypatch):
+    copies, sorted_copy = [], sorting.sorted_copy
+
+    def watched(*arguments):
+        copies.append(weakref.ref((copy := sorted_copy(*arguments)).base))
+        return copy
+
+    monkeypatch.setattr(sorting, "sorted_copy", watched)
+    cqsa.column_sums(X, OTHERS, score=NARROW)
+    gc.collect()
+    assert copies
+    assert not any(copy() is not None for copy in copies)
+
+
+def measured_regression(path, memory):
+    call = partial(cqsa.attention, score=cqsa.gaussian(0.001), memory=memory)
+    call(*[cloud("uniform", rng, 20_000, 2)] * 3, out=f"{path}.first.h5")
+    return added_by(call, f"{path}:/x", f"{path}:/x", f"{path}:/v", out=f"{path}.out.h5")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mebibytes", "width", "method"), [(32, 48, "sorted"), (7, 1, "stored")])
+def test_the_first_pass_keeps_the_budget(tmp_path, mebibytes, width, method):
+    """The values of the first case are sorted in a file, and the points of the second do not fit."""
+    rng = np.random.default_rng(8)
+    x = cloud("uniform", rng, 200_000 if method == "sorted" else 300_000, 2)
+    with h5py.File(path := tmp_path / "x.h5", "w") as file:
+        file["x"] = x if method == "sorted" else x[np.lexsort((x[:, 0], x[:, 1] // 0.02))]
+        file["v"] = rng.random((len(x), width), "f")
+    assert in_fresh_process(measured_regression, str(path), mebibytes << 20) <= mebibytes << 20
+    with h5py.File(f"{path}.out.h5") as file:
+        assert f'"method": "{method}"' in file.attrs["plan"]
+    assert cqsa.verify(f"{path}.out.h5", rows=8).passed
