@@ -35,6 +35,7 @@ MOVED = {
     "options": "calls.options",
     "plots": "compat.plots",
     "reference": "compat.reference",
+    "proof.reference": "operations.attention.reference.rows",
     "scoring.band": "scoring.masking.band",
     "scoring.condition": "scoring.masking.condition",
     "scoring.distance": "scoring.scores.bias",

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from ..proof import reference
-from ..proof.reference import ReferenceRows, TokenBlocks, sample_rows
+from ..operations.attention.reference import rows as reference
+from ..operations.attention.reference.rows import ReferenceRows, TokenBlocks, sample_rows
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 
@@ -20,6 +20,6 @@ def reference_rows(
     scale: float,
     block_tokens: int = 4096,
 ) -> ReferenceRows:
-    """Return the attention of ``rows`` in float64; see ``proof.reference.reference_rows``."""
+    """Return the attention of ``rows`` in float64; see the function that it calls."""
     attention = Attention.from_dict({"mask": mask.to_dict(), "scale": float(scale)})
     return reference.reference_rows(q, k, v, rows, attention=attention, block_tokens=block_tokens)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -13,17 +13,17 @@ import numpy as np
 from ..calls.arguments import compute_dtype
 from ..engine import Inputs
 from ..engine.progress import ShareBar
+from ..operations.attention.reference.exact_rows import ExpectedAttention
+from ..operations.attention.reference.rows import TokenBlocks, sample_rows
 from ..operations.backward.column_sums import ColumnSums
 from ..planner import Group
-from ..planner.reduction import Fusing, Reduction, Reshaping, Sample
+from ..planner.reduction import NUMBA, Compiled, Expected, Fusing, Reduction, Reshaping, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
 from ..system.errors import ArgumentError
-from .comparison import ErrorReport, compare_rows
-from .exact_rows import ReferenceRows
+from .comparison import compare_rows
 from .outputs_report import OutputsReport, output_errors
-from .reference import TokenBlocks, reference_rows, sample_rows
 from .sources import exact_sources, read_exactly
 
 # Returns the ascending rows to check of so many tokens.
@@ -56,53 +56,40 @@ class Computation:
         """The narrowest type in which the device has multiplied."""
         return tolerance_dtype(np.dtype(np.float64), self.dtype, self.device)
 
+    def expected(self, outputs: Inputs, rows: RowChoice, progress: bool = False) -> dict[str, Expected]:
+        """Return the reference of the reduction. It avoids the Numba loops if these are under test."""
+        compiled = Compiled.of(self.reduction)
+        reduction = compiled.with_numba() if self.by_numba and NUMBA in compiled.cpu_kernels else self.reduction
+        with closing(ShareBar("verify", progress)) as bar:
+            sources = exact_sources(self.inputs), exact_sources(outputs)
+            expected = reduction.reference(Sample(*sources, self.attention, rows, self.arithmetic, bar.reach))
+            bar.reach(1)
+        return expected
+
     def check(
         self, outputs: Inputs, rows: RowChoice, *, seed: int | None = None, tolerance: float | None = None,
         progress: bool = False, arrays: Mapping[str, DiskArray] | None = None,
-    ) -> ErrorReport | OutputsReport:  # fmt: skip
-        """Return the errors of ``outputs``. ``arrays`` are those of a file. ``seed`` is only reported."""
-        if self.reduction.kind not in ("attention", "attention.statistics"):
-            return self.check_outputs(outputs, rows, tolerance=tolerance, progress=progress, arrays=arrays)
-        lse = outputs.named.get("lse")
-        arithmetic = compute_dtype(self.dtype if lse is None else lse.dtype)  # which a formula may have made float64
-        reference = self.attention_rows(rows(self.inputs.q.shape[2]), arithmetic, progress)
-        got = {name: _read(outputs, arrays, name, reference.rows) for name in outputs.named}
-        dtype = tolerance_dtype(outputs["out"].dtype, self.dtype, self.device)
-        got_lse = None if lse is None else got["lse"][..., 0]
-        return compare_rows(got["out"], got_lse, reference, dtype, seed=seed, tolerance=tolerance)
+        only: Mapping[str, Callable[..., Any]] | None = None,
+    ) -> Any:  # fmt: skip
+        """Return the errors of ``outputs``: an OutputsReport, or the ErrorReport of a reference that has its bounds.
 
-    def attention_rows(self, rows: np.ndarray, arithmetic: str, progress: bool = False) -> ReferenceRows:
-        """Return the reference of attention. NumPy computes it if the Numba loops are under test."""
-        inputs = self.inputs
-        return reference_rows(
-            inputs.q, inputs.k, inputs.v, rows, attention=self.attention, bias=inputs.bias, masks=inputs.masks,
-            arithmetic=arithmetic, progress=progress, loops=not self.by_numba,
-        )  # fmt: skip
-
-    def check_outputs(
-        self, outputs: Inputs, rows: RowChoice, *, tolerance: float | None = None, progress: bool = False,
-        arrays: Mapping[str, DiskArray] | None = None, only: Mapping[str, Callable[..., Any]] | None = None,
-    ) -> OutputsReport:  # fmt: skip
-        """Return the errors of an operation other than attention.
-
-        ``only`` names the outputs to report. For each it tells which of some rows count, (batch, heads, R).
+        ``arrays`` are those of a file. ``seed`` is only reported. ``only`` names the outputs to report, and tells for
+        each which of some rows count, (batch, heads, R).
         """
         errors = []
-        with closing(ShareBar("verify", progress)) as bar:
-            sources = exact_sources(self.inputs), exact_sources(outputs)
-            sample = Sample(*sources, self.attention, rows, self.arithmetic, bar.reach)
-            for name, expected in self.reduction.reference(sample).items():
-                if only is not None and name not in only:
-                    continue
-                got = _read(outputs, arrays, name, expected.rows)
-                # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
-                expected = replace(
-                    expected, values=expected.values.reshape(got.shape), allowed=expected.allowed.reshape(got.shape[:3])
-                )
-                counted = None if only is None else only[name](expected.rows)
-                dtype = outputs[name].dtype
-                errors.append(output_errors(name, got, dtype, expected, tolerance, self.arithmetic, counted))
-            bar.reach(1)
+        for name, expected in self.expected(outputs, rows, progress).items():
+            if only is not None and name not in only:
+                continue
+            got, dtype = _read(outputs, arrays, name, expected.rows), outputs[name].dtype
+            if isinstance(expected, ExpectedAttention):
+                lse = _read(outputs, arrays, "lse", expected.rows)[..., 0] if "lse" in outputs.named else None
+                precision = tolerance_dtype(dtype, self.dtype, self.device)
+                return compare_rows(got, lse, expected.exact, precision, seed=seed, tolerance=tolerance)
+            # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
+            values, allowed = expected.values.reshape(got.shape), expected.allowed.reshape(got.shape[:3])
+            counted = None if only is None else only[name](expected.rows)
+            shaped = Expected(expected.rows, values, allowed)
+            errors.append(output_errors(name, got, dtype, shaped, tolerance, self.arithmetic, counted))
         return OutputsReport(str(self.reduction), tuple(errors))
 
     def output_shapes(self) -> dict[str, tuple[int, ...]]:

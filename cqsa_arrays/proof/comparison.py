@@ -15,12 +15,12 @@ from typing import Any
 
 import numpy as np
 
+from ..operations.attention.reference.rows import ReferenceRows
 from ..scoring.ranges import Range
 from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
 from ..system.errors import ArgumentError
 from ..system.forks import preload
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .reference import ReferenceRows
 from .tolerance import (
     HEADINGS,
     TOLERANCES,

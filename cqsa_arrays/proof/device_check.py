@@ -22,6 +22,7 @@ from ..diagnostics.doctor import examine
 from ..durable import Stop
 from ..operations import Case, collect
 from ..operations.attention.reduction import SoftmaxAttention
+from ..operations.attention.reference.rows import ReferenceRows, reference_rows
 from ..storage import as_numpy
 from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
@@ -29,7 +30,6 @@ from ..system.gpu_health import NO_CUPY, cupy_obstacle
 from ..system.gpu_scope import gpu_scope
 from .comparison import compare, compare_rows
 from .device_report import CaseResult, DeviceReport, Measurement
-from .reference import ReferenceRows, reference_rows
 from .verification import verify
 
 logger = logging.getLogger("cqsa_arrays")

@@ -22,6 +22,8 @@ from ..calls.resumable.share import output_spec, plan_of, resumed
 from ..durable import Depth, JobFolder, Listing, Place, SavedJob, SavedLane, stored_request
 from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
+from ..engine.progress import ShareBar
+from ..operations.attention.reference.rows import LONG_PAIRS, reference_rows
 from ..planner.reduction import NUMBA
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
@@ -35,8 +37,7 @@ from .checks import rows_of, sampled, tolerance_dtype
 from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
 from .in_memory import NO_LIMIT, computation_of
 from .outputs_report import OutputsReport
-from .reference import LONG_PAIRS, reference_rows
-from .sources import Patch, patched
+from .sources import Patch, exact_sources, patched
 
 # Largest number of lanes that are checked, and of places in each lane.
 MAX_LANES, PLACES_PER_LANE = 64, 4
@@ -238,12 +239,13 @@ class _Check:
 
     def _compared(self, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray) -> ErrorReport:
         """Return the errors of some rows of one place."""
-        inputs, problem = self.job.inputs, self.job.plan.problem
-        reference = reference_rows(
-            inputs.q, inputs.k, inputs.v, rows, attention=problem.attention, bias=inputs.bias, masks=inputs.masks,
-            only=(place.group, place.keys), arithmetic=problem.compute_dtype, loops=self.saved.fact.arithmetic != NUMBA,
-            progress=self.progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS,
-        )  # fmt: skip
+        inputs, problem = exact_sources(self.job.inputs), self.job.plan.problem
+        with closing(ShareBar("verify", self.progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS)) as bar:
+            reference = reference_rows(
+                inputs.q, inputs.k, inputs.v, rows, attention=problem.attention, bias=inputs.bias, masks=inputs.masks,
+                only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
+                loops=self.saved.fact.arithmetic != NUMBA,
+            )  # fmt: skip
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
         return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=self.tolerance)
@@ -305,7 +307,7 @@ def _verify_finished_rows(
             return (unique := np.unique(np.concatenate(every)))[unique < tokens]
 
         outputs = {name: whole.get(name) or patched(name, shapes[name], patches.get(name, ())) for name in shapes}
-        return computation.check_outputs(Inputs(**outputs), chosen, tolerance=tolerance, progress=progress, only=only)
+        return computation.check(Inputs(**outputs), chosen, tolerance=tolerance, progress=progress, only=only)
 
 
 def _is_patched(shape: tuple[int, ...], patches: list[Patch], rows: np.ndarray) -> np.ndarray:

@@ -8,14 +8,16 @@ import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from typing import cast
 
 import numpy as np
 
-from ..calls.arguments import compute_dtype, whole_number
+from ..calls.arguments import whole_number
 from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import run_job
 from ..engine import Inputs
+from ..operations.attention.reference.exact_rows import ExpectedAttention
 from ..planner.reduction import Compiled
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source
@@ -125,7 +127,8 @@ def _compare_attention(
         again = run_job(job)[0]["out"]
     if Compiled.of(job.plan.problem.reduction).uses_numba:
         computation = replace(computation, by_numba=True)
-    reference = computation.attention_rows(np.arange(chosen.start, chosen.stop), compute_dtype(outputs["lse"].dtype))
+    expected = computation.expected(outputs, lambda _: np.arange(chosen.start, chosen.stop))
+    reference = cast("ExpectedAttention", expected["out"]).exact
     stored_as, again_as = (tolerance_dtype(dtype, inputs.q.dtype, where) for where in (computation.device, device))
     out, lse = (read_tokens(outputs[name], chosen).astype(np.float64) for name in ("out", "lse"))
     return PathComparison(
@@ -142,7 +145,7 @@ def _compare_operation(
     def indices(tokens: int) -> np.ndarray:
         return np.arange((chosen := _chosen(tokens, rows, seed)).start, chosen.stop)
 
-    stored, on_device = computation.check_outputs(outputs, indices), replace(computation, device=device)
+    stored, on_device = computation.check(outputs, indices), replace(computation, device=device)
     differences, errors = list[OutputErrors](), list[OutputErrors]()
     dtype, arithmetic = (
         outputs[computation.reduction.returns[0]].dtype,
@@ -159,6 +162,6 @@ def _compare_operation(
                 got, other = (as_source(array, name) for array in (read_tokens(outputs[name], chosen), patch.values))
                 differences.append(differences_of(name, got, other, arithmetic, None, chosen.start)[0])
         only = dict.fromkeys(again, lambda _rows: np.True_)
-        errors += on_device.check_outputs(outputs.updated(**again), indices, only=only).outputs
+        errors += on_device.check(outputs.updated(**again), indices, only=only).outputs
     checks = {"stored": stored, f"{device} again": OutputsReport(stored.reduction, tuple(errors))}
     return OutputComparison(f"{stored.reduction}, stored rows against {device}", tuple(differences), checks)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import LazyArray, TokenSource, as_source, unconverted
+from ..storage import LazyArray, TokenSource, as_source
 from ..storage.converted import ConvertedSource, RepeatedHeads
 from ..storage.dtypes import BFLOAT16, SUPPORTED
 from ..storage.inputs import Inputs
@@ -32,7 +32,7 @@ class _ExactSource(ConvertedSource):
 
 def exact_sources(inputs: Inputs) -> Inputs:
     """Return ``inputs`` as sources that are read by ``read_exactly``."""
-    return Inputs(**{name: _ExactSource(unconverted(one), one.dtype) for name, one in inputs.named.items()})
+    return Inputs(**{name: _ExactSource(one, one.dtype) for name, one in inputs.named.items()})
 
 
 def given_sources(inputs: Inputs) -> Inputs:

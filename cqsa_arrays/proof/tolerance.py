@@ -23,9 +23,12 @@ import ml_dtypes
 import numpy as np
 
 from ..compat.pickles import defaults_for_new_fields
+from ..operations.attention.reference.exact_rows import ReferenceRows
+from ..operations.attention.reference.rounding import DEVIATIONS
+from ..operations.attention.reference.rounding import finite as finite
+from ..operations.attention.reference.rounding import norms as norms
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
-from .exact_rows import ReferenceRows
 
 # The errors of a row's elements are independent roundings. So a correct row has at most a few times the error of the
 # whole array, while a wholly wrong row is off by about 1. A factor of ten keeps the two far apart.
@@ -33,12 +36,6 @@ _ROW_FACTOR = 10.0
 
 UNDETERMINED = 1e-2
 """Largest relative change by rounded scores at which a row is still determined."""
-
-# Number of standard deviations that the rounding error of a score may have.
-_DEVIATIONS = 4
-
-SCORE_ERROR = {"float32": _DEVIATIONS * 2.0**-24, "float64": 2 * _DEVIATIONS * 2.0**-53}
-"""Largest error of a score, relative to the numbers that are rounded. In float64 the reference rounds as well."""
 
 Verdict: TypeAlias = Literal["passed", "undetermined", "failed"]
 
@@ -166,14 +163,14 @@ def without_scores(reference: ReferenceRows) -> ReferenceRows:
 def _allowed_frobenius(own: np.ndarray, size: np.ndarray, lost: np.ndarray, tolerance: float) -> float:
     """Return the error allowed in addition to ``tolerance`` for all rows together, relative to their norm.
 
-    ``own`` are the norms of the rows. ``lost`` is ``_DEVIATIONS`` standard deviations of the independent error of each.
+    ``own`` are the norms of the rows. ``lost`` is ``DEVIATIONS`` standard deviations of the independent error of each.
     The sum of the squared errors may be off by as many of its own standard deviations. So one row that outweighs all
     others may have all of its ``lost``, but many rows together hardly more than one standard deviation.
     """
     whole = float(norms(own)) if own.size else 0.0
     whole = whole if 0 < whole < math.inf else 1.0
-    variance = np.square(lost / whole / _DEVIATIONS)
-    scores = math.sqrt(variance.sum() + (_DEVIATIONS**2 - 1) * math.sqrt(np.square(variance).sum()))
+    variance = np.square(lost / whole / DEVIATIONS)
+    scores = math.sqrt(variance.sum() + (DEVIATIONS**2 - 1) * math.sqrt(np.square(variance).sum()))
     sizes = float(norms(size / whole)) if size.size else 0.0
     return max(0.0, math.hypot(tolerance * sizes, scores) - tolerance)
 
@@ -188,19 +185,6 @@ def row_scale(sizes: np.ndarray) -> np.ndarray:
     middle = np.minimum((zeros + ordered.shape[-1]) // 2, ordered.shape[-1] - 1)
     scale = np.maximum(sizes, np.take_along_axis(ordered, middle, axis=-1)).reshape(sizes.shape)
     return np.where((scale == 0) | np.isinf(scale), 1.0, scale)
-
-
-def norms(values: np.ndarray) -> np.ndarray:
-    """Return the Euclidean norms along the last axis, scaled so that squares neither overflow nor vanish."""
-    largest = np.abs(values).max(axis=-1, keepdims=True)
-    scale = np.where((largest == 0) | np.isinf(largest), 1.0, largest)
-    with np.errstate(over="ignore"):
-        return scale[..., 0] * np.sqrt(np.square(values / scale).sum(axis=-1))
-
-
-def finite(values: np.ndarray) -> np.ndarray:
-    """Return ``values`` with 0 for NaN and infinities."""
-    return np.where(np.isfinite(values), values, 0.0)
 
 
 def _smallest(dtype: str) -> float:

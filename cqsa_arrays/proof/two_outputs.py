@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from ..durable import require_finished
+from ..operations.attention.reference.rows import sample_rows
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
@@ -26,7 +27,6 @@ from ..system.tables import html_of_text
 from .checks import coarsest, tolerance_dtype
 from .comparison import ErrorReport, compare, differences
 from .outputs_report import OutputErrors, OutputsReport
-from .reference import sample_rows
 from .sources import read_exactly
 from .tolerance import HEADINGS, Tolerance, Verdict, finite, norms, row_scale, tolerance_of, worst_verdict
 from .verification import StoredCall, opened_computation, opened_inputs, opened_outputs, stored_call

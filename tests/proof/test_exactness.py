@@ -11,10 +11,10 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
+from cqsa_arrays.operations.attention.reference.rounding import SCORE_ERROR
+from cqsa_arrays.operations.attention.reference.rows import reference_rows
 from cqsa_arrays.proof.comparison import TOLERANCES, compare_rows, worst_verdict
 from cqsa_arrays.proof.recomputation import compare_with_device
-from cqsa_arrays.proof.reference import reference_rows
-from cqsa_arrays.proof.tolerance import SCORE_ERROR
 from cqsa_arrays.proof.verification import tolerance_dtype
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full

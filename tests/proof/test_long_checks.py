@@ -8,9 +8,9 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
-from cqsa_arrays.proof import reference
-from cqsa_arrays.proof.block_sums import BlockSums, Scores
-from cqsa_arrays.proof.numba_sums import NumbaSums
+from cqsa_arrays.operations.attention.reference import rows as reference
+from cqsa_arrays.operations.attention.reference.block_sums import BlockSums, Scores
+from cqsa_arrays.operations.attention.reference.numba_sums import NumbaSums
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
 
-from cqsa_arrays.proof.reference import reference_rows, sample_rows
+from cqsa_arrays.operations.attention.reference.rows import reference_rows, sample_rows
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Range

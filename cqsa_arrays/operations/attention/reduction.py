@@ -159,6 +159,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
             return cpu.finalized(statistics, name, in_place)
         return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
 
+    def reference(self, sample: Sample) -> dict[str, Expected]:
+        return {"out": preload(f"{__package__}.reference.rows").expected_attention(sample, loops=not self.uses_numba)}
+
 
 @dataclass(frozen=True)
 class Statistics(SoftmaxAttention):

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from ....planner.reduction import Expected
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rounding:
@@ -35,3 +37,10 @@ class ReferenceRows:
     lse: np.ndarray
     rounding: Rounding | None = None
     arithmetic: str | None = None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ExpectedAttention(Expected):
+    """The output of attention, with the log-sum-exp and the further bounds that an ``ErrorReport`` needs."""
+
+    exact: ReferenceRows

@@ -8,8 +8,8 @@ import sys
 import numpy as np
 from numba import njit
 
-from ..kernels.plain.loops import FUSED, REORDERED, SPAN, transposed
-from ..system.compiled import cached_on_disk, compile_by_calling
+from ....kernels.plain.loops import FUSED, REORDERED, SPAN, transposed
+from ....system.compiled import cached_on_disk, compile_by_calling
 from .block_sums import REPEAT_TOKENS
 from .rounding import HASH_MULTIPLIER, PARTIAL_SUMS, ROUNDING
 

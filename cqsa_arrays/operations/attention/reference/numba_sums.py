@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..kernels.plain import loops
-from ..scoring.definitions import bandwidths
-from ..scoring.scores.score import DotProduct, Score
+from ....kernels.plain import loops
+from ....scoring.definitions import bandwidths
+from ....scoring.scores.score import DotProduct, Score
 from . import bound_loops
 from .block_sums import MEASURE_TOKENS, BlockSums, Scores
 from .rounding import GROUPS, ScoreRounding, hash_factors

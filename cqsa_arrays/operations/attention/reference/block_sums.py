@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..scoring.definitions import base_of
-from ..scoring.ranges import Range
-from ..scoring.scores.score import Score
-from ..system.maps import allocate
+from ....scoring.definitions import base_of
+from ....scoring.ranges import Range
+from ....scoring.scores.score import Score
+from ....system.maps import allocate
 from .rounding import ScoreRounding, key_hashes, score_sizes
 
 MEASURE_TOKENS = 1024

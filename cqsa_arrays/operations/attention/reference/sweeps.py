@@ -13,14 +13,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..scoring.attention import Attention
-from ..scoring.definitions import scores_of
-from ..scoring.ranges import Range
-from ..system.ordered import in_order
+from ....scoring.attention import Attention
+from ....scoring.definitions import scores_of
+from ....scoring.ranges import Range
+from ....system.ordered import in_order
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
 from .exact_rows import Rounding
-from .rounding import ScoreRounding
-from .tolerance import SCORE_ERROR
+from .rounding import SCORE_ERROR, ScoreRounding
 from .visible_keys import KeyBlock, VisibleKeys
 
 # Indices of rows, their sums of weights and of values, and their rounding.

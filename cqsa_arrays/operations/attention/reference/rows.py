@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import fields
 from functools import partial
 from itertools import product
@@ -19,22 +19,21 @@ from typing import Any, Protocol, cast
 
 import numpy as np
 
-from ..engine.progress import ShareBar
-from ..planner import Group
-from ..scoring.attention import Attention
-from ..scoring.masking.base import joined
-from ..scoring.ranges import Range
-from ..storage import unconverted
-from ..storage.contiguous import ContiguousSource
-from ..system.errors import ArgumentError
-from ..system.forks import preload
-from ..system.limits import has_room_for_compiler
-from ..system.ordered import threads_for
+from ....planner import Group
+from ....planner.reduction import Sample
+from ....scoring.attention import Attention
+from ....scoring.masking.base import joined
+from ....scoring.ranges import Range
+from ....storage import unconverted
+from ....storage.contiguous import ContiguousSource
+from ....system.errors import ArgumentError
+from ....system.forks import preload
+from ....system.limits import has_room_for_compiler
+from ....system.ordered import threads_for
 from .block_sums import BlockSums
+from .exact_rows import ExpectedAttention, Rounding
 from .exact_rows import ReferenceRows as ReferenceRows
-from .exact_rows import Rounding
-from .head_reference import HeadReference, Vectors
-from .sources import read_exactly
+from .sweeps import HeadReference, Vectors
 from .visible_keys import VisibleKeys
 
 logger = logging.getLogger("cqsa_arrays")
@@ -99,7 +98,7 @@ def reference_rows(
     only: tuple[Group, Sequence[Range]] | None = None,
     arithmetic: str | None = None,
     block_tokens: int | None = None,
-    progress: bool = False,
+    progress: Callable[[float], None] = lambda share: None,
     loops: bool = True,
 ) -> ReferenceRows:
     """Return the softmax attention of ``rows`` of every batch and head, in float64.
@@ -114,7 +113,7 @@ def reference_rows(
     row without a visible key, or with only -inf scores, is 0 with log-sum-exp -inf.
 
     ``arithmetic``, "float32" or "float64", requests ``rounding`` for that precision: a score may be off by
-    ``SCORE_ERROR`` times the numbers that are rounded on the way to it. ``progress`` shows a progress bar.
+    ``SCORE_ERROR`` times the numbers that are rounded on the way to it. ``progress`` gets the share that is done.
 
     Only keys that a row may see are read, ``block_tokens`` at a time. Without ``loops``, NumPy computes the sums.
 
@@ -148,31 +147,46 @@ def reference_rows(
     steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()
-    with closing(ShareBar("verify", progress)) as bar:
-        for done, (b, heads, part) in enumerate(tasks, 1):
-            seen = VisibleKeys(attention.mask, (b, heads.start), rows[part.slice], keys)
-            head = Range(b, b + 1), Range(heads.start // shared, heads.start // shared + 1)
-            tokens, threads = (
-                min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims),
-                1,
-            )  # NumPy's products have threads of their own
-            if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
-                tokens, threads = _long_blocks(seen, len(heads), dims)
-            k_of_head, v_of_head = (Vectors(partial(read_exactly, x, *head), x.shape[3], lock) for x in (k, v))
-            target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
-            out[target], lse[target], own_rounding = HeadReference(
-                queries=_read_rows(q, b, heads, seen.rows), keys=k_of_head, values=v_of_head, seen=seen,
-                masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
-                bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),
-                attention=attention, heads=heads, arithmetic=arithmetic, steps=steps,
-                block_tokens=block_tokens or tokens, threads=threads,
-                advance=lambda share: bar.advance(share / len(tasks)),
-            ).results()  # fmt: skip
-            bar.reach(done / len(tasks))
-            if rounding is not None:
-                for field in fields(Rounding):
-                    getattr(rounding, field.name)[target] = getattr(own_rounding, field.name)
+    reached = 0.0
+
+    def advance(share: float) -> None:
+        nonlocal reached
+        progress((reached := reached + share) / len(tasks))
+
+    for done, (b, heads, part) in enumerate(tasks, 1):
+        seen = VisibleKeys(attention.mask, (b, heads.start), rows[part.slice], keys)
+        head = Range(b, b + 1), Range(heads.start // shared, heads.start // shared + 1)
+        tokens, threads = (
+            min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims),
+            1,
+        )  # NumPy's products have threads of their own
+        if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
+            tokens, threads = _long_blocks(seen, len(heads), dims)
+        k_of_head, v_of_head = (Vectors(partial(x.read, *head), x.shape[3], lock) for x in (k, v))
+        target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
+        out[target], lse[target], own_rounding = HeadReference(
+            queries=_read_rows(q, b, heads, seen.rows), keys=k_of_head, values=v_of_head, seen=seen,
+            masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
+            bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),
+            attention=attention, heads=heads, arithmetic=arithmetic, steps=steps,
+            block_tokens=block_tokens or tokens, threads=threads,
+            advance=advance,
+        ).results()  # fmt: skip
+        advance(done - reached)
+        if rounding is not None:
+            for field in fields(Rounding):
+                getattr(rounding, field.name)[target] = getattr(own_rounding, field.name)
     return ReferenceRows(rows, out, lse, rounding, arithmetic)
+
+
+def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
+    """Return the reference of a ``sample``. Scores have the type of its log-sum-exp: a formula may need float64."""
+    inputs, is_wide = sample.inputs, sample.outputs.named.get("lse", sample.inputs.q).dtype == np.float64
+    exact = reference_rows(
+        inputs.q, inputs.k, inputs.v, sample.rows(inputs.q.shape[2]), attention=sample.attention, bias=inputs.bias,
+        masks=inputs.masks, arithmetic="float64" if is_wide else "float32", progress=sample.progress, loops=loops,
+    )  # fmt: skip
+    return ExpectedAttention(exact.rows, exact.out, cast("Rounding", exact.rounding).out, exact)
 
 
 def _steps(products: int) -> BlockSums:
@@ -210,7 +224,7 @@ def _rows_of_pairs(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarr
 def _read_block(source: TokenBlocks, batch: int, heads: Range, tokens: Range) -> np.ndarray:
     """Return the tokens of one batch entry, (heads, tokens, dim)."""
     block = np.empty((1, len(heads), len(tokens), source.shape[3]))
-    read_exactly(source, Range(batch, batch + 1), heads, tokens, block)
+    source.read(Range(batch, batch + 1), heads, tokens, block)
     return block[0]
 
 

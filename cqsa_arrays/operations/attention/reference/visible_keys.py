@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..scoring.definitions import key_intervals, meets_condition
-from ..scoring.masking.base import Mask, joined
-from ..scoring.masking.condition import Condition
-from ..scoring.ranges import Range
+from ....scoring.definitions import key_intervals, meets_condition
+from ....scoring.masking.base import Mask, joined
+from ....scoring.masking.condition import Condition
+from ....scoring.ranges import Range
 
 # Pairs for which a condition is evaluated at once, in 64-bit integers.
 _CONDITION_PAIRS = 1 << 16

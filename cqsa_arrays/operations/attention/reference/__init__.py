@@ -1,0 +1,1 @@
+"""The float64 reference of attention, and how far rounding may move its results."""
