@@ -157,17 +157,13 @@ def plan(
     ----------
     q, k, v : array_like
         Queries, keys and values, as for `attention`.
-    causal, mask, scale, softcap, score, bias, layout, memory : optional
+    causal, mask, scale, softcap, score, bias, layout, memory, dtype, options : optional
         As for `attention`.
     device : str, default "auto"
         "auto", "cpu", "cuda" or "cuda:1", or a GPU model that this machine lacks, such as "cuda:h200". On a machine
         without a GPU, "cuda" plans for an H100.
-    dtype : dtype_like, optional
-        Element type of the result. The default is the common type of the inputs.
     out : array or path, optional
         Where `attention` would write the result. Nothing is written.
-    options : Options, optional
-        Less common settings.
 
     Returns
     -------
@@ -216,10 +212,8 @@ def statistics(
     ----------
     q, k, v : array_like
         Queries, keys and values, as for `attention`.
-    causal, mask, scale, softcap, score, bias, layout, memory, device : optional
+    causal, mask, scale, softcap, score, bias, layout, memory, device, options : optional
         As for `attention`.
-    options : Options, optional
-        Less common settings.
 
     Returns
     -------
@@ -280,12 +274,12 @@ def log_sum_exp(
     ----------
     q, k : array_like
         Queries and keys, as for `attention`.
-    causal, mask, scale, softcap, score, bias, layout, memory, device : optional
-        As for `attention`. Logarithms of the weights of keys are a bias of shape (Nk,).
+    causal, mask, scale, softcap, score, layout, memory, device, options : optional
+        As for `attention`.
+    bias : DistanceBias or array_like, optional
+        What is added to the scores, as for `attention`. Logarithms of the weights of keys are a bias of shape (Nk,).
     out : array or path, optional
         An array to fill, or a new file, which gets the result as /lse; as for `attention`.
-    options : Options, optional
-        Less common settings, such as jobs that can be resumed.
 
     Returns
     -------

@@ -43,19 +43,10 @@ def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
     given = {"q": r.q, "k": r.k, "v": r.v, "bias": r.bias, **r.others}
     if mask is not None and is_plain(mask):
         given["mask1"], mask = mask, None
-    values: tuple[Any, ...] = (
-        r.causal,
-        mask,
-        r.scale,
-        r.softcap,
-        r.score,
-        r.distance_bias,
-        r.layout,
-        r.memory,
-        r.device,
-        r.dtype,
-    )
-    values += options.host_memory, options.kernel
+    values = (
+        r.causal, mask, r.scale, r.softcap, r.score, r.distance_bias, r.layout, r.memory, r.device, r.dtype,
+        options.host_memory, options.kernel,
+    )  # fmt: skip
     if not _VALUES.issuperset(types := tuple(map(type, values))):
         return None
     key = [r.reduction, values, types, options.threads or processors(), options.cpu_lanes, sys.modules.get("cupy")]
@@ -68,22 +59,18 @@ def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
         arrays[name] = array = argument if kind is np.ndarray else as_array(argument, name.removesuffix("1"))
         if not (shape := array.shape):
             return None
-        if type(array) is not np.ndarray:
-            key += name, kind, shape, array.dtype, array.strides[-1], array.data.device_id
-            continue
-        if array.base is not None and base_memmap(array) is not None:
+        on_host = type(array) is np.ndarray
+        if on_host and (not array.flags.aligned or (array.base is not None and base_memmap(array) is not None)):
             return None
-        if may_grow and name in _KEY_AXES:  # as in decoding: only their magnitude counts
+        if out is not None and not (on_host and type(out) is np.ndarray and not np.may_share_memory(array, out)):
+            return None
+        # As in decoding, only the magnitude of the number of keys counts.
+        if may_grow and name in _KEY_AXES and on_host:
             axis = max(-len(shape), _KEY_AXES[name] - (name in "kv" and r.layout in ("bnhd", "nhd")))
-            shape, keys = list(shape), keys or shape[axis]
-            shape[axis] = keys.bit_length(), shape[axis] - keys
-            shape = tuple(shape)
-        key += name, kind, shape, array.dtype, array.strides[-1], array.flags.aligned
-    if out is not None:
-        if type(out) is not np.ndarray or any(
-            type(x) is not np.ndarray or np.may_share_memory(x, out) for x in arrays.values()
-        ):
-            return None
+            keys = keys or shape[axis]
+            shape = shape[:axis], keys.bit_length(), shape[axis] - keys, shape[axis:][1:]
+        key += name, kind, shape, array.dtype, array.strides[-1], on_host or ("cuda", array.data.device_id)
+    if out is not None and arrays:
         key += out.shape, out.dtype, out.strides, out.flags.num
     return tuple(key), arrays
 

@@ -6,6 +6,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
+from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
@@ -112,30 +113,39 @@ class HostTasks:
             self._slots.put(slot)
         self._stack.enter_context(single_threaded_blas())
         self._workers = self._stack.enter_context(closing(Workers(len(slots), "blocks")))
-        self._batches: list[Batch] = []
+        self._batches, self._threads = list[Batch](), len(slots)
 
     def accumulate(self, part: Part, state: State) -> None:
-        self.submit(part, state)()
+        if self._threads > 1:
+            self.submit(part, state)()
+            return
+        for task in self._tasks(part, state):  # without the caller's np.errstate, as in a thread of their own
+            Context().run(self._compute, task)
+        _report(part)
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
-        def compute(task: Task) -> None:
-            slot = self._slots.get()  # while the interpreter ends, each batch has threads of its own
-            try:
-                with single_threaded_blas_here():
-                    task(slot)
-            finally:
-                self._slots.put(slot)
-
         def wait() -> None:
             batch.wait()
             self._batches.remove(batch)
-            for _ in range(len(part.group.batch) * len(part.group.query_heads)):
-                part.done(part.rows.tokens)
+            _report(part)
 
-        self._batches.append(batch := self._workers.start(self._tasks(part, state), compute))
+        self._batches.append(batch := self._workers.start(self._tasks(part, state), self._compute))
         return wait
+
+    def _compute(self, task: Task) -> None:
+        slot = self._slots.get()  # while the interpreter ends, each batch has threads of its own
+        try:
+            with single_threaded_blas_here():
+                task(slot)
+        finally:
+            self._slots.put(slot)
 
     def close(self) -> None:
         with self._stack:
             for batch in self._batches:
                 batch.waiting.clear()
+
+
+def _report(part: Part) -> None:
+    for _ in range(len(part.group.batch) * len(part.group.query_heads)):
+        part.done(part.rows.tokens)

@@ -11,7 +11,7 @@ from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
-from .dtypes import copy_elements
+from .dtypes import SLICE_BYTES, copy_elements, dtype_name
 from .layout import Layout
 from .libraries.device import DeviceSource
 from .source import TokenSource, content_key
@@ -29,7 +29,7 @@ class ConvertedSource(TokenSource):
         self.held_bytes, self.touched_bytes = original.held_bytes, original.touched_bytes
         order = "" if original.dtype.isnative else "byte-swapped "
         how = original.description.replace("used in place", "copied block by block")
-        self.description = f"{how}, {order}{original.dtype.name} read as {dtype.name}"
+        self.description = f"{how}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
         self._grid = ChunkGrid.of(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
 
     @property
@@ -51,7 +51,7 @@ class ConvertedSource(TokenSource):
         if np.can_cast(self.original.dtype, out.dtype, "safe"):
             self.original.read(batch, heads, tokens, out)
             return
-        stage = allocate(self._grid.box, np.float64)
+        stage = (np.empty if self._grid.box_bytes < SLICE_BYTES // 8 else allocate)(self._grid.box, np.float64)
         for box, target in self._grid.targets(batch, heads, tokens, out):
             wide = stage[tuple(map(slice, target.shape))]
             self.original.read(*box, wide)

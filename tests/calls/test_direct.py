@@ -101,6 +101,8 @@ WRONG = [
 
 @pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: ",".join(wrong))
 def test_wrong_arguments_get_the_error_of_the_general_path(wrong) -> None:
+    for right in ({}, {"causal": True}, {"scale": 1}, {"softcap": 1}, {"out": X.copy()}):  # for the cache to have them
+        cqsa.attention(X, X, X, device="cpu", **right)
     call = {"q": X, "k": X, "v": X, "device": "cpu"} | wrong
     with directly(), pytest.raises((PlannedError, cqsa.ArgumentError)):
         cqsa.attention(**call)
@@ -110,6 +112,7 @@ def test_wrong_arguments_get_the_error_of_the_general_path(wrong) -> None:
 
 def test_views_of_memory_maps_and_masked_arrays_are_left_to_the_engine(tmp_path) -> None:
     for v in (np.asarray(np.memmap(tmp_path / "v", "f4", "w+", shape=X.shape))[:], np.ma.array(X)):
+        cqsa.attention(X, X, X, device="cpu")
         with directly(), pytest.raises(PlannedError):
             cqsa.attention(X, X, v, device="cpu")
 

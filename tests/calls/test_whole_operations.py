@@ -1,5 +1,7 @@
 """Small calls of every operation run as a whole, whatever their options, with the bits of the executor."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 from support.direct import (
@@ -8,10 +10,12 @@ from support.direct import (
     described,
     directly,
     drawn_call,
+    generally,
     operation_calls,
 )
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import call_cache, run
 from cqsa_arrays.engine import whole
 from cqsa_arrays.system.maps import heap_bytes
 
@@ -69,3 +73,27 @@ def test_options_that_change_nothing_need_no_executor(tmp_path) -> None:
 def test_attention_without_a_stateless_kernel_is_one_step_too(keywords) -> None:
     x = np.random.default_rng(0).standard_normal((2, 40, 8))
     assert_same_both_ways(cqsa.attention, x, x, x, device="cpu", **keywords)
+
+
+@pytest.mark.parametrize("layout", ["hnd", "nhd"])
+def test_decoding_is_checked_once_for_each_doubling_of_its_keys(layout, monkeypatch) -> None:
+    monkeypatch.setattr(call_cache, "_CALLS", {})
+    x, seen = np.random.default_rng(0).standard_normal((2, 70, 16), "f4"), np.arange(70) % 3 > 0
+
+    def step(keys, values=None):
+        arrays = [x[:, :count].swapaxes(0, layout == "nhd") for count in (1, keys, values or keys)]
+        return cqsa.attention(*arrays, mask=seen[:keys], layout=layout, device="cpu")
+
+    with mock.patch.object(run, "check_call", wraps=run.check_call) as checks:
+        results = [step(keys) for keys in range(20, 70)]
+    assert checks.call_count == 3
+    with generally():
+        assert np.array_equal(results[::7], [step(keys) for keys in range(20, 70, 7)])
+    with pytest.raises(cqsa.ArgumentError, match="41 tokens"):
+        step(40, 41)
+
+
+def test_a_check_of_values_is_made_in_each_call() -> None:
+    x = np.random.default_rng(0).random((9, 3), "f4")
+    dtypes = [cqsa.top_k(x * size, x * size, 2, device="cpu")[0].dtype for size in (1, 1e-30, 1)]
+    assert dtypes == ["f4", "f8", "f4"]

@@ -31,6 +31,10 @@ class Normalizers(SavedStatistics):
         return statistics_fields(0, compute)[1:]
 
 
+_M = Input("m", COLUMNS, promoted=False, scalars=True, made_by=Normalizers(), copied=True)
+_INPUTS = Input("k", ROWS), Input("q", COLUMNS), _M, replace(_M, name="l")
+
+
 @dataclass(frozen=True)
 class ColumnSums(WeightedSums):
     """The sum of ``exp(score - m) / l`` over the queries that see a key. Kernels get k once for each query head."""
@@ -41,8 +45,7 @@ class ColumnSums(WeightedSums):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        m = Input("m", COLUMNS, promoted=False, scalars=True, made_by=Normalizers(), copied=True)
-        return Input("k", ROWS), Input("q", COLUMNS), m, replace(m, name="l")
+        return _INPUTS
 
     def checked(self, inputs: Inputs) -> Inputs:
         times = inputs.q.shape[1] // inputs.k.shape[1]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import product
 
 import numpy as np
 
 from ...kernels.base import KeyBlock
-from ...kernels.cpu.addresses import NO_ARRAY, bytes_address, strided
+from ...kernels.cpu.addresses import NO_ARRAY, array_fields, bytes_address, strided
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.descriptor import Descriptor
 from ...kernels.cpu.driver import EXP_FLOPS
@@ -77,7 +78,7 @@ class HostSums:
         self._problem, self._sizes, self._code = problem, sizes, Code(problem)
         self._item_rows, self._scratch = item_rows(problem, sizes), slots_of("scratch")
         self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
-        self._addresses = np.array([array.ctypes.data for array in self._scratch])
+        self._addresses = np.array([array_fields(array)[0] for array in self._scratch])
         self._totals = () if problem.axes["q"] == ROWS else slots_of("totals")
 
     def accumulate(self, part: Part, state: State) -> None:
@@ -88,8 +89,8 @@ class HostSums:
         if not self._totals:
             self._compute(_with(part.rows, state), part.columns, part.attention, report)
             return
-        layout = StateLayout(tuple(replace(field, dtype="float64") for field in self._problem.state.fields), "float64")
-        for tokens in part.rows.tokens.split(slice_keys(self._sizes)):
+        layout = _wide_layout(self._problem.state)
+        for tokens in part.rows.tokens.split(slice_keys(self._problem, self._sizes)):
             layout.clear(totals := layout.view(self._totals[0], shape := part.group.rows_shape(tokens)))
             for queries, keys, attention in self._seeing(part, _with(part.rows.part(tokens), totals)):
                 self._compute(queries, [keys], attention, lambda *_: None)
@@ -152,7 +153,7 @@ class HostSums:
         passed, reported = np.zeros((len(groups), batches * heads), np.int64), np.zeros(len(groups), bool)
         fields = self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *arrays("m", "l")
         fields += (bytes_address(sums), keys[0][first].itemsize == 8) if sums else (0, 0)
-        fields += passed.size, passed.ctypes.data
+        fields += passed.size, array_fields(passed)[0]
         if value_dim:
             fields += *arrays("grad_output", "acc", "delta", "dq"), *self._code.fields
 
@@ -167,10 +168,18 @@ class HostSums:
             len(self._scratch), batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
             LAYER_BYTES * inputs.layer_count, self._addresses, in_parts=False, report=progress,
         )  # fmt: skip
-        progress(np.ones_like(reported))
+        if reported.any():
+            progress(np.ones_like(reported))
+        else:
+            report(batches * heads, queries.tokens)
 
     def close(self) -> None:
         self._scratch = self._totals = ()
+
+
+@lru_cache(maxsize=8)
+def _wide_layout(layout: StateLayout) -> StateLayout:
+    return StateLayout(tuple(replace(field, dtype="float64") for field in layout.fields), "float64")
 
 
 def _with(block: Block, results: State) -> Block:

@@ -52,9 +52,10 @@ def item_rows(problem: Problem, sizes: Residency) -> int:
     return max((rows for rows in ITEM_ROWS if rows <= limit), default=ITEM_ROWS[0])
 
 
-def slice_keys(sizes: Residency) -> int:
-    """Return how many keys are summed at a time, in float64, if keys own the rows."""
-    return min(sizes.query_chunk, min(max(2, sizes.query_chunk // (2 * BLOCK_KEYS)), 32) * BLOCK_KEYS)
+def slice_keys(problem: Problem, sizes: Residency) -> int:
+    """Return how many keys are summed at a time, in float64, if keys own the rows. Single sums take little memory."""
+    least = 2 if "v" in problem.named or is_computed(problem.definition.mask) else 16
+    return min(sizes.query_chunk, min(max(least, sizes.query_chunk // (2 * BLOCK_KEYS)), 32) * BLOCK_KEYS)
 
 
 def host_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
@@ -67,7 +68,7 @@ def host_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     scratch = Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8")
     if problem.axes["q"] == ROWS:
         return (scratch,)
-    keys = slice_keys(sizes)
+    keys = slice_keys(problem, sizes)
     tile_bytes = min(sizes.key_chunk, HOST_TILE_ROWS) * keys * is_computed(problem.definition.mask)
     return (
         scratch,
