@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
@@ -25,12 +26,10 @@ def _two_cases_without_a_gpu(monkeypatch):
 def test_the_cases_reach_every_kernel():
     sources = {"merge.cu"}  # follows the kernels for few queries
     for case in CASES:
-        for dtype in case.dtypes:
-            plans = plan_call(replace(device_check._request(case, dtype, None), device="cuda:h200"))
-            sources.add(plans[-1].arithmetic.split()[1])
-    assert sources - {"linear_attention", "layers.feed_forward"} == {
-        path.name for path in HERE.parents[1].rglob("*.cu")
-    }
+        for dtype, model in [*product(case.dtypes, ["h200"]), (case.dtypes[0], "a100")]:
+            plans = plan_call(replace(device_check._request(case, dtype, None), device=f"cuda:{model}"))
+            sources |= {plan.kernel.partition(",")[0] for plan in plans}
+    assert sources == {path.name for path in HERE.parents[1].rglob("*.cu")}
 
 
 def test_the_table_says_that_no_gpu_was_checked(capsys, monkeypatch):
