@@ -15,8 +15,8 @@ from report import machine, store, table
 import cqsa_arrays as cqsa
 
 # A time is the best of the calls within so many seconds, of at least two.
-DIM, TIMING_S = 64, 0.4
-# Score, data, queries, keys, count.
+TIMING_S = 0.4
+# Score, data, queries, keys, count, and D unless it is 64.
 CASES = [
     ("product", "normal", 2048, 100_000, 10),
     ("distance", "normal", 2048, 100_000, 10),
@@ -28,12 +28,14 @@ CASES = [
     ("product", "normal", 1, 1_000_000, 10),
     ("distance", "normal", 1, 1_000_000, 10),
     ("product", "normal", 16, 100_000, 10),
+    ("product", "normal", 1000, 20_000, 10, 1536),
+    ("distance", "normal", 1000, 20_000, 10, 1536),
 ]
 
 
-def points(score: str, data: str, queries: int, keys: int) -> tuple[np.ndarray, np.ndarray]:
+def points(score: str, data: str, queries: int, keys: int, dim: int) -> tuple[np.ndarray, np.ndarray]:
     """Return queries and keys. For products, keys have length 1: scikit-learn's distances then give the same order."""
-    q, k = np.split(np.random.default_rng(0).standard_normal((queries + keys, DIM), np.float32), [queries])
+    q, k = np.split(np.random.default_rng(0).standard_normal((queries + keys, dim), np.float32), [queries])
     if data == "sorted":  # each key beats all before it
         q[:, :2], k[:] = (1, 0), 0
         k[:, 0], k[:, 1] = np.linspace(-1, 1, keys), 1
@@ -51,12 +53,12 @@ def recall(indices: np.ndarray, exact: np.ndarray) -> float:
     return float((np.diff(np.sort(np.hstack([indices, exact]))) == 0).sum() / exact.size)
 
 
-def measure(score: str, data: str, queries: int, keys: int, count: int) -> dict[str, object]:
+def measure(score: str, data: str, queries: int, keys: int, count: int, dim: int = 64) -> dict[str, object]:
     import faiss
     from sklearn.neighbors import NearestNeighbors
 
-    q, k = points(score, data, queries, keys)
-    index = (faiss.IndexFlatIP if score == "product" else faiss.IndexFlatL2)(DIM)
+    q, k = points(score, data, queries, keys, dim)
+    index = (faiss.IndexFlatIP if score == "product" else faiss.IndexFlatL2)(dim)
     index.add(k)
     model = NearestNeighbors(n_neighbors=count, algorithm="brute").fit(k)
     keywords = {"scale": 1} if score == "product" else {"score": cqsa.laplacian(1)}
@@ -75,7 +77,7 @@ def measure(score: str, data: str, queries: int, keys: int, count: int) -> dict[
     # scikit-learn computes in float64.
     shares = [recall(indices[name], indices["scikit-learn ms"]) for name in ("ms", "faiss ms")]
     return {
-        "score": score, "data": data, "queries": queries, "keys": keys, "count": count, "D": DIM, "dtype": "float32",
+        "score": score, "data": data, "queries": queries, "keys": keys, "count": count, "D": dim, "dtype": "float32",
         **times, "ratio": min(times["faiss ms"], times["scikit-learn ms"]) / times["ms"],
         "recall": None if data == "tied" else shares[0], "faiss recall": None if data == "tied" else shares[1],
     }  # fmt: skip

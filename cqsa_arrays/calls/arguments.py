@@ -14,6 +14,7 @@ import numpy as np
 from ..engine import Inputs
 from ..planner import COVERS, MAX_LANES, READS, Budget, Machine, Operand, Problem, Rates, Result
 from ..planner.reduction import Reduction
+from ..planner.symmetry import q_is_k
 from ..scoring.attention import Attention
 from ..storage import (
     LAYOUTS,
@@ -334,7 +335,7 @@ def build_problem(
             operand = replace(operand, same_as=first_names.get(key, ""))
             first_names.setdefault(key, name)
         operands.append((name, operand))
-    return Problem(reduction, tuple(operands), result, compute, attention)
+    return Problem(reduction, tuple(operands), result, compute, attention, q_is_k=gpu is None and q_is_k(inputs))
 
 
 def check_visible(problem: Problem) -> None:

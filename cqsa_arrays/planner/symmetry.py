@@ -5,6 +5,8 @@ from __future__ import annotations
 from ..scoring.attention import Attention
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
+from ..storage.inputs import Inputs
+from ..storage.source import content_key
 from .problem import Problem
 from .reduction import Compiled
 from .sizes import Residency
@@ -12,9 +14,15 @@ from .sizes import Residency
 # Its name among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.
 SYMMETRIC = "symmetric"
 # With fewer points, or with longer values, which each direction multiplies for itself, it gains less than 1.3 times.
-MIN_TOKENS = 4096
+MIN_TOKENS = 6144
 # Its time, as a share of that for the same keys in another order.
 TIME_SHARE = 0.65
+
+
+def q_is_k(inputs: Inputs) -> bool:
+    """Whether q and k are the same array or data set. Their elements are not read."""
+    q, k = (content_key(inputs[name]) if name in inputs.named else None for name in "qk")
+    return q is not None and q == k
 
 
 def gains_by_symmetry(attention: Attention, shape: tuple[int, ...], value_dim: int) -> bool:

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from ...kernels.cpu.tiles import largest_scratch_bytes
+from ...kernels.cpu.tiles import largest_scratch_bytes, symmetric_sizes
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
 from ...kernels.plain.tiles import thread_bytes
@@ -28,6 +28,7 @@ from ...planner.reduction import (
     StateOutputs,
 )
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
+from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k
 from ...planner.whole import Stateless, WholeKernel, overhead_bytes
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -58,7 +59,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
     relevance: ClassVar[Relevance] = WEIGHTS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
-    cpu_kernels: ClassVar[tuple[str, ...]] = VECTOR, NUMBA
+    cpu_kernels: ClassVar[tuple[str, ...]] = VECTOR, NUMBA, SYMMETRIC
     uses_numba: bool = field(default=False, repr=False)  # type: ignore[misc]
 
     def with_numba(self) -> SoftmaxAttention:
@@ -91,6 +92,12 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         if self.uses_numba:
             size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, *dims))
             return (Buffer("temporaries", "tiles of the kernel", MEMORY, (sizes.threads, size_bytes), "uint8"),)
+        if is_symmetric(problem, sizes):
+            size_bytes, shape = symmetric_sizes(problem.compute_itemsize, sizes.query_heads, problem.key_tokens, *dims)
+            return (
+                Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8"),
+                Buffer("totals", "sums in float64", MEMORY, (1, *shape), "float64"),
+            )
         elements = (
             largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch) // problem.compute_itemsize
         )
@@ -103,12 +110,16 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
             check_ahead(problem, sizes)
         elif self.uses_numba:
             preload("cqsa_arrays.kernels.plain.kernel").loops.load()
+        elif is_symmetric(problem, sizes):
+            cpu.load_symmetric(problem)
         else:
             cpu.load_kernel(problem, self.needs_panels)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         if self.uses_numba:
             return cpu.NumbaAttention(sizes.threads)
+        if is_symmetric(problem, sizes):
+            return cpu.SymmetricAttention(problem, slots_of)
         return cpu.HostAttention(problem, sizes, slots_of, self.needs_panels)
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
@@ -130,6 +141,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
             inputs.v.shape[3] if "v" in inputs.named else 0,
         )
         if max(q.shape[3], value_dim) > MAX_DIM:
+            return None
+        if gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs):  # that needs a plan
             return None
         return HostWhole(attention, threads, self.needs_panels, overhead_bytes(dtype, q.shape, value_dim, threads))
 

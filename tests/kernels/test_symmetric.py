@@ -1,0 +1,163 @@
+"""Symmetric mode: points that attend to themselves by a distance."""
+
+import json
+from functools import cache
+
+import h5py
+import numpy as np
+import pytest
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls import cpu_kernel
+from cqsa_arrays.engine.pace import Pace
+from cqsa_arrays.kernels.cpu import self_test, symmetric
+from cqsa_arrays.proof.partial import verify_partial
+
+TOKENS = 6211
+GAUSSIAN = cqsa.gaussian([0.3, 0.2, 0.4])
+X, V = (np.random.default_rng(seed).random((2, TOKENS, dim), "f4") for seed, dim in enumerate((3, 3)))
+
+
+def is_symmetric(*arrays, **keywords):
+    return cqsa.plan(*arrays, **{"score": GAUSSIAN, "device": "cpu", **keywords}).arithmetic.endswith("symmetric")
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """The first row of each call of the kernel but for its probe, and whether it has mirrored."""
+    accumulate, made = symmetric.SymmetricKernel.accumulate, []
+
+    def counted(self, rows, points, *arguments):
+        accumulate(self, rows, points, *arguments)
+        if points.shape[2] >= TOKENS:
+            made.append((rows.start, self._mirrors))
+
+    monkeypatch.setattr(symmetric.SymmetricKernel, "accumulate", counted)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("dtype", "dim", "value_dim", "score"),
+    [("f4", 3, 3, GAUSSIAN), ("f2", 259, 11, cqsa.gaussian(2)), ("f8", 2, 1, cqsa.laplacian(0.1))],
+)
+def test_results_pass_verify(dtype, dim, value_dim, score, calls):
+    x, v = (np.random.default_rng(n).random((TOKENS, n)).astype(dtype) for n in (dim, value_dim))
+    assert cqsa.verify(cqsa.attention(x, x, v, score=score), x, x, v, score=score, rows=32).passed
+    assert calls[0] == (0, True)
+
+
+def test_all_rows_are_those_of_the_ordinary_kernel(calls):
+    lse, statistics = cqsa.log_sum_exp(X, X, score=GAUSSIAN), cqsa.statistics(X, X, V, score=GAUSSIAN)
+    assert len(calls) == 2
+    expected = cqsa.statistics(X, X.copy(), V, score=GAUSSIAN)
+    assert len(calls) == 2
+    np.testing.assert_allclose(statistics.output(), expected.output(), rtol=1e-6)
+    np.testing.assert_allclose([lse, statistics.lse()], [expected.lse()] * 2, rtol=3e-7)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_threads_and_parts_change_no_bit(dtype, calls, monkeypatch):
+    x, v, results = X[0].astype(dtype), V[0].astype(dtype), []
+    for threads, rows in ((1, TOKENS), (2, 48), (3, 1001), (12, TOKENS)):
+        monkeypatch.setattr(Pace, "rows", lambda *_, rows=rows: rows)
+        state = cqsa.statistics(x, x, v, score=GAUSSIAN, options=cqsa.Options(threads=threads, chunks=1))
+        results.append(state.acc.tobytes() + state.m.tobytes() + state.l.tobytes())
+    assert len(set(results)) == 1
+    assert {(1001, True), (0, False)} < set(calls)  # twelve threads have too few tiles to mirror
+
+
+def test_equal_terms_keep_their_digits(calls):
+    x, v = np.zeros((20_000, 3), "f4"), np.full((20_000, 3), [0.1, 0.7, 1.3], "f4")
+    x[::2] = 0.01
+    np.testing.assert_allclose(cqsa.attention(x, x, v, score=GAUSSIAN), v, rtol=1e-6)
+    assert calls
+
+
+@pytest.mark.parametrize(
+    ("name", "number"), [("x", np.nan), ("x", np.inf), ("x", 3e38), ("v", np.nan), ("v", -np.inf), ("all v", 3e38)]
+)
+def test_special_numbers_give_what_they_give_otherwise(name, number, calls):
+    x, v = X[0].copy(), V[0].copy()
+    {"x": x[700], "v": v[700], "all v": v.T}[name][1] = number
+    out, expected = (cqsa.attention(x, k, v, score=GAUSSIAN) for k in (x, x.copy()))
+    np.testing.assert_allclose(out, expected, rtol=2e-6)
+    assert calls
+
+
+def test_a_rare_label_keeps_its_relative_accuracy(calls):
+    x, label = X[0] / 100, np.zeros((TOKENS, 1), "f4")
+    x[2000, 0], label[2000] = 3, 1
+    out, expected = (cqsa.attention(x, k, label, score=GAUSSIAN) for k in (x, x.copy()))
+    assert 0 < out[0, 0] < 1e-24
+    np.testing.assert_allclose(out, expected, rtol=1e-5)  # scores of -50 have no more digits
+    assert calls
+
+
+def test_only_plans_that_are_right_and_gain_are_symmetric():
+    assert is_symmetric(X, X, V)
+    assert not is_symmetric(X, X.copy(), V)
+    assert not is_symmetric(X, X[:, ::-1], V)
+    assert not is_symmetric(X[:, :500], X[:, :500], V[:, :500])
+    assert not is_symmetric(X, X, V.repeat(8, axis=2))
+    for keywords in (
+        {"score": None}, {"causal": True}, {"bias": cqsa.alibi([1, 2])}, {"bias": V[0, :, 0]},
+        {"mask": V[0, :, 0] > 0.5}, {"score": lambda squared_distance, key: -squared_distance * key},
+        {"options": cqsa.Options(chunks=3)}, {"options": cqsa.Options(kernel="numba")},
+    ):  # fmt: skip
+        assert not is_symmetric(X, X, V, **keywords), keywords
+
+
+def job(keys="x", out="out.h5"):
+    options = cqsa.Options(durable=True, checkpoint_s=0, threads=2)
+    return cqsa.attention("in.h5:/x", f"in.h5:/{keys}", "in.h5:/v", score=GAUSSIAN, out=out, options=options)
+
+
+def stop_at(row, monkeypatch):
+    def rows(self, work):
+        if work.rows.start >= row:
+            raise KeyboardInterrupt
+        return 1008
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(Pace, "rows", rows)
+        job()
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with h5py.File("in.h5", "w") as file:
+        file.update(x=X, copy=X, v=V)
+
+
+def stored_arithmetic():
+    with h5py.File("out.h5") as file:
+        return json.loads(file.attrs["plan"])["arithmetic"]
+
+
+def test_a_resumed_job_has_the_bits_of_an_unbroken_one(files, calls, monkeypatch):
+    stop_at(3000, monkeypatch)
+    assert verify_partial("out.h5", rows=16).passed
+    resumed = cqsa.resume("out.h5")[...]
+    assert calls[:4] == [(0, True), (1008, True), (2016, True), (2016, False)]
+    assert stored_arithmetic().endswith("symmetric")
+    np.testing.assert_array_equal(resumed, job(out="whole.h5")[...])
+    np.testing.assert_array_equal(resumed, cqsa.attention(X, X, V, score=GAUSSIAN))
+
+
+def test_a_job_of_the_ordinary_kernel_goes_on_with_it(files, calls, monkeypatch):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("cqsa_arrays.planner.symmetry.MIN_TOKENS", TOKENS + 1)
+        stop_at(3000, monkeypatch)
+    np.testing.assert_array_equal(job()[...], job("copy", "whole.h5")[...])
+    assert not calls
+
+
+def test_a_failed_self_test_leaves_the_call_to_numba(monkeypatch, caplog, calls):
+    monkeypatch.setattr(symmetric.SymmetricKernel, "accumulate", lambda *_: None)
+    monkeypatch.setattr(self_test, "processor_name", lambda: "a faulty processor")
+    monkeypatch.setattr(self_test, "failure_of", cache(self_test.failure_of.__wrapped__))
+    cpu_kernel._warn.cache_clear()
+    lse = cqsa.log_sum_exp(X[0], X[0], score=GAUSSIAN)
+    assert "fails its self-test" in caplog.text
+    np.testing.assert_allclose(lse, cqsa.log_sum_exp(X[0], X[0].copy(), score=GAUSSIAN), rtol=1e-6)
