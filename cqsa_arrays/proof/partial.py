@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from ..calls.passes import planned_passes, reductions_of
 from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.resumable.share import output_spec, plan_of, resumed
+from ..calls.skipping import skipping
 from ..durable import Depth, JobFolder, Listing, Place, SavedJob, SavedLane, stored_request
 from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
@@ -145,7 +147,7 @@ def verify_partial(
     request = replace(request, dry_run=True)
     if request.reduction.kind != "attention":
         return _verify_finished_rows(request, rows or 256, seed, tolerance, progress)
-    with prepared(request) as job:
+    with prepared(request) as planned, skipping(planned) as job:
         saved = SavedJob.of(path, lambda fact: plan_of(job, fact))
         rng = np.random.default_rng(seed)
         lanes, places = _Check(job, saved, rows or 256, tolerance, progress).check_lanes(rng)
@@ -239,10 +241,12 @@ class _Check:
 
     def _compared(self, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray) -> ErrorReport:
         """Return the errors of some rows of one place."""
-        inputs, problem = exact_sources(self.job.inputs), self.job.plan.problem
+        problem = self.job.plan.problem
+        inputs = exact_sources(problem.order.inputs if problem.order else self.job.inputs)
+        attention = problem.asked if place.finished else problem.attention  # a state may lack all keys that matter
         with closing(ShareBar("verify", self.progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS)) as bar:
             reference = reference_rows(
-                inputs.q, inputs.k, inputs.v, rows, attention=problem.attention, bias=inputs.bias, masks=inputs.masks,
+                inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
                 only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
                 loops=self.saved.fact.arithmetic != NUMBA,
             )  # fmt: skip
@@ -263,10 +267,20 @@ class _FinishedRows(_Check):
                 rows = _sampled(place, max(1, self.rows // (count * min(self.saved.fact.lanes, MAX_LANES))), rng)
                 for field, source in zip(fields, sources, strict=True):
                     values = rows_of(source, rows, place.group).astype(source.dtype)
-                    patches.append((field.name, Patch(place.group.batch, place.group.query_heads, rows, values)))
+                    patch = Patch(place.group.batch, place.group.query_heads, rows, values)
+                    order = self.job.plan.problem.order
+                    own = _unsorted(patch, order.of_output(field.name)) if order else [patch]
+                    patches += [(field.name, one) for one in own]
         finally:
             output.keep()
         return patches
+
+
+def _unsorted(patch: Patch, order: np.ndarray) -> Iterator[Patch]:
+    """Yield the patch of each head with the caller's rows, for rows that are sorted in space."""
+    for (b, batch), (h, head) in product(enumerate(patch.batch.split(1)), enumerate(patch.heads.split(1))):
+        ascending = (rows := order[batch.start, head.start, patch.rows]).argsort()
+        yield Patch(batch, head, rows[ascending], patch.values[b : b + 1, h : h + 1, ascending])
 
 
 def _verify_finished_rows(
@@ -288,6 +302,7 @@ def _verify_finished_rows(
             job = stack.enter_context(
                 prepared(replace(passes[current].request, out=paths[current]).with_arrays(earlier))
             )
+            job = stack.enter_context(skipping(job))
             reader = _FinishedRows(job, SavedJob.of(paths[current], partial(plan_of, job)), rows, tolerance, progress)
             for name, patch in reader.check_lanes(np.random.default_rng(seed))[1]:
                 patches.setdefault(name, []).append(patch)

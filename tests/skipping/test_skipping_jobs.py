@@ -12,6 +12,7 @@ from support.command_line import run_without_trial
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.durable import status
+from cqsa_arrays.proof.partial import verify_partial
 
 Q, K, V = "x.h5:/q", "x.h5:/k", "x.h5:/v"
 SCORES = {"sorted": {"score": cqsa.gaussian(0.004)}, "window": {"bias": cqsa.alibi([1.0]), "causal": True}}
@@ -52,6 +53,7 @@ def test_a_stopped_job_is_checked_and_ends_with_the_bits_of_an_unbroken_one(verd
     assert skipped(verdicts, method, {"column_sums": 2, "attention_backward": 3}.get(name, 1))
     begin(name, method, **options)
     cqsa.run_lane("out.h5")
+    assert verify_partial("out.h5", rows=16).passed
     for found, expected in zip(arrays_of(cqsa.resume("out.h5")), arrays_of(unbroken), strict=True):
         np.testing.assert_array_equal(found, expected)
     assert cqsa.verify("out.h5", rows=16).passed
