@@ -108,7 +108,10 @@ def _copy_to_gpu(array: Any, out: Any) -> None:
     if is_cupy(array) and array.device == out.device:
         out[...] = array
     elif array.nbytes <= STAGING_BYTES:
-        out[...] = cupy.asarray(array)
+        if out.flags.c_contiguous and not is_cupy(array):
+            out.set(np.asarray(array, order="C"))
+        else:
+            out[...] = cupy.asarray(array)
         synchronize(out)  # for the next slice to reuse the memory
     else:
         for part in Range(0, len(out)).split(max(1, len(out) * STAGING_BYTES // array.nbytes)):

@@ -129,7 +129,7 @@ def _with_cpu_lanes(plan: Plan, cpu_lanes: int) -> Plan:
 
 def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gpu | None) -> Plan:
     """Return a plan for the memory that is free on the device. Raises ``error`` if that is not less than planned."""
-    free = int(error.free_bytes * FREE_SHARE)
+    free = int(error.free_bytes * FREE_SHARE) + plan.problem.result.earlier_device_bytes
     if free >= plan.memory_bytes:
         raise error
     budget = replace(plan.budget, memory_bytes=free, origin=f"what {plan.device} had left")

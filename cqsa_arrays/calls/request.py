@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -95,7 +95,11 @@ class Request:
     options: Options = DEFAULTS
     moves: bool = False  # an unfinished job may continue on another device
     resumes: bool = False  # continue an existing job; never start a new one
-    earlier_bytes: int = 0  # of the budget, which the results of earlier passes take
+    # What the results of earlier passes take of the host's budget; and of the GPU's, with those of this pass.
+    earlier_bytes: int = 0
+    earlier_device_bytes: int = 0
+    # Where passes before the last leave the results of rows that are on a GPU.
+    earlier_place: Literal["gpu", "host", "beside the budget"] = "gpu"
     # By output and axis, where each computed element belongs: its input is read in the order of other labels.
     result_positions: Mapping[tuple[str, str], np.ndarray] = field(default_factory=dict)
     dry_run: bool = False  # only the plan is wanted

@@ -35,7 +35,7 @@ from ..storage.dtypes import dtype_name
 from ..storage.libraries.results import empty_for
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of
 from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
-from .out_arrays import check_arrays, dtype_of, given_arrays
+from .out_arrays import check_arrays, copy_result, dtype_of, given_arrays
 from .request import Job, Pass, Request
 
 MOVED_ELEMENTS = 1 << 13
@@ -99,7 +99,7 @@ def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
 def gpu_of_results(one: Pass) -> int | None:
     """Return the number of the GPU that holds the results; None if they are on the host or in a file."""
     if (out := one.request.out) is None:
-        return unconverted(one.rows).device_index
+        return None if one.request.earlier_place == "host" else unconverted(one.rows).device_index
     return next((array.device.id for array in given_arrays(out) if is_cupy(array)), None)
 
 
@@ -124,8 +124,9 @@ def describe_result(one: Pass) -> Result:
         together = out.shape[-1] == 1 or out.strides[-1] == out.itemsize  # kernels write whole vectors
         holds_states &= together and (is_cupy(out) or out.flags.aligned)
     return Result(
-        dtype, itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes, columns
-    )
+        dtype, itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes, columns,
+        request.earlier_device_bytes,
+    )  # fmt: skip
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
@@ -191,7 +192,7 @@ def handed_back(one: Pass, output: Output, array: Any) -> Any:
     for axis, letter in enumerate(output.layout.name) if request.result_positions else ():
         if (positions := request.result_positions.get((output.name, letter))) is not None:
             _move(array, axis, positions)
-    if request.out is not None or not request.reduction.keeps_library:
+    if request.out is not None or not request.reduction.keeps_library or request.earlier_place == "host":
         return array
     tokens, features = request.reduction.labelled_like(output.name)
     if is_plain(model := request.argument(tokens)):
@@ -201,6 +202,15 @@ def handed_back(one: Pass, output: Output, array: Any) -> Any:
     if features:
         return with_dimensions(array, given[tokens], given[features], source, one.inputs[features])
     return with_row_labels(array, output.layout, given[tokens], source, _new_axes(request.reduction, features))
+
+
+def uploaded(last: Pass, output: Output, array: np.ndarray) -> Any:
+    """Return a result that an earlier pass has left on the host, as the ``last`` one returns its own."""
+    index = gpu_of_results(last)
+    assert index is not None
+    with gpu_scope(index):
+        copy = copy_result(array, output, result_arrays([output], None, True, None)[0][output.name])
+    return handed_back(replace(last, request=replace(last.request, result_positions={})), output, copy)
 
 
 def _move(array: Any, axis: int, positions: np.ndarray) -> None:

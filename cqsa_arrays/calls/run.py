@@ -28,7 +28,7 @@ from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
 from .request import Job, Request
-from .results import file_outputs, handed_back, result_arrays, stored_results
+from .results import file_outputs, handed_back, result_arrays, stored_results, uploaded
 from .resumable.share import NO_SIGNALS, require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import announced, may_skip, seems_to_skip, skipping
@@ -45,7 +45,7 @@ def run_call(request: Request) -> dict[str, Any]:
 
 def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]] | None) -> dict[str, Any]:
     with ExitStack() as opened:
-        passes, results = check_call(request, opened), None
+        passes, results, jobs = check_call(request, opened), None, []
         first = may_skip(passes[0])
         if not seems_to_skip(passes[0], first) and (whole := plan_whole(passes)):  # all is in memory, and fits
             call, sources = whole
@@ -62,6 +62,9 @@ def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]]
             outputs = {output.name: output for one in passes for output in one.outputs}
             for name, out in zip(request.reduction.returns, outs, strict=True):
                 results[name] = copy_result(results[name], outputs[name], out)
+        elif jobs and jobs[0].request.earlier_place == "host":
+            for output in (one for job in jobs[:-1] for one in job.outputs if one.name in request.reduction.returns):
+                results[output.name] = uploaded(jobs[-1], output, results[output.name])
         return results
 
 

@@ -154,9 +154,8 @@ def _real(one: Pass) -> np.dtype:
 def _fits(needed_bytes: int, one: Pass, threads: int) -> bool:
     budget = resolve_budget(one.request.memory, one.request.options, None, one.gpus)
     if one.gpus:
-        return (
-            needed_bytes <= min(budget.memory_bytes, MAX_WORKSPACE_BYTES) and (budget.host_bytes or 0) >= MIN_HOST_BYTES
-        )
+        room_of_gpu = min(budget.memory_bytes - one.request.earlier_device_bytes, MAX_WORKSPACE_BYTES)
+        return needed_bytes <= room_of_gpu and (budget.host_bytes or 0) >= MIN_HOST_BYTES
     room = room_bytes()  # a thread that the system refuses cannot be handled
     has_room = room is None or needed_bytes + threads * stack_bytes() + HEAP_BYTES <= room * DEFAULT_SHARE
     return has_room and needed_bytes <= budget.memory_bytes
@@ -182,9 +181,11 @@ def _device_s(reduction: Stateless, one: Pass) -> float:
 def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
     """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
     chosen = whole_candidate(problem, Machine(threads, 0, _RATES, gpu, Blocked.of(problem.reduction).tile_rows))
-    if chosen is None or chosen.part_rows < problem.query_tokens or chosen.memory_bytes > MAX_WORKSPACE_BYTES:
+    if chosen is None or chosen.part_rows < problem.query_tokens:
         return None
     plan = Plan(problem, "cuda" if gpu else "cpu", Budget(chosen.memory_bytes, "", None), chosen, None, "")
+    if plan.workspace_bytes > MAX_WORKSPACE_BYTES:
+        return None
     return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan) if gpu else HostStep(plan)
 
 

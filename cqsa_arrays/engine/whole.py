@@ -23,7 +23,8 @@ class HostStep:
 
     def __init__(self, plan: Plan) -> None:
         self.plan, self.problem, self.groups = plan, plan.problem, list(plan.groups)
-        self.size_bytes = plan.memory_bytes + plan.problem.output_bytes * (not plan.no_states)  # ``finalize`` may copy
+        # ``finalize`` may copy the results.
+        self.size_bytes = plan.workspace_bytes + plan.problem.output_bytes * (not plan.no_states)
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         problem, reduction, sums = self.problem, self.problem.reduction, {}

@@ -247,7 +247,7 @@ def _priced(
     part_rows, part_s, part_unit = _part_size(problem, machine, residency, keys_at_once)
     if machine.gpu:
         return Candidate(
-            cover, *parts, *group, states, residency, buffers, device_terms(buffers), moved, scratch_bytes,
+            cover, *parts, *group, states, residency, buffers, device_terms(problem, buffers), moved, scratch_bytes,
             estimate_device_s(problem, residency, access, moved, machine.rates, machine.cache_bytes, states),
             machine.tile_tokens, host_terms(problem, residency, buffers), part_rows, part_s, part_unit,
             access.keys_stay, edge_tiles(problem, residency, parts, machine.rates),

@@ -61,9 +61,10 @@ def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer])
     )
 
 
-def device_terms(buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
+def device_terms(problem: Problem, buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the device, for a run on a GPU."""
-    return _table(*(MemoryTerm(b.term, aligned(b.size_bytes)) for b in buffers if b.place == MEMORY))
+    own = (MemoryTerm(b.term, aligned(b.size_bytes)) for b in buffers if b.place == MEMORY)
+    return _table(*own, MemoryTerm("earlier passes", problem.result.earlier_device_bytes))
 
 
 def host_terms(problem: Problem, residency: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
@@ -88,7 +89,7 @@ def for_devices(terms: Iterable[MemoryTerm], devices: int) -> tuple[MemoryTerm, 
 def needed_bytes(problem: Problem, residency: Residency, *, gpu: bool) -> int:
     """Return the memory that a run takes on the computing device."""
     if gpu:
-        return total_bytes(device_terms(device_buffers(problem, residency)))
+        return total_bytes(device_terms(problem, device_buffers(problem, residency)))
     return total_bytes(cpu_terms(problem, residency, cpu_buffers(problem, residency)))
 
 

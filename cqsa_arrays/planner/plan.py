@@ -149,6 +149,11 @@ class Plan:
         return self.chosen.memory_bytes
 
     @property
+    def workspace_bytes(self) -> int:
+        """The part of ``memory_bytes`` that the engine allocates on a GPU."""
+        return self.memory_bytes - self.problem.result.earlier_device_bytes
+
+    @property
     def states_in_result(self) -> bool:
         """Whether unfinished rows are accumulated in the result's own memory."""
         return self.problem.result.holds_states and self.cover_name == "cqs" and self.chosen.states == MEMORY

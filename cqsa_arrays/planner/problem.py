@@ -56,6 +56,7 @@ class Operand:
         return 0 if self.in_place else batch * heads * tokens * dim * self.itemsize
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Result:
     """The result: its element type and its place ("new array", "array" for one of the caller's, or "file").
@@ -74,6 +75,7 @@ class Result:
     on_device: bool = False
     earlier_bytes: int = 0  # results of earlier passes in host memory
     column_outputs: tuple[Field, ...] = ()
+    earlier_device_bytes: int = 0  # results on a GPU that the call does not return, up to those of this pass
 
     @property
     def row_scalars(self) -> int:

@@ -139,7 +139,7 @@ def allocate_on_device(
     # Even after an error, no memory is released while a copy or kernel still uses it.
     stack.callback(device.synchronize)
     upload = _upload_pipeline(accesses.values(), device, staging, transfers, stack)
-    arena.allocate(plan.memory_bytes)  # takes about as long as the copy threads take to start
+    arena.allocate(plan.workspace_bytes)  # takes about as long as the copy threads take to start
     blocks = {
         name: DevicePages(source, accesses[name], upload, arena, plan.chosen.buffer(name), problem.axes[name])
         for name, source in named.items()
