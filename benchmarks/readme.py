@@ -160,11 +160,23 @@ def headline() -> str:
     return grid(("causal, head dimension 64", "cqsa_arrays", "for comparison"), rows) + "\n\n" + billion_headline()
 
 
+SKIPPING_JOBS = {
+    "skipping_alibi": "causal ALiBi without a window, killed once: distant keys are proved to have weight 0",
+    "skipping_density": "density of 100,000,000 points of the plane instead, in random order, killed once: likewise",
+}
+
+
+def skipping() -> str:
+    """Return the tables of ``skipping.py``, as far as they are stored."""
+    names = [name for name in ("skipping", *SKIPPING_JOBS, "skipping_alibi_gpu") if (RESULTS / f"{name}.json").exists()]
+    return "\n\n".join(map(table, names)) or "`python benchmarks/skipping.py` measures this; no run is stored yet."
+
+
 def billion_headline() -> str:
     """Return the table of the finished jobs of a billion tokens."""
     _, _, killed, resumed, _, few, _ = select("billion_finished")
     [linear] = select("linear_attention_job")
-    jobs = (
+    jobs = [
         (
             "`cqsa attend --window 127,0`, killed once",
             killed["s"] + resumed["s"],
@@ -172,7 +184,11 @@ def billion_headline() -> str:
         ),
         ("`cqsa attend`, 16 queries against all keys", few["s"], few["peak MiB"]),
         ("causal linear attention, killed once", linear["until the kill s"] + linear["resumed s"], linear["peak MiB"]),
-    )
+    ]
+    for name, job in SKIPPING_JOBS.items():
+        if (RESULTS / f"{name}.json").exists():
+            *_, killed, resumed, _ = select(name)
+            jobs.append((job, killed["s"] + resumed["s"], max(killed["peak MiB"], resumed["peak MiB"])))
     heading = f"{load('billion_finished')['tokens']:,} tokens in a file, head dimension 8, two CPU cores, verified"
     return grid((heading, "time", "peak memory"), [(job, f"{s:.0f} s", f"{peak} MiB") for job, s, peak in jobs])
 
@@ -200,6 +216,7 @@ def many_gpus_in_detail() -> str:
 SPECIAL_PARTS = {
     **{f"summary_{name}": partial(summary, name) for name in SUMMARIES},
     "headline": headline,
+    "skipping": skipping,
     "estimates": estimates,
     "many_gpus": many_gpus,
     "many_gpus_in_detail": many_gpus_in_detail,

@@ -78,7 +78,7 @@ def skipping(job: Job) -> Iterator[Job]:
 def _first_pass(one: Pass, *, at_any_size: bool = False) -> FirstPass | None:
     """Return the first pass of ``one``, if its scores have bounds."""
     request, inputs, reduction = one.request, one.inputs, one.request.reduction
-    if not has_bounds(one.attention, inputs, at_any_size=at_any_size):
+    if not has_bounds(one.attention, inputs, on_gpu=bool(one.gpus), at_any_size=at_any_size):
         return None
     if (relevance := Scored.of(reduction).relevance) is None:
         return None
@@ -114,6 +114,8 @@ def _is_refused(job: Job) -> bool:
 
 
 def _decided(job: Job, first: FirstPass) -> Job:
+    if job.request.options.progress:
+        logger.info("reading the inputs once, to find the pairs that cannot matter")
     if (found := first.run()) is None:
         return job
     if job.plan.problem.axes["k"] == ROWS and isinstance(found[0].transposed(), Condition):
@@ -130,6 +132,8 @@ def _as_recorded(job: Job, first: FirstPass, record: JobRecord) -> Job:
         return job
     if isinstance(stored, dict) and stored.get("method") == SORTED and not first.may_sort:
         raise ArgumentError("device", job.plan.device, "the CPU, where this job has sorted its points", USE_THE_CPU)
+    if job.request.options.progress and job.attention.bias is None:
+        logger.info("reading the inputs once, to find the near points again")
     wait_for_inputs(job)
     found = first.repeat(stored) if isinstance(stored, dict) else None
     return job if found is None else _planned(job, *found)  # opening the job explains any difference

@@ -44,16 +44,20 @@ CPU_LEAF, GPU_LEAF, MAX_LEAVES = 48, 384, 1 << 19
 RESERVED_SHARE = 1 / 8
 
 
-def has_bounds(attention: Attention, inputs: Inputs, *, at_any_size: bool) -> bool:
+def has_bounds(attention: Attention, inputs: Inputs, *, on_gpu: bool, at_any_size: bool) -> bool:
     """Whether the scores can be bounded, and are enough to try. An array or a formula can hide or raise any key."""
     score, mask = attention.score, attention.mask
     if (type(score) is Distance) != (attention.bias is None) or score.formula is not None or inputs.bias is not None:
         return False
-    if min(*inputs.q.shape, *inputs.k.shape) == 0:
-        return False
-    if not at_any_size and min(inputs.q.shape[2], inputs.k.shape[2]) < MIN_WINDOW_PAIRS:
+    (batch, heads, rows, dim), keys = inputs.q.shape, inputs.k.shape[2]
+    least = 0 if at_any_size else _min_saved_pairs(batch * heads * (rows + keys) * MIN_WINDOW_PAIRS, dim, on_gpu)
+    if batch * heads * rows * keys <= least:
         return False
     return not isinstance(mask, Condition) and is_listed(mask) and len(mask.layers) <= MAX_LAYERS
+
+
+def _min_saved_pairs(reading_pairs: int, dim: int, on_gpu: bool) -> float:
+    return max(reading_pairs, MIN_SAVED_FLOPS / (4 * dim + EXP_FLOPS)) * (GPU_SPEED if on_gpu else 1)
 
 
 @dataclass(frozen=True)
@@ -92,8 +96,7 @@ class FirstPass:
 
     def _saves(self, live_pairs: float, pairs_per_token: int) -> bool:
         tokens = math.prod(self.queries.points.shape[:2]) * (self.queries.tokens + self.keys.tokens)
-        min_pairs = MIN_SAVED_FLOPS / (4 * self.keys.points.shape[3] + EXP_FLOPS)
-        cost = max(tokens * pairs_per_token, min_pairs) * (GPU_SPEED if self.on_gpu else 1) if pairs_per_token else 0
+        cost = pairs_per_token and _min_saved_pairs(tokens * pairs_per_token, self.keys.points.shape[3], self.on_gpu)
         return live_pairs <= MAX_LIVE_SHARE * self._pairs and self._pairs - live_pairs >= cost
 
     def may_pay(self) -> bool:

@@ -30,8 +30,9 @@ def cloud(kind, rng, points, dim, dtype="float32"):
 @pytest.fixture
 def verdicts(monkeypatch):
     """Calls of any size skip. The list gets the method of each first pass, and the share of the pairs that it left."""
-    for name, value in {"MIN_SEARCH_PAIRS": 0, "MIN_WINDOW_PAIRS": 0, "MAX_LIVE_SHARE": 1, "MIN_FAR_SHARE": 0}.items():
-        monkeypatch.setattr(first_pass, name, value)
+    for name in ("MIN_SEARCH_PAIRS", "MIN_WINDOW_PAIRS", "MIN_SAVED_FLOPS", "MIN_FAR_SHARE"):
+        monkeypatch.setattr(first_pass, name, 0)
+    monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     seen, run = [], first_pass.FirstPass.run
 
     def recorded(self):
