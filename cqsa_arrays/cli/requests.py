@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from dataclasses import replace
 from functools import reduce
 from inspect import signature
 from operator import add, and_
@@ -12,7 +13,6 @@ from .. import biases, distances, masks
 from ..calls.arguments import whole_number
 from ..calls.options import Options
 from ..calls.request import Request
-from ..operations import Command
 from ..planner import LANES_OF_WORKER, MAX_LANES
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import as_mask
@@ -32,23 +32,13 @@ def request_of(arguments: Namespace, *, progress: bool) -> Request:
         check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
         kernel=arguments.kernel, reads=arguments.reads, skip=getattr(arguments, "skip", True),
     )  # fmt: skip
-    if arguments.command in OPERATIONS:
-        return _operation_request(OPERATIONS[arguments.command], arguments, options)
-    q, k, v = input_references(arguments).values()
-    return Request(
-        q=q, k=k, v=v, mask=_mask(arguments, arguments.causal),
-        scale=arguments.scale, softcap=arguments.softcap, score=_score(arguments), bias=_bias(arguments),
-        layout=arguments.layout, memory=arguments.memory, device=arguments.device, dtype=arguments.dtype,
-        out=arguments.out, options=options, dry_run=arguments.command == "plan",
-    )  # fmt: skip
-
-
-def _operation_request(command: Command, arguments: Namespace, options: Options) -> Request:
-    build = getattr(sys.modules["cqsa_arrays"], command.function).request
-    in_mask = arguments.causal and "scores" not in command.lacks  # where it may have an offset
+    command = OPERATIONS.get(arguments.command)
+    build = getattr(sys.modules["cqsa_arrays"], command.function if command else "attention").request
+    in_mask = arguments.causal and not (command and "scores" in command.lacks)  # where it may have an offset
     given = vars(arguments) | input_references(arguments) | {"options": options, "causal": arguments.causal != in_mask}
     given |= {"mask": _mask(arguments, in_mask), "score": _score(arguments), "bias": _bias(arguments)}
-    return build(**{name: given[name] for name in signature(build).parameters if name in given})
+    request = build(**{name: given[name] for name in signature(build).parameters if name in given})
+    return replace(request, dry_run=arguments.command == "plan")
 
 
 def _lanes(arguments: Namespace) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from ..planner import Buffer, Problem
-from ..planner.reduction import Block, Blocked, GpuCode, HostKernel, OnGpu, Part, Reduction, Reshaping, Slots
+from ..planner.reduction import Block, Blocked, HostKernel, OnGpu, Part, Reduction, Reshaping, Slots
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
@@ -96,12 +96,6 @@ class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
             return (partial(compute, part, state, tokens) for tokens in part.rows.tokens.split(length))
 
         return HostTasks(tasks, slots_of("scratch"))
-
-
-def cupy_code(problem: Problem) -> GpuCode:
-    """Describe a kernel that calls CuPy's functions."""
-    similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
-    return GpuCode(problem.reduction.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
 
 
 class HostTasks:

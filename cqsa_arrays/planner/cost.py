@@ -11,6 +11,7 @@ from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Rates
 from .problem import Problem
+from .reduction import Compiled
 from .sizes import DISK, HOST, Residency
 from .symmetry import TIME_SHARE, is_symmetric
 
@@ -90,7 +91,7 @@ def estimate_s(
     if state_bytes and 2 * once > cache_bytes:
         disk_s += moved.state_read_bytes / rates.disk_read_bytes + moved.state_written_bytes / rates.disk_write_bytes
     copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes
-    items = residency.query_heads * max(1, -(-access.rows_per_step // problem.reduction.item_rows))
+    items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
     items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
     idle = -(-items // residency.threads) * residency.threads / items
     rows = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
@@ -107,9 +108,9 @@ def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> 
     """Return the seconds in the CPU kernel. ``merged_rows`` counts a row once for each step in which it sees a key."""
     pairs = problem.pairs * (1 + KEY_FETCH_ROWS / problem.query_tokens)
     merge_s = merged_rows * (problem.state.row_bytes + ROW_OVERHEAD_BYTES) / rates.merged_bytes / threads
-    if problem.reduction.uses_numba:
+    if Compiled.of(problem.reduction).uses_numba:
         return NUMBA_SLOWDOWN * pairs * rates.cpu_s("float64", problem.flops_per_pair, threads) + merge_s
-    if problem.reduction.cpu_kernels and problem.value_dim:
+    if Compiled.of(problem.reduction).cpu_kernels and problem.value_dim:
         is_wide = (problem.head_dim + problem.value_dim) * problem.compute_itemsize > WIDE_ROW_BYTES
         pairs *= WIDE_SLOWDOWN if is_wide else 1
     return pairs * rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s

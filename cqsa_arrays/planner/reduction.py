@@ -86,6 +86,11 @@ class Block:
             arrays[name] = array[:, :, at] if array.shape[2] > 1 else array
         return Block(tokens, arrays)
 
+    def of_heads(self, batch: slice, heads: slice) -> Block:
+        """Return the block of some batch entries and heads, which are broadcast likewise."""
+        arrays = {name: one[batch] if len(one) > 1 else one for name, one in self.arrays.items()}
+        return Block(self.tokens, {name: one[:, heads] if one.shape[1] > 1 else one for name, one in arrays.items()})
+
 
 @dataclass(frozen=True, slots=True)
 class Part:
@@ -371,7 +376,7 @@ class Fusing(_Protocol):
 
 
 @dataclass(frozen=True)
-class Reduction(Core, Scored, Compiled, StateOutputs, Blocked, Reshaping, Fusing):
+class Reduction(Core):
     """Reduces the columns that each row sees to a state, and the state to outputs.
 
     A subclass defines the ``Core``. It is a frozen dataclass whose fields, its parameters, are plain JSON values.

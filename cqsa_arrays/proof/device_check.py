@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 
@@ -21,16 +20,14 @@ from ..calls.run import plan_call, run_call, run_job
 from ..diagnostics.doctor import examine
 from ..durable import Stop
 from ..operations import Case, collect
-from ..operations.attention.reduction import SoftmaxAttention
-from ..operations.attention.reference.rows import ReferenceRows, reference_rows
-from ..storage import as_numpy
+from ..storage import as_numpy, is_on_gpu
 from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
 from ..system.gpu_health import NO_CUPY, cupy_obstacle
-from ..system.gpu_scope import gpu_scope
-from .comparison import compare, compare_rows
+from ..system.gpu_scope import gpu_scope, synchronize
+from .comparison import ErrorReport, compare
 from .device_report import CaseResult, DeviceReport, Measurement
-from .verification import verify
+from .in_memory import verify_result
 
 logger = logging.getLogger("cqsa_arrays")
 # For its rate, a problem is doubled until it takes this long, or until an input has this size.
@@ -48,60 +45,37 @@ def check_devices(*, measure: bool = True) -> DeviceReport:
 
 def _check(case: Case, dtype: str, models: list[Gpu], measure: bool) -> Iterator[CaseResult]:
     logger.info("checking %s, %s", case.name, dtype)
-    reference = _reference(case, dtype)
-    cpu, on_cpu = _measurement(case, dtype, None, reference, measure)
+    cpu, on_cpu = _measurement(case, dtype, None, measure)
     if not models:
         yield CaseResult(case.name, dtype, cpu)
     for model in models:
-        gpu, on_gpu = _measurement(case, dtype, model, reference, measure)
+        gpu, on_gpu = _measurement(case, dtype, model, measure)
         difference = None if on_gpu is None or on_cpu is None else compare(on_gpu, on_cpu).frobenius
         yield CaseResult(case.name, dtype, cpu, gpu, difference)
 
 
-def _reference(case: Case, dtype: str) -> ReferenceRows | None:
-    if not isinstance((request := _request(case, dtype, None)).reduction, SoftmaxAttention):
-        return None
-    with prepared(request) as job:
-        inputs, problem = job.inputs, job.plan.problem
-        return reference_rows(
-            inputs.q, inputs.k, inputs.v, np.arange(case.queries), attention=problem.attention, bias=inputs.bias,
-            arithmetic=problem.compute_dtype,
-        )  # fmt: skip
-
-
-def _measurement(
-    case: Case, dtype: str, gpu: Gpu | None, reference: ReferenceRows | None, measure: bool
-) -> tuple[Measurement, np.ndarray | None]:
-    """Compute ``case`` on one device; also return the output. An error is reported, so that other cases still run."""
+def _measurement(case: Case, dtype: str, gpu: Gpu | None, measure: bool) -> tuple[Measurement, np.ndarray | None]:
+    """Compute ``case`` on a device; also return its first output. Errors are reported, so that others still run."""
     device = "cpu" if gpu is None else gpu.name
     try:
-        run = _run(case, dtype, gpu)
-        if reference is None:
-            (error, failure), allowed = _verified(case, dtype, gpu), None
-        else:
-            report = compare_rows(run.out, None, reference, dtype=dtype)
+        run, request = _run(case, dtype, gpu), _request(case, dtype, gpu)
+        report, (out, *_) = verify_result(run.outputs, request, np.arange), run.outputs
+        if isinstance(report, ErrorReport):
             error, allowed = report.frobenius, report.tolerance.frobenius + report.inherent
-            failure = "" if report.passed else repr(report)
-        if case.route == "resume" and run.out.tobytes() != _run(replace(case, route="file"), dtype, gpu).out.tobytes():
+        else:
+            error, allowed = max(one.frobenius for one in report.outputs if one.name in request.reduction.returns), None
+        failure = "" if report.passed else str(report) if allowed is None else repr(report)
+        if case.route == "resume" and (out != _run(replace(case, route="file"), dtype, gpu).outputs[0]).any():
             failure = failure or "the bits differ from those of a run without a stop"
         rate = _rate(case, dtype, gpu, run) if measure and not failure and case.route != "resume" else None
     except CqsaError as refusal:
         return Measurement(device, failure=str(refusal)), None
-    return Measurement(device, run.kernel, error, allowed, rate, failure), run.out
-
-
-def _verified(case: Case, dtype: str, gpu: Gpu | None) -> tuple[float, str]:
-    """Compute a reduction into a file. Return the largest error of its outputs, and the report if it fails."""
-    with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
-        run_call(request := _through_files(_request(replace(case, route="file"), dtype, gpu), folder))
-        report: Any = verify(request.out, rows=None)
-    errors = (one.frobenius for one in report.outputs if one.name in request.reduction.returns)
-    return max(errors), "" if report.passed else str(report)
+    return Measurement(device, run.kernel, error, allowed, rate, failure), out
 
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    out: np.ndarray
+    outputs: tuple[np.ndarray, ...]
     kernel: str
     elapsed_s: float
     rate: float
@@ -119,23 +93,24 @@ def _rate(case: Case, dtype: str, gpu: Gpu | None, run: _Run) -> float:
 
 
 def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
+    request = _request(case, dtype, gpu)
+    if case.route == "memory":
+        plans, began = plan_call(request), time.perf_counter()
+        results = run_call(request).values()
+        for array in filter(is_on_gpu, results):
+            synchronize(array)
+        elapsed_s, flops = time.perf_counter() - began, sum(plan.problem.flops for plan in plans)
+        return _Run(tuple(as_numpy(one, "out") for one in results), plans[-1].arithmetic, elapsed_s, flops / elapsed_s)
     with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
-        request = _request(case, dtype, gpu)
-        if not isinstance(request.reduction, SoftmaxAttention):
-            plans, began = plan_call(request), time.perf_counter()
-            (out, *_), elapsed_s = run_call(request).values(), time.perf_counter() - began
-            rate = sum(plan.problem.flops for plan in plans) / elapsed_s
-            return _Run(as_numpy(out, "out"), plans[-1].arithmetic, elapsed_s, rate)
-        if case.route != "memory":
-            request = _through_files(request, folder)
+        request = _through_files(request, folder)
         if case.route == "resume":
             with suppress(JobStopped), prepared(request) as job:
                 run_job(job, Stop(1e-9))  # computes one part, and commits it
             request = resumed(request.out, device=None, memory=None, options=request.options)
         with prepared(request) as job:
-            outputs, report = run_job(job)
-            out = outputs["out"]
-            return _Run(as_numpy(out[...], "out"), job.plan.arithmetic, report.elapsed_s, report.rate)
+            stored, report = run_job(job)
+            outputs = tuple(as_numpy(one[...], "out") for one in stored.values())
+            return _Run(outputs, job.plan.arithmetic, report.elapsed_s, report.rate)
 
 
 def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from inspect import signature
@@ -42,14 +42,11 @@ _ROWS_AT_ONCE = 1 << 12
 
 
 def verify_result(
-    result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any], rows: RowChoice, *, seed: int | None,
-    tolerance: float | None, progress: bool,
+    result: Any, asked: Request, rows: RowChoice, *, seed: int | None = None, tolerance: float | None = None,
+    progress: bool = False,
 ) -> ErrorReport | OutputsReport:  # fmt: skip
-    """Return the errors of the ``result`` of a call. ``arguments`` begin with its function, unless it is attention."""
-    function = api.statistics if isinstance(result, BlockStatistics) else api.attention
-    if arguments and callable(arguments[0]):
-        function, *arguments = arguments
-    asked = checked_request(_request(function, arguments, keywords))
+    """Return the errors of the ``result`` of a call."""
+    asked = checked_request(asked)
     arrays = _arrays(result, asked)
     # Like arrays to fill, results lose their further batch axes together with the inputs.
     request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
@@ -81,8 +78,14 @@ def computation_of(job: Job) -> Computation:
     return Computation(reduction, given_sources(job.inputs.updated(**made)), job.plan.problem.definition, "cpu")
 
 
-def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:
-    """Return the request of the call, without what says only how its result was stored or sped up."""
+def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:
+    """Return the request that gave ``result``, without what says only how that was stored or sped up.
+
+    ``arguments`` begin with the function, unless it is attention.
+    """
+    function: Any = api.statistics if isinstance(result, BlockStatistics) else api.attention
+    if arguments and callable(arguments[0]):
+        function, *arguments = arguments
     if not hasattr(function, "request") and function is not api.statistics:
         found, expected = f"the function {getattr(function, '__name__', function)}", "an operation, such as cqsa.top_k"
         raise ArgumentError("arguments", found, expected, "To compare two arrays use compare.")
@@ -95,7 +98,7 @@ def _request(function: Callable[..., Any], arguments: Sequence[Any], keywords: M
     if function is api.statistics:
         request = Request(reduction=Statistics(), **given)
     else:
-        request = function.request(*arguments, **keywords)  # type: ignore[attr-defined]
+        request = function.request(*arguments, **keywords)
     if isinstance(options := request.options, Options):
         request = replace(request, options=replace(options, durable=False, restart=False, max_time_s=None, trace=None))
     return request

@@ -24,7 +24,7 @@ from ..system.errors import ArgumentError
 from .checks import Computation, require_shape, sampled
 from .checks import tolerance_dtype as tolerance_dtype
 from .comparison import ErrorReport
-from .in_memory import verify_result
+from .in_memory import request_of, verify_result
 
 NOTHING_NAMED: Mapping[str, Any] = MappingProxyType({})
 
@@ -121,10 +121,8 @@ def verify(
     if isinstance(first, DiskArray) and not (arguments or keywords or given):  # what a call with out= has returned
         path = first.stored.path
     if not isinstance(path, (str, bytes, os.PathLike)):
-        keywords |= given
-        return verify_result(
-            path, arguments, keywords, chosen, seed=reported_seed, tolerance=tolerance, progress=progress
-        )
+        request = request_of(path, arguments, keywords | given)
+        return verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
     if arguments or keywords:
         raise TypeError(f"verify() of a file takes no {next(iter(keywords), 'further')} argument: it names its own")
     found = opened_inputs(os.fsdecode(path), locking, named, "full" if check_inputs == "full" else "sampled")

@@ -160,15 +160,6 @@ class Launcher:
         return KeyBlock(block.tokens.start, block[first], block.arrays.get(second, block[first][..., :0]))
 
 
-def _heads(block: Block, *index: slice) -> Block:
-    """Return some batch entries and heads of ``block``. An axis of length 1 is broadcast, and stays."""
-
-    def part(array: Any) -> Any:
-        return array[tuple(at if length > 1 else slice(None) for at, length in zip(index, array.shape, strict=False))]
-
-    return Block(block.tokens, {name: part(array) for name, array in block.arrays.items()})
-
-
 def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
     """Tell a transposed kernel the strides of the columns of ``bias`` and ``mask``, which have only ``columns``."""
     if mask is not None:
@@ -200,7 +191,7 @@ class TiledKernel(QueuedKernel):
             return launcher.accumulate(part.rows, part.columns, fields, part.attention)
         return [
             launcher.accumulate(
-                _heads(part.rows, batch, row_heads), [_heads(block, batch, heads) for block in part.columns],
+                part.rows.of_heads(batch, row_heads), [block.of_heads(batch, heads) for block in part.columns],
                 [field[batch, row_heads] for field in fields], attention,
             )
             for batch, row_heads, heads, attention in self._by_mask(part.group)

@@ -113,8 +113,8 @@ class HostSums:
                 first, stop, origin = seen[0].start, seen[-1].stop, block.tokens.start
                 tokens = Range(first - (first - origin) % unit, stop + (origin - stop) % unit) & block.tokens
                 b, h, sharing = batch.within(group.batch), heads.within(group.key_heads), problem.heads_per_row
-                own_keys = _of_heads(keys, b, slice(h.start // sharing, -(-h.stop // sharing)))
-                yield _of_heads(block.part(tokens), b, h), own_keys, problem.definition.of(batch.start, heads)
+                own_keys = keys.of_heads(b, slice(h.start // sharing, -(-h.stop // sharing)))
+                yield block.part(tokens).of_heads(b, h), own_keys, problem.definition.of(batch.start, heads)
 
     def _compute(self, queries: Block, keys: Sequence[Block], attention: Attention, report: Report) -> None:
         """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
@@ -185,10 +185,3 @@ def _wide_layout(layout: StateLayout) -> StateLayout:
 def _with(block: Block, results: State) -> Block:
     arrays = {name: array if array.ndim == 4 else array[..., None] for name, array in results.items()}
     return Block(block.tokens, {**block.arrays, **arrays})
-
-
-def _of_heads(block: Block, batch: slice, heads: slice) -> Block:
-    """Return some heads of ``block``. An axis of length 1 is broadcast, and stays."""
-    every = slice(None)
-    arrays = {n: a[batch if len(a) > 1 else every, heads if a.shape[1] > 1 else every] for n, a in block.arrays.items()}
-    return Block(block.tokens, arrays)

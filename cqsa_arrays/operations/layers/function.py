@@ -35,7 +35,7 @@ from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ...system.gpu_scope import gpu_scope, to_host
 from ...system.wording import Choice, Phrase
-from ..blocks import ALIGNMENT, BlockReduction, Scratch, cupy_code
+from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens, unit_roundoff
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
 
@@ -97,7 +97,8 @@ class RowFunction(BlockReduction):
         return heads * tokens * (row_bytes + 2 * problem.state.row_bytes) + ALIGNMENT * self.count
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
-        return cupy_code(problem)
+        similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
+        return GpuCode(self.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return preload(f"{__package__}.cuda").DeviceFunction(self, problem, sizes, slots_of)

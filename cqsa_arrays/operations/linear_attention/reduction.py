@@ -43,10 +43,6 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
     shape: tuple[int, int, int, int]
     offsets: tuple[int, ...] = (0,)
 
-    def __post_init__(self) -> None:
-        for name in ("decay", "shape", "offsets"):  # records have lists
-            object.__setattr__(self, name, tuple(getattr(self, name)))
-
     @property
     def _sum_shape(self) -> tuple[int, int]:
         return self.shape[2], self.shape[3] + self.normalize
