@@ -45,7 +45,7 @@ def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
         given["mask1"], mask = mask, None
     values = (
         r.causal, mask, r.scale, r.softcap, r.score, r.distance_bias, r.layout, r.memory, r.device, r.dtype,
-        options.host_memory, options.kernel,
+        options.host_memory, options.kernel, options.skip,
     )  # fmt: skip
     if not _VALUES.issuperset(types := tuple(map(type, values))):
         return None
@@ -64,8 +64,8 @@ def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
             return None
         if out is not None and not (on_host and type(out) is np.ndarray and not np.may_share_memory(array, out)):
             return None
-        # As in decoding, only the magnitude of the number of keys counts.
-        if may_grow and name in _KEY_AXES and on_host:
+        # As in decoding, only the magnitude of the number of keys counts. On a GPU, the workspace grows with them.
+        if may_grow and name in _KEY_AXES and (on_host or r.memory is None):
             axis = max(-len(shape), _KEY_AXES[name] - (name in "kv" and r.layout in ("bnhd", "nhd")))
             keys = keys or shape[axis]
             shape = shape[:axis], keys.bit_length(), shape[axis] - keys, shape[axis:][1:]

@@ -15,6 +15,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
+from ..system.lazy import lazy_attribute
 from .dtypes import NAMES, SUPPORTED, copy_elements
 from .layout import Layout, Shape4
 from .partfile import PartFile, check_target
@@ -24,7 +25,7 @@ from .source import TokenSource
 from .stored_array import NewDataset
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Output:
     """An array of a result, of logical ``shape``. HDF5 and Zarr keep the names of its ``dimensions``.
 
@@ -38,7 +39,7 @@ class Output:
     dimensions: tuple[str, ...] = ()
     source: TokenSource | None = None
 
-    @property
+    @lazy_attribute
     def physical_shape(self) -> tuple[int, ...]:
         return self.layout.physical_shape(self.shape)
 

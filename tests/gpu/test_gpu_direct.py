@@ -52,11 +52,11 @@ def test_statistics_and_lse_of_entries_that_see_some_keys_or_none() -> None:
 @pytest.mark.mock_ci
 @pytest.mark.skipif(not mock_cuda.enabled(), reason="only the mock counts calls")
 @pytest.mark.parametrize(("cached", "launches"), [(40, 1), (1600, 2)])
-@pytest.mark.parametrize("mask", [cqsa.causal, cqsa.lengths])
+@pytest.mark.parametrize("mask", [cqsa.causal, cqsa.lengths, lambda _: None])
 def test_a_growing_cache_neither_plans_nor_waits(cached, launches, mask) -> None:
     q, k, v = map(cupy.asarray, qkv(1, 1, 1, 32, keys=cached + 3, dtype=np.dtype("f2")))
     with directly():
-        for keys in range(cached, cached + 4):
+        for keys in (cached * 2 // 3, *range(cached, cached + 4)):  # a cached call may have had fewer launches
             cqsa.attention(q, k[:, :, :keys], v[:, :, :keys], mask=mask(keys - 1))
             if keys == cached:  # the first call loads and tests the kernel
                 mock_cuda.calls.clear()

@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import ctypes
+import struct
 
 import numpy as np
 
-
-class _ArrayInterface(ctypes.Structure):
-    """The first fields of the C structure of NumPy's array interface."""
-
-    _fields_ = (
-        ("two", ctypes.c_int), ("nd", ctypes.c_int), ("typekind", ctypes.c_char), ("itemsize", ctypes.c_int),
-        ("flags", ctypes.c_int), ("shape", ctypes.c_void_p), ("strides", ctypes.c_void_p), ("data", ctypes.c_size_t),
-    )  # fmt: skip
-
-
+# In the C structure of NumPy's array interface, the address follows two, nd, typekind, itemsize, flags, shape, strides.
+_DATA_OFFSET, _address_at = struct.calcsize("iiciiPP"), ctypes.c_size_t.from_address
 _capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
     ("PyCapsule_GetPointer", ctypes.pythonapi)
 )
@@ -31,7 +24,8 @@ def array_fields(array: np.ndarray) -> tuple[int, ...]:
     if not isinstance(array, np.ndarray):
         raise TypeError(f"the CPU kernel takes NumPy arrays, not {type(array).__name__}")
     capsule, strides = array.__array_struct__, array.strides
-    return _ArrayInterface.from_address(_capsule_pointer(capsule, None)).data, *_ZEROS[len(strides)], *strides
+    address = (_address_at(_capsule_pointer(capsule, None) + _DATA_OFFSET).value,)
+    return address + _ZEROS[len(strides)] + strides
 
 
 def strided(array: np.ndarray) -> tuple[int, ...]:

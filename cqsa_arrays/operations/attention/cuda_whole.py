@@ -32,7 +32,7 @@ class DeviceWhole:
         self.attention, self.value_dim = attention, inputs.v.shape[3] if "v" in inputs.named else 0
         self.bias_dtype, mask = None if inputs.bias is None else dtype_name(inputs.bias.dtype), attention.mask
         self._dtype = dtype = dtype_name(inputs.q.dtype)
-        self._groups: list[Group] = []
+        self._groups, self._keys = list[Group](), keys
         if mask.by_batch or mask.by_head:
             self._groups += Groups(batch, 1, heads, 1 if mask.by_head else heads, heads // key_heads)
             layers = max(len(mask.of(one.batch.start, one.query_heads.start).layers) for one in self._groups)
@@ -54,6 +54,8 @@ class DeviceWhole:
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         q, k, out, lse, state = inputs["q"], inputs["k"], outputs.get("out"), outputs.get("lse"), []
+        if k.shape[2] != self._keys:  # of a cached call
+            return DeviceWhole(Inputs(**inputs), self.attention, keeps_state=out is None).run(inputs, outputs)
         if "m" in outputs:
             acc = outputs["acc"] if "acc" in outputs else outputs["m"][..., None][..., :0]
             state = [acc, outputs["m"], outputs["l"]]
