@@ -14,7 +14,6 @@ from ..planner import Plan
 from ..planner.groups import ROWS
 from ..planner.reduction import Scored
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition
 from ..skipping.first_pass import FirstPass, has_bounds
 from ..skipping.reading import Side
 from ..skipping.verdict import SORTED, Verdict
@@ -95,8 +94,9 @@ def _first_pass(one: Pass, *, at_any_size: bool = False) -> FirstPass | None:
         room_bytes -= sum(output.size_bytes for output in one.outputs)
     may_sort = not (one.gpus and relevance.bits is None)  # top_k breaks ties by the caller's indices only on the CPU
     return FirstPass(
-        one.attention, relevance, queries, keys, outputs, room_bytes, threads, bool(one.gpus), may_sort, budget.scratch
-    )
+        one.attention, relevance, queries, keys, outputs, room_bytes, threads, bool(one.gpus), may_sort, budget.scratch,
+        keys_are_rows=axes["k"] == ROWS,
+    )  # fmt: skip
 
 
 def _record(job: Job) -> JobRecord | None:
@@ -118,8 +118,6 @@ def _decided(job: Job, first: FirstPass) -> Job:
         logger.info("reading the inputs once, to find the pairs that cannot matter")
     if (found := first.run()) is None:
         return job
-    if job.plan.problem.axes["k"] == ROWS and isinstance(found[0].transposed(), Condition):
-        return job  # the queries of a key are too many ranges
     try:
         return _planned(job, *found)
     except BudgetError as error:

@@ -16,20 +16,21 @@ from ..scoring.masking.algebra import is_listed
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
 from ..scoring.ranges import Range
-from ..scoring.scores.score import Distance, DotProduct
+from ..scoring.scores.score import Distance, DotProduct, Score
 from ..storage.inputs import Inputs
 from ..storage.source import content_key
 from ..system.lazy import lazy_attribute
 from . import window
 from .boxes import MAX_NODES
-from .points import SAMPLE_POINTS, Search
+from .points import RUN_BYTES, SAMPLE_POINTS, Search
 from .reading import Resources, Side, read_block
 from .sorting import MAX_TOKENS, Sorting
 from .verdict import SORTED, STORED, WINDOW, Relevance, Verdict
 
-# The first pass must save this many pairs for each token that it reads: of a search for points, and of a window. A GPU
-# computes so many times as fast as the host that makes the pass.
-MIN_SEARCH_PAIRS, MIN_WINDOW_PAIRS, GPU_SPEED = 6000, 1000, 128
+# The first pass must save this many pairs for each token that it reads: of a search for points, and of a window.
+MIN_SEARCH_PAIRS, MIN_WINDOW_PAIRS = 6000, 250
+# A GPU computes distances and products so many times as fast as the host that makes the pass.
+GPU_SPEEDS: Mapping[type[Score], int] = {Distance: 128, DotProduct: 512}
 # It must also save the time of planning twice, in operations of the CPU. An exponential counts as many as the second.
 MIN_SAVED_FLOPS, EXP_FLOPS = 4e9, 32
 # A sparse mask costs more for each pair, so it must leave no more than this share.
@@ -50,14 +51,14 @@ def has_bounds(attention: Attention, inputs: Inputs, *, on_gpu: bool, at_any_siz
     if (type(score) is Distance) != (attention.bias is None) or score.formula is not None or inputs.bias is not None:
         return False
     (batch, heads, rows, dim), keys = inputs.q.shape, inputs.k.shape[2]
-    least = 0 if at_any_size else _min_saved_pairs(batch * heads * (rows + keys) * MIN_WINDOW_PAIRS, dim, on_gpu)
+    least = 0 if at_any_size else _min_saved_pairs(batch * heads * (rows + keys) * MIN_WINDOW_PAIRS, dim, score, on_gpu)
     if batch * heads * rows * keys <= least:
         return False
     return not isinstance(mask, Condition) and is_listed(mask) and len(mask.layers) <= MAX_LAYERS
 
 
-def _min_saved_pairs(reading_pairs: int, dim: int, on_gpu: bool) -> float:
-    return max(reading_pairs, MIN_SAVED_FLOPS / (4 * dim + EXP_FLOPS)) * (GPU_SPEED if on_gpu else 1)
+def _min_saved_pairs(reading_pairs: int, dim: int, score: Score, on_gpu: bool) -> float:
+    return max(reading_pairs, MIN_SAVED_FLOPS / (4 * dim + EXP_FLOPS)) * (GPU_SPEEDS[type(score)] if on_gpu else 1)
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,7 @@ class FirstPass:
     on_gpu: bool
     may_sort: bool
     scratch: str | None = None
+    keys_are_rows: bool = False  # the plan then transposes the mask
 
     @lazy_attribute
     def _resources(self) -> Resources:
@@ -96,7 +98,8 @@ class FirstPass:
 
     def _saves(self, live_pairs: float, pairs_per_token: int) -> bool:
         tokens = math.prod(self.queries.points.shape[:2]) * (self.queries.tokens + self.keys.tokens)
-        cost = pairs_per_token and _min_saved_pairs(tokens * pairs_per_token, self.keys.points.shape[3], self.on_gpu)
+        dim = self.keys.points.shape[3]
+        cost = pairs_per_token and _min_saved_pairs(tokens * pairs_per_token, dim, self.attention.score, self.on_gpu)
         return live_pairs <= MAX_LIVE_SHARE * self._pairs and self._pairs - live_pairs >= cost
 
     def may_pay(self) -> bool:
@@ -210,7 +213,12 @@ class FirstPass:
                 for side in (self.queries, self.keys)
             )
             search = replace(search, queries=queries, keys=keys)
-        while (found := search.live_mask(leaf, 2**62 if is_bound else room_bytes - held_bytes)) is None:
+        run_bytes = RUN_BYTES * (3 if self.keys_are_rows else 1)
+        while True:
+            found = search.live_mask(leaf, 2**62 if is_bound else room_bytes - held_bytes, run_bytes)
+            # The transpose of too many ranges would be evaluated pair by pair.
+            if found is not None and not (self.keys_are_rows and isinstance(found[0].transposed(), Condition)):
+                break
             if (leaf := 2 * leaf) > min(self.queries.tokens, self.keys.tokens):
                 return None
         mask, held_bytes, checksum = found[0], held_bytes + found[1], found[2]

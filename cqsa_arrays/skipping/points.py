@@ -96,18 +96,18 @@ class Search:
             far += int(np.count_nonzero(squares > self.radii(nearest * looseness**2)))
         return far / (len(queries) * len(keys))
 
-    def live_mask(self, leaf: int, room_bytes: int) -> tuple[Mask, int, int] | None:
+    def live_mask(self, leaf: int, room_bytes: int, run_bytes: int) -> tuple[Mask, int, int] | None:
         """Return the mask in which each ``leaf`` queries see the keys near them, its memory and its checksum.
 
-        Return None if that takes more than ``room_bytes``.
+        Return None if that takes more than ``room_bytes``, at ``run_bytes`` for each run of keys.
         """
         cell = max(CELL, leaf // 8)
         room_bytes -= Tree.size_bytes(self.keys.tokens, cell, self.factors.nbytes)
         masks, held_bytes, checksum = [], 0, 0
         for head in self.heads:
-            if (runs := self._runs(head, leaf, cell, (room_bytes - held_bytes) // RUN_BYTES)) is None:
+            if (runs := self._runs(head, leaf, cell, (room_bytes - held_bytes) // run_bytes)) is None:
                 return None
-            held_bytes, checksum = held_bytes + RUN_BYTES * runs.shape[1], zlib.crc32(runs.data, checksum)
+            held_bytes, checksum = held_bytes + run_bytes * runs.shape[1], zlib.crc32(runs.data, checksum)
             firsts, starts = runs_of(runs[0])
             live = of_intervals(starts, np.diff(firsts, append=runs.shape[1]), runs[1], runs[2])
             mask, is_exact = algebra.combined("and", live, self.mask.of(*head))

@@ -14,6 +14,7 @@ from support.fresh_process import in_fresh_process
 from support.peak import added_by
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.masking import patterns
 from cqsa_arrays.skipping import first_pass, order, sorting
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
@@ -66,6 +67,12 @@ def test_every_operation_takes_the_window_of_each_head(verdicts):
     ):  # fmt: skip
         assert_same(function, *arrays, **keywords)
         assert skipped(verdicts, "window", passes)
+
+
+def test_blocks_grow_until_the_mask_can_be_transposed(verdicts, monkeypatch):
+    monkeypatch.setattr(patterns, "_MAX_RECTANGLES", 500)
+    assert_same(cqsa.column_sums, X, X, score=NARROW)
+    assert verdicts[0][1] < verdicts[1][1] < 0.6
 
 
 def test_small_outputs_keep_their_digits(verdicts):
