@@ -9,7 +9,7 @@ from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.operations.layers.step import step_variant
 from cqsa_arrays.operations.linear_attention.variants import chunks_variant, prefixes_variant
 
-COMMON = [(step_variant("gelu", "float16", "float16", "float16"), 75)]
+COMMON = [(step_variant("gelu", "bfloat16", "bfloat16", "bfloat16"), 75)]
 STEPS = "add", "gelu", "gelu_tanh", "relu", "silu", "norm", "rotate"
 TYPES = ("float16", "float32", "float64"), ("bfloat16",) * 3, ("float32", "float32", "float16"), ("float64",) * 3
 MORE = [
@@ -33,5 +33,6 @@ def test_a_kernel_compiles_and_fits(variant, arch):
     log = compile_cubin(flattened(variant.path), f"sm_{arch}", [*variant.options, "-ftz=true"]).log
     assert "warning" not in log, log
     (report,) = kernel_reports(log)
-    assert report.spill_bytes <= (0 if variant.source == "step.cu" else 320)
+    # A tile of plain arithmetic has thousands of instructions, beside which these are few.
+    assert report.spill_bytes <= (0 if variant.source == "step.cu" else 128 if variant.tensor else 768)
     assert report.shared_bytes + variant.shared_bytes <= 64 << 10

@@ -47,7 +47,7 @@ class DeviceLayer(QueuedKernel):
         for tokens in part.rows.tokens.split(self._tokens):
             rows, out = part.rows.part(tokens), state["out"][:, :, tokens.within(part.rows.tokens)]
             self._launcher.compute(rows["x"], rows.arrays.get("residual"), out, tokens.start, self._slice_tokens)
-        return self._launcher
+        return self._launcher.copied
 
 
 class Launcher:
@@ -59,7 +59,7 @@ class Launcher:
     def __init__(self, layer: Layer, whole: Mapping[str, Any], frequencies: Any, scratch: Any) -> None:
         self._layer, self._frequencies, self._scratch = layer, frequencies, scratch
         self._whole = {name: _in_order(array) for name, array in whole.items()}
-        self._device, self._copied = cupy.cuda.runtime.getDevice(), np.empty(0)
+        self._device, self.copied = cupy.cuda.runtime.getDevice(), np.empty(0)
         self._shape: Shape = 0, 0, 0
         self._element, self._used_bytes, self._position = "", 0, 0
 
@@ -127,14 +127,14 @@ class Launcher:
             self._step("add", x, out, bias=bias, residual=residual)
             return
         head_dim = out.dim if layer.split_heads else x.dim
-        if not self._copied.size:
-            self._copied, runtime = layer.frequencies_for(head_dim).astype(np.float64), cupy.cuda.runtime
-            places = self._frequencies.data.ptr, self._copied.ctypes.data, self._copied.nbytes
+        if not self.copied.size:
+            self.copied, runtime = layer.frequencies_for(head_dim).astype(np.float64), cupy.cuda.runtime
+            places = self._frequencies.data.ptr, self.copied.ctypes.data, self.copied.nbytes
             runtime.memcpyAsync(*places, runtime.memcpyHostToDevice, cupy.cuda.get_current_stream().ptr)
         self._step(
             "rotate", x, out, bias=bias, residual=residual, frequencies=self._frequencies.data.ptr,
             position=layer.offset + self._position,
-            rotation=Rotation(head_dim, self._copied.size, layer.interleaved, layer.angle_dtype == "float32"),
+            rotation=Rotation(head_dim, self.copied.size, layer.interleaved, layer.angle_dtype == "float32"),
         )  # fmt: skip
 
     def _step(self, step: str, x: Rows | None, out: Rows, **arguments: Any) -> None:
