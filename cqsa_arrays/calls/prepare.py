@@ -13,7 +13,7 @@ from ..compat.format1 import require_hdf5_name
 from ..durable import JobFolder, require_job
 from ..planner import Plan, Problem
 from ..planner.reduction import Scored
-from ..storage import check_name, target_of
+from ..storage import check_name, target_of, unconverted
 from ..system.devices import Gpu
 from ..system.errors import BudgetError
 from ..system.gpu_scope import gpu_scope
@@ -133,7 +133,7 @@ def wait_for_inputs(job: Pass) -> None:
     Work there may still write inputs, also page-locked ones on the host, or use the memory of the result. A run has
     streams and threads of its own, which know nothing of it.
     """
-    holders = {source.device_index for source in job.inputs.named.values()} - {None}
+    holders = {unconverted(source).device_index for source in job.inputs.named.values()} - {None}
     for index in {gpu.index for gpu in job.gpus} | holders:
         import cupy
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, cast
 
@@ -22,6 +23,7 @@ from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_c
 from ..scoring.masking.condition import is_computed
 from ..scoring.ranges import Range
 from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
+from ..storage.converted import RepeatedHeads
 from ..storage.dtypes import SLICE_BYTES, dtype_name
 from ..storage.halves import load_conversions
 from ..storage.source import MemorySource, content_key
@@ -119,9 +121,8 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenS
     if not _fits(needed_bytes, passes[-1], threads):
         return None
     returned = request.reduction.returns if request.out is None and request.reduction.keeps_library else ()
-    waits = bool(gpus) and not all(
-        type(x) is Pending or is_cupy(getattr(x, "array", x)) for x in request.arrays.values()
-    )
+    given = (getattr(array, "array", array) for array in request.arrays.values() if type(array) is not Pending)
+    waits = bool(gpus) and not all(map(is_cupy, given))
     models = {name: request.reduction.labelled_like(name)[0] for name in returned}
     return WholeCall(steps, models, gpus[0].index if gpus else None, waits), sources
 
@@ -139,7 +140,9 @@ def _input_keys(one: Pass, sources: dict[Hashable, TokenSource]) -> dict[str, Ha
             keys[name] = source.name if type(source) is Pending else name
         elif one.request.reduction.axis_of(name) is not None:
             copied += math.prod(source.shape)
-            if one.gpus or type(unconverted(source)) is not HostSource or copied > MAX_COPIED_ELEMENTS:
+            is_repeated = isinstance(source, RepeatedHeads) and source.original.device_index == index
+            can_copy = is_repeated if one.gpus else type(unconverted(source)) is HostSource
+            if not can_copy or copied > MAX_COPIED_ELEMENTS:
                 return None
             keys[name] = content_key(source) or (name, type(source))
         if name in keys and type(source) is not Pending:
@@ -180,6 +183,8 @@ def _device_s(reduction: Stateless, one: Pass) -> float:
 @lru_cache(maxsize=256)
 def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
     """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
+    if gpu:  # ``read_inputs`` has copied repeated heads
+        problem = problem.with_operands(**{name: replace(one, in_place=True) for name, one in problem.inputs})
     chosen = whole_candidate(problem, Machine(threads, 0, _RATES, gpu, Blocked.of(problem.reduction).tile_rows))
     if chosen is None or chosen.part_rows < problem.query_tokens:
         return None
@@ -191,8 +196,9 @@ def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
 
 def read_inputs(first: Pass, sources: Mapping[Hashable, TokenSource]) -> dict[Hashable, Any]:
     """Return the inputs as kernels read them. Copies share one block, which the C heap reuses for the next call."""
-    copied = {key: source for key, source in sources.items() if not isinstance(key, str)}
-    inputs = {key: cast("MemorySource", source).array for key, source in sources.items() if key not in copied}
+    copied = {key: source for key, source in sources.items() if not (isinstance(key, str) or first.gpus)}
+    with gpu_scope(first.gpus[0].index) if first.gpus else nullcontext():
+        inputs = {key: cast("MemorySource", source).array for key, source in sources.items() if key not in copied}
     if copied:
         load_conversions()
         block = np.empty(sum(math.prod(source.shape) for source in copied.values()), _real(first))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from typing import Any, cast
 
 import numpy as np
 
@@ -76,8 +77,6 @@ class RepeatedHeads(ConvertedSource):
         self.shape, self.token_major, self._times = (batch, heads * times, tokens, dim), False, times
         self.layout = original.layout if "h" in original.layout.name else Layout("hnd" if batch == 1 else "bhnd")
         self.description = f"{self.description.rpartition(',')[0]}, each head {times} times"
-        if isinstance(original, DeviceSource):
-            original.synchronize()
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         for at, head in enumerate(heads.split(1)):
@@ -87,6 +86,11 @@ class RepeatedHeads(ConvertedSource):
     def is_on_gpu(self) -> bool:
         """Whether a GPU can copy each head from its ``view``."""
         return isinstance(self.original, DeviceSource) and self.original.in_order
+
+    @property
+    def array(self) -> Any:
+        """A copy with all heads, of an original on the current GPU."""
+        return cast("DeviceSource", self.original).array.repeat(self._times, axis=1)
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         assert len(heads) == 1, "no stride leads through repeated heads"

@@ -58,7 +58,7 @@ def operation_calls(dtype="f4", put=np.asarray):
         "backward": (cqsa.attention_backward, (q, k, v, grad), {"causal": True}),
         "backward, padded": (cqsa.attention_backward, (q, k[:, :1], v[:, :1], grad), {"mask": padded}),
         "backward, out": (cqsa.attention_backward, (q, k, v, grad), {"out": (q.copy(), k.copy(), v.copy())}),
-        "column_sums": (cqsa.column_sums, (q, k), {"mask": padded}),
+        "column_sums": (cqsa.column_sums, (q, k[:, :1]), {"mask": padded}),
         "top_k": (cqsa.top_k, (q, k, 3), {"causal": True}),
         "linear_attention": (cqsa.linear_attention, (k, k, v), {"causal": True, "decay": 0.9}),
         "linear": (cqsa.linear, (q, up), {"residual": grad}),

@@ -133,18 +133,14 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         if self.needs_pairs and not shows_pairs(mask, q.shape, inputs.k.shape[2]):
             return None
         if gpu:
-            return preload(f"{__package__}.cuda_whole").DeviceWhole(
-                inputs, attention, keeps_state="out" not in self.returns
-            )
-        dtype, value_dim = (
-            "float64" if q.dtype.itemsize == 8 else "float32",
-            inputs.v.shape[3] if "v" in inputs.named else 0,
-        )
-        if max(q.shape[3], value_dim) > MAX_DIM:
+            kernel = preload(f"{__package__}.cuda_whole").DeviceWhole
+            return kernel(inputs, attention, keeps_state="out" not in self.returns)
+        value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
+        is_symmetric = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)  # that needs a plan
+        if is_symmetric or max(q.shape[3], value_dim) > MAX_DIM:
             return None
-        if gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs):  # that needs a plan
-            return None
-        return HostWhole(attention, threads, self.needs_panels, overhead_bytes(dtype, q.shape, value_dim, threads))
+        size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
+        return HostWhole(attention, threads, self.needs_panels, size_bytes)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim
