@@ -76,7 +76,7 @@ __device__ __noinline__ void merge(Queue& queue, int waiting, List list, int64 c
     int64 place = count;
     if (lane < waiting) {
         rank = 0;
-#pragma unroll 1
+#pragma unroll 4
         for (int other = 0; other < waiting; ++other) rank += precedes({queue.scores[other], queue.tokens[other]}, own);
         for (int64 low = 0; low < place;) {
             const int64 middle = (low + place) >> 1;
