@@ -32,7 +32,7 @@ def check_call(request: Request, stack: ExitStack, folder: str | None = None, *,
     fused, options = Fusing.of(request.reduction).fused, request.options
     if fused is not None and not options.durable and options.lanes == 1 and not is_on_gpu(request.row_array):
         passes = _check_passes(replace(request, reduction=fused), stack, folder, weighs, on_cpu=True)
-        if passes:  # see ``Reduction.column_outputs``
+        if passes:  # see ``Fusing.column_outputs``
             return passes
     return _check_passes(request, stack, folder, weighs)
 

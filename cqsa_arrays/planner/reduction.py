@@ -385,6 +385,10 @@ class Reduction(Core):
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
             _KINDS[cls.kind] = cls
+        for protocol in _Protocol.__subclasses__():  # else its members would be ignored
+            names = [name for name in vars(protocol) if name[0] != "_" and name in vars(cls)]
+            if names and not issubclass(cls, protocol):
+                raise TypeError(f"{cls.__name__} defines {names[0]}, so it needs the base class {protocol.__name__}")
 
     @property
     def all_inputs(self) -> tuple[Input, ...]:

@@ -226,3 +226,8 @@ def test_log_sum_exp_has_files_resume_and_verify():
     with h5py.File("out.h5", "r+") as file:
         file["lse"][0, 699] += 1e-3
     assert not cqsa.verify("out.h5").passed
+
+
+def test_a_member_of_a_protocol_needs_its_base_class():
+    with pytest.raises(TypeError, match="tile_rows, so it needs the base class Blocked"):
+        type("Tiled", (Neighbours,), {"tile_rows": 8})

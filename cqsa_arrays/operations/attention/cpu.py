@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 
-from ...kernels.base import Kernel, KeyBlock, StoredBlock
+from ...kernels.base import KeyBlock, StoredBlock
 from ...kernels.cpu.segments import LEAST_KEYS
 from ...planner import Problem
 from ...planner.reduction import Part, Slots
@@ -80,28 +81,27 @@ def _is_biased(problem: Problem) -> bool:
     return attention.bias is not None or problem.bias is not None or isinstance(attention.mask, Condition)
 
 
-class NumbaAttention:
-    """The HostKernel of attention by the plain loops."""
-
-    def __init__(self, threads: int) -> None:
-        self._kernel = preload("cqsa_arrays.kernels.plain.kernel").NumbaKernel(threads)
+class _Attention:
+    _kernel: Any
 
     def accumulate(self, part: Part, state: State) -> None:
-        _accumulate(self._kernel, part, state)
+        self._kernel.accumulate(
+            part.rows["q"], part.rows.tokens.start, key_blocks(part), BlockStatistics(**state),
+            attention=part.attention, done=part.done, bias=part.rows.arrays.get("bias"), masks=part.rows.masks,
+        )  # fmt: skip
 
     def close(self) -> None:
         self._kernel.close()
 
 
-def _accumulate(kernel: Kernel, part: Part, state: State) -> None:
-    rows = part.rows
-    kernel.accumulate(
-        rows["q"], rows.tokens.start, key_blocks(part), BlockStatistics(**state), attention=part.attention,
-        done=part.done, bias=rows.arrays.get("bias"), masks=rows.masks,
-    )  # fmt: skip
+class NumbaAttention(_Attention):
+    """The HostKernel of attention by the plain loops."""
+
+    def __init__(self, threads: int) -> None:
+        self._kernel = preload("cqsa_arrays.kernels.plain.kernel").NumbaKernel(threads)
 
 
-class SymmetricAttention:
+class SymmetricAttention(_Attention):
     """The HostKernel of attention in symmetric mode."""
 
     def __init__(self, problem: Problem, slots_of: Slots) -> None:
@@ -113,11 +113,8 @@ class SymmetricAttention:
         (block,), statistics = key_blocks(part), BlockStatistics(**state)
         self._kernel.accumulate(part.rows.tokens, block.keys, block.values, statistics, part.attention, part.done)
 
-    def close(self) -> None:
-        self._kernel.close()
 
-
-class HostAttention:
+class HostAttention(_Attention):
     """The HostKernel of attention, which is also a ``StreamingKernel``."""
 
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots, needs_panels: bool) -> None:
@@ -127,9 +124,6 @@ class HostAttention:
             problem.compute_dtype, rows=sizes.query_chunk, head_dim=problem.head_dim, value_dim=problem.value_dim,
             scratch=slots_of("scratch"), key_tokens=problem.key_tokens, by_rows=not needs_panels and _by_rows(problem),
         )  # fmt: skip
-
-    def accumulate(self, part: Part, state: State) -> None:
-        _accumulate(self._kernel, part, state)
 
     def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
         from ...kernels.cpu.stream import KeyStream
@@ -150,6 +144,3 @@ class HostAttention:
         for tokens in finished:
             part.done(tokens)
         return True
-
-    def close(self) -> None:
-        self._kernel.close()

@@ -9,8 +9,7 @@ import numpy as np
 
 from ...kernels.cuda.probe import MAX_UNCERTAINTY, TOLERANCES, Expected, Probe, probe_scores
 from ...kernels.cuda.score import hook_of, slope_of
-from ...kernels.cuda.tiled.probe import TiledProbe, probe_inputs
-from ...kernels.cuda.tiled.variants import TiledVariant
+from ...kernels.cuda.tiled.variants import TiledProbe, TiledVariant
 from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative
 from ...scoring.ranges import Range
@@ -83,7 +82,7 @@ class ColumnSumsVariant(TiledVariant):
 def _sums_probe(variant: TiledVariant, probe: Probe) -> TiledProbe:
     rng, real = np.random.default_rng(4), probe.real
     scores, errors = probe_scores(probe, Range(0, probe.q.shape[2]))
-    queries, keys = probe_inputs(probe, transposed=variant.transposed)
+    queries, keys = variant.probe_inputs(probe)
     q, own = queries["q"], keys["v"] if variant.transposed else queries["grad_output"]
     # Statistics are data to the kernel, so any will do that keep the weights below 1.
     top = np.fmax.reduce(scores, axis=(0, 1) if variant.transposed else 2, keepdims=True)

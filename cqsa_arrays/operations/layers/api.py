@@ -216,10 +216,8 @@ def rms_norm(
 
     Parameters
     ----------
-    x : array_like, shape (..., tokens, features)
-        Any array or file that `attention` takes.
-    weight, bias : array_like, shape (features,), optional
-        Factor and offset of each feature.
+    x, weight, bias : array_like
+        As for `layer_norm`.
     eps : float, default 1e-5
         Added to the mean of the squares.
     residual, split_heads, join_heads, layout, memory, device, dtype, out, options : optional

@@ -11,8 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from ...kernels.cuda.probe import Expected, Probe, probe_scores
-from ...kernels.cuda.tiled.probe import TiledProbe, probe_inputs
-from ...kernels.cuda.tiled.variants import TiledVariant
+from ...kernels.cuda.tiled.variants import TiledProbe, TiledVariant
 from ...kernels.cuda.variant import PADDED
 from ...scoring.attention import Attention
 from ...scoring.ranges import Range
@@ -45,7 +44,7 @@ class TopKVariant(TiledVariant):
     def probe(self, probe: Probe) -> TiledProbe:
         shape, scores = (*probe.q.shape[:3], self.probe_count), probe_scores(probe, Range(0, probe.q.shape[2]))
         state = [np.full(shape, -np.inf, probe.real), np.full(shape, -1, np.int64)]
-        return TiledProbe(*probe_inputs(probe, transposed=False), state, partial(_best_keys, *scores))
+        return TiledProbe(*self.probe_inputs(probe), state, partial(_best_keys, *scores))
 
 
 class ScreenedVariant(TopKVariant):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import product
@@ -13,14 +13,23 @@ import numpy as np
 
 from ....scoring.attention import Attention
 from ..capabilities import HOPPER, has_products, shared_limit_bytes
-from ..probe import Probe
+from ..probe import Expected, Probe
 from ..score import hook_of
 from ..variant import PADDED, Variant
-from .probe import TiledProbe
 
 # Registers of a thread for sums and pairs together. More would spill.
 _TILE_REGISTERS = 160
 _STATIC_BYTES, _MAX_ROWS = 1024, 128
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class TiledProbe:
+    """The inputs and the empty ``state`` of a self-test. ``expected`` says what a computed state should be."""
+
+    queries: dict[str, np.ndarray]
+    keys: dict[str, np.ndarray]
+    state: list[np.ndarray]
+    expected: Callable[[Sequence[np.ndarray]], Expected]
 
 
 @dataclass(frozen=True)
@@ -114,6 +123,14 @@ class TiledVariant(Variant):
             variant = replace(padded, block_rows=warps * rows, block_keys=keys, warps=warps)
             if variant.block_rows <= _MAX_ROWS and _fits_registers(variant):
                 yield variant, resident
+
+    def probe_inputs(self, probe: Probe) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
+        """Return the inputs along the queries and the keys. The queries of ``probe`` become the rows."""
+        own = np.random.default_rng(3).standard_normal((*probe.q.shape[:3], probe.v.shape[3])).astype(probe.q.dtype)
+        (q, gradient), (k, v) = [(probe.q, own), (probe.k, probe.v)][:: -1 if self.transposed else 1]
+        pairs = {name: array for name, array in (("bias", probe.bias), ("mask1", probe.shown)) if array is not None}
+        pairs = {name: array.swapaxes(2, 3) if self.transposed else array for name, array in pairs.items()}
+        return {"q": q, "grad_output": gradient, **pairs}, {"k": k, "v": v}
 
     def probe(self, probe: Probe) -> TiledProbe:
         """Return the inputs of the self-test, and what the kernel must compute from them."""
