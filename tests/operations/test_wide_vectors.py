@@ -54,7 +54,7 @@ def test_results_follow_the_formulas(dim, value_dim, queries):
 @pytest.mark.parametrize(
     ("dim", "value_dim", "dtype", "keywords"),
     [
-        (4099, 8200, "f4", {"score": cqsa.gaussian(3)}),
+        (MAX_DIM, MAX_DIM, "f4", {"score": cqsa.laplacian(1)}),
         (MAX_DIM, 1300, "f8", {"score": cqsa.laplacian(np.linspace(0.5, 1.5, MAX_DIM))}),
         (2048, 1536, "f2", {"softcap": 2.0, "mask": cqsa.causal(90)}),
     ],
@@ -111,8 +111,10 @@ def peaks(folder):
 
 @pytest.mark.slow
 def test_the_smallest_budget_holds(tmp_path):
-    for name, (budget, peak) in in_fresh_process(peaks, tmp_path, steady_heap=False).items():
+    results = in_fresh_process(peaks, tmp_path, steady_heap=False)
+    for name, (budget, peak) in results.items():
         assert budget - (12 << 20) < peak <= budget, name
+    assert results["column_sums"][0] < 1.5 * results["log_sum_exp"][0]  # they need no scratch of gradients
 
 
 def test_longer_vectors_are_refused_before_any_work(tmp_path):
