@@ -447,6 +447,7 @@ def modules() -> dict[str, types.ModuleType]:
         "cupy.cuda.runtime",
         CUDARuntimeError=CudaError, memcpyAsync=memcpy_async, memcpy2DAsync=memcpy_2d_async, memcpyHostToDevice=1,
         memcpyDeviceToHost=2, memcpyDefault=4, memoryTypeHost=1, getDevice=current_device,
+        deviceGetAttribute=lambda attribute, device: {16: 1 << 20}[attribute],  # multiprocessors: launches are whole
         pointerGetAttributes=pointer_attributes, getDeviceCount=lambda: simulator().devices,
         memGetInfo=lambda: (TOTAL_BYTES - simulator().used_of[current_device()], TOTAL_BYTES),
         getDeviceProperties=lambda index: {"name": b"simulated", "totalGlobalMem": TOTAL_BYTES, "major": 9, "minor": 0},
