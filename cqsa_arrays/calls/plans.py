@@ -42,7 +42,7 @@ def plan_for(
     )  # fmt: skip
     try:
         plan, machine = _with_threads(plan_on, options, gpu, lanes)
-        free = options.cover == "auto" and chunks is None and lanes == 1 and not begun
+        free = options.cover == "auto" and chunks is None and lanes == 1 and not begun and problem.skipping is None
         if free and not Compiled.of(problem.reduction).uses_numba and (choices := tuned(problem, budget, machine, gpu)):
             reason = "the fastest that cqsa tune has tried"
             plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ..durable import JobFolder, require_job
-from ..durable.job_record import JobRecord
+from ..durable import JobFolder
+from ..durable.job_record import JobRecord, read_job_record
 from ..planner import Plan
 from ..planner.groups import ROWS
 from ..planner.reduction import Scored
@@ -17,7 +17,7 @@ from ..scoring.masking.base import Mask
 from ..skipping.first_pass import FirstPass, has_bounds
 from ..skipping.reading import Side
 from ..skipping.verdict import SORTED, Verdict
-from ..system.errors import ArgumentError, BudgetError
+from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
 from ..system.lazy import clear_plan_caches
 from . import arguments
@@ -104,7 +104,10 @@ def _record(job: Job) -> JobRecord | None:
     options = job.request.options
     if not options.durable or options.restart or not (folder := JobFolder(job.request.out)).exists:
         return None
-    return require_job(folder)
+    try:
+        return read_job_record(folder)
+    except StorageError:  # opening the job explains it
+        return None
 
 
 def _is_refused(job: Job) -> bool:

@@ -68,7 +68,7 @@ def try_plans(request: Request) -> TuningReport:
     The results are written beside the output file, and removed.
     """
     folder = os.path.dirname(os.path.abspath(request.out))
-    options = replace(request.options, overwrite=True)
+    options = replace(request.options, skip=False, overwrite=True)
     with (
         TemporaryDirectory(prefix=".cqsa-tune-", dir=folder) as place,
         prepared(replace(request, out=os.path.join(place, "out.h5"), options=options)) as job,

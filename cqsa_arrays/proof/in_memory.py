@@ -151,7 +151,7 @@ def _forward_statistics(first: Job, computation: Computation) -> dict[str, Token
 
     They are checked like those of a file. The ``delta`` that the kernel has used may differ by ``delta_error``.
     """
-    options = replace(first.request.options, host_memory=None, progress=False)
+    options = replace(first.request.options, host_memory=None, progress=False, skip=False)
     results = run_call(replace(first.request, memory=None, options=options, dry_run=False))
     arrays = {one.name: one.layout.logical(to_host(as_array(results[one.name], one.name))) for one in first.outputs}
     if (acc := arrays.pop("acc", None)) is not None:
