@@ -172,7 +172,7 @@ def test_a_gpu_computes_every_score_by_default(files) -> None:
         arrays, x = cqsa.open("in.h5"), np.ones((100, 40))
         for more in ({"bias": np.ones(400, "f4")}, {"score": cqsa.gaussian(1)}, {"softcap": 1.0}):
             assert cqsa.plan(arrays.q, arrays.k, arrays.v, **more).device == "cuda:0"
-        assert "plain version" in str(cqsa.plan(x, x, x, score=cqsa.gaussian(1), device="cuda"))
+        assert "forward.cu, plain arithmetic" in str(cqsa.plan(x, x, x, score=cqsa.gaussian(1), device="cuda"))
         assert "plain arithmetic" in str(cqsa.plan(*[x.astype("f4")] * 3, score=cqsa.gaussian(1), device="cuda"))
 
 
