@@ -220,7 +220,7 @@ SPECIAL_PARTS = {
     "estimates": estimates,
     "many_gpus": many_gpus,
     "many_gpus_in_detail": many_gpus_in_detail,
-    "peers_origin": lambda: f"<small>The GPU's rates are [below](#gpu-kernels). CPU: {origin(load('peers'))}</small>",
+    "peers_origin": lambda: f"<small>GPU: {origin(load('gpu_peers'))} CPU: {origin(load('peers'))}</small>",
     "memory_origin": lambda: f"<small>{origin(load('memory'))}</small>",
     "scaling_origin": lambda: f"<small>Simulated on {origin(load('scaling'))}</small>",
 }
