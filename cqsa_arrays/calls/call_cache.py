@@ -68,7 +68,8 @@ def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
         if may_grow and name in _KEY_AXES and (on_host or r.memory is None):
             axis = max(-len(shape), _KEY_AXES[name] - (name in "kv" and r.layout in ("bnhd", "nhd")))
             keys = keys or shape[axis]
-            shape = shape[:axis], keys.bit_length(), shape[axis] - keys, shape[axis:][1:]
+            length = "keys" if shape[axis] == keys else shape[axis]  # any other must be 1, however many keys there are
+            shape = shape[:axis], keys.bit_length(), length, shape[axis:][1:]
         key += name, kind, shape, array.dtype, array.strides[-1], on_host or ("cuda", array.data.device_id)
     if out is not None and arrays:
         key += out.shape, out.dtype, out.strides, out.flags.num

@@ -93,6 +93,37 @@ def test_decoding_is_checked_once_for_each_doubling_of_its_keys(layout, monkeypa
         step(40, 41)
 
 
+class Exported:
+    """An array of another library. Unlike one of NumPy, it is read in place if it has one element for all keys."""
+
+    def __init__(self, array):
+        self.shape, self._array = array.shape, array
+
+    def __dlpack_device__(self):
+        return self._array.__dlpack_device__()
+
+    def __dlpack__(self, **asked):
+        return self._array.__dlpack__(**asked)
+
+
+@pytest.mark.parametrize(("name", "dtype"), [("bias", "f4"), ("mask", "?")])
+def test_pairs_that_broadcast_along_the_keys_do_not_grow_with_them(name, dtype, monkeypatch) -> None:
+    monkeypatch.setattr(call_cache, "_CALLS", {})
+    x = np.random.default_rng(0).standard_normal((2, 30, 16), "f4")
+
+    def step(keys, length):
+        pairs = {name: Exported(np.ones((3, length), dtype))}
+        return cqsa.attention(x[:, :3], x[:, :keys], x[:, :keys], device="cpu", **pairs)
+
+    step(20, 1)
+    with pytest.raises(cqsa.ArgumentError, match="broadcasts"):
+        step(30, 11)
+    cached = step(30, 1)
+    assert len(call_cache._CALLS) == 1
+    with generally():
+        assert np.array_equal(cached, step(30, 1))
+
+
 def test_a_check_of_values_is_made_in_each_call() -> None:
     x = np.random.default_rng(0).random((9, 3), "f4")
     dtypes = [cqsa.top_k(x * size, x * size, 2, device="cpu")[0].dtype for size in (1, 1e-30, 1)]
