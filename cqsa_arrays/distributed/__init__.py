@@ -159,8 +159,8 @@ def run(
     ... )
     """
     if not hasattr(operation, "request"):
-        name, remedy = getattr(operation, "__name__", type(operation).__name__), "For attention, call attend."
-        raise ArgumentError("operation", name, "a function such as cqsa.top_k", remedy)
+        name = getattr(operation, "__name__", type(operation).__name__)
+        raise ArgumentError("operation", name, "a function such as cqsa.top_k", "Pass it without calling it.")
     return _run(client, operation.request(*arguments, out=out, memory=memory, **keywords), lanes, retries, resources)
 
 

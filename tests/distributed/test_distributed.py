@@ -264,8 +264,10 @@ def test_another_operation_of_lazy_arrays(here, client) -> None:
     x = np.random.default_rng(0).standard_normal((600, 8), "f4")
     lazy = pytest.importorskip("dask.array").from_array(x, chunks=(300, 8))
     call = {"out": "out.h5", "memory": "40MiB", "lanes": 2, "options": cqsa.Options(chunks=3)}
-    with pytest.raises(cqsa.ArgumentError, match="call attend"):
-        run(client, cqsa.attention, lazy, lazy, lazy, **call)
+    with pytest.raises(cqsa.ArgumentError, match="a function such as"):
+        run(client, np.matmul, lazy, lazy, **call)
+    out = run(client, cqsa.attention, lazy, lazy, lazy, **call | {"out": "attention.h5"})
+    np.testing.assert_allclose(out.compute(), cqsa.attention(x, x, x), atol=1e-5)
     with pytest.raises(cqsa.ArgumentError, match="an array in a file"):
         run(client, cqsa.column_sums, x, x, **call)
     sums = run(client, cqsa.column_sums, lazy, lazy, **call)

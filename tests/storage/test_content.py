@@ -57,7 +57,7 @@ def hashes(array, layout: str | None = None) -> tuple[str, str]:
 class OnDevice(np.ndarray):
     """What CuPy's arrays do that is needed here."""
 
-    device = SimpleNamespace(id=0)
+    data = SimpleNamespace(device_id=0)
 
     def get(self, order: str) -> np.ndarray:
         assert self.dtype.kind == "u"

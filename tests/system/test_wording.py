@@ -99,11 +99,11 @@ def test_no_message_writes_a_setting_itself() -> None:
     names = {action.dest for command in parser.commands.values() for action in command.actions}
     assert {"memory", "overwrite", "checkpoint_s", "scratch"} <= names
     python = re.compile(rf"\b({'|'.join(sorted(names | {'follow_links', 'durable'}))})=|\bOptions\(")
-    option = re.compile(r"--[a-z]")
+    option, commands = re.compile(r"--[a-z]"), re.compile(r"cli/|compat/flags|operations/\w+/command\.py")
     wrong = [
         (place, text)
         for place, text in messages()
-        if (python.search(text) or (option.search(text) and not place.startswith("cli/")))
+        if (python.search(text) or (option.search(text) and not commands.match(place)))
         and text not in (*PYTHON_ALONE, *COMMAND_ALONE)
         and not place.startswith(("wording.py", "distributed/slurm.py"))  # the latter has a script
     ]
