@@ -112,7 +112,7 @@ def test_a_cache_that_cannot_be_written_is_named():
         shutil.rmtree("cache")
         open("cache", "w").close()  # root writes into read-only folders, but not into a file
         try:
-            cqsa.rotary(x, device="cuda:0")
+            cqsa.map_rows(lambda rows: 2 * rows, x, device="cuda:0")  # by a kernel of CuPy
         except cqsa.DeviceError as error:
             print(error, flush=True)
         os.system(f"{sys.executable} -m cqsa_arrays doctor")
