@@ -59,12 +59,12 @@ def read_s(path: str) -> float:
     return time.perf_counter() - began
 
 
-def has_committed(out: str = "window.h5") -> bool:
+def has_committed(out: str = "window.h5", share: float = KILL_AT_SHARE) -> bool:
     try:
         job = status(out)
     except cqsa.CqsaError:  # not begun yet
         return False
-    return KILL_AT_SHARE * job.pairs <= job.done_pairs < job.pairs
+    return share * job.pairs <= job.done_pairs < job.pairs
 
 
 def rows(tokens: int, memory: str) -> Iterator[dict[str, object]]:

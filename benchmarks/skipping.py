@@ -102,7 +102,8 @@ def job(name: str, tokens: int, slope: float, device: str) -> Iterator[Row]:
         command = f"log-sum-exp x.h5 -o out.h5 --gaussian {bandwidth_for(tokens):.3g} --memory 4GiB"
     drop_from_cache("x.h5")
     interval_s = min(10.0, tokens / 1e7)  # so that there is a commit before the end
-    yield run(f"{command} --device {device} --checkpoint {interval_s:.2g}s", partial(has_committed, "out.h5"))
+    # Large states stretch the interval, so a short job may have no second commit.
+    yield run(f"{command} --device {device} --checkpoint {interval_s:.2g}s", partial(has_committed, "out.h5", 0.05))
     yield run("resume out.h5")
     yield run("verify out.h5 --rows 16")
 
