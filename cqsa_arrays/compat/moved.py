@@ -1,25 +1,30 @@
-"""Keep the released names of modules that have moved, for imports and for pickles."""
+"""Keep the released names of modules, functions and classes that have moved, for imports and for pickles."""
 
 from __future__ import annotations
 
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
+from ..system.forks import preload
 from .deprecation import warn_deprecated
 
 _PREFIX = "cqsa_arrays."
 MOVED = {
     "block_statistics": "scoring.block_statistics",
+    "calls.direct": "compat.retired",
     "calls.doctor": "diagnostics.doctor",
     "calls.job": "calls.prepare",
     "calls.jobs": "calls.resumable.control",
     "calls.reading": "diagnostics.reading",
     "calls.tuning": "diagnostics.tuning",
     "comparison": "proof.comparison",
-    "cover.report": "compat.retired",
+    "cover.check": "compat.cover_check",
+    "cover.report": "compat.cover_check",
+    "cover.residues": "compat.cover_check",
     "demo.mask_plot": "plotting.masks",
     "demo.plots": "compat.plots",
     "demo.timeline_plot": "plotting.timeline",
@@ -68,6 +73,32 @@ MOVED = {
     "system.moved": "compat.moved",
     "verification": "proof.verification",
 }
+# Names that a package exported and no longer imports: the module that has them, and the attribute if it is another.
+NAMES = {
+    "cover": dict.fromkeys(("CoverError", "CoverReport", "check_cover"), "compat.cover_check"),
+    "durable": {
+        "attend": "compat.retired",
+        "read_saved": "compat.retired",
+        "require_hdf5_name": "compat.format1",
+        "upgraded": "compat.records",
+    },
+    "engine": {"StatisticsResults": "compat.retired"},
+    "operations.attention": dict.fromkeys(("LogSumExp", "SoftmaxAttention", "Statistics"), ".reduction"),
+    "operations.backward": {
+        "ColumnSums": ".column_sums",
+        **dict.fromkeys(("FusedGradients", "KeyGradients", "QueryGradients"), ".reduction"),
+    },
+    "operations.layers": dict.fromkeys(("FeedForward", "Linear", "Norm", "Rotary", "RowFunction"), ".reduction"),
+    "operations.linear_attention": {"LinearAttention": ".reduction"},
+    "operations.top_k": {"TopK": ".reduction", "top_k": ".api"},
+    "planner": {
+        "mask_from_dict": "scoring.masking.base:Mask.from_dict",
+        "mask_to_dict": "compat.retired",
+        "output_piece_rows": "compat.retired",
+        "take_over": ".choose:adopt_plan",
+    },
+    "storage": {"ComputedPairs": "compat.retired", "output_staging_bytes": "compat.retired"},
+}
 # These warn, and name what to use instead.
 DEPRECATED = {
     "demo.plots": "cqsa_arrays.plotting.cover",
@@ -76,12 +107,33 @@ DEPRECATED = {
 }
 
 
+class _PackageLoader(SourceFileLoader):
+    """Loads a package whose ``NAMES`` are imported at their first use."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        names = NAMES[self.name.removeprefix(_PREFIX)]
+
+        def released(name: str) -> Any:
+            if name == "__all__":  # for ``import *``
+                return [one for one in (*vars(module), *names) if not one.startswith("_")]
+            if name not in names:
+                raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+            place, _, attribute = names[name].partition(":")
+            return attrgetter(attribute or name)(preload((self.name if place[0] == "." else _PREFIX) + place))
+
+        super().exec_module(module)
+        vars(module)["__getattr__"] = released
+
+
 class _AliasImporter:
     """Imports a module under its earlier name. Both names then mean the same object."""
 
-    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        is_moved = name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED
-        return ModuleSpec(name, self) if is_moved else None  # type: ignore[arg-type]
+    def find_spec(self, name: str, path: Any, target: object = None) -> ModuleSpec | None:
+        inner = name.removeprefix(_PREFIX) if name.startswith(_PREFIX) else ""
+        if inner in NAMES and (spec := PathFinder.find_spec(name, path)) and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _PackageLoader(name, spec.loader.path)
+            return spec
+        return ModuleSpec(name, self) if inner in MOVED else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

@@ -1,14 +1,71 @@
-"""Released classes that the package no longer uses, for programs and pickles that name them."""
+"""Released functions and classes that the package no longer uses, on top of their successors; see ``moved.NAMES``."""
+# ruff: noqa: D103
 
-from ..system.errors import CqsaError
+from collections.abc import Callable
+from contextlib import ExitStack
+from operator import methodcaller
+from typing import Any
+
+import numpy as np
+
+from ..calls.request import Request
+from ..calls.run import run_call
+from ..durable import SavedJob, SavedLane, Setup, Stop, run_durable
+from ..engine import RunReport
+from ..planner import Group, Plan, Problem
+from ..planner.memory_table import OUTPUT_PIECE_BYTES
+from ..planner.reduction import Reduction
+from ..scoring.block_statistics import BlockStatistics
+from ..scoring.ranges import Range
+from ..storage import Layout, LazyArray, Output, Shape4, TokenSource, as_source
+
+_ARGUMENTS = "q k v causal mask scale softcap score bias layout memory device dtype out options"
+run_request_directly = run_call
+mask_to_dict = methodcaller("to_dict")
 
 
-class CoverError(CqsaError):
-    """A cover is wrong; ``pair`` is the first (query row, key) that it does not hold exactly once, if there is one."""
+def run_directly(kind: str, *arguments: Any, **named: Any) -> tuple[Any, ...]:
+    named |= dict(zip(_ARGUMENTS.split(), arguments, strict=False))
+    return tuple(run_call(Request(reduction=Reduction.from_dict({"reduction": {"kind": kind}}), **named)).values())
 
-    def __init__(self, problem: str, pair: tuple[int, int] | None = None) -> None:
-        self.problem, self.pair = problem, pair
-        super().__init__(problem, pair)
 
-    def __str__(self) -> str:
-        return self.problem
+def attend(setup: Setup, stop: Stop) -> RunReport:
+    return run_durable(setup, stop).report
+
+
+def read_saved(out: str, plan_of: Callable[[Any], Plan], stack: ExitStack) -> list[SavedLane]:
+    job = SavedJob.of(out, plan_of)
+    return [job.lane(number) for number in range(job.plan.lanes)]
+
+
+def output_piece_rows(problem: Problem, heads: int) -> int:
+    return max(1, OUTPUT_PIECE_BYTES // (heads * problem.state.fields[0].row_bytes))
+
+
+def output_staging_bytes(shape: Shape4, dtype: np.dtype, layout: Layout) -> int:
+    return Output("out", shape, dtype, layout).staging_bytes
+
+
+def ComputedPairs(shape: Shape4, shown: Callable[[int, int, Range], np.ndarray], description: str) -> TokenSource:
+    def read(key: tuple[slice, ...]) -> np.ndarray:
+        batches, heads, rows = (range(length)[part] for length, part in zip(shape[:3], key, strict=False))
+        blocks = [[shown(batch, head, Range(rows.start, rows.stop)) for head in heads] for batch in batches]
+        return np.array(blocks)[..., key[3]]
+
+    return as_source(LazyArray(shape, np.dtype(bool), read), "mask")
+
+
+class StatisticsResults:
+    """Keeps the statistics of all rows: acc (B, H, Nq, Dv), m and l (B, H, Nq)."""
+
+    def __init__(self, shape: tuple[int, int, int], value_dim: int, dtype: str, xp: Any = np) -> None:
+        self.statistics = BlockStatistics.empty(shape, value_dim, np.dtype(dtype), xp)
+        self.accumulator = self.statistics.acc
+
+    def take(self, group: Group, rows: Range, state: BlockStatistics, *, in_place: bool) -> None:
+        part = (group.batch.slice, group.query_heads.slice, rows.slice)
+        self.statistics.acc[part], self.statistics.m[part], self.statistics.l[part] = state.acc, state.m, state.l
+        self.statistics.acc[part][state.saw_no_key] = 0
+
+    def close(self) -> None:
+        pass

@@ -18,6 +18,7 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from ..compat.deprecation import deprecated_property
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
@@ -111,6 +112,10 @@ class CqsCover:
 
     def under(self, mask: Mask) -> Self:
         return self if mask is self.mask else replace(self, mask=mask)
+
+    longest_query_range = deprecated_property("CqsCover", "longest_query_range", "queries.longest")
+    longest_key_range = deprecated_property("CqsCover", "longest_key_range", "keys.longest")
+    quorum_size = deprecated_property("CqsCover", "quorum_size", "marks.size")
 
     @property
     def task_count(self) -> int:

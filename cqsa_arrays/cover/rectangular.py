@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
+from ..compat.deprecation import deprecated_property
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from .base import Step, check_cut, check_index
@@ -72,6 +73,9 @@ class RectangularCover:
 
     def under(self, mask: Mask) -> Self:
         return self if mask is self.mask else replace(self, mask=mask)
+
+    longest_query_range = deprecated_property("RectangularCover", "longest_query_range", "queries.longest")
+    longest_key_range = deprecated_property("RectangularCover", "longest_key_range", "keys.longest")
 
     @property
     def task_count(self) -> int:

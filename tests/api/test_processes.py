@@ -23,7 +23,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.compat.retired import CoverError
+from cqsa_arrays.compat.cover_check import CoverError
 from cqsa_arrays.demo.report import DemoReport, MemoryReport, SignalReport
 from cqsa_arrays.durable.status import JobStatus, LaneStatus
 from cqsa_arrays.engine import RunReport

@@ -13,11 +13,11 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.dense import assert_close, dense
-from support.covers.check import check_cover
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, calls_of, plan_for, problem
-from support.covers.check import check_cover
 
+from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover, set_size
 from cqsa_arrays.planner import Machine, Plan, Rates, choose
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate

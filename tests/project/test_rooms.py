@@ -32,7 +32,10 @@ LAYERS = (
 )
 HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
 # Any room may call ``compat``. These of its modules work with the parts of a room, and import what that room may.
-SERVES = {"format1": "durable", "earlier_masks": "durable", "records": "durable", "reference": "proof"}
+SERVES = {
+    "cover_check": "planner", "earlier_masks": "durable", "format1": "durable", "records": "durable",
+    "reference": "proof", "retired": "proof",
+}  # fmt: skip
 
 
 def imports(path: Path) -> Iterator[tuple[str, int]]:

@@ -3,6 +3,7 @@
     PYTHONPATH=CHECKOUT python tests/releases/store_release.py COMMIT
 
 ``stored/COMMIT.json`` gets its public names, arguments and flags, and ``stored/COMMIT.names`` their modules.
+``stored/COMMIT.exports`` gets the ``__all__`` of all its modules.
 ``stored/COMMIT.tar.xz`` gets its examples, and a folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of
 a whole run, and the stopped job of ``out.h5``.
 """
@@ -20,6 +21,7 @@ from contextlib import chdir, suppress
 from importlib import import_module
 from itertools import count
 from pathlib import Path
+from pkgutil import walk_packages
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
@@ -107,6 +109,13 @@ def definitions():
     return sorted(name for name in names if name.startswith("cqsa_arrays") and ":_" not in name)
 
 
+def exports():
+    for found in walk_packages(cqsa.__path__, "cqsa_arrays."):
+        with suppress(ImportError):  # of an optional package
+            module = found.name.endswith("__main__") or import_module(found.name)
+            yield from (f"{found.name}:{name}" for name in getattr(module, "__all__", ()))
+
+
 def smallest_budget(plan):
     """Return the least number of bytes for which ``plan`` raises no BudgetError."""
 
@@ -154,6 +163,7 @@ def store_job(options):
 def main(commit):
     os.environ.update(PLAIN_AVX2)
     (STORED / f"{commit}.names").write_text("".join(f"{name}\n" for name in definitions()))
+    (STORED / f"{commit}.exports").write_text("".join(f"{name}\n" for name in sorted(exports())))
     lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in interface().items())
     (STORED / f"{commit}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     with tarfile.open(STORED / f"{commit}.tar.xz", "w:xz") as archive:

@@ -14,7 +14,8 @@ from support.command_line import environment
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser
-from cqsa_arrays.storage import describe
+from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage import Layout, describe
 
 pytestmark = pytest.mark.filterwarnings("ignore:cqsa_arrays.* is deprecated:DeprecationWarning")
 # The two first releases disagree on the order of later fields. The number of leading ones on which they agree:
@@ -114,6 +115,41 @@ def test_classes_and_functions_are_found_in_their_released_modules(release):
     for path in set((STORED / f"{release}.names").read_text().split()) - never_documented:
         value, name = resolve_name(path), path.partition(":")[2]
         assert getattr(cqsa, name) is value if name in cqsa.__all__ else value is not None, path
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_modules_export_their_released_names(release):
+    """If this fails after a change of an ``__init__.py``, add the name to ``compat.moved.NAMES``."""
+    for path in (STORED / f"{release}.exports").read_text().split():
+        module, name = path.split(":")
+        exec(f"from {module} import *", imported := {})
+        assert imported.get(name) is resolve_name(path), path
+
+
+def test_retired_functions_still_compute():
+    from cqsa_arrays.calls.direct import run_directly
+
+    from cqsa_arrays import planner, storage
+
+    q = np.random.default_rng(0).standard_normal((2, 10, 4))
+    rest = None, 0.3, None, None, None, None, None, "cpu", None, None, cqsa.Options()
+    [result] = run_directly("attention", q, q, q, True, *rest)
+    assert np.array_equal(result, cqsa.attention(q, q, q, causal=True, scale=0.3))
+    assert len(run_directly("attention.statistics", q, q, q, True, *rest)) == 3
+    assert planner.mask_from_dict(planner.mask_to_dict(cqsa.causal(3))) == cqsa.causal(3)
+    assert planner.output_piece_rows(cqsa.plan(q, q, q).problem, 2) > 10
+    assert storage.output_staging_bytes((1, 2, 10, 4), q.dtype, Layout("bhnd")) > 0
+    pairs = storage.ComputedPairs((1, 1, 4, 4), lambda batch, head, rows: np.tri(4, dtype=bool)[rows.slice], "tri")
+    pairs.read(Range(0, 1), Range(0, 1), Range(1, 3), out := np.empty((1, 1, 2, 4), bool))
+    assert np.array_equal(out[0, 0], np.tri(4)[1:3])
+
+
+def test_properties_of_covers_and_layouts():
+    x = np.ones((2, 70, 4), "float32")
+    cover = cqsa.plan(x, x, x, options=cqsa.Options(cover="cqs", chunks=7)).build_cover()
+    with pytest.deprecated_call():
+        assert (cover.quorum_size, cover.longest_query_range) == (3, cover.queries.longest)
+    assert Layout("nhd").lse_shape((1, 2, 10, 64)) == (2, 10)
 
 
 def test_a_moved_module_is_one_object_under_both_names():

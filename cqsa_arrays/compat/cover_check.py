@@ -13,15 +13,45 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NoReturn
 
-from cqsa_arrays.cover.base import Cover, Step, Task
-from cqsa_arrays.cover.cqs import CqsCover
-from cqsa_arrays.scoring.ranges import Range
-from support.covers.report import CoverError, CoverReport, raise_pair
-from support.covers.residues import check_residues
+import numpy as np
+from numpy.typing import NDArray
+
+from ..cover import Cover, CqsCover, Step, Task
+from ..scoring.masking.base import Mask
+from ..scoring.ranges import Cut, Range
+from ..system.errors import CqsaError
 
 # Largest number of CQS chunks whose c^2 pairs are counted one by one, which takes 1 to 2 microseconds each.
 COUNTED_CHUNKS = 5000
+
+
+class CoverError(CqsaError):
+    """A cover is wrong; ``pair`` is the first (query row, key) that it does not hold exactly once, if there is one."""
+
+    def __init__(self, problem: str, pair: tuple[int, int] | None = None) -> None:
+        self.problem, self.pair = problem, pair
+        super().__init__(problem, pair)
+
+    def __str__(self) -> str:
+        return self.problem
+
+
+@dataclass(frozen=True, slots=True)
+class CoverReport:
+    """The report on a cover that was found to be exact.
+
+    ``visible_pairs`` is the number of pairs that the mask shows in the checked rows. ``counted_pairs`` is the number
+    found in the steps of ``counted_tasks`` of the ``tasks`` tasks. The two are equal if all tasks were counted; a check
+    by residues counts only a few tasks.
+    """
+
+    cover: str
+    tasks: int
+    counted_tasks: int
+    visible_pairs: int
+    counted_pairs: int
 
 
 def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
@@ -148,3 +178,81 @@ def _count_each_key(cover: Cover, queries: Range) -> None:
         times += change[start]
         if times != 1 and cover.mask.live(queries, Range(start, stop)):
             raise_pair(cover.mask, queries, Range(start, stop), times)
+
+
+def raise_pair(mask: Mask, queries: Range, keys: Range, times: int) -> NoReturn:
+    """Raise CoverError for the first visible pair of a rectangle that is covered ``times`` times; there must be one."""
+    row, key = next(
+        (row, seen.start)
+        for row in range(queries.start, queries.stop)
+        for run in mask.keys_of(row, keys.stop)
+        if len(seen := run & keys)
+    )
+    problem = f"query {row} and key {key} meet {times} times, expected once (rows {queries}, keys {keys})"
+    raise CoverError(problem, (row, key))
+
+
+def check_residues(cover: CqsCover) -> CoverReport:
+    """Prove that ``cover`` is exact, or raise CoverError; O(c) time and memory, about 15 seconds at c = 10^6.
+
+    Query chunk a and key chunk b meet in task a - D[x], where the mark pair (x, y) owns the residue b - a. So if each
+    residue modulo c has one owner, the c shifts of one pattern hold all c^2 chunk pairs once. Sampled tasks tie this to
+    the actual steps: each live pair of such a task belongs to its residue's owner, and each residue it lacks is dead.
+    """
+    c = cover.task_count
+    for cut in (cover.queries, cover.keys):
+        _check_cut(cut)
+    owners = _owner_marks(cover)
+    samples = sorted({0, c // 3, c - 1})
+    counted = sum(_check_task(cover, index, owners) for index in samples)
+    visible = cover.mask.work(Range(0, cover.queries.tokens), Range(0, cover.keys.tokens))
+    return CoverReport(cover.name, c, len(samples), visible, counted)
+
+
+def _check_cut(cut: Cut) -> None:
+    stop = 0
+    for index in range(len(cut)):
+        chunk = cut[index]
+        if chunk.start != stop or chunk.stop < stop:
+            raise CoverError(f"chunk {index} is {chunk}, expected it to start at {stop}")
+        stop = chunk.stop
+    if stop != cut.tokens:
+        raise CoverError(f"the chunks end at {stop}, expected {cut.tokens}")
+
+
+def _owner_marks(cover: CqsCover) -> NDArray[np.int64]:
+    """Return, (c,), the query mark D[x] of the owner (x, y) of each residue. Raise CoverError unless it has one."""
+    c = cover.task_count
+    x, y = np.nonzero(cover.owned)
+    residues = (cover.marks[y] - cover.marks[x]) % c
+    times = np.bincount(residues, minlength=c)
+    if (times != 1).any():
+        residue = int(np.argmax(times != 1))
+        raise CoverError(f"query chunk 0 and key chunk {residue} meet in {times[residue]} tasks, expected one")
+    owners = np.empty(c, dtype=np.int64)
+    owners[residues] = cover.marks[x]
+    return owners
+
+
+def _check_task(cover: CqsCover, index: int, owners: NDArray[np.int64]) -> int:
+    """Return the number of visible pairs of one task. Raise CoverError if a pair is not where its owner puts it."""
+    c = cover.task_count
+    chunks = ((cover.marks + index) % c).tolist()
+    query_chunk, key_chunk = ({cut[chunk]: chunk for chunk in chunks} for cut in (cover.queries, cover.keys))
+    times = np.zeros(c, dtype=np.int64)
+    pairs = 0
+    for step in (step for task in cover.tasks(range(index, index + 1)) for step in task.steps()):
+        if step.queries not in query_chunk or not key_chunk.keys() >= set(step.keys):
+            raise CoverError(f"task {index} has a step with chunks that are not in its quorum: {step.queries}")
+        query = query_chunk[step.queries]
+        residues = (np.array([key_chunk[keys] for keys in step.keys]) - query) % c
+        if (owners[residues] != (query - index) % c).any():
+            raise CoverError(f"task {index} pairs rows {step.queries} with keys that another task owns")
+        np.add.at(times, residues, 1)
+        pairs += sum(cover.mask.work(step.queries, keys) for keys in step.keys)
+    for residue in np.flatnonzero(times != 1).tolist():
+        query = (int(owners[residue]) + index) % c
+        queries, keys = cover.queries[query], cover.keys[(query + residue) % c]
+        if cover.mask.live(queries, keys):
+            raise_pair(cover.mask, queries, keys, int(times[residue]))
+    return pairs

@@ -1,1 +1,0 @@
-"""Proof that a cover holds every visible pair exactly once."""
