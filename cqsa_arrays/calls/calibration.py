@@ -32,7 +32,8 @@ from ..planner import (
 )
 from ..planner.cost import kernel_s
 from ..planner.groups import COLUMNS, ROWS
-from ..planner.reduction import Compiled, GpuCode
+from ..planner.kernel import GpuCode
+from ..planner.reduction import Compiled
 from ..planner.symmetry import is_symmetric
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu

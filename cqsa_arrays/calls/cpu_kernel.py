@@ -9,7 +9,8 @@ from functools import lru_cache
 from ..durable import JobFolder
 from ..durable.job_record import read_job_record
 from ..planner import Problem
-from ..planner.reduction import NUMBA, VECTOR, Compiled
+from ..planner.kernel import NUMBA, VECTOR
+from ..planner.reduction import Compiled
 from ..planner.symmetry import SYMMETRIC
 from ..storage import is_on_gpu
 from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError

@@ -10,7 +10,8 @@ from functools import partial
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
-from ..planner.reduction import NUMBA, Compiled, StateOutputs
+from ..planner.kernel import NUMBA
+from ..planner.reduction import Compiled, StateOutputs
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError

@@ -18,7 +18,8 @@ from ..engine.allocation import HEAP_BYTES
 from ..engine.whole import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
 from ..planner.candidates import DEVICE_PART_S
-from ..planner.reduction import NUMBA, Blocked
+from ..planner.kernel import NUMBA
+from ..planner.reduction import Blocked
 from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_candidate
 from ..scoring.masking.condition import is_computed
 from ..scoring.ranges import Range

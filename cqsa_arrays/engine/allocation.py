@@ -8,7 +8,8 @@ from typing import cast
 import numpy as np
 
 from ..planner import Plan
-from ..planner.reduction import Blocked, QueueingKernel, StreamingKernel
+from ..planner.kernel import QueueingKernel, StreamingKernel
+from ..planner.reduction import Blocked
 from ..storage.halves import load_conversions
 from ..system import maps
 from ..system.gpu_scope import gpu_scope

@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from ..planner import Group, Plan
-from ..planner.reduction import Block, Part
+from ..planner.kernel import Block, Part
 from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import State
 from ..storage import ArraySink, Sink

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from ..planner import Group
-from ..planner.reduction import Part, QueueingKernel
+from ..planner.kernel import Part, QueueingKernel
 from ..scoring.ranges import Range
 from ..scoring.state_layout import rows_of_state
 from .resident import HostResident

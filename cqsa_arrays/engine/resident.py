@@ -8,7 +8,8 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 
 from ..planner import Group, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
-from ..planner.reduction import Block, Blocked, HostKernel, Part, StreamingKernel
+from ..planner.kernel import Block, HostKernel, Part, StreamingKernel
+from ..planner.reduction import Blocked
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..storage.inputs import Inputs as Inputs

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..planner import Group, Plan
 from ..planner.groups import COLUMNS, ROWS, WHOLE
-from ..planner.reduction import Block, Part
+from ..planner.kernel import Block, Part
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import copy_elements

@@ -15,7 +15,8 @@ from typing import Any
 import numpy as np
 
 from ..planner import Buffer, Problem
-from ..planner.reduction import Block, Blocked, HostKernel, OnGpu, Part, Reduction, Reshaping, Slots
+from ..planner.kernel import Block, HostKernel, Part, Slots
+from ..planner.reduction import Blocked, OnGpu, Reduction, Reshaping
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state

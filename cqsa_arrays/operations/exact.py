@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from ..planner.reduction import Expected, Sample
+from ..planner.sample import Expected, Sample
 from ..scoring.definitions import base_of, in_intervals, key_intervals, meets_condition, scores_of
 from ..scoring.masking.base import Mask, joined
 from ..scoring.ranges import Range

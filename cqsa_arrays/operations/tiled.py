@@ -14,7 +14,8 @@ from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
 from ..planner.groups import COLUMNS
-from ..planner.reduction import VECTOR, Compiled, GpuCode, OnGpu, Reduction, Scored, Slots
+from ..planner.kernel import VECTOR, GpuCode, Slots
+from ..planner.reduction import Compiled, OnGpu, Reduction, Scored
 from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed

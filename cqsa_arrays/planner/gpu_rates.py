@@ -15,9 +15,10 @@ from ..system.lazy import plan_cache
 from .buffers import keys_of_block, scores_of_launch
 from .candidates import DEVICE_PART_S, Candidate
 from .choose import expected_s
+from .kernel import GpuCode
 from .machine import Machine, Rates
 from .problem import Problem
-from .reduction import GpuCode, OnGpu
+from .reduction import OnGpu
 
 REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of

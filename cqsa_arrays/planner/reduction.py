@@ -3,35 +3,30 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from fractions import Fraction
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 
-from ..kernels.base import StoredBlock
 from ..kernels.cuda.variant import Variant
 from ..scoring.attention import Attention
-from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
 from ..skipping.verdict import Relevance
-from ..storage.inputs import PAIRS, Inputs
+from ..storage.inputs import Inputs
 from ..storage.layout import Layout
 from ..system.devices import Gpu
 from ..system.forks import preload
-from .groups import Group
+from .kernel import GpuCode, HostKernel, Slots
+from .sample import Expected, Sample
 from .sizes import Buffer, Residency
 
 if TYPE_CHECKING:
     from .problem import Problem
 
-# Returns the slots of a buffer of ``Reduction.workspace``, by its name.
-Slots = Callable[[str], Sequence[Any]]
-# The kernels of the CPU.
-VECTOR, NUMBA = "vector", "numba"
 _KINDS: dict[str, type[Reduction]] = {}
 
 
@@ -61,124 +56,6 @@ class Input:
     tokens_per_row: int | Fraction = 1
     features: tuple[str, ...] = ()
     like_result: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Block:
-    """Some tokens of the inputs along one axis. Arrays are (batch, heads, tokens, dim), with contiguous vectors."""
-
-    tokens: Range
-    arrays: Mapping[str, Any]
-
-    def __getitem__(self, name: str) -> Any:
-        return self.arrays[name]
-
-    @property
-    def masks(self) -> list[Any]:
-        """The boolean arrays of the mask, if the queries lie along this axis."""
-        return [array for name, array in self.arrays.items() if name in PAIRS[1:]]
-
-    def part(self, tokens: Range, tokens_per_row: Callable[[str], int | Fraction] = lambda name: 1) -> Block:
-        """Return the block of some of its ``tokens``. An axis of length 1 is broadcast, and stays."""
-        arrays = {}
-        for name, array in self.arrays.items():
-            at = tokens.scaled(factor := tokens_per_row(name)).within(self.tokens.scaled(factor))
-            arrays[name] = array[:, :, at] if array.shape[2] > 1 else array
-        return Block(tokens, arrays)
-
-    def of_heads(self, batch: slice, heads: slice) -> Block:
-        """Return the block of some batch entries and heads, which are broadcast likewise."""
-        arrays = {name: one[batch] if len(one) > 1 else one for name, one in self.arrays.items()}
-        return Block(self.tokens, {name: one[:, heads] if one.shape[1] > 1 else one for name, one in arrays.items()})
-
-
-@dataclass(frozen=True, slots=True)
-class Part:
-    """The work of one call of a kernel: some ``rows`` of a group of heads against blocks of ``columns``.
-
-    ``attention`` is that of the group. The kernel calls ``done(rows)``, from any thread, each time one head has
-    finished some rows. On the CPU, floats have the type of the arithmetic; on a GPU they are as stored.
-    """
-
-    group: Group
-    rows: Block
-    columns: Sequence[Block]  # in token order
-    whole: Mapping[str, Any]
-    attention: Attention
-    done: Callable[[Range], None]
-
-
-class HostKernel(Protocol):
-    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.DeviceKernel``."""
-
-    def accumulate(self, part: Part, state: State) -> None:
-        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""
-
-    def close(self) -> None:
-        """Stop the threads."""
-
-
-class QueueingKernel(HostKernel, Protocol):
-    """A ``HostKernel`` whose threads go from one part to the next without the caller."""
-
-    def submit(self, part: Part, state: State) -> Callable[[], None]:
-        """Start what ``accumulate`` does. Return a function that waits for its end, and raises its error."""
-
-
-@runtime_checkable
-class StreamingKernel(Protocol):
-    """A ``HostKernel`` that can read the columns of few rows itself."""
-
-    def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
-        """Do what ``accumulate`` does, with the same bits, or change nothing and return False.
-
-        The only block of columns was not read. ``stored`` has a run for each of its heads, which are those of the rows.
-        """
-
-
-@dataclass(frozen=True, slots=True)
-class GpuCode:
-    """What plans know of a CUDA kernel that was never timed. It is as fast as the ``similar`` one of attention."""
-
-    source: str
-    description: str
-    similar: str
-    block_rows: int
-    work: float = 1.0  # the operations that it does for each one of the problem
-    key_parts: int = 1  # thread blocks that may share the keys of a row
-    pair_bytes: float = 0  # of the GPU's memory that a pair reads and writes, if that may take longer
-
-    def __str__(self) -> str:
-        return self.description
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Expected:
-    """The exact ``values`` of the ``rows`` (R,) of an output, (batch, heads, R, width), and what errors they may have.
-
-    ``allowed`` (batch, heads, R) bounds the norm of a row's error by the arithmetic. Rounding to the type of the output
-    is allowed besides.
-    """
-
-    rows: np.ndarray
-    values: np.ndarray
-    allowed: np.ndarray
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Sample:
-    """What a reference needs: the caller's ``inputs``, the ``outputs`` under test, and the ``attention`` of the call.
-
-    ``rows(tokens)`` returns the rows to check of so many. ``arithmetic`` is the narrowest type in which the device has
-    multiplied. ``progress(share)`` reports how much is done, from 0 to 1.
-    """
-
-    inputs: Inputs
-    outputs: Inputs
-    attention: Attention
-    rows: Callable[[int], np.ndarray]
-    arithmetic: str
-    progress: Callable[[float], None]
 
 
 class Core(ABC):

@@ -17,7 +17,9 @@ from ..operations.attention.reference.exact_rows import ExpectedAttention
 from ..operations.attention.reference.rows import TokenBlocks, sample_rows
 from ..operations.backward.column_sums import ColumnSums
 from ..planner import Group
-from ..planner.reduction import NUMBA, Compiled, Expected, Fusing, Reduction, Reshaping, Sample
+from ..planner.kernel import NUMBA
+from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping
+from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray

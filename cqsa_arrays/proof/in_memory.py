@@ -22,7 +22,8 @@ from ..calls.run import run_call
 from ..engine import Inputs
 from ..operations.attention.reduction import Statistics
 from ..operations.exact import unit_roundoff
-from ..planner.reduction import NUMBA, Compiled, StateOutputs
+from ..planner.kernel import NUMBA
+from ..planner.reduction import Compiled, StateOutputs
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced

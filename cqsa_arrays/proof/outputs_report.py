@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 import ml_dtypes
 import numpy as np
 
-from ..planner.reduction import Expected
+from ..planner.sample import Expected
 from .tolerance import HEADINGS, Verdict, finite, norms, worst_verdict
 
 # Rows are not determined if rounding may change them by this share of their own norm and of the usual one.

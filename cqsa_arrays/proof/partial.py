@@ -26,7 +26,7 @@ from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
 from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import LONG_PAIRS, reference_rows
-from ..planner.reduction import NUMBA
+from ..planner.kernel import NUMBA
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..storage import Locking, dataset_in, target_of

@@ -15,7 +15,8 @@ import numpy as np
 from ..calls.arguments import check_depth, promoted, whole_number
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
 from ..engine import Inputs
-from ..planner.reduction import NUMBA, Reduction
+from ..planner.kernel import NUMBA
+from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.dtypes import SUPPORTED

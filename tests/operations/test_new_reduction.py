@@ -14,7 +14,8 @@ from cqsa_arrays.calls.request import Request
 from cqsa_arrays.operations.entry import operation
 from cqsa_arrays.operations.exact import read_tokens
 from cqsa_arrays.planner.groups import COLUMNS, ROWS
-from cqsa_arrays.planner.reduction import Expected, Input, Reduction
+from cqsa_arrays.planner.reduction import Input, Reduction
+from cqsa_arrays.planner.sample import Expected
 from cqsa_arrays.scoring.state_layout import Field
 
 X, Y = np.random.default_rng(0).standard_normal((2, 2, 700, 3)).astype("f4")

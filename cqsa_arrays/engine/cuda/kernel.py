@@ -11,7 +11,7 @@ import cupy
 
 from ...kernels.cuda.bounds import BOUND_SLOTS
 from ...planner import Problem
-from ...planner.reduction import Part
+from ...planner.kernel import Part
 from ...scoring.state_layout import State
 from .states import DeviceState
 

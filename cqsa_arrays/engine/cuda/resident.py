@@ -11,8 +11,9 @@ import cupy
 
 from ...planner import Group, Plan, Problem
 from ...planner.buffers import OUTPUT_SLOTS, needs_output_slots, output_slot
+from ...planner.kernel import Part
 from ...planner.memory_table import READER_THREADS
-from ...planner.reduction import OnGpu, Part, StateOutputs
+from ...planner.reduction import OnGpu, StateOutputs
 from ...planner.sizes import DISK, HOST
 from ...scoring.ranges import Range
 from ...storage import ArraySink

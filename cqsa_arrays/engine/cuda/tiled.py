@@ -23,7 +23,7 @@ from ...kernels.cuda.tiled.variants import TiledVariant
 from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from ...planner import Group, Problem
 from ...planner.groups import COLUMNS
-from ...planner.reduction import Block, Part, Slots
+from ...planner.kernel import Block, Part, Slots
 from ...scoring.attention import Attention
 from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range

@@ -10,7 +10,7 @@ import numpy as np
 from ...kernels.base import KeyBlock, StoredBlock
 from ...kernels.cpu.segments import LEAST_KEYS
 from ...planner import Problem
-from ...planner.reduction import Part, Slots
+from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
 from ...planner.symmetry import may_be_symmetric
 from ...scoring.block_statistics import BlockStatistics

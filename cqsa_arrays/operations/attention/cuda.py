@@ -11,7 +11,7 @@ from ...engine.cuda.self_test import checked_kernel, require_sound
 from ...engine.cuda.states import DeviceState
 from ...kernels.cuda.call import Finish
 from ...planner import Problem
-from ...planner.reduction import Part, Slots
+from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
 from .cpu import key_blocks

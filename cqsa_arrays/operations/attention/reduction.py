@@ -13,20 +13,9 @@ from ...kernels.cuda.variants import variant_for
 from ...kernels.plain.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import (
-    NUMBA,
-    VECTOR,
-    Compiled,
-    Expected,
-    HostKernel,
-    Input,
-    OnGpu,
-    Reduction,
-    Sample,
-    Scored,
-    Slots,
-    StateOutputs,
-)
+from ...planner.kernel import NUMBA, VECTOR, HostKernel, Slots
+from ...planner.reduction import Compiled, Input, OnGpu, Reduction, Scored, StateOutputs
+from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k
 from ...planner.whole import Stateless, WholeKernel, overhead_bytes

@@ -23,7 +23,7 @@ from ...kernels.cpu.tiles import GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ...planner import Problem
 from ...planner.groups import ROWS
-from ...planner.reduction import Block, Part, Slots
+from ...planner.kernel import Block, Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative

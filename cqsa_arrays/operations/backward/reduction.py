@@ -14,7 +14,9 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import VECTOR, Expected, Fusing, HostKernel, Input, Reduction, Sample, Slots
+from ...planner.kernel import VECTOR, HostKernel, Slots
+from ...planner.reduction import Fusing, Input, Reduction
+from ...planner.sample import Expected, Sample
 from ...planner.sizes import Buffer, Residency
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ...planner.reduction import Expected, Sample
+from ...planner.sample import Expected, Sample
 from ...scoring.definitions import LONG_DIM, bandwidths, base_of, key_intervals, slopes_of
 from ...scoring.expressions.derivative import derivative
 from ...scoring.expressions.formula import evaluate

@@ -13,7 +13,7 @@ import numpy as np
 from ...engine.cuda.kernel import QueuedKernel
 from ...kernels.cuda.cubin import load
 from ...planner import Problem
-from ...planner.reduction import Part, Slots
+from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.state_layout import State, rows_of_state
 from ...system.cupy_internals import Matrices, multiply_transposed, without_tf32

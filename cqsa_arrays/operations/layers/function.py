@@ -23,7 +23,9 @@ from ...durable import JobFolder
 from ...durable.job_record import read_job_record
 from ...planner import Problem
 from ...planner.groups import ROWS
-from ...planner.reduction import Block, Expected, GpuCode, Input, Sample, Slots
+from ...planner.kernel import Block, GpuCode, Slots
+from ...planner.reduction import Input
+from ...planner.sample import Expected, Sample
 from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State

@@ -12,7 +12,9 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import ROWS, WHOLE
-from ...planner.reduction import Block, Expected, GpuCode, Input, Sample, Slots
+from ...planner.kernel import Block, GpuCode, Slots
+from ...planner.reduction import Input
+from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State

@@ -14,7 +14,7 @@ from ...engine.cuda.kernel import QueuedKernel
 from ...kernels.cuda.call import ELEMENT_KINDS, is_aligned
 from ...kernels.cuda.cubin import load
 from ...planner import Problem
-from ...planner.reduction import Part
+from ...planner.kernel import Part
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...system.lazy import plan_cache

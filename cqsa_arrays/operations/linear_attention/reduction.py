@@ -12,7 +12,9 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Blocked, Expected, GpuCode, HostKernel, Input, OnGpu, Reduction, Sample, Scored, Slots
+from ...planner.kernel import GpuCode, HostKernel, Slots
+from ...planner.reduction import Blocked, Input, OnGpu, Reduction, Scored
+from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...scoring.attention import Attention
 from ...scoring.masking.intervals import Causal, Full

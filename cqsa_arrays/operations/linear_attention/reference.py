@@ -13,7 +13,7 @@ from threading import Lock, local
 import numpy as np
 from numpy.typing import DTypeLike
 
-from ...planner.reduction import Expected, Sample
+from ...planner.sample import Expected, Sample
 from ...scoring.ranges import Range
 from ...storage import TokenSource
 from ...system.blas import single_threaded_blas

@@ -10,7 +10,7 @@ from itertools import product
 
 import numpy as np
 
-from ...planner.reduction import Block, Part
+from ...planner.kernel import Block, Part
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Array
 from ..blocks import Task

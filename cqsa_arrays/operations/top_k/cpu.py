@@ -21,7 +21,7 @@ from ...kernels.cpu.team import load_board, run_items
 from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ...planner import Problem
-from ...planner.reduction import Block, Part
+from ...planner.kernel import Block, Part
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask

@@ -8,7 +8,9 @@ import numpy as np
 
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Expected, HostKernel, Input, Sample, Slots
+from ...planner.kernel import HostKernel, Slots
+from ...planner.reduction import Input
+from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Score

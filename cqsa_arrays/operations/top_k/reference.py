@@ -6,7 +6,7 @@ from itertools import product
 
 import numpy as np
 
-from ...planner.reduction import Expected, Sample
+from ...planner.sample import Expected, Sample
 from ..exact import read_tokens, tiles_of_queries
 from .ranking import best_of
 

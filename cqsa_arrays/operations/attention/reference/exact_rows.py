@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ....planner.reduction import Expected
+from ....planner.sample import Expected
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -20,7 +20,7 @@ from typing import Any, Protocol, cast
 import numpy as np
 
 from ....planner import Group
-from ....planner.reduction import Sample
+from ....planner.sample import Sample
 from ....scoring.attention import Attention
 from ....scoring.masking.base import joined
 from ....scoring.ranges import Range

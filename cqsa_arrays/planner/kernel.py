@@ -1,0 +1,109 @@
+"""What the engine passes to the kernel of a reduction, and what a plan knows of that kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Any, Protocol, runtime_checkable
+
+from ..kernels.base import StoredBlock
+from ..scoring.attention import Attention
+from ..scoring.ranges import Range
+from ..scoring.state_layout import State
+from ..storage.inputs import PAIRS
+from .groups import Group
+
+# Returns the slots of a buffer of ``Reduction.workspace``, by its name.
+Slots = Callable[[str], Sequence[Any]]
+# The kernels of the CPU.
+VECTOR, NUMBA = "vector", "numba"
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Some tokens of the inputs along one axis. Arrays are (batch, heads, tokens, dim), with contiguous vectors."""
+
+    tokens: Range
+    arrays: Mapping[str, Any]
+
+    def __getitem__(self, name: str) -> Any:
+        return self.arrays[name]
+
+    @property
+    def masks(self) -> list[Any]:
+        """The boolean arrays of the mask, if the queries lie along this axis."""
+        return [array for name, array in self.arrays.items() if name in PAIRS[1:]]
+
+    def part(self, tokens: Range, tokens_per_row: Callable[[str], int | Fraction] = lambda name: 1) -> Block:
+        """Return the block of some of its ``tokens``. An axis of length 1 is broadcast, and stays."""
+        arrays = {}
+        for name, array in self.arrays.items():
+            at = tokens.scaled(factor := tokens_per_row(name)).within(self.tokens.scaled(factor))
+            arrays[name] = array[:, :, at] if array.shape[2] > 1 else array
+        return Block(tokens, arrays)
+
+    def of_heads(self, batch: slice, heads: slice) -> Block:
+        """Return the block of some batch entries and heads, which are broadcast likewise."""
+        arrays = {name: one[batch] if len(one) > 1 else one for name, one in self.arrays.items()}
+        return Block(self.tokens, {name: one[:, heads] if one.shape[1] > 1 else one for name, one in arrays.items()})
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The work of one call of a kernel: some ``rows`` of a group of heads against blocks of ``columns``.
+
+    ``attention`` is that of the group. The kernel calls ``done(rows)``, from any thread, each time one head has
+    finished some rows. On the CPU, floats have the type of the arithmetic; on a GPU they are as stored.
+    """
+
+    group: Group
+    rows: Block
+    columns: Sequence[Block]  # in token order
+    whole: Mapping[str, Any]
+    attention: Attention
+    done: Callable[[Range], None]
+
+
+class HostKernel(Protocol):
+    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.DeviceKernel``."""
+
+    def accumulate(self, part: Part, state: State) -> None:
+        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""
+
+    def close(self) -> None:
+        """Stop the threads."""
+
+
+class QueueingKernel(HostKernel, Protocol):
+    """A ``HostKernel`` whose threads go from one part to the next without the caller."""
+
+    def submit(self, part: Part, state: State) -> Callable[[], None]:
+        """Start what ``accumulate`` does. Return a function that waits for its end, and raises its error."""
+
+
+@runtime_checkable
+class StreamingKernel(Protocol):
+    """A ``HostKernel`` that can read the columns of few rows itself."""
+
+    def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
+        """Do what ``accumulate`` does, with the same bits, or change nothing and return False.
+
+        The only block of columns was not read. ``stored`` has a run for each of its heads, which are those of the rows.
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class GpuCode:
+    """What plans know of a CUDA kernel that was never timed. It is as fast as the ``similar`` one of attention."""
+
+    source: str
+    description: str
+    similar: str
+    block_rows: int
+    work: float = 1.0  # the operations that it does for each one of the problem
+    key_parts: int = 1  # thread blocks that may share the keys of a row
+    pair_bytes: float = 0  # of the GPU's memory that a pair reads and writes, if that may take longer
+
+    def __str__(self) -> str:
+        return self.description
