@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ..planner.deal import CYCLIC
+from ..planner.assignment import CYCLIC
 from ..storage.inputs import MASKS
 
 

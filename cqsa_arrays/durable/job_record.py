@@ -9,7 +9,7 @@ from typing import Any
 
 from ..compat.records import implied_fields, successor_of, upgraded
 from ..planner import DISK, HOST, MAX_LANES, MEMORY, Plan
-from ..planner.deal import BALANCED, CYCLIC
+from ..planner.assignment import BALANCED, CYCLIC
 from ..storage import Locking
 from ..system.errors import START_OVER, StorageError
 from ..version import __version__

@@ -9,7 +9,7 @@ from typing import Self
 
 from ..cover import Cover, Step, Task
 from ..planner import Group, Plan
-from ..planner.deal import BALANCED, CYCLIC, CyclicDeal, Deal, Dealt
+from ..planner.assignment import BALANCED, CYCLIC, Assignment, LaneTasks
 from ..planner.streaming import read_parts
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
@@ -86,7 +86,7 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The work items of one lane, in the order of the plan. The tasks of all groups are dealt to ``lanes`` in turn.
+    """The work items of one lane, in the order of the plan. The tasks of all groups are assigned to ``lanes`` in turn.
 
     A run can be saved at any row of a step and continue from there; see ``pace``. ``edges`` are the covers of the first
     and the last group, if these have their own.
@@ -134,9 +134,9 @@ class Schedule:
         first = next(self.works(position), None)
         return position == (self.end if first is None else first.position)
 
-    def tasks(self, group: int) -> Dealt:
+    def tasks(self, group: int) -> LaneTasks:
         """The tasks of group number ``group`` that belong to this lane. Some may have no work."""
-        return Dealt(self.cover_of(group).task_count, self.lanes, self._first(group), cyclic=self.deal == CYCLIC)
+        return LaneTasks(self.cover_of(group).task_count, self.lanes, self._first(group), cyclic=self.deal == CYCLIC)
 
     def own_groups(self, start: int = 0) -> Iterator[int]:
         """The groups from ``start`` on in which this lane may have tasks: few of them if there are many lanes."""
@@ -145,15 +145,15 @@ class Schedule:
             first = self._first(start)
             if first < most:
                 yield start
-            start += max(1, self._deal.groups_until(start, first - most + 1))
+            start += max(1, self._assignment.groups_until(start, first - most + 1))
 
     def _first(self, group: int) -> int:
-        """The first task of group number ``group`` that is dealt to this lane, whether the group has as many or not."""
-        return (self.lane - self._deal.first_lane(group)) % self.lanes
+        """The first task of group number ``group`` that belongs to this lane, whether the group has as many or not."""
+        return (self.lane - self._assignment.first_lane(group)) % self.lanes
 
     @property
-    def _deal(self) -> Deal | CyclicDeal:
-        return CyclicDeal(self.lanes) if self.deal == CYCLIC else Deal(self.cover.task_count, self.lanes)
+    def _assignment(self) -> Assignment:
+        return Assignment(self.cover.task_count, self.lanes, self.deal == CYCLIC)
 
     def _works_of_task(self, start: Position, task: Task, last: bool) -> Iterator[Work]:
         group, step = self.groups[start.group], None

@@ -7,9 +7,9 @@ import math
 import numpy as np
 
 from ..cover import difference_set, set_size
+from .assignment import Assignment
 from .candidates import Candidate
 from .cost import evenness
-from .deal import Deal
 from .groups import COLUMNS
 from .machine import Machine
 from .problem import Problem
@@ -51,7 +51,7 @@ def longest_lane(problem: Problem, chosen: Candidate, lanes: int) -> float:
     if lanes == 1 or max(tasks, groups, min(tasks, groups, lanes) * lanes) > MOST_ADDITIONS:
         return lanes * -(-tasks * groups // lanes) / (tasks * groups)
     heads = np.minimum(chosen.heads, np.arange(problem.query_heads, 0, -chosen.heads))
-    work = Deal(tasks, lanes).work_of_lanes(_task_work(problem, chosen), np.tile(heads, groups // len(heads)))
+    work = Assignment(tasks, lanes).work_of_lanes(_task_work(problem, chosen), np.tile(heads, groups // len(heads)))
     return round(float(work.max()) * lanes / math.fsum(work), 6)
 
 

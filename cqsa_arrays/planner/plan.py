@@ -14,8 +14,8 @@ from ..system.gpu_models import MODELS
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice
+from .assignment import BALANCED, CYCLIC
 from .candidates import Candidate
-from .deal import BALANCED, CYCLIC
 from .durability import Durability
 from .edges import edge_covers
 from .groups import Groups
@@ -76,7 +76,7 @@ class Plan:
     measured_s: tuple[float, ...] = ()
     cpu_lanes: int = 0
     cpu_arithmetic: str = ""
-    # How tasks are dealt to lanes; see ``planner.deal``.
+    # How tasks are assigned to lanes; see ``planner.assignment``.
     deal: str = BALANCED
     # What the rate of arithmetic behind ``expected_s`` comes from.
     rate_source: str = "a typical server core"
@@ -193,7 +193,7 @@ class Plan:
             "finished at once": self.no_states,  # from registers, not from a state, which has fewer digits
             "arithmetic": self.arithmetic,
         }
-        if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic deal keep their identity
+        if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic assignment keep their identity
             facts["deal"] = self.deal
         if p.skipping is not None:
             facts["skipping"] = p.skipping.to_dict()

@@ -7,7 +7,7 @@ import os
 import numpy as np
 
 from ..cover import CqsCover
-from ..planner.deal import Dealt
+from ..planner.assignment import LaneTasks
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Cut
 from .cover import owners
@@ -24,7 +24,7 @@ def draw_lanes(path: str | os.PathLike[str], *, chunks: int = 13) -> None:
     lanes, cut = len(COLORS), Cut(chunks, chunks, 1)
     tasks = owners(CqsCover(cut, cut, Full()))
     lane_of = np.array(
-        [next(lane for lane in range(lanes) if task in Dealt(chunks, lanes, lane)) for task in range(chunks)]
+        [next(lane for lane in range(lanes) if task in LaneTasks(chunks, lanes, lane)) for task in range(chunks)]
     )
     figure = new_figure(10, 4.4)
     pairs, states, output = figure.subplots(1, 3, width_ratios=(chunks, lanes + 1, 4))

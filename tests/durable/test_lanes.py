@@ -31,7 +31,7 @@ from cqsa_arrays.calls.resumable.share import resumed
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.engine.pace import parts
 from cqsa_arrays.engine.schedule import BEGIN, Position, Schedule
-from cqsa_arrays.planner.deal import Dealt
+from cqsa_arrays.planner.assignment import LaneTasks
 from cqsa_arrays.planner.groups import Group, Groups
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
@@ -96,15 +96,15 @@ def test_tiles_of_one_group_are_dealt_forth_and_back(tiles, lanes) -> None:
 
 @pytest.mark.parametrize("lanes", [1, 2, 3, 7, 40])
 def test_dealt_numbers(lanes) -> None:
-    whole = [Dealt(30, lanes, place) for place in range(lanes)]
-    assert sorted(number for dealt in whole for number in dealt) == list(range(30))
-    for dealt in whole:
-        numbers = list(dealt)
+    whole = [LaneTasks(30, lanes, place) for place in range(lanes)]
+    assert sorted(number for tasks in whole for number in tasks) == list(range(30))
+    for tasks in whole:
+        numbers = list(tasks)
         assert numbers == sorted(numbers)
-        assert [number in dealt for number in range(31)] == [number in numbers for number in range(31)]
+        assert [number in tasks for number in range(31)] == [number in numbers for number in range(31)]
         for first in range(31):
-            assert list(dealt.since(first)) == [number for number in numbers if number >= first]
-            assert len(dealt.since(first)) == len(list(dealt.since(first)))
+            assert list(tasks.since(first)) == [number for number in numbers if number >= first]
+            assert len(tasks.since(first)) == len(list(tasks.since(first)))
 
 
 @pytest.mark.parametrize(("tiles", "lanes"), [(16, 16), (16, 8), (4, 16), (6, 9)])

@@ -65,7 +65,7 @@ def test_the_first_process_compiles_and_says_so_the_second_loads(tmp_path):
     assert level == "INFO"
     assert "compiling the kernel" in message
     names = sorted(path.name.split(".")[0] for path in tmp_path.rglob("*.nbc"))
-    assert names == ["attend", "board", "scores", "self_test"]
+    assert names == ["attend", "scores", "self_test", "work_queue"]
     assert run_child(tmp_path, "float32", "float32") == []
 
 

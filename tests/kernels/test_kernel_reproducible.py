@@ -49,7 +49,7 @@ def test_same_bits_for_any_number_of_threads_and_on_every_run(dtype, diagonal):
 
 @pytest.fixture
 def report_each_item(monkeypatch):
-    monkeypatch.setattr("cqsa_arrays.kernels.cpu.team.SLICE_NS", 0)
+    monkeypatch.setattr("cqsa_arrays.kernels.cpu.thread_pool.SLICE_NS", 0)
 
 
 @pytest.mark.parametrize("threads", THREADS)

@@ -11,7 +11,7 @@ import time
 import numpy as np
 import pytest
 
-from cqsa_arrays.kernels.cpu import board, team
+from cqsa_arrays.kernels.cpu import thread_pool, work_queue
 from cqsa_arrays.kernels.cpu.in_memory import attend
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal
@@ -33,7 +33,7 @@ def result(threads: int, inputs: list[np.ndarray]) -> np.ndarray:
     return out
 
 
-# Threads that divide the heads take whole heads, others take groups of rows; 20 are more than the parts of a board.
+# Threads that divide the heads take whole heads, others take groups of rows; 20 are more than the parts of a queue.
 @pytest.mark.parametrize(
     ("heads", "shared", "threads"),
     [(1, 1, 2), (1, 1, 20), (8, 1, 2), (8, 1, 20), (6, 3, 3), (6, 3, 20), (5, 5, 2), (7, 1, 3)],
@@ -48,24 +48,24 @@ def test_any_number_of_threads(heads, shared, threads, dtype) -> None:
 
 
 @pytest.fixture
-def own_team(monkeypatch):
-    """The only team, which no earlier call has used."""
-    own_team = team.Team()
-    monkeypatch.setattr(team, "_IDLE", team.deque([own_team]))
-    yield own_team
-    own_team.end()
-    assert not any(thread.is_alive() for thread in own_team.helpers)
+def own_pool(monkeypatch):
+    """The only pool, which no earlier call has used."""
+    own_pool = thread_pool.ThreadPool()
+    monkeypatch.setattr(thread_pool, "_IDLE", thread_pool.deque([own_pool]))
+    yield own_pool
+    own_pool.end()
+    assert not any(thread.is_alive() for thread in own_pool.helpers)
 
 
-def test_helpers_take_a_part(own_team) -> None:
+def test_helpers_take_a_part(own_pool) -> None:
     """Each of them writes its own working memory. No call waits for a helper, so calls go on until one is scheduled."""
     threads, inputs, deadline = 2, inputs_of(8, 1), time.monotonic() + HANG_S
-    while not own_team.memory[len(own_team.memory) // 2 :].any():
+    while not own_pool.memory[len(own_pool.memory) // 2 :].any():
         assert time.monotonic() < deadline, "no other thread has computed anything"
         result(threads, inputs)
 
 
-def test_calls_at_the_same_time(own_team) -> None:
+def test_calls_at_the_same_time(own_pool) -> None:
     inputs = [inputs_of(heads, 1) for heads in (1, 4, 7)]
     expected, wrong = [result(2, each) for each in inputs], []
 
@@ -80,16 +80,20 @@ def test_calls_at_the_same_time(own_team) -> None:
     for caller in callers:
         caller.join()
     assert not wrong
-    assert len(team._IDLE) <= team.MAX_TEAMS
-    assert [free for free in team._IDLE if free.helpers] == [own_team]
+    assert len(thread_pool._IDLE) <= thread_pool.MAX_POOLS
+    assert [free for free in thread_pool._IDLE if free.helpers] == [own_pool]
 
 
-def test_a_call_of_one_thread_leaves_the_helpers_to_others(own_team, monkeypatch) -> None:
-    """Many threads finalize rows behind the kernel, which would otherwise start its helpers in each team."""
-    monkeypatch.setattr(team, "SLICE_NS", 0)
+def test_a_call_of_one_thread_leaves_the_helpers_to_others(own_pool, monkeypatch) -> None:
+    """Many threads finalize rows behind the kernel, which would otherwise start its helpers in each pool."""
+    monkeypatch.setattr(thread_pool, "SLICE_NS", 0)
     inputs, is_idle = inputs_of(4, 1), []
     attend(
-        *inputs, ATTENTION, np.empty_like(inputs[0]), threads=1, done=lambda _: is_idle.append(own_team in team._IDLE)
+        *inputs,
+        ATTENTION,
+        np.empty_like(inputs[0]),
+        threads=1,
+        done=lambda _: is_idle.append(own_pool in thread_pool._IDLE),
     )
     assert set(is_idle) == {True}
 
@@ -102,18 +106,18 @@ def test_without_new_threads_the_caller_computes_alone(monkeypatch) -> None:
 
     threads, inputs = 4, inputs_of(8, 1)
     expected = result(threads, inputs)
-    monkeypatch.setattr(team, "_IDLE", team.deque([team.Team()]))
+    monkeypatch.setattr(thread_pool, "_IDLE", thread_pool.deque([thread_pool.ThreadPool()]))
     monkeypatch.setattr(threading.Thread, "start", refuse)
     for _ in range(3):
         assert np.array_equal(result(threads, inputs), expected)
 
 
 @pytest.mark.parametrize("threads", [1, 3])
-def test_after_an_interrupt_nothing_is_written(own_team, threads, monkeypatch) -> None:
+def test_after_an_interrupt_nothing_is_written(own_pool, threads, monkeypatch) -> None:
     def interrupt(rows) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(team, "SLICE_NS", 0)
+    monkeypatch.setattr(thread_pool, "SLICE_NS", 0)
     inputs = inputs_of(24, 1)
     expected, out = result(threads, inputs), np.full_like(inputs[0], np.nan)
     with pytest.raises(KeyboardInterrupt):
@@ -166,11 +170,11 @@ def test_a_process_ends_and_forks(last, said) -> None:
     assert not done.stderr
 
 
-def test_threads_sleep_when_no_call_comes(own_team) -> None:
+def test_threads_sleep_when_no_call_comes(own_pool) -> None:
     result(2, inputs_of(8, 1))
-    (helper,) = own_team.helpers
+    (helper,) = own_pool.helpers
     deadline = time.monotonic() + HANG_S
-    while not own_team.seats[1, board.Seat.is_asleep.offset // 8]:
+    while not own_pool.states[1, work_queue.ThreadState.is_asleep.offset // 8]:
         assert helper.is_alive()
         assert time.monotonic() < deadline, "the thread still looks for calls"
         time.sleep(0.001)

@@ -14,7 +14,6 @@ import numpy as np
 
 from ...system.ir_builder import F64, I64, Value, Variable, subroutine
 from . import wide
-from .board import Work
 from .emitter import Emitter
 from .panels import groups, scored_blocks
 from .records import AttentionCall, Block, Item, Panel, attention_item
@@ -22,6 +21,7 @@ from .tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Tile
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights
+from .work_queue import Work
 
 # Values whose rows are farther apart are copied to rows with a cache line of padding: at a stride that is a multiple
 # of 1024 bytes, a column maps to too few cache sets for the keys of a part.

@@ -1,4 +1,4 @@
-"""Divides a described call into work items, and has a team compute them."""
+"""Divides a described call into work items, and has the thread pool compute them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .records import AttentionCall
 from .rows import attend_rows
 from .segments import LEAST_KEYS, segment_keys
 from .stream import NO_STREAM, KeyStream
-from .team import run_items
+from .thread_pool import run_items
 from .tiles import SHARING_PANELS, room_panels
 
 # With fewer items for each thread, some would wait for others at the end. With ``MANY_ITEMS``, their order no longer
@@ -62,7 +62,7 @@ def compute(
     """Compute the attention of ``inputs``, and call ``done`` with rows, from 0, that one head has finished.
 
     ``whole`` is the number of rows of a whole step and of keys of the problem, by which keys are divided into segments.
-    ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; by default the team's is used.
+    ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; by default the pool's is used.
     With a ``stream``, the only key block of ``inputs`` gives no more than shapes and strides.
     """
     batches, heads, rows, head_dim, value_dim = shape = inputs.shape

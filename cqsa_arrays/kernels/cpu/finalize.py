@@ -7,14 +7,14 @@ import numpy as np
 from ...scoring.block_statistics import BlockStatistics
 from ...system.ir_builder import Field, Record
 from .addresses import NO_ARRAY, strided
-from .board import Work
 from .code import address_of
 from .descriptor import DTYPE_NAMES
 from .emitter import Emitter
 from .records import Strided
-from .team import run_items
+from .thread_pool import run_items
 from .totals import log_sum_exp
 from .transpose_ir import gather, scatter
+from .work_queue import Work
 
 ITEM_ROWS = 2048
 # Reading, dividing and writing a number takes as long as this many operations of a product.

@@ -8,15 +8,15 @@ from ...scoring.block_statistics import BlockStatistics
 from ...system.ir_builder import F64, Field, Record, Value
 from . import wide
 from .addresses import state_fields
-from .board import Work
 from .code import address_of, host_tile
 from .descriptor import DTYPE_NAMES
 from .emitter import Emitter
 from .finalize import ELEMENT_FLOPS
 from .records import Strided
-from .team import run_items
+from .thread_pool import run_items
 from .totals import log_sum_exp
 from .transpose_ir import gather, scatter
+from .work_queue import Work
 
 
 class JoinCall(Record):

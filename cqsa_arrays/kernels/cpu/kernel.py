@@ -29,7 +29,7 @@ from .finalize import finalize_rows
 from .join import join
 from .segments import divided, segment_keys
 from .stream import KeyStream
-from .team import load_board
+from .thread_pool import load_queue
 from .tiles import group_panels, room_panels
 
 # Rows that are computed at once under a mask without a table: their bounds take 40 bytes each.
@@ -38,7 +38,7 @@ UNTABULATED_ROWS = 1 << 13
 
 def load(dtype: str, by_rows: bool = False, biased: bool = False) -> None:
     """Compile or load the code that all scores share, for "float32" or "float64". Raises MemoryError."""
-    load_board()
+    load_queue()
     load_item_code(dtype, by_rows, biased)
     address_of(finalize_rows, dtype)
 

@@ -14,8 +14,7 @@ import numpy as np
 
 from ...scoring.masking.base import FAR
 from ...system.exponentials import LOG2E
-from ...system.ir_builder import F64, I32, POINTER, Field, Value, subroutine
-from .board import PATIENCE_NS, Work, _load, _now, _update, _wait
+from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
 from .emitter import Emitter
 from .panels import Group, groups, scored_blocks
 from .records import Block, Call, Item, Keys, Panel, Strided
@@ -23,6 +22,7 @@ from .tiles import BLOCK_KEYS
 from .transpose_ir import gather
 from .vector_ir import EXP_KEYS
 from .visible import bounds, piece_of, pieces
+from .work_queue import Work, load_atomic, update_atomic, wait_while
 
 
 class KeySumsCall(Call):
@@ -91,7 +91,7 @@ class OrderedItem:
         end_block()
 
     def _pass(self, key: Value | int) -> None:
-        _update("xchg", self._call.passed + self._work.item * 8, key)
+        update_atomic("xchg", self._call.passed + self._work.item * 8, key)
 
 
 @subroutine
@@ -100,13 +100,9 @@ def wait_turn(e: Emitter, all_passed: Value, own: Value, step: Value, key: Value
     other, unfinished = e.variable(oldest), e.variable(own)
     with e.repeat(lambda: other.value > own):
         passed = all_passed + other.value * 8
-        with e.when(_load(passed) < key):
-            looks, patience = e.variable(0), _now(e, PATIENCE_NS)
-            with e.repeat(lambda: _load(passed) < key):
-                looks.value += 1
-                with e.when(_wait(e, looks.value, patience) != 0):
-                    e.call("usleep", e.value(50, I32))
-        with e.when(_load(passed) < FAR):
+        with e.when(load_atomic(passed) < key):
+            wait_while(e, lambda: load_atomic(passed) < key)
+        with e.when(load_atomic(passed) < FAR):
             unfinished.value = e.maximum(unfinished.value, other.value)
         other.value -= step
     return unfinished.value

@@ -8,11 +8,11 @@ import numpy as np
 
 from ...system.ir_builder import POINTER, Field, Record
 from ..base import StoredBlock
-from .board import Work
 from .code import address_of
 from .emitter import Emitter
 from .stream import Source, read_elements
-from .team import load_board, run_items
+from .thread_pool import load_queue, run_items
+from .work_queue import Work
 
 # Stored bytes of a work item. They fit in the memory that plans count for each thread.
 ITEM_BYTES = 128 << 10
@@ -31,7 +31,7 @@ class ReadCall(Record):
 
 def load() -> int:
     """Compile or load the code, and return its address."""
-    load_board()
+    load_queue()
     return address_of(read_piece, "float32")
 
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ...system.ir_builder import F64, I64, POINTER, Builder, Field, Record, Value
-from .board import Work
 from .prefetch import Prefetch
 from .stream import Stream, read_elements
+from .work_queue import Work
 
 
 class Strided(Record):

@@ -11,7 +11,6 @@ import numpy as np
 from ...scoring.masking.base import FAR
 from ...system.ir_builder import F64, Field, Record, Value, subroutine
 from . import wide
-from .board import Work
 from .code import host_tile
 from .emitter import Emitter
 from .records import AttentionCall, Block, Item, attention_item, key_blocks
@@ -19,6 +18,7 @@ from .row_biases import read_biases
 from .row_ir import STEP_KEYS, Step, add_step, sum_bytes
 from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
+from .work_queue import Work
 
 # With more of both, panels are faster.
 MOST_ROWS, MOST_KEYS = 8, 32

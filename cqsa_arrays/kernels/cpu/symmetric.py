@@ -17,7 +17,7 @@ from .descriptor import DTYPE_NAMES, Descriptor
 from .driver import EXP_FLOPS
 from .stream import NO_STREAM
 from .symmetric_ir import SymmetricCall, sum_tiles, write_rows
-from .team import load_board, run_items
+from .thread_pool import load_queue, run_items
 from .tiles import SYMMETRIC_TILE_TOKENS
 
 # Each item follows the one before by two tiles, so a thread needs this many of them to gain from mirroring.
@@ -27,7 +27,7 @@ WRITTEN_ROWS = 1 << 12
 
 def load(dtype: str, score: Score, value_dim: int) -> tuple[int, int]:
     """Compile or load ``sum_tiles`` and ``write_rows``, and return their addresses. Raises MemoryError."""
-    load_board()
+    load_queue()
     roots = cast("Distance", score).kind == "laplacian"
     return address_of(sum_tiles, dtype, roots, value_dim > 0), address_of(write_rows, dtype)
 

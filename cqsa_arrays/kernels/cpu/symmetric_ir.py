@@ -16,7 +16,6 @@ import numpy as np
 
 from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
 from . import wide
-from .board import Work, _update
 from .emitter import Emitter
 from .key_sums import clear, wait_turn
 from .records import AttentionCall, Block, Keys, item_of
@@ -24,6 +23,7 @@ from .tiles import SEGMENT_DIM, SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import EXP_KEYS, multiply_tile, products
+from .work_queue import Work, update_atomic
 
 
 class SymmetricCall(AttentionCall):
@@ -89,7 +89,7 @@ def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_valu
         _add_to_totals(e, call, own_sums, head, start, rows, (other == 0).astype(start.type))
         with e.when(mirrors):
             _add_to_totals(e, call, other_sums, head, other, tokens, (start == 0).astype(start.type))
-        _update("xchg", call.passed + work.item * 8, other + tokens)
+        update_atomic("xchg", call.passed + work.item * 8, other + tokens)
 
 
 @subroutine

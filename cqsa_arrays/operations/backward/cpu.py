@@ -18,7 +18,7 @@ from ...kernels.cpu.formula import program_of
 from ...kernels.cpu.key_sums import KeySumsCall, sum_weights
 from ...kernels.cpu.panels import LAYER_BYTES
 from ...kernels.cpu.records import Keys
-from ...kernels.cpu.team import load_board, run_items
+from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ...planner import Problem
@@ -47,7 +47,7 @@ class Code:
     """The machine code of a problem, and the last ``fields`` of a ``GradientCall``."""
 
     def __init__(self, problem: Problem) -> None:
-        load_board()
+        load_queue()
         dtype, score = problem.compute_dtype, problem.definition.score
         if "v" not in problem.named:
             self.function = address_of(sum_weights, dtype)

@@ -20,7 +20,6 @@ from contextlib import contextmanager
 import numpy as np
 from llvmlite import ir
 
-from ...kernels.cpu.board import Work
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.formula import Steps, formula
 from ...kernels.cpu.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
@@ -28,6 +27,7 @@ from ...kernels.cpu.records import Block, Item, Keys, Panel, Strided
 from ...kernels.cpu.tiles import FIRST_SEGMENT_DIM, SEGMENT_DIM
 from ...kernels.cpu.transpose_ir import gather, scatter, to_lanes, to_rows
 from ...kernels.cpu.vector_ir import multiply_tile, products, tile_scalars
+from ...kernels.cpu.work_queue import Work
 from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
 from .workspace import Scratch
 

@@ -17,7 +17,7 @@ from ...kernels.cpu.driver import ITEMS_PER_THREAD, ItemProgress, work_items
 from ...kernels.cpu.kernel import UNTABULATED_ROWS
 from ...kernels.cpu.panels import LAYER_BYTES
 from ...kernels.cpu.segments import MIN_SEGMENT_KEYS
-from ...kernels.cpu.team import load_board, run_items
+from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ...planner import Problem
@@ -67,7 +67,7 @@ def load_kernel(problem: Problem, scratch: Scratch) -> Code:
     is_plain &= problem.head_dim >= MIN_PAIR_DIM
     by_rows = is_plain and problem.query_tokens <= MAX_SINGLE_ROWS and not isinstance(attention.mask, Condition)
     screened = distance if is_plain and not by_rows else ""
-    load_board()
+    load_queue()
     if not by_rows:
         load_scores(replace(problem, definition=_by_products(attention)) if screened else problem)
     rows_code = address_of(score_rows, dtype, distance or "product") if by_rows else 0

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import numpy as np
 from llvmlite import ir
 
-from ...kernels.cpu.board import Work
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.panels import Group, groups, scored_blocks
 from ...kernels.cpu.records import Block, Item, Panel, item_of
 from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
 from ...kernels.cpu.visible import parts
+from ...kernels.cpu.work_queue import Work
 from ...system.ir_builder import I1, I32, I64, Value, subroutine
 from . import screen
 from .candidates import encode, merge_into, partial_sort, state_entry

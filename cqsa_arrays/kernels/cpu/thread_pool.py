@@ -23,37 +23,37 @@ from ...system import trace
 from ...system.forks import once
 from ...system.maps import allocate
 from .addresses import bytes_address
-from .board import (
+from .code import address_of
+from .work_queue import (
     CLOSED,
     HELP,
     LINE_BYTES,
     MAX_PARTS,
     MAX_THREADS,
     RUN,
-    SEATS_OFFSET,
     STOP,
-    Board,
+    THREADS_OFFSET,
     Launch,
-    Seat,
-    use_board,
+    Queue,
+    ThreadState,
+    use_queue,
 )
-from .code import address_of
 
 # Calls that are computed at the same time and keep their threads and memory for later ones.
-MAX_TEAMS = 8
+MAX_POOLS = 8
 # How long after the system has refused a thread another one is asked for.
 RETRY_S = 1.0
 # The caller returns to Python this often, for signals and progress.
 SLICE_NS = 50_000_000
 # A sleeping thread is woken for this many operations, which take it 5 microseconds. Short calls at the same time keep
-# the processors busy by themselves, so all teams but the first need more.
+# the processors busy by themselves, so all pools but the first need more.
 WAKING_FLOPS, CONCURRENT_WAKING_FLOPS = 250_000, 50_000_000
 
 
 @once
-def load_board() -> Any:
-    """``board.use_board`` as a function that releases the GIL."""
-    return ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p, ctypes.c_char_p)(address_of(use_board, "float32"))
+def load_queue() -> Any:
+    """``work_queue.use_queue`` as a function that releases the GIL."""
+    return ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p, ctypes.c_char_p)(address_of(use_queue, "float32"))
 
 
 def _command(command: int, thread: int = 0) -> bytes:
@@ -72,14 +72,15 @@ def _filtered() -> bool:
         return True
 
 
-class Team:
-    """Computes one call at a time: a board, working memory, and the threads that help the caller."""
+class ThreadPool:
+    """Computes one call at a time: a queue, working memory, and the threads that help the caller."""
 
     def __init__(self, waking_flops: int = WAKING_FLOPS) -> None:
-        self.waking_flops, self.board = waking_flops, allocate((SEATS_OFFSET + MAX_THREADS * LINE_BYTES) // 8, np.int64)
-        Board.layout.pack_into(self.board.data, 0, CLOSED, 0, 0, -1, False, not _filtered())
-        self.seats = self.board[SEATS_OFFSET // 8 :].reshape(MAX_THREADS, -1)
-        self.board_address, self.memory, self.memory_address = self.board.ctypes.data, np.empty(0, np.uint8), 0
+        self.waking_flops = waking_flops
+        self.queue = allocate((THREADS_OFFSET + MAX_THREADS * LINE_BYTES) // 8, np.int64)
+        Queue.layout.pack_into(self.queue.data, 0, CLOSED, 0, 0, -1, False, not _filtered())
+        self.states = self.queue[THREADS_OFFSET // 8 :].reshape(MAX_THREADS, -1)
+        self.queue_address, self.memory, self.memory_address = self.queue.ctypes.data, np.empty(0, np.uint8), 0
         self.helpers: list[threading.Thread] = []
         self._refused_at = -RETRY_S
 
@@ -94,8 +95,8 @@ class Team:
         while len(self.helpers) < count and time.monotonic() - self._refused_at >= RETRY_S:
             number = len(self.helpers) + 1
             _LIBC.sem_init(self._semaphore(number), 0, 0)
-            arguments = self.board.ctypes, _command(HELP, number)  # the thread keeps the board alive
-            thread = threading.Thread(target=load_board(), args=arguments, name=f"cqsa-kernel_{number}", daemon=True)
+            arguments = self.queue.ctypes, _command(HELP, number)  # the thread keeps the queue alive
+            thread = threading.Thread(target=load_queue(), args=arguments, name=f"cqsa-kernel_{number}", daemon=True)
             self.helpers.append(thread)  # first: an interrupt may arrive when it has started
             try:
                 thread.start()
@@ -104,33 +105,33 @@ class Team:
                 self._refused_at = time.monotonic()
 
     def _semaphore(self, thread: int) -> ctypes.c_void_p:
-        return ctypes.c_void_p(self.seats[thread].ctypes.data + Seat.semaphore.offset)
+        return ctypes.c_void_p(self.states[thread].ctypes.data + ThreadState.semaphore.offset)
 
     def end(self) -> None:
         """Stop the helpers. Callers then compute alone."""
-        self.board[Board.is_ending.offset // 8], self._refused_at = True, np.inf
+        self.queue[Queue.is_ending.offset // 8], self._refused_at = True, np.inf
         for number, thread in enumerate(self.helpers, 1):
             _LIBC.sem_post(self._semaphore(number))
             if thread.is_alive():
                 thread.join()
 
 
-# The teams that no call uses. Calls of one thread have their own, and leave those with helpers to others.
-_IDLE: deque[Team] = deque()
-_SOLO: deque[Team] = deque(maxlen=MAX_TEAMS)
+# The pools that no call uses. Calls of one thread have their own, and leave those with helpers to others.
+_IDLE: deque[ThreadPool] = deque()
+_SOLO: deque[ThreadPool] = deque(maxlen=MAX_POOLS)
 
 
 def _start_again() -> None:
     """A child process has none of the threads."""
     _IDLE.clear()
     _SOLO.clear()
-    _IDLE.append(Team())
+    _IDLE.append(ThreadPool())
 
 
 def _end() -> None:
     """Threads must not go on when the interpreter has ended."""
-    for team in list(_IDLE):
-        team.end()
+    for pool in list(_IDLE):
+        pool.end()
 
 
 _start_again()
@@ -156,46 +157,46 @@ def run_items(
     own. During a long call, ``report`` gets a boolean for each item: whether it is finished. After an exception or an
     interrupt, this returns once the items that were begun have ended.
     """
-    use, threads = load_board(), min(threads, items, MAX_THREADS) or 1
+    use, threads = load_queue(), min(threads, items, MAX_THREADS) or 1
     scratch_bytes, scratches = (scratch, 0) if isinstance(scratch, int) else (0, scratch.ctypes.data)
     workspace_bytes += -workspace_bytes % LINE_BYTES
     thread_bytes = workspace_bytes + scratch_bytes + -scratch_bytes % LINE_BYTES
     finished = None if report is None else np.zeros(items, bool)
     try:
-        team = _SOLO.pop() if threads == 1 else _IDLE.popleft()
+        pool = _SOLO.pop() if threads == 1 else _IDLE.popleft()
     except IndexError:
-        team = Team(CONCURRENT_WAKING_FLOPS)
+        pool = ThreadPool(CONCURRENT_WAKING_FLOPS)
     try:
-        if len(team.memory) < threads * thread_bytes:
-            team.reserve(threads * thread_bytes)
-        if (woken := min(threads, flops // team.waking_flops)) > len(team.helpers) + 1:
-            team.start_helpers(woken - 1)
+        if len(pool.memory) < threads * thread_bytes:
+            pool.reserve(threads * thread_bytes)
+        if (woken := min(threads, flops // pool.waking_flops)) > len(pool.helpers) + 1:
+            pool.start_helpers(woken - 1)
         launch = Launch.layout.pack(
             RUN, function, bytes_address(call), items, threads, woken, min(threads, MAX_PARTS) if in_parts else 1,
-            team.memory_address, thread_bytes, workspace_bytes, scratches,
+            pool.memory_address, thread_bytes, workspace_bytes, scratches,
             0 if finished is None else finished.ctypes.data, SLICE_NS,
         )  # fmt: skip
         began = trace.now()
-        while use(team.board_address, launch):
+        while use(pool.queue_address, launch):
             if report is not None and finished is not None:
                 report(finished.copy())
         if trace.is_recording():
-            for thread, ended in enumerate(team.seats[:threads, Seat.ended_ns.offset // 8].tolist()):
+            for thread, ended in enumerate(pool.states[:threads, ThreadState.ended_ns.offset // 8].tolist()):
                 trace.add_span("kernel", began, f"cqsa-kernel_{thread}", max(began, ended))
     except BaseException:
-        use(team.board_address, _STOP)  # first: Python handles no second signal before this call
+        use(pool.queue_address, _STOP)  # first: Python handles no second signal before this call
         raise
     finally:
-        give_back(team, threads)
+        give_back(pool, threads)
 
 
-def give_back(team: Team, threads: int) -> None:
-    """Keep the ``team`` for later calls."""
+def give_back(pool: ThreadPool, threads: int) -> None:
+    """Keep the ``pool`` for later calls."""
     if threads == 1:
-        _SOLO.append(team)
-    elif team.waking_flops == WAKING_FLOPS:
-        _IDLE.appendleft(team)
-    elif len(_IDLE) < MAX_TEAMS - 1:
-        _IDLE.append(team)
+        _SOLO.append(pool)
+    elif pool.waking_flops == WAKING_FLOPS:
+        _IDLE.appendleft(pool)
+    elif len(_IDLE) < MAX_POOLS - 1:
+        _IDLE.append(pool)
     else:
-        team.end()
+        pool.end()

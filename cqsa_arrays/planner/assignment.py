@@ -1,4 +1,4 @@
-"""Which lane gets which task. The engine follows this deal, and the planner prices it."""
+"""The assignment of tasks to lanes. The engine follows it, and the planner estimates its time."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import TypeVar, overload
 import numpy as np
 
 Numbers = TypeVar("Numbers", int, np.ndarray)
-# New plans have the balanced deal. Jobs of formats 1 and 3 keep the cyclic one: task t of group g goes to lane t + g.
+# The values of ``Plan.deal``. Jobs of formats 1 and 3 keep the cyclic one: task t of group g goes to lane t + g.
 BALANCED, CYCLIC = "balanced", "cyclic"
 
 
 @dataclass(frozen=True, slots=True)
-class Dealt(Sequence[int]):
-    """The numbers below ``total`` that one of ``lanes`` gets, ascending, if they are dealt forth and back.
+class LaneTasks(Sequence[int]):
+    """The numbers below ``total`` that one of ``lanes`` gets, ascending, if they are assigned in zigzag order.
 
-    Forth and back, because the later query tiles of a group see more keys under a causal mask. ``skipped`` numbers of
-    the lane are left out. A ``cyclic`` deal only goes forth.
+    In zigzag, because the later query tiles of a group see more keys under a causal mask. ``skipped`` numbers of the
+    lane are left out. A ``cyclic`` assignment is round-robin instead.
 
-    >>> [list(Dealt(10, 4, place)) for place in range(4)]
+    >>> [list(LaneTasks(10, 4, place)) for place in range(4)]
     [[0, 7, 8], [1, 6, 9], [2, 5], [3, 4]]
     """
 
@@ -50,22 +50,26 @@ class Dealt(Sequence[int]):
     def __contains__(self, number: object) -> bool:
         return isinstance(number, int) and number < self.total and self._number(number // self.lanes) == number
 
-    def since(self, number: int) -> Dealt:
+    def since(self, number: int) -> LaneTasks:
         """Return those from ``number`` on."""
         turn = number // self.lanes
         return replace(self, skipped=turn + (self._number(turn) < number))
 
 
 @dataclass(frozen=True, slots=True)
-class Deal:
-    """Deals the ``tasks`` of one group of heads after the other to ``lanes``."""
+class Assignment:
+    """Assigns the ``tasks`` of one group of heads after the other to ``lanes``.
+
+    If it is ``cyclic``, each group begins one lane after the previous group.
+    """
 
     tasks: int
     lanes: int
+    cyclic: bool = False
 
     @property
     def cycle(self) -> int:
-        """The number of groups after which equal tasks would go to the same lanes again; the deal then skips a lane.
+        """The number of groups after which equal tasks would go to the same lanes again; then a lane is skipped.
 
         Otherwise a lane could get the last query tile of every group, which sees the most keys under a causal mask.
         """
@@ -73,16 +77,16 @@ class Deal:
 
     def first_lane(self, group: Numbers) -> Numbers:
         """Return the lane that gets the first task of group number ``group``."""
-        return (group * self.tasks + group // self.cycle) % self.lanes
+        return (group if self.cyclic else group * self.tasks + group // self.cycle) % self.lanes
 
     def groups_until(self, group: int, shift: int) -> int:
         """Return at most the number of groups after ``group`` until the first lane has moved on by ``shift``."""
-        return min(-(-shift // self.tasks), self.cycle - group % self.cycle)
+        return shift if self.cyclic else min(-(-shift // self.tasks), self.cycle - group % self.cycle)
 
     def work_of_lanes(self, task_work: np.ndarray, group_heads: np.ndarray) -> np.ndarray:
         """Return the work of each lane, from that of each task for one head and the number of heads in each group.
 
-        >>> Deal(3, 2).work_of_lanes(np.array([1, 3, 5]), np.array([2, 1])).tolist()
+        >>> Assignment(3, 2).work_of_lanes(np.array([1, 3, 5]), np.array([2, 1])).tolist()
         [10.0, 17.0]
         """
         turn, place = np.divmod(np.arange(self.tasks), self.lanes)
@@ -91,16 +95,3 @@ class Deal:
         # A cyclic convolution. Plain sums round alike on all machines, which must choose the same plan.
         sparse, dense = sorted((by_place, by_first), key=np.count_nonzero)
         return sum((sparse[shift] * np.roll(dense, shift) for shift in np.flatnonzero(sparse)), np.zeros(self.lanes))
-
-
-@dataclass(frozen=True, slots=True)
-class CyclicDeal:
-    """Like ``Deal``, but each group begins one lane after the previous group."""
-
-    lanes: int
-
-    def first_lane(self, group: int) -> int:
-        return group % self.lanes
-
-    def groups_until(self, group: int, shift: int) -> int:
-        return shift
