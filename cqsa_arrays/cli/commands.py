@@ -8,7 +8,8 @@ from __future__ import annotations
 import json
 from argparse import Namespace
 from contextlib import ExitStack, closing
-from dataclasses import asdict
+from dataclasses import asdict, fields
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,7 @@ from ..diagnostics.reading import reading_cost
 from ..diagnostics.tuning import try_plans
 from ..distributed import forecast
 from ..distributed.slurm import submit_script, task_array, write_script
-from ..durable import Ended, JobStatus, Share, Stop
+from ..durable import Ended, Share, Stop
 from ..durable.conversion import convert as copy_arrays
 from ..durable.setup import BEGIN
 from ..engine import RunReport
@@ -47,6 +48,10 @@ from .requests import request_of
 from .signals import REASONS
 from .watching import watch
 from .written import BytesWritten
+
+
+def _text(arguments: Namespace, report: Any) -> str:
+    return report.to_json() if arguments.json else str(report)
 
 
 def attend(arguments: Namespace) -> bool:
@@ -79,7 +84,7 @@ def resume(arguments: Namespace) -> bool:
             if (found := finished(arguments.out)) is None:  # otherwise another process has finished it
                 raise
     if arguments.json or not arguments.quiet:
-        print(found.to_json() if arguments.json else found)
+        print(_text(arguments, found))
     return True
 
 
@@ -181,13 +186,10 @@ def submit(arguments: Namespace) -> bool:
 def status(arguments: Namespace) -> bool:
     """Print the status of a job."""
 
-    def text_of(found: JobStatus) -> str:
-        return found.to_json() if arguments.json else str(found)
-
     if arguments.watch:
-        watch(lambda: job_status(arguments.out), text_of)
+        watch(partial(job_status, arguments.out), partial(_text, arguments))
     else:
-        print(text_of(job_status(arguments.out)))
+        print(_text(arguments, job_status(arguments.out)))
     return True
 
 
@@ -212,7 +214,7 @@ def verify(arguments: Namespace) -> Verdict:
         **{name: getattr(arguments, name) for name in (*INPUTS, "mask")},
         inputs=dict(arguments.inputs or ()),
     )  # fmt: skip
-    print(report.to_json() if arguments.json else report)
+    print(_text(arguments, report))
     return report.verdict
 
 
@@ -222,27 +224,21 @@ def compare(arguments: Namespace) -> Verdict:
         found = "both a reference and --against" if arguments.device else "none"
         remedy = "Pass the output or data set with the expected values, or a device that computes them again."
         raise ArgumentError("reference", found, "a data set, or --against cpu", remedy)
+    shared = {"seed": arguments.seed, "locking": arguments.locking}
     if arguments.device is not None:
-        compared = compare_with_device(
-            arguments.result, arguments.device, rows=arguments.rows, seed=arguments.seed, locking=arguments.locking
-        )
-        print(compared.to_json() if arguments.json else compared)
-        return compared.verdict
-    report = compare_files(
-        arguments.result, arguments.reference, tolerance=arguments.tolerance, seed=arguments.seed,
-        layout=arguments.layout, locking=arguments.locking, follow_links=arguments.follow_links,
-    )  # fmt: skip
-    print(report.to_json() if arguments.json else report)
+        report: Any = compare_with_device(arguments.result, arguments.device, rows=arguments.rows, **shared)
+    else:
+        report = compare_files(
+            arguments.result, arguments.reference, tolerance=arguments.tolerance, layout=arguments.layout,
+            follow_links=arguments.follow_links, **shared,
+        )  # fmt: skip
+    print(_text(arguments, report))
     return report.verdict
 
 
 def make(arguments: Namespace) -> bool:
     """Write synthetic inputs, and print what the file holds."""
-    names = (
-        "tokens", "key_tokens", "batch", "heads", "key_heads", "head_dim", "value_dim", "dtype", "layout", "seed",
-        "scale", "shared", "chunk_tokens", "compression",
-    )  # fmt: skip
-    spec = InputSpec(**{name: getattr(arguments, name) for name in names})
+    spec = InputSpec(**{field.name: getattr(arguments, field.name) for field in fields(InputSpec)})
     with closing(BytesWritten("make", spec.size_bytes)) as progress:
         make_inputs(arguments.path, spec, overwrite=arguments.overwrite, progress=progress)
     return _list_new_file(arguments, arguments.path)
@@ -293,8 +289,7 @@ def info(arguments: Namespace) -> bool:
 
 def _list_new_file(arguments: Namespace, path: str) -> bool:
     """Print the data sets of a file that was written."""
-    found = describe(path, locking=arguments.locking)
-    print(found.to_json() if arguments.json else found)
+    print(_text(arguments, describe(path, locking=arguments.locking)))
     return True
 
 
@@ -307,7 +302,7 @@ def demo(arguments: Namespace) -> Verdict:
     report = run_demo(
         arguments.directory, samples=arguments.samples, memory=arguments.memory, keep=arguments.keep, progress=True
     )
-    print(report.to_json() if arguments.json else report)
+    print(_text(arguments, report))
     return report.verdict
 
 
@@ -330,16 +325,13 @@ def plot(arguments: Namespace) -> bool:
 def doctor(arguments: Namespace) -> bool:
     """Print what this machine offers, or check its devices."""
     if arguments.check:
-        checks = check_devices(measure=not arguments.quick)
-        print(checks.to_json() if arguments.json else checks)
+        print(_text(arguments, checks := check_devices(measure=not arguments.quick)))
         return checks.passed
-    report = examine(measure=not arguments.quick)
-    print(report.to_json() if arguments.json else report)
+    print(_text(arguments, examine(measure=not arguments.quick)))
     return True
 
 
 def tune(arguments: Namespace) -> bool:
     """Try some plans, and print how long each has taken."""
-    report = try_plans(request_of(arguments, progress=False))
-    print(report.to_json() if arguments.json else report)
+    print(_text(arguments, try_plans(request_of(arguments, progress=False))))
     return True

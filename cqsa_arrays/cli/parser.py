@@ -24,6 +24,8 @@ def build_parser() -> Parser:
             description=text.description, epilog=text.epilog,
         )  # fmt: skip
         add_options(command)
+        if text.has_json:
+            command.add_flag("--json", "print one JSON object instead of text")
     return parser
 
 

@@ -24,15 +24,11 @@ from .parser import input_references
 
 def request_of(arguments: Namespace, *, progress: bool) -> Request:
     """Return the request of ``attend``, ``plan`` or the command of another operation."""
-    options = Options(
-        host_memory=arguments.host_memory, scratch=arguments.scratch, cover=arguments.cover, chunks=arguments.chunks,
-        threads=arguments.threads, overwrite=getattr(arguments, "overwrite", True), progress=progress, durable=True,
-        lanes=_lanes(arguments), cpu_lanes=arguments.cpu_lanes, checkpoint_s=arguments.checkpoint_s,
-        restart=getattr(arguments, "restart", False), follow_links=arguments.follow_links, locking=arguments.locking,
-        check_inputs=getattr(arguments, "check_inputs", "sampled"), trace=getattr(arguments, "trace", None),
-        kernel=arguments.kernel, reads=arguments.reads, skip=getattr(arguments, "skip", True),
-    )  # fmt: skip
-    command = OPERATIONS.get(arguments.command)
+    settings = {name: getattr(arguments, name) for name in vars(arguments).keys() & signature(Options).parameters}
+    settings.pop("max_time_s", None)  # the command counts it from its own start
+    settings.setdefault("overwrite", True)  # of commands that write no output
+    settings.update(progress=progress, durable=True, lanes=_lanes(arguments))
+    options, command = Options(**settings), OPERATIONS.get(arguments.command)
     build = getattr(sys.modules["cqsa_arrays"], command.function if command else "attention").request
     in_mask = arguments.causal and not (command and "scores" in command.lacks)  # where it may have an offset
     given = vars(arguments) | input_references(arguments) | {"options": options, "causal": arguments.causal != in_mask}

@@ -12,13 +12,9 @@ def replace_closed_streams() -> None:
 
     Otherwise the next file that is opened would get the descriptor of that stream, and libraries would print into it.
     """
-    for name, mode in (
-        ("stdin", "r"),
-        ("stdout", "w"),
-        ("stderr", "w"),
-    ):  # in this order: open() takes the lowest free descriptor
+    for name in ("stdin", "stdout", "stderr"):  # in this order: open() takes the lowest free descriptor
         if getattr(sys, name) is None:
-            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115 - open until the process ends
+            setattr(sys, name, open(os.devnull, "r" if name == "stdin" else "w"))  # noqa: SIM115 - never closed
 
 
 def print_error(text: str) -> None:

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from ..compat.flags import released_meaning
 from ..system.errors import one_line
+from .values import Kind
 
 
 class Parser(argparse.ArgumentParser):
@@ -38,6 +39,15 @@ class Parser(argparse.ArgumentParser):
         action = super().add_argument(*names, **settings)
         self.words[action.dest] = tuple(action.choices or words)
         return action
+
+    def add_option(self, names: str, kind: Kind, text: str, default_text: str = "", **settings: Any) -> None:
+        """Add an option with a value. Its help ends with its default, or ``default_text``, unless it is required."""
+        note = "required" if settings.get("required") else f"default: {default_text or settings['default']}"
+        self.add_argument(*names.split(), help=f"{text} ({note})", **kind._asdict(), **settings)
+
+    def add_flag(self, name: str, text: str, **settings: Any) -> None:
+        """Add an option without a value."""
+        self.add_argument(name, action="store_true", help=text, **settings)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse as argparse does, but report unknown options before any other error."""

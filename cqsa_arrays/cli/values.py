@@ -1,4 +1,4 @@
-"""Convert the values of options from text. The library checks whether they are valid."""
+"""The kinds of values that options take, converted from text. The library checks whether they are valid."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 import math
 import os
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..system.errors import ArgumentError
 from ..system.units import parse_count, parse_seconds
@@ -109,3 +109,26 @@ def named(text: str) -> tuple[str, str]:
     if not (name and value):
         raise argparse.ArgumentTypeError(f"found {text!r}; expected a name and a place, such as x=file.h5:/x")
     return name, value
+
+
+class Kind(NamedTuple):
+    """A kind of value: its name in the help, its converter, and its usual values for suggestions and completion."""
+
+    metavar: str
+    type: Callable[[str], Any] | None = None
+    words: tuple[str, ...] = ()
+
+
+WHOLE, ROWS = Kind("N", whole), Kind("N", rows)
+NUMBER, TOLERANCE = Kind("X", number), Kind("X", tolerance)
+SIZE, TIME = Kind("SIZE"), Kind("TIME", seconds)
+OUT, PLACE, NAMED = Kind("OUT.h5"), Kind("FILE.h5:/PATH"), Kind("NAME=PLACE", named)
+DTYPE = Kind("TYPE", dtype, ("float16", "bfloat16", "float32", "float64"))
+WHETHER = Kind("WHETHER", locking, tuple(LOCKING))
+LAYOUT = Kind("LAYOUT", words=("bhnd", "bnhd", "hnd", "nhd", "nd"))
+DEVICE = Kind("DEVICE", words=("cpu", "cuda"))
+COVER = Kind("COVER", words=("auto", "cqs", "rectangular"))
+KERNEL = Kind("KERNEL", words=("auto", "vector", "numba"))
+READS = Kind("HOW", words=("auto", "mapped", "positioned"))
+DEPTH = Kind("DEPTH", words=("sampled", "full"))
+FILTER = Kind("FILTER", words=("gzip", "lzf"))

@@ -15,20 +15,15 @@ EVERY_S = 3.0
 
 def watch(look: Callable[[], JobStatus], text_of: Callable[[JobStatus], str]) -> None:
     """Print the status every ``EVERY_S`` seconds until the job is finished, or until Ctrl-C."""
-    with suppress(KeyboardInterrupt):
-        _watch(look, text_of)
-
-
-def _watch(look: Callable[[], JobStatus], text_of: Callable[[JobStatus], str]) -> None:
     height = 0
-    while True:
-        found = look()
-        text = text_of(found)
-        # Move the cursor to the first line of the last text, and clear from there on.
-        print(f"\x1b[{height}F\x1b[J{text}" if height else text, flush=True)
-        if found.finished:
-            return
-        if sys.stdout.isatty():
-            columns = shutil.get_terminal_size().columns
-            height = sum(max(1, -(-len(line) // columns)) for line in text.splitlines())
-        time.sleep(EVERY_S)
+    with suppress(KeyboardInterrupt):
+        while True:
+            text = text_of(status := look())
+            # Move the cursor to the first line of the last text, and clear from there on.
+            print(f"\x1b[{height}F\x1b[J{text}" if height else text, flush=True)
+            if status.finished:
+                return
+            if sys.stdout.isatty():
+                columns = shutil.get_terminal_size().columns
+                height = sum(max(1, -(-len(line) // columns)) for line in text.splitlines())
+            time.sleep(EVERY_S)
