@@ -6,9 +6,10 @@ that there may be millions of them.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Protocol, Self
+from dataclasses import dataclass, replace
+from typing import ClassVar, Protocol, Self
 
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
@@ -44,58 +45,52 @@ class Task(Protocol):
         """Return the distinct key ranges of the steps."""
 
 
-class Cover(Protocol):
+@dataclass(frozen=True)
+class Cover(ABC):
     """A partition of the visible (query, key) pairs into tasks 0 .. task_count - 1.
 
     Any two query ranges of a cover are the same or disjoint: a partial state belongs to one query range.
     """
 
-    @property
-    def name(self) -> str:
-        """Name of this kind of cover in plans and reports."""
+    # Names this kind of cover in plans and reports.
+    name: ClassVar[str]
+    queries: Cut
+    keys: Cut
+    mask: Mask
 
-    @property
-    def queries(self) -> Cut:
-        """The division of the query rows into chunks."""
-
-    @property
-    def keys(self) -> Cut:
-        """The division of the key rows into chunks."""
-
-    @property
-    def mask(self) -> Mask:
-        """The mask, which says what keys a row sees."""
+    def __post_init__(self) -> None:
+        for argument, cut in (("queries", self.queries), ("keys", self.keys)):
+            if cut.tokens < 0 or cut.parts < 1 or cut.tile < 1:
+                expected = "tokens >= 0, parts >= 1 and tile >= 1"
+                raise ArgumentError(argument, cut, expected, "Cut the tokens into whole tiles.")
 
     def under(self, mask: Mask) -> Self:
         """Return the same cover under another mask."""
+        return self if mask is self.mask else replace(self, mask=mask)
 
     @property
     def task_count(self) -> int:
-        """Number of tasks; some may have no step."""
+        """Number of tasks, one for each query chunk; some may have no step."""
+        return len(self.queries)
 
+    @abstractmethod
     def task(self, index: int) -> Task:
         """Return task ``index``, or raise IndexError."""
 
+    @abstractmethod
     def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
         """Yield the tasks of ``among`` (None: of all) that have a step or complete rows, in order.
 
         The others have nothing to do, and skipping them takes no time.
         """
 
+    @abstractmethod
     def finished_by(self, index: int) -> Iterator[Range]:
         """Yield the query ranges that task ``index`` completes, when tasks run in order.
 
         Over all tasks, each query row is returned exactly once, even if it sees no key.
         """
 
-
-def check_cut(argument: str, cut: Cut) -> None:
-    """Raise ArgumentError if ``cut`` has no chunk, or tiles of less than one token."""
-    if cut.tokens < 0 or cut.parts < 1 or cut.tile < 1:
-        raise ArgumentError(argument, cut, "tokens >= 0, parts >= 1 and tile >= 1", "Cut the tokens into whole tiles.")
-
-
-def check_index(index: int, task_count: int) -> None:
-    """Raise IndexError unless ``index`` is that of one of ``task_count`` tasks."""
-    if not 0 <= index < task_count:
-        raise IndexError(f"task {index} of a cover with {task_count} tasks")
+    def _check_index(self, index: int) -> None:
+        if not 0 <= index < self.task_count:
+            raise IndexError(f"task {index} of a cover with {self.task_count} tasks")

@@ -11,19 +11,17 @@ With q = 2, c = 7 and D = {0, 1, 3}, a row per task and * where a chunk is held:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..compat.deprecation import deprecated_property
-from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
-from .base import Step, check_cut, check_index
+from .base import Cover, Step
 from .difference import difference_set
 
 # Number of chunk pairs that are processed together, so that their arrays stay in cache.
@@ -86,7 +84,7 @@ class QuorumTask:
 
 
 @dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
-class CqsCover:
+class CqsCover(Cover):
     """c tasks over c query chunks and c key chunks, for every c >= 1; each task needs about l/c of the tokens.
 
     >>> from cqsa_arrays.scoring.masking.intervals import Causal
@@ -95,31 +93,13 @@ class CqsCover:
     [(0, [0]), (2, [0]), (6, [0, 2])]
     """
 
-    queries: Cut
-    keys: Cut
-    mask: Mask
+    name = "cqs"
 
     def __post_init__(self) -> None:
-        check_cut("queries", self.queries)
-        check_cut("keys", self.keys)
+        super().__post_init__()
         if len(self.queries) != len(self.keys):
             expected = f"as many key chunks as query chunks ({len(self.queries)})"
             raise ArgumentError("keys", f"{len(self.keys)} chunks", expected, "Cut both into the same number of parts.")
-
-    @property
-    def name(self) -> str:
-        return "cqs"
-
-    def under(self, mask: Mask) -> Self:
-        return self if mask is self.mask else replace(self, mask=mask)
-
-    longest_query_range = deprecated_property("CqsCover", "longest_query_range", "queries.longest")
-    longest_key_range = deprecated_property("CqsCover", "longest_key_range", "keys.longest")
-    quorum_size = deprecated_property("CqsCover", "quorum_size", "marks.size")
-
-    @property
-    def task_count(self) -> int:
-        return len(self.queries)
 
     @lazy_attribute
     def marks(self) -> NDArray[np.int64]:
@@ -161,7 +141,7 @@ class CqsCover:
         return self.marks[used].astype(np.int32), place[x], place[y]
 
     def task(self, index: int) -> QuorumTask:
-        check_index(index, self.task_count)
+        self._check_index(index)
         chunks, live = self._live(range(index, index + 1))
         return self._task(index, chunks[0], live[0])
 
@@ -198,7 +178,7 @@ class CqsCover:
 
     def finished_by(self, index: int) -> Iterator[Range]:
         """Yield every query chunk for the last task and nothing before: a chunk's pairs are spread over all tasks."""
-        check_index(index, self.task_count)
+        self._check_index(index)
         if index < self.task_count - 1:
             return iter(())
         chunks = (self.queries[i] for i in range(self.task_count))

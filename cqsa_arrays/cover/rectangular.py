@@ -8,13 +8,11 @@ tile 1  [ 0 ][ 1 ][ 2 ]     task 1
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from typing import Self
+from dataclasses import dataclass
 
-from ..compat.deprecation import deprecated_property
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
-from .base import Step, check_cut, check_index
+from .base import Cover, Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +41,8 @@ class TileTask:
         return self.keys.overlapping(self.mask.runs(self.queries) if len(self.queries) else ())
 
 
-@dataclass(frozen=True, slots=True)
-class RectangularCover:
+@dataclass(frozen=True)
+class RectangularCover(Cover):
     """Task i is query tile i against all key blocks; there may be any number of tiles and of blocks.
 
     ``at_once``: each task is a single step, for key blocks that can all be resident. Under a causal mask each tile then
@@ -57,32 +55,12 @@ class RectangularCover:
     [(Range(start=0, stop=3),), (Range(start=3, stop=6),)]
     """
 
-    queries: Cut
-    keys: Cut
-    mask: Mask
+    name = "rectangular"
     at_once: bool = False
     descending: bool = False
 
-    def __post_init__(self) -> None:
-        check_cut("queries", self.queries)
-        check_cut("keys", self.keys)
-
-    @property
-    def name(self) -> str:
-        return "rectangular"
-
-    def under(self, mask: Mask) -> Self:
-        return self if mask is self.mask else replace(self, mask=mask)
-
-    longest_query_range = deprecated_property("RectangularCover", "longest_query_range", "queries.longest")
-    longest_key_range = deprecated_property("RectangularCover", "longest_key_range", "keys.longest")
-
-    @property
-    def task_count(self) -> int:
-        return len(self.queries)
-
     def task(self, index: int) -> TileTask:
-        check_index(index, self.task_count)
+        self._check_index(index)
         return TileTask(index, self._tile(index), self.keys, self.mask, self.at_once)
 
     def tasks(self, among: Sequence[int] | None = None) -> Iterator[TileTask]:
@@ -90,7 +68,7 @@ class RectangularCover:
         return (self.task(index) for index in among if len(self._tile(index)))
 
     def finished_by(self, index: int) -> Iterator[Range]:
-        check_index(index, self.task_count)
+        self._check_index(index)
         tile = self._tile(index)
         return iter((tile,) if len(tile) else ())
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
+from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Protocol
 
 import numpy as np
 
@@ -20,32 +20,6 @@ from ..system.maps import allocate
 from ..system.units import format_bytes
 from ..system.wording import Choice
 from .statefile import Places, StateFile, by_rows
-
-
-class StateStore(Protocol):
-    """Holds the states of all query ranges of a cover, for one group of heads at a time."""
-
-    @property
-    def moved_bytes(self) -> int:
-        """Bytes written to a file and read back."""
-
-    def begin(self, group: Group) -> None:
-        """Switch to ``group``. Its states are empty, except for those that an earlier run has saved."""
-
-    def load(self, rows: Range) -> State:
-        """The state of ``rows``, to be updated in place. It is empty at first."""
-
-    def store(self, rows: Range, state: State) -> None:
-        """Keep ``state``, which was returned by ``load``."""
-
-    def finished(self, rows: Range) -> None:
-        """Discard the state of ``rows``, which were passed to the results."""
-
-    def save(self) -> None:
-        """Write every state that has changed since the last save to the job's state file."""
-
-    def close(self) -> None:
-        """Release the memory. Whoever opened the file closes it."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,150 +48,124 @@ class StateBlock:
             self.layout.clear(state)
 
 
-class ResidentStates:
+class StateStore(ABC):
+    """Holds the states of all query ranges of a cover, for one group of heads at a time.
+
+    ``file`` is the job's state file, or an unnamed scratch file. Whoever opened it closes it.
+    """
+
+    def __init__(self, block: StateBlock, file: StateFile | None) -> None:
+        self._block, self._file = block, file
+        self._group: Group | None = None
+        self._unsaved: set[Range] = set()  # the rows whose state is in memory, and may differ from the file
+
+    @property
+    def moved_bytes(self) -> int:
+        """Bytes that were written to the file and read back, because they do not fit in memory."""
+        return 0
+
+    def begin(self, group: Group) -> None:
+        """Switch to ``group``. Its states are empty, except for those that an earlier run has saved."""
+        self._group = group
+        self._unsaved.clear()
+        if self._file is not None:
+            self._file.begin(group.index)
+
+    @abstractmethod
+    def load(self, rows: Range) -> State:
+        """The state of ``rows``, to be updated in place. It is empty at first."""
+
+    def store(self, rows: Range, state: State) -> None:  # noqa: B027 - in memory, ``state`` is kept already
+        """Keep ``state``, which was returned by ``load``."""
+
+    def finished(self, rows: Range) -> None:
+        """Discard the state of ``rows``, which were passed to the results."""
+        self._unsaved.discard(rows)
+
+    def save(self) -> None:
+        """Write every state that may have changed since the last save to the file."""
+        for rows in sorted(self._unsaved):
+            assert self._file is not None
+            self._file.write(rows, (self._view(rows)[1],))
+
+    def close(self) -> None:
+        """Forget the group."""
+        self._group = None
+
+    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
+        assert self._group is not None, "call begin() first"
+        return self._block.view(self._group, Range(0, len(rows)))
+
+
+class ResidentStates(StateStore):
     """Keeps the states of all rows of a group in memory.
 
     ``accumulator``, if given, is the output buffer, (B, H, Nq, Dv), which holds their ``acc``.
     """
 
-    moved_bytes = 0
-
     def __init__(self, block: StateBlock, accumulator: np.ndarray | None, file: StateFile | None = None) -> None:
-        self._block, self._accumulator, self._file = block, accumulator, file
-        self._group: Group | None = None
-        self._started: set[Range] = set()
-        self._changed: set[Range] = set()
+        super().__init__(block, file)
+        self._accumulator, self._started = accumulator, set[Range]()
 
     def begin(self, group: Group) -> None:
-        self._group = group
+        super().begin(group)
         self._started.clear()
-        self._changed.clear()
-        if self._file is not None:
-            self._file.begin(group.index)
 
     def load(self, rows: Range) -> State:
         state, flat = self._view(rows)
         if rows not in self._started:
             self._block.load(rows, state, flat, self._file)
             self._started.add(rows)
-        self._changed.add(rows)
+        self._unsaved.add(rows)
         return state
 
-    def store(self, rows: Range, state: State) -> None:
-        """Nothing to do: ``state`` is the memory itself."""
-
-    def finished(self, rows: Range) -> None:
-        self._changed.discard(rows)
-
     def save(self) -> None:
-        for rows in sorted(self._changed):
-            assert self._file is not None
-            self._file.write(rows, (self._view(rows)[1],))
-        self._changed.clear()
-
-    def close(self) -> None:
-        self._group = None
+        super().save()
+        self._unsaved.clear()
 
     def _view(self, rows: Range) -> tuple[State, np.ndarray]:
-        group = self._group
+        group, acc = self._group, self._accumulator
         assert group is not None, "call begin() first"
-        acc = (
-            None
-            if self._accumulator is None
-            else self._accumulator[group.batch.slice, group.query_heads.slice, rows.slice]
-        )
+        if acc is not None:
+            acc = acc[group.batch.slice, group.query_heads.slice, rows.slice]
         return self._block.view(group, rows, acc)
 
 
-class TileStates:
+class TileStates(StateStore):
     """Keeps the state of one query tile in memory. A tile sees all of its keys before the next one starts.
 
     With a ``spare`` block, a finished state stays untouched until the next one is finished.
     """
 
-    moved_bytes = 0
-
     def __init__(self, block: StateBlock, file: StateFile | None = None, spare: StateBlock | None = None) -> None:
-        self._block, self._spare, self._file = block, spare or block, file
-        self._group: Group | None = None
-        self._rows: Range | None = None
-
-    def begin(self, group: Group) -> None:
-        self._group, self._rows = group, None
-        if self._file is not None:
-            self._file.begin(group.index)
+        super().__init__(block, file)
+        self._spare = spare or block
 
     def load(self, rows: Range) -> State:
         state, flat = self._view(rows)
-        if rows != self._rows:
+        if rows not in self._unsaved:
+            self._unsaved.clear()
             self._block.load(rows, state, flat, self._file)
-            self._rows = rows
+            self._unsaved.add(rows)
         return state
 
-    def store(self, rows: Range, state: State) -> None:
-        """Nothing to do: ``state`` is the memory itself."""
-
     def finished(self, rows: Range) -> None:
-        self._rows, self._block, self._spare = None, self._spare, self._block
-
-    def save(self) -> None:
-        if self._rows is not None:
-            assert self._file is not None
-            self._file.write(self._rows, (self._view(self._rows)[1],))
-
-    def close(self) -> None:
-        self._group = self._rows = None
-
-    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
-        assert self._group is not None, "call begin() first"
-        return self._block.view(self._group, Range(0, len(rows)))
+        super().finished(rows)
+        self._block, self._spare = self._spare, self._block
 
 
-class FileStates:
-    """Keeps the states in a file, which stays open: the job's state file, or an unnamed scratch file.
+class FileStates(TileStates):
+    """Keeps the states in the file. One at a time is in memory, from ``load`` until ``store``."""
 
-    One state at a time is in memory, in ``block``.
-    """
-
-    def __init__(self, block: StateBlock, file: StateFile) -> None:
-        self._block, self._file = block, file
-        self._group: Group | None = None
-        self._loaded: Range | None = None  # the rows whose state is in ``block`` and not stored yet
+    _file: StateFile
 
     @property
     def moved_bytes(self) -> int:
         return self._file.moved_bytes
 
-    def begin(self, group: Group) -> None:
-        self._group, self._loaded = group, None
-        self._file.begin(group.index)
-
-    def load(self, rows: Range) -> State:
-        state, flat = self._view(rows)
-        if rows != self._loaded:
-            self._loaded = None
-            self._block.load(rows, state, flat, self._file)
-            self._loaded = rows
-        return state
-
     def store(self, rows: Range, state: State) -> None:
-        self._loaded = None
+        self._unsaved.clear()
         self._file.write(rows, (self._view(rows)[1],))
-
-    def finished(self, rows: Range) -> None:
-        self._loaded = None
-
-    def save(self) -> None:
-        """Write the state that is in memory. The others are in the file already."""
-        if self._loaded is not None:
-            self._file.write(self._loaded, (self._view(self._loaded)[1],))
-
-    def close(self) -> None:
-        self._group = self._loaded = None
-
-    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
-        assert self._group is not None, "call begin() first"
-        return self._block.view(self._group, Range(0, len(rows)))
 
 
 def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = None) -> StateFile:

@@ -1,15 +1,13 @@
-"""The interface that all kernels share, on the CPU and on GPUs."""
+"""The blocks of keys that all kernels take, on the CPU and on GPUs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
-from ..scoring.attention import Attention
-from ..scoring.block_statistics import BlockStatistics
 from ..scoring.masking.base import IntervalMask, Mask
 from ..scoring.ranges import Range
 
@@ -69,33 +67,3 @@ def live_layers(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> tuple[In
         return mask.layers
     live = tuple(layer for layer in mask.layers if any(layer.live(rows, block.tokens) for block in blocks))
     return live or mask.layers[:1]
-
-
-class Kernel(Protocol):
-    """Computes the block statistics of queries against key blocks and merges them into a state."""
-
-    def accumulate(
-        self,
-        queries: Any,
-        query_start: int,
-        blocks: Sequence[KeyBlock],
-        state: BlockStatistics,
-        *,
-        attention: Attention,
-        done: Callable[[Range], None],
-        bias: Any = None,
-        masks: Sequence[Any] = (),
-    ) -> None:
-        """Update ``state`` (acc (batch, heads, rows, Dv), m and l (batch, heads, rows)) in place.
-
-        ``queries`` (batch, heads, rows, D) start at token ``query_start``. ``attention`` defines the scores, and which
-        keys of the blocks each query sees. Query head h uses key head ``h // (heads // key heads)``. All arrays have
-        the state's dtype and a contiguous last axis. ``acc`` is not read for rows that have seen no key yet.
-        ``done(rows)`` is called, from any thread, each time one head has finished some of the rows.
-
-        ``bias`` (batch, heads, rows, all keys) is added to the scores, whatever the score itself adds. ``masks`` are
-        the boolean arrays of ``attention.mask``, with the same axes. An axis of length 1 is broadcast.
-        """
-
-    def close(self) -> None:
-        """Stop the threads and release the scratch."""

@@ -45,7 +45,7 @@ def attend(
     Strides are free, but ``q``, ``k``, ``v`` and ``out`` are copied if their last axis is not contiguous.
 
     With a ``normalizer``, (out, lse, normalizer) are instead acc, m and l of a state, which is updated. ``done`` is as
-    in ``Kernel.accumulate``. A thread takes up to ``tiles.largest_scratch_bytes``, and ``panels.LAYER_BYTES`` a layer.
+    for ``CpuKernel``. A thread takes up to ``tiles.largest_scratch_bytes``, and ``panels.LAYER_BYTES`` a layer.
     ``needs_panels`` rules out the row kernel. Raises KernelError if the kernel does not compile or fails its self-test.
     """
     if v is None or out is None:

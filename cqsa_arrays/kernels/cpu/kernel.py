@@ -44,7 +44,7 @@ def load(dtype: str, by_rows: bool = False, biased: bool = False) -> None:
 
 
 class CpuKernel:
-    """``Kernel`` on NumPy arrays, with one thread for each array in ``scratch``, for at most ``rows`` rows per call.
+    """Computes block statistics of at most ``rows`` rows per call, with one thread for each array in ``scratch``.
 
     Each scratch array has at least ``Tile.scratch_bytes`` bytes and is aligned to ``tiles.ALIGNMENT`` bytes.
     ``key_tokens`` is the number of keys of the whole problem, by which ``segments`` divides them between threads.
@@ -82,7 +82,18 @@ class CpuKernel:
         masks: Sequence[np.ndarray] = (),
         stream: KeyStream | None = None,
     ) -> None:
-        """See ``Kernel.accumulate``, and ``driver.compute`` for ``stream``, which takes no computed condition."""
+        """Update ``state`` (acc (batch, heads, rows, Dv), m and l (batch, heads, rows)) in place.
+
+        ``queries`` (batch, heads, rows, D) start at token ``query_start``. ``attention`` defines the scores, and which
+        keys of the blocks each query sees. Query head h uses key head ``h // (heads // key heads)``. All arrays have
+        the state's dtype and a contiguous last axis. ``acc`` is not read for rows that have seen no key yet.
+        ``done(rows)`` is called, from any thread, each time one head has finished some of the rows.
+
+        ``bias`` (batch, heads, rows, all keys) is added to the scores, whatever the score itself adds. ``masks`` are
+        the boolean arrays of ``attention.mask``, with the same axes. An axis of length 1 is broadcast.
+
+        See ``driver.compute`` for ``stream``, which takes no computed condition.
+        """
         batches, heads, rows, head_dim = queries.shape
         self._check(rows, head_dim, state.acc.shape[3])
         blocks, all_rows = in_token_order(blocks), Range(query_start, query_start + rows)

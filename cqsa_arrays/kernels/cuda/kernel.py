@@ -87,7 +87,7 @@ class _InFlight:
 
 
 class CudaKernel:
-    """``Kernel`` on CuPy arrays of one element type; states are float32, or float64 for float64 elements.
+    """Like ``CpuKernel``, for CuPy arrays of one type; states are float32, or float64 for float64 elements.
 
     ``bounds`` are device arrays (2, rows) int64: ``BOUND_SLOTS`` for each layer of the mask that needs bounds per row.
     ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states, and ``tiles``
@@ -145,7 +145,7 @@ class CudaKernel:
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
     ) -> cupy.cuda.Event:
-        """See ``Kernel.accumulate``; return an event that follows the work, which is on the stream but may not be done.
+        """See ``CpuKernel.accumulate``; return an event that follows the work, which is queued but may not be done.
 
         At most a few launches are in flight: beyond that, the call waits for the oldest.
 

@@ -26,7 +26,7 @@ from .tiles import tile_shape
 
 
 class NumbaKernel:
-    """``Kernel`` on NumPy arrays. It computes in float64, and rounds to the type of the state once in each call."""
+    """Like ``CpuKernel``. It computes in float64, and rounds to the type of the state once in each call."""
 
     def __init__(self, threads: int) -> None:
         loops.load()
@@ -44,7 +44,7 @@ class NumbaKernel:
         bias: np.ndarray | None = None,
         masks: Sequence[np.ndarray] = (),
     ) -> None:
-        """See ``Kernel.accumulate``."""
+        """See ``CpuKernel.accumulate``."""
         batches, heads, count, head_dim = queries.shape
         all_rows, (height, width) = Range(query_start, query_start + count), tile_shape(head_dim, state.acc.shape[3])
         blocks = in_token_order(blocks)
