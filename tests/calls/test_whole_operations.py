@@ -4,13 +4,13 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from support.direct import (
+from support.whole_calls import (
+    as_whole,
     assert_same_both_ways,
     assert_whole_plan_fits,
+    by_executor,
     described,
-    directly,
     drawn_call,
-    generally,
     operation_calls,
 )
 
@@ -62,7 +62,7 @@ def test_options_that_change_nothing_need_no_executor(tmp_path) -> None:
         sync=False, host_memory="1GiB", scratch=tmp_path, overwrite=True, follow_links=True, locking=False, lanes=1,
         checkpoint_s=60, check_inputs="full", reads="positioned", kernel="vector", threads=np.int64(2),
     )  # fmt: skip
-    with directly():
+    with as_whole():
         for function in (cqsa.log_sum_exp, cqsa.column_sums):
             assert described(function(x, x, options=options, memory="64MiB")) == described(function(x, x, device="cpu"))
 
@@ -87,7 +87,7 @@ def test_decoding_is_checked_once_for_each_doubling_of_its_keys(layout, monkeypa
     with mock.patch.object(run, "check_call", wraps=run.check_call) as checks:
         results = [step(keys) for keys in range(20, 70)]
     assert checks.call_count == 3
-    with generally():
+    with by_executor():
         assert np.array_equal(results[::7], [step(keys) for keys in range(20, 70, 7)])
     with pytest.raises(cqsa.ArgumentError, match="41 tokens"):
         step(40, 41)
@@ -120,7 +120,7 @@ def test_pairs_that_broadcast_along_the_keys_do_not_grow_with_them(name, dtype, 
         step(30, 11)
     cached = step(30, 1)
     assert len(call_cache._CALLS) == 1
-    with generally():
+    with by_executor():
         assert np.array_equal(cached, step(30, 1))
 
 

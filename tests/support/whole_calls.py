@@ -1,4 +1,4 @@
-"""Force a call to run as a whole ("directly") or through the executor ("generally"), and draw calls for both."""
+"""Force a call to run as a whole or through the executor, and draw calls for both."""
 
 from unittest import mock
 
@@ -15,11 +15,11 @@ class PlannedError(Exception):
     """A call was planned for the executor."""
 
 
-def directly():
+def as_whole():
     return mock.patch.object(run, "plan_passes", side_effect=PlannedError)
 
 
-def generally():
+def by_executor():
     return mock.patch.multiple(run, plan_whole=lambda _: None, describe_call=lambda _: None)
 
 
@@ -36,15 +36,15 @@ def described(result):
 
 def assert_same_both_ways(function, *arrays, **keywords):
     out = keywords.get("out")
-    with directly():
+    with as_whole():
         result = function(*arrays, **keywords)
-        direct = described(result)
-        assert described(function(*arrays, **keywords)) == direct, "a cached call differs"
+        whole = described(result)
+        assert described(function(*arrays, **keywords)) == whole, "a cached call differs"
     for returned, given in zip(arrays_of(result), arrays_of(out), strict=True) if out is not None else ():
         assert returned is given
         given[...] = 7
-    with generally():
-        is_same = described(function(*arrays, **keywords)) == direct
+    with by_executor():
+        is_same = described(function(*arrays, **keywords)) == whole
     assert is_same, (function.__name__, list(map(np.shape, arrays)), keywords)
 
 
@@ -69,11 +69,11 @@ def operation_calls(dtype="f4", put=np.asarray):
     }
 
 
-def least_direct_budget(function, *arrays, **keywords):
+def least_whole_budget(function, *arrays, **keywords):
     low, high = 0, 1 << 28
     while high - low > max(1, high >> 10):
         try:
-            with directly():
+            with as_whole():
                 function(*arrays, memory=(low + high) // 2, **keywords)
             high = (low + high) // 2
         except PlannedError:
@@ -134,8 +134,8 @@ def drawn_call(seed, many_keys, to_device=None):
 
 
 def assert_whole_plan_fits(function, arrays, keywords):
-    """With the least budget of the direct way, the planner chooses the plan that this way computes."""
-    memory = least_direct_budget(function, *arrays, **keywords)
-    with generally(), mock.patch.object(run, "make_ready", wraps=run.make_ready) as ready:
+    """With the least budget of a whole call, the planner chooses the plan that this call computes."""
+    memory = least_whole_budget(function, *arrays, **keywords)
+    with by_executor(), mock.patch.object(run, "make_ready", wraps=run.make_ready) as ready:
         function(*arrays, memory=memory, **keywords)
     assert ready.call_args.args[0].reason == "the whole problem fits the budget"

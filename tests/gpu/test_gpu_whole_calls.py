@@ -1,4 +1,4 @@
-"""Direct calls with arrays on a GPU are launches alone: the same bits, on the caller's stream, without growing."""
+"""Whole calls with arrays on a GPU are launches alone: the same bits, on the caller's stream, without growing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.gpu_cases import DTYPES, device_free, host, qkv, sized
-from support.direct import assert_same_both_ways, directly, operation_calls
+from support.whole_calls import as_whole, assert_same_both_ways, operation_calls
 
 import cqsa_arrays as cqsa
 
@@ -55,7 +55,7 @@ def test_statistics_and_lse_of_entries_that_see_some_keys_or_none() -> None:
 @pytest.mark.parametrize("mask", [cqsa.causal, cqsa.lengths, lambda _: None])
 def test_a_growing_cache_neither_plans_nor_waits(cached, launches, mask) -> None:
     q, k, v = map(cupy.asarray, qkv(1, 1, 1, 32, keys=cached + 3, dtype=np.dtype("f2")))
-    with directly():
+    with as_whole():
         for keys in (cached * 2 // 3, *range(cached, cached + 4)):  # a cached call may have had fewer launches
             cqsa.attention(q, k[:, :, :keys], v[:, :, :keys], mask=mask(keys - 1))
             if keys == cached:  # the first call loads and tests the kernel
@@ -71,7 +71,7 @@ def test_every_operation_makes_no_streams_allocations_or_waits(name) -> None:
     keywords["options"] = cqsa.Options(sync=False, host_memory="1GiB", check_inputs="full")
     assert_same_both_ways(function, *arguments, **keywords)
     if mock_cuda.enabled():  # only the mock counts calls
-        with directly():
+        with as_whole():
             function(*arguments, **keywords)  # the executor has emptied CuPy's pool
             mock_cuda.calls.clear()
             function(*arguments, **keywords)

@@ -1,9 +1,9 @@
-"""Direct calls on the simulated GPU, which carries out work late: launches alone, with the bits of the engine."""
+"""Whole calls on the simulated GPU, which carries out work late: launches alone, with the bits of the engine."""
 
 import numpy as np
 import pytest
-from support.direct import PlannedError, assert_same_both_ways, assert_whole_plan_fits, directly, drawn_call
 from support.simulated_gpu.simulated_cuda import simulated_gpu
+from support.whole_calls import PlannedError, as_whole, assert_same_both_ways, assert_whole_plan_fits, drawn_call
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import call_cache, whole
@@ -50,7 +50,7 @@ def test_the_engine_computes_if_the_pool_has_no_workspace(arrays, monkeypatch) -
 
 def test_a_failed_launch_names_the_device(arrays, simulator) -> None:
     simulator.fail_at = 0
-    with directly(), pytest.raises(cqsa.DeviceError, match="cuda:0"):
+    with as_whole(), pytest.raises(cqsa.DeviceError, match="cuda:0"):
         cqsa.attention(*arrays)
 
 
@@ -63,11 +63,11 @@ def test_the_result_may_not_be_an_input(arrays) -> None:
 
 def test_host_arrays_and_long_calls_are_left_to_the_engine(arrays, monkeypatch) -> None:
     for keywords in ({"bias": np.zeros(40, "f4")}, {"mask": np.eye(40, dtype=bool)}):
-        with directly(), pytest.raises(PlannedError):
+        with as_whole(), pytest.raises(PlannedError):
             cqsa.attention(*arrays, **keywords)
-    with directly(), pytest.raises(PlannedError):
+    with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(*(array.get() for array in arrays))  # "auto" is the GPU
     monkeypatch.setattr(call_cache, "_CALLS", {})
     monkeypatch.setattr(whole, "DEVICE_PART_S", 1e-12)
-    with directly(), pytest.raises(PlannedError):
+    with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(*arrays)

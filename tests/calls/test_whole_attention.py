@@ -1,4 +1,4 @@
-"""Direct calls on the CPU: the bits and errors of the general path, from several threads, without growing."""
+"""Whole calls on the CPU: the bits and errors of the executor, from several threads, without growing."""
 
 from __future__ import annotations
 
@@ -13,11 +13,18 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.direct import PlannedError, assert_same_both_ways, assert_whole_plan_fits, directly, drawn_call, generally
 from support.effort import examples
 from support.fresh_process import in_fresh_process
 from support.our_threads import ours_alive
 from support.peak import resident_bytes
+from support.whole_calls import (
+    PlannedError,
+    as_whole,
+    assert_same_both_ways,
+    assert_whole_plan_fits,
+    by_executor,
+    drawn_call,
+)
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments, whole
@@ -32,7 +39,7 @@ def two_processors(monkeypatch):
 @pytest.mark.slow
 @examples(200)
 @given(seed=st.integers(0, 10**9))
-def test_any_call_has_the_bits_of_the_general_path(seed) -> None:
+def test_any_call_has_the_bits_of_the_executor(seed) -> None:
     function, arrays, keywords = drawn_call(seed, 66_000)
     assert_same_both_ways(function, *arrays, device="cpu", **keywords)
 
@@ -40,7 +47,7 @@ def test_any_call_has_the_bits_of_the_general_path(seed) -> None:
 @pytest.mark.slow
 @examples(30)
 @given(seed=st.integers(0, 10**9))
-def test_the_plan_of_a_direct_call_is_whole_and_fits(seed) -> None:
+def test_the_plan_of_a_whole_call_is_whole_and_fits(seed) -> None:
     function, arrays, keywords = drawn_call(seed, 3000)
     assert_whole_plan_fits(function, arrays, {**keywords, "device": "cpu"})
 
@@ -75,7 +82,7 @@ def test_arrays_of_other_libraries(name, dtype) -> None:
     library = pytest.importorskip(name)
     x = library.asarray(np.random.default_rng(0).random((2, 16, 16), "f4"), dtype=getattr(library, dtype))
     results = []
-    for way in (directly, generally):
+    for way in (as_whole, by_executor):
         with way():
             results.append(cqsa.attention(x, x[:1], x[1:], bias=x, mask=x > 0.2, device="cpu"))
     assert (type(results[0]), results[0].dtype) == (type(x), x.dtype)
@@ -100,11 +107,11 @@ WRONG = [
 
 
 @pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: ",".join(wrong))
-def test_wrong_arguments_get_the_error_of_the_general_path(wrong) -> None:
+def test_wrong_arguments_get_the_error_of_the_executor(wrong) -> None:
     for right in ({}, {"causal": True}, {"scale": 1}, {"softcap": 1}, {"out": X.copy()}):  # for the cache to have them
         cqsa.attention(X, X, X, device="cpu", **right)
     call = {"q": X, "k": X, "v": X, "device": "cpu"} | wrong
-    with directly(), pytest.raises((PlannedError, cqsa.ArgumentError)):
+    with as_whole(), pytest.raises((PlannedError, cqsa.ArgumentError)):
         cqsa.attention(**call)
     with pytest.raises(cqsa.CqsaError):
         cqsa.attention(**call)
@@ -113,7 +120,7 @@ def test_wrong_arguments_get_the_error_of_the_general_path(wrong) -> None:
 def test_views_of_memory_maps_and_masked_arrays_are_left_to_the_engine(tmp_path) -> None:
     for v in (np.asarray(np.memmap(tmp_path / "v", "f4", "w+", shape=X.shape))[:], np.ma.array(X)):
         cqsa.attention(X, X, X, device="cpu")
-        with directly(), pytest.raises(PlannedError):
+        with as_whole(), pytest.raises(PlannedError):
             cqsa.attention(X, X, v, device="cpu")
 
 
@@ -124,7 +131,7 @@ def test_a_long_call_can_be_interrupted() -> None:
     usual = signal.signal(signal.SIGVTALRM, signal.default_int_handler)
     try:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0.1)
-        with directly(), pytest.raises(KeyboardInterrupt):
+        with as_whole(), pytest.raises(KeyboardInterrupt):
             cqsa.log_sum_exp(q, k, device="cpu", out=(out := np.zeros(q.shape[:2], "f4")))
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
@@ -139,7 +146,7 @@ def test_copies_and_results_stay_within_the_plan(dtype) -> None:
     cqsa.attention(x[:, :99], x[:, :99], x[:, :99], **keywords)
     tracemalloc.start()
     try:
-        with directly():
+        with as_whole():
             cqsa.attention(x, x, x, **keywords)
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
