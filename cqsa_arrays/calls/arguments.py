@@ -179,8 +179,7 @@ def check_options(options: object) -> None:
     if not (isinstance(options.reads, str) and options.reads in READS):
         remedy = "'auto' lets the planner choose."
         raise ArgumentError("reads", shown(options.reads), f"one of {', '.join(READS)}", remedy)
-    if not isinstance(options.skip, (bool, np.bool_)):
-        raise ArgumentError("skip", shown(options.skip), "True or False", "Leave it out to skip where that pays.")
+    checked_flag(options.skip, "skip", "Leave it out to skip where that pays.")
     check_locking(options.locking)
     check_depth(options.check_inputs)
     whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
@@ -266,6 +265,13 @@ def whole_number(value: Any, argument: str, least: int, remedy: str, most: int |
             return int(value)
         raise ArgumentError(argument, shown(value), f"a whole number, at most {most}", remedy)
     raise ArgumentError(argument, shown(value), f"a whole number, at least {least}", remedy)
+
+
+def checked_flag(value: Any, argument: str, remedy: str = "Leave it out for False.") -> bool:
+    """Return ``value`` as a bool. Raises ArgumentError unless it is one, of Python or NumPy."""
+    if not isinstance(value, (bool, np.bool_)):
+        raise ArgumentError(argument, shown(value), "True or False", remedy)
+    return bool(value)
 
 
 def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: Sequence[Gpu]) -> Budget:

@@ -20,7 +20,7 @@ from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
-from .arguments import compute_dtype, shown
+from .arguments import checked_flag, compute_dtype
 
 _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
 
@@ -53,9 +53,7 @@ def with_arrays(argument: Any, change: Callable[[Any], Any]) -> Mask:
 
 def resolve_mask(causal: bool, mask: Mask, inputs: Inputs) -> Mask:
     """Return the mask for these ``inputs``, in which arrays are numbers. Raises ArgumentError if it does not fit."""
-    if not isinstance(causal, (bool, np.bool_)):
-        remedy = "For an offset pass mask=cqsa.causal(offset=...)."
-        raise ArgumentError("causal", shown(causal), "True or False", remedy)
+    causal = checked_flag(causal, "causal", "For an offset pass mask=cqsa.causal(offset=...).")
     check_sizes(mask, inputs)
     if isinstance(mask, Condition):
         mask = resolved(mask.with_arrays(mask.arrays.index), inputs.lengths)

@@ -1,4 +1,4 @@
-"""Scores in float64, straight from their definition, for the references of all operations."""
+"""What the references of all operations share: norms, reads, and scores in float64 straight from their definition."""
 
 from __future__ import annotations
 
@@ -23,6 +23,19 @@ TILE_PAIRS, TILE_ELEMENTS, MAX_READ_ELEMENTS = 1 << 18, 1 << 21, 1 << 22
 def unit_roundoff(dtype: str) -> float:
     """Return the largest relative error of rounding to ``dtype``."""
     return 2.0 ** -{"bfloat16": 8, "float16": 11, "float32": 24, "float64": 53}[dtype]
+
+
+def norms(values: np.ndarray) -> np.ndarray:
+    """Return the Euclidean norms along the last axis, scaled so that squares neither overflow nor vanish."""
+    largest = np.abs(values).max(axis=-1, keepdims=True)
+    scale = np.where((largest == 0) | np.isinf(largest), 1.0, largest)
+    with np.errstate(over="ignore"):
+        return scale[..., 0] * np.sqrt(np.square(values / scale).sum(axis=-1))
+
+
+def finite(values: np.ndarray) -> np.ndarray:
+    """Return ``values`` with 0 for NaN and infinities."""
+    return np.where(np.isfinite(values), values, 0.0)
 
 
 def _runs(tokens: np.ndarray) -> list[tuple[slice, Range]]:

@@ -13,6 +13,7 @@ import numpy as np
 
 from ..kernels.cuda.variant import Variant
 from ..scoring.attention import Attention
+from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
 from ..skipping.verdict import Relevance
@@ -250,6 +251,33 @@ class Fusing(_Protocol):
     def column_dtype(self, problem: Problem) -> str:
         """Return the type in which these sums are accumulated."""
         return problem.compute_dtype
+
+
+class Verified(_Protocol):
+    """Tells ``verify`` and ``compare`` what they need besides the reference."""
+
+    # The common name of several reductions that store the same results, each beside its own statistics.
+    operation: ClassVar[str | None] = None
+
+    def row_owners(self) -> tuple[Reduction, ...]:
+        """Return the reductions that compute the rows of its outputs again; none if it does so itself."""
+        return ()
+
+    def of_rows(self, rows: Range) -> Reduction | None:
+        """Return the reduction of only these rows, counted from 0; None if no parameter depends on their position."""
+        return None
+
+    def output_heads(self, inputs: Inputs) -> int | None:
+        """Return the heads of its outputs, if ``checked`` gives the first of the caller's ``inputs`` more."""
+        return None
+
+    def as_stored(self, outputs: State) -> State:
+        """Return the ``outputs`` of a row owner and its earlier passes, in the form that its own file has."""
+        return outputs
+
+    def row_statistics(self, first_outputs: State, inputs: Inputs, arithmetic: str) -> State:
+        """Return the statistics that the reference reads from a file, from the outputs of the first pass alone."""
+        return first_outputs
 
 
 @dataclass(frozen=True)

@@ -15,10 +15,9 @@ from ..engine import Inputs
 from ..engine.progress import ShareBar
 from ..operations.attention.reference.exact_rows import ExpectedAttention
 from ..operations.attention.reference.rows import TokenBlocks, sample_rows
-from ..operations.backward.column_sums import ColumnSums
 from ..planner import Group
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping
+from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Verified
 from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
@@ -105,8 +104,7 @@ class Computation:
 
     def _row_shapes(self, reduction: Reduction) -> dict[str, tuple[int, ...]]:
         batch, heads, tokens, _ = self.inputs[reduction.inputs[0].name].shape
-        heads = self.inputs.q.shape[1] if isinstance(reduction, ColumnSums) else heads
-        heads = Reshaping.of(reduction).mixed_heads or heads
+        heads = Reshaping.of(reduction).mixed_heads or Verified.of(reduction).output_heads(self.inputs) or heads
         fields = reduction.outputs(self.inputs, self.dtype.name, compute_dtype(self.dtype), in_file=True)
         return {field.name: (batch, heads, reduction.row_count(tokens), field.width or 1) for field in fields}
 

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from ..operations.attention.reference.rows import ReferenceRows
+from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
 from ..system.errors import ArgumentError
@@ -28,8 +29,6 @@ from .tolerance import (
     Tolerance,
     Verdict,
     allowance,
-    finite,
-    norms,
     row_scale,
     tolerance_of,
     without_scores,

@@ -6,10 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from inspect import signature
-from itertools import product
 from typing import Any
-
-import numpy as np
 
 from .. import api
 from ..calls.batches import merged_batches
@@ -21,25 +18,19 @@ from ..calls.request import Request
 from ..calls.run import run_call
 from ..engine import Inputs
 from ..operations.attention.reduction import Statistics
-from ..operations.exact import unit_roundoff
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Compiled, StateOutputs
+from ..planner.reduction import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
-from ..scoring.ranges import Range
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice
 from .comparison import ErrorReport
 from .outputs_report import OutputsReport
-from .sources import given_sources, read_exactly
-from .tolerance import norms
+from .sources import exact_sources, given_sources
 
 # Memory budget for plans that only tell what was computed, and are not run.
 NO_LIMIT = 1 << 60
-# The error of the forward pass's output, in roundings of its weights and of its sums.
-_WEIGHT_ROUNDINGS, _SUM_ROUNDINGS = 8, 64
-_ROWS_AT_ONCE = 1 << 12
 
 
 def verify_result(
@@ -148,24 +139,10 @@ def _uses_numba(job: Job) -> bool:
 
 
 def _forward_statistics(first: Job, computation: Computation) -> dict[str, TokenSource]:
-    """Return the numbers of each query that a file would hold for the check of the keys, computed again.
-
-    They are checked like those of a file. The ``delta`` that the kernel has used may differ by ``delta_error``.
-    """
+    """Return the numbers of each query that a file would hold for the check of the keys, computed again."""
     options = replace(first.request.options, host_memory=None, progress=False, skip=False)
     results = run_call(replace(first.request, memory=None, options=options, dry_run=False))
     arrays = {one.name: one.layout.logical(to_host(as_array(results[one.name], one.name))) for one in first.outputs}
-    if (acc := arrays.pop("acc", None)) is not None:
-        delta, sizes = np.zeros((2, *arrays["l"].shape))
-        for (batch, head), rows in product(np.ndindex(acc.shape[:2]), Range(0, acc.shape[2]).split(_ROWS_AT_ONCE)):
-            at, grad = (batch, head, rows.slice), np.empty((1, 1, len(rows), acc.shape[3]))
-            read_exactly(computation.inputs["grad_output"], Range(batch, batch + 1), Range(head, head + 1), rows, grad)
-            with np.errstate(all="ignore"):
-                out = np.where(arrays["l"][at] == 0, 0.0, acc[at] / arrays["l"][at].astype(np.float64))
-                delta[at] = (grad[0, 0] * out).sum(axis=1, keepdims=True)
-                sizes[at] = (norms(grad[0, 0]) * norms(out))[:, None] / np.sqrt(acc.shape[3])
-        unit = _SUM_ROUNDINGS * unit_roundoff(acc.dtype.name) + _WEIGHT_ROUNDINGS * unit_roundoff(
-            computation.arithmetic
-        )
-        arrays |= {"delta": delta, "delta_error": unit * sizes}
+    verified, inputs = Verified.of(computation.reduction), exact_sources(computation.inputs)
+    arrays = verified.row_statistics(arrays, inputs, computation.arithmetic)
     return {name: as_source(array, name) for name, array in arrays.items()}

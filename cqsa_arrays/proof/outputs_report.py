@@ -8,8 +8,9 @@ from dataclasses import asdict, dataclass
 import ml_dtypes
 import numpy as np
 
+from ..operations.exact import finite, norms
 from ..planner.sample import Expected
-from .tolerance import HEADINGS, Verdict, finite, norms, worst_verdict
+from .tolerance import HEADINGS, Verdict, worst_verdict
 
 # Rows are not determined if rounding may change them by this share of their own norm and of the usual one.
 UNDETERMINED_SHARE = 0.5

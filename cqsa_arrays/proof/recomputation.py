@@ -18,14 +18,14 @@ from ..calls.request import Request
 from ..calls.run import run_job
 from ..engine import Inputs
 from ..operations.attention.reference.exact_rows import ExpectedAttention
-from ..planner.reduction import Compiled
+from ..planner.reduction import Compiled, Verified
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source
 from ..system.tables import html_of_text
 from .checks import Computation, coarsest, tolerance_dtype
 from .comparison import HEADINGS, ErrorReport, Verdict, compare_rows, worst_verdict
 from .outputs_report import OutputErrors, OutputsReport
-from .recomputed_rows import read_tokens, recomputed, reductions_with_rows
+from .recomputed_rows import read_tokens, recomputed
 from .sources import Patch, patched
 from .two_outputs import OutputComparison, differences_of
 from .verification import opened_computation, opened_inputs, opened_outputs
@@ -147,11 +147,9 @@ def _compare_operation(
 
     stored, on_device = computation.check(outputs, indices), replace(computation, device=device)
     differences, errors = list[OutputErrors](), list[OutputErrors]()
-    dtype, arithmetic = (
-        outputs[computation.reduction.returns[0]].dtype,
-        coarsest(computation.arithmetic, on_device.arithmetic),
-    )
-    for reduction in reductions_with_rows(computation.reduction):
+    dtype = outputs[computation.reduction.returns[0]].dtype
+    arithmetic = coarsest(computation.arithmetic, on_device.arithmetic)
+    for reduction in Verified.of(computation.reduction).row_owners() or [computation.reduction]:
         tokens = computation.inputs[reduction.inputs[0].name].shape[2]
         chosen, again = _chosen(tokens, rows, seed), {}
         for name, values in recomputed(computation, reduction, chosen, arrays, device, dtype).items():

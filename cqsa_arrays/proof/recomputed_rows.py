@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -12,11 +11,8 @@ from ..calls.passes import planned_passes
 from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import compute
-from ..operations.backward.reduction import Gradients, KeyGradients, QueryGradients
-from ..operations.layers.rotation import Rotary
-from ..operations.linear_attention.reduction import LinearAttention
 from ..planner.groups import ROWS
-from ..planner.reduction import Reduction
+from ..planner.reduction import Reduction, Verified
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource
 from ..storage.inputs import PAIRS
@@ -25,11 +21,6 @@ from .checks import Computation
 _LOGICAL = Layout("bhnd")
 # Elements of a bias or mask that are read at once.
 _READ_ELEMENTS = 1 << 22
-
-
-def reductions_with_rows(reduction: Reduction) -> list[Reduction]:
-    """Return the reductions that own the rows of a file's outputs. Gradients have one for queries and one for keys."""
-    return [QueryGradients(), KeyGradients(reduction.normalized)] if isinstance(reduction, Gradients) else [reduction]
 
 
 def recomputed(
@@ -50,27 +41,16 @@ def recomputed(
             given[name] = MatchedArray(read_tokens(sources[name], rows), _LOGICAL, {})
     attention = computation.attention
     shifted = attention.transposed().shifted(rows.start).transposed() if of_keys else attention.shifted(rows.start)
-    request = Request(reduction=_shifted(reduction, rows), attention=shifted, device=device, dtype=dtype, resumes=True)
+    reduction = Verified.of(reduction).of_rows(rows) or reduction
+    request = Request(reduction=reduction, attention=shifted, device=device, dtype=dtype, resumes=True)
     results: dict[str, Any] = {}
     for one in planned_passes(request.with_arrays(given), None):
         with prepared(one.request.with_arrays(results)) as job:
             computed = compute(job)[0]
         results |= {output.name: MatchedArray(computed[output.name], output.layout, {}) for output in one.outputs}
     logical = {name: one.layout.logical(one.array) for name, one in results.items()}
-    if isinstance(computation.reduction, Gradients) and computation.reduction.normalized and not of_keys:
-        with np.errstate(divide="ignore"):  # rows without keys
-            logical["m"] += np.log(logical.pop("l"))
+    logical = Verified.of(computation.reduction).as_stored(logical)
     return {name: array for name, array in logical.items() if name in arrays}
-
-
-def _shifted(reduction: Reduction, rows: Range) -> Reduction:
-    """Return the reduction of ``rows``, which are then counted from 0."""
-    if isinstance(reduction, Rotary):
-        return replace(reduction, offset=reduction.offset + rows.start)
-    if isinstance(reduction, LinearAttention):
-        offsets = tuple(offset + rows.start for offset in reduction.offsets)
-        return replace(reduction, offsets=offsets, shape=(len(rows), *reduction.shape[1:]))
-    return reduction
 
 
 def read_tokens(source: TokenSource, tokens: Range) -> np.ndarray:

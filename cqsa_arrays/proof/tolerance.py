@@ -25,8 +25,7 @@ import numpy as np
 from ..compat.pickles import defaults_for_new_fields
 from ..operations.attention.reference.exact_rows import ReferenceRows
 from ..operations.attention.reference.rounding import DEVIATIONS
-from ..operations.attention.reference.rounding import finite as finite
-from ..operations.attention.reference.rounding import norms as norms
+from ..operations.exact import finite, norms
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
 

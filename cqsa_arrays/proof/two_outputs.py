@@ -20,6 +20,8 @@ import numpy as np
 
 from ..durable import require_finished
 from ..operations.attention.reference.rows import sample_rows
+from ..operations.exact import finite, norms
+from ..planner.reduction import Verified
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
@@ -28,7 +30,7 @@ from .checks import coarsest, tolerance_dtype
 from .comparison import ErrorReport, compare, differences
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
-from .tolerance import HEADINGS, Tolerance, Verdict, finite, norms, row_scale, tolerance_of, worst_verdict
+from .tolerance import HEADINGS, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
 from .verification import StoredCall, opened_computation, opened_inputs, opened_outputs, stored_call
 
 # The reference judges so many of the rows of each output that differ most, and so many random rows.
@@ -119,7 +121,7 @@ def _call_in(reference: str, locking: Locking) -> StoredCall | None:
 def _compare_outputs(
     one: StoredCall, other: StoredCall, tolerance: Tolerance | float | None, seed: int, locking: Locking
 ) -> OutputComparison:
-    operations = [call.reduction.kind.removesuffix(".fused").removesuffix(".keys") for call in (one, other)]
+    operations = [Verified.of(call.reduction).operation or call.reduction.kind for call in (one, other)]
     if operations[0] != operations[1]:
         found, expected = f"an output of {operations[1]}", f"one of {operations[0]}, as {one.path} is"
         raise ArgumentError("reference", found, expected, "To compare single arrays, name them: file.h5:/out.")
@@ -162,8 +164,7 @@ def _judged(
     with ExitStack() as stack:
         shared = opened_computation(named, stack)
         for call in (one, other):
-            # Gradients have several reductions, whose files hold other statistics.
-            own = call.reduction if call.reduction.kind.startswith("backward") else shared.reduction
+            own = call.reduction if Verified.of(call.reduction).operation else shared.reduction
             computation = replace(shared, reduction=own, device=call.device, by_numba=call.by_numba)
             outputs, arrays = opened_outputs(call, computation, locking, stack)
             checks[call.path] = computation.check(outputs, rows, seed=seed, arrays=arrays)

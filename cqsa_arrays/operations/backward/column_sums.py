@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Input
+from ...planner.reduction import Input, Verified
 from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
@@ -36,7 +36,7 @@ _INPUTS = Input("k", ROWS), Input("q", COLUMNS), _M, replace(_M, name="l")
 
 
 @dataclass(frozen=True)
-class ColumnSums(WeightedSums):
+class ColumnSums(WeightedSums, Verified):
     """The sum of ``exp(score - m) / l`` over the queries that see a key. Kernels get k once for each query head."""
 
     kind = "column_sums"
@@ -56,6 +56,9 @@ class ColumnSums(WeightedSums):
 
     def labelled_like(self, output: str) -> tuple[str, str]:
         return "k" if output == "sums" else "q", ""
+
+    def output_heads(self, inputs: Inputs) -> int:
+        return inputs.q.shape[1]
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 2 * problem.head_dim

@@ -15,7 +15,7 @@ import numpy as np
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import VECTOR, HostKernel, Slots
-from ...planner.reduction import Fusing, Input, Reduction
+from ...planner.reduction import Fusing, Input, Reduction, Verified
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import Buffer, Residency
 from ...scoring.attention import Attention
@@ -31,7 +31,7 @@ from ...system.lazy import plan_cache
 from ..attention.reduction import Statistics
 from ..tiled import TiledReduction
 from .cuda import GradientsVariant
-from .reference import exact_sums
+from .reference import exact_sums, with_delta
 from .workspace import ITEM_ROWS, host_workspace
 
 # With more queries for each key, its running sums are kept in float64.
@@ -99,11 +99,11 @@ def _queries_of_keys(mask: Mask, group: int) -> Mask:
 
 
 @dataclass(frozen=True)
-class Gradients(WeightedSums, Fusing):
+class Gradients(WeightedSums, Fusing, Verified):
     """A pass of the backward computation. ``normalized`` statistics, those of an output file, have no l: it is 1."""
 
     returns: ClassVar[tuple[str, ...]] = "dq", "dk", "dv"
-    cuda_family = GradientsVariant
+    cuda_family, operation = GradientsVariant, "backward"
     normalized: bool = False
 
     def statistics(self, along: str, *, copied: bool) -> tuple[Input, ...]:
@@ -125,6 +125,18 @@ class Gradients(WeightedSums, Fusing):
 
     def labelled_like(self, output: str) -> tuple[str, str]:
         return (output[1], output[1]) if output in Gradients.returns else ("q", "")
+
+    def row_owners(self) -> tuple[Reduction, ...]:
+        return QueryGradients(), KeyGradients(self.normalized)
+
+    @np.errstate(divide="ignore")  # rows without keys
+    def as_stored(self, outputs: State) -> State:
+        if self.normalized and "l" in outputs:
+            outputs["m"] += np.log(outputs.pop("l"))
+        return outputs
+
+    def row_statistics(self, first_outputs: State, inputs: Inputs, arithmetic: str) -> State:
+        return with_delta(first_outputs, inputs["grad_output"], arithmetic)
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,25 @@ from ...scoring.expressions.derivative import derivative
 from ...scoring.expressions.formula import evaluate
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
-from ..exact import ScoreTile, max_queries, max_tokens, read_tokens, score_tile, tiles_of_queries, unit_roundoff
+from ...scoring.state_layout import State
+from ...storage import TokenSource
+from ..exact import (
+    ScoreTile,
+    finite,
+    max_queries,
+    max_tokens,
+    norms,
+    read_tokens,
+    score_tile,
+    tiles_of_queries,
+    unit_roundoff,
+)
 
 # The error of a weight and of the sums that it enters, in roundings.
 SUM_ROUNDINGS = 64
+# The error of the forward pass's output, in roundings of its weights.
+WEIGHT_ROUNDINGS = 8
+_ROWS_AT_ONCE = 1 << 12
 # Kernels take smaller weights for 0.
 MIN_WEIGHT = {"float32": 2.0**-99, "float64": 2.0**-959}
 
@@ -112,8 +127,8 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
     spoiled = (grad * 0).sum(axis=1, keepdims=True)
     products, sizes = grad @ v.T, np.abs(grad) @ np.abs(v).T
     if of_keys:
-        norms = np.linalg.norm(grad, axis=1, keepdims=True)
-        yield "dv", visible(weights + spoiled) @ _finite(grad), visible(errors * norms), visible(weights * norms)
+        lengths = np.linalg.norm(grad, axis=1, keepdims=True)
+        yield "dv", visible(weights + spoiled) @ finite(grad), visible(errors * lengths), visible(weights * lengths)
     else:
         terms = visible(weights * products + spoiled)
         delta_errors = errors * sizes
@@ -126,16 +141,16 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
         noise = noise + of_queries("delta_error")
     errors = np.abs(differences) * (errors * np.abs(slopes) + weights * slope_errors) + weights * noise * np.abs(slopes)
     terms, score = visible(weights * differences * slopes), sample.attention.score
-    own, others = map(_finite, (tile.k, tile.q) if of_keys else (tile.q, tile.k))
+    own, others = map(finite, (tile.k, tile.q) if of_keys else (tile.q, tile.k))
     if isinstance(score, DotProduct):
-        values, norms = score.scale * terms @ others, abs(score.scale) * np.linalg.norm(others, axis=1)
+        values, lengths = score.scale * terms @ others, abs(score.scale) * np.linalg.norm(others, axis=1)
     else:
         values, squares = np.empty_like(own), np.zeros_like(terms)
         for d, width in enumerate(bandwidths(score, own.shape[1])):
             steps = 2 * (own[:, d, None] - others[:, d]) / width / width
             values[:, d], squares = (terms * steps).sum(axis=1), squares + steps**2
-        norms = np.sqrt(squares)
-    yield "dk" if of_keys else "dq", values, visible(errors) * norms, terms * norms
+        lengths = np.sqrt(squares)
+    yield "dk" if of_keys else "dq", values, visible(errors) * lengths, terms * lengths
 
 
 def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[Any, Any]:
@@ -150,5 +165,15 @@ def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[An
     return slopes, unit * evaluate(steps, variables, {score.variable: sizes}, unit)[1]
 
 
-def _finite(vectors: np.ndarray) -> np.ndarray:
-    return np.where(np.isfinite(vectors), vectors, 0.0)
+@np.errstate(all="ignore")
+def with_delta(statistics: State, grad_output: TokenSource, arithmetic: str) -> State:
+    """Return m, l and delta from the ``statistics`` of the forward pass, and how far a kernel's delta may differ."""
+    acc, normalizer = statistics["acc"], statistics["l"]
+    delta, sizes = np.zeros((2, *normalizer.shape))
+    for (batch, head), rows in product(np.ndindex(acc.shape[:2]), Range(0, acc.shape[2]).split(_ROWS_AT_ONCE)):
+        at, grad = (batch, head, rows.slice), read_tokens(grad_output, batch, head, np.arange(rows.start, rows.stop))
+        out = np.where(normalizer[at] == 0, 0.0, acc[at] / normalizer[at].astype(np.float64))
+        delta[at] = (grad * out).sum(axis=1, keepdims=True)
+        sizes[at] = (norms(grad) * norms(out))[:, None] / np.sqrt(acc.shape[3])
+    unit = SUM_ROUNDINGS * unit_roundoff(acc.dtype.name) + WEIGHT_ROUNDINGS * unit_roundoff(arithmetic)
+    return {"m": statistics["m"], "l": normalizer, "delta": delta, "delta_error": unit * sizes}

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from ...planner import Problem
+from ...planner.reduction import Verified
 from ...scoring.ranges import Range
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
@@ -20,7 +21,7 @@ RAMP = 4096
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rotary(Layer):
+class Rotary(Layer, Verified):
     """Turns the pairs of each head's vector by ``position * frequency``, a product in ``angle_dtype``."""
 
     kind = "layers.rotary"
@@ -36,6 +37,9 @@ class Rotary(Layer):
             return np.array(self.frequencies, self.angle_dtype)
         exponents = np.arange(0, dim, 2, dtype=self.angle_dtype) / dim
         return 1 / (self.base ** exponents.astype(np.float64)).astype(self.angle_dtype)
+
+    def of_rows(self, rows: Range) -> Rotary:
+        return replace(self, offset=self.offset + rows.start)
 
     def _pairs(self, count: int) -> tuple[slice, slice]:
         if self.interleaved:

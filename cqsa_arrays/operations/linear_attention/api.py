@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ...calls.arguments import shown
+from ...calls.arguments import checked_flag, shown
 from ...calls.batches import merged_batches
 from ...calls.masks import checked_mask
 from ...calls.options import DEFAULTS, Options
@@ -104,8 +104,7 @@ def linear_attention(
     if not isinstance(feature_map, str) or feature_map not in FEATURE_MAPS:
         remedy = "For another function, apply it to q and k first and choose 'identity'."
         raise ArgumentError("feature_map", shown(feature_map), f"one of {', '.join(FEATURE_MAPS)}", remedy)
-    if not isinstance(normalize, (bool, np.bool_)):
-        raise ArgumentError("normalize", shown(normalize), "True or False", "Leave it out for weighted means.")
+    normalize = checked_flag(normalize, "normalize", "Leave it out for weighted means.")
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, layout=layout, memory=memory, device=device, dtype=dtype, out=out,
         options=options,
@@ -117,7 +116,7 @@ def linear_attention(
     decays, stated = _decays(decay, heads, key_heads), (0,) if causal else causal_offsets(checked_mask(opened.mask))
     offsets = (0,) if decay is None else _offsets(stated, attention.mask, batch, queries)
     chunk, shape = chunk_tokens(keys, dim, width), (queries, keys, dim, width)
-    return replace(request, reduction=LinearAttention(feature_map, decays, bool(normalize), chunk, shape, offsets))
+    return replace(request, reduction=LinearAttention(feature_map, decays, normalize, chunk, shape, offsets))
 
 
 def chunk_tokens(keys: int, dim: int, width: int) -> int:

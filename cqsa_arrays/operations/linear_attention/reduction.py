@@ -13,11 +13,12 @@ import numpy as np
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import GpuCode, HostKernel, Slots
-from ...planner.reduction import Blocked, Input, OnGpu, Reduction, Scored
+from ...planner.reduction import Blocked, Input, OnGpu, Reduction, Scored, Verified
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...scoring.attention import Attention
 from ...scoring.masking.intervals import Causal, Full
+from ...scoring.ranges import Range
 from ...scoring.state_layout import Field
 from ...storage.inputs import Inputs
 from ...system.blas import BLAS_THREAD_BYTES
@@ -198,7 +199,7 @@ class PrefixSums(_Pass):
 
 
 @dataclass(frozen=True)
-class LinearAttention(_Pass):
+class LinearAttention(_Pass, Verified):
     """The output of each query, whose only column is its last key."""
 
     kind = "linear_attention"
@@ -225,6 +226,10 @@ class LinearAttention(_Pass):
     @property
     def tile_rows(self) -> int:
         return self.chunk
+
+    def of_rows(self, rows: Range) -> LinearAttention:
+        offsets = tuple(offset + rows.start for offset in self.offsets)
+        return replace(self, offsets=offsets, shape=(len(rows), *self.shape[1:]))
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
         decays = self._decays(sample.inputs.k.shape[1])

@@ -13,6 +13,7 @@ from functools import cache
 import numpy as np
 
 from ....scoring.scores.score import DotProduct, Score
+from ...exact import finite, norms
 from .exact_rows import Rounding
 
 # Number of standard deviations that the rounding error of a score may have.
@@ -182,16 +183,3 @@ def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:
     values, weights, squares = sums[..., :-2], sums[..., -2], sums[..., -1]
     sizes = squares + weights * np.square(out).sum(axis=2)
     return np.sqrt(np.maximum(sizes - 2 * (values * out).sum(axis=2), 0.0) + _SQUARES * sizes)
-
-
-def norms(values: np.ndarray) -> np.ndarray:
-    """Return the Euclidean norms along the last axis, scaled so that squares neither overflow nor vanish."""
-    largest = np.abs(values).max(axis=-1, keepdims=True)
-    scale = np.where((largest == 0) | np.isinf(largest), 1.0, largest)
-    with np.errstate(over="ignore"):
-        return scale[..., 0] * np.sqrt(np.square(values / scale).sum(axis=-1))
-
-
-def finite(values: np.ndarray) -> np.ndarray:
-    """Return ``values`` with 0 for NaN and infinities."""
-    return np.where(np.isfinite(values), values, 0.0)
