@@ -56,6 +56,13 @@ def _file(name: str) -> CodeFile:
     return CodeFile(home_folder(FOLDER), name, __version__.encode(), "")
 
 
+def _stored(name: str) -> dict[str, Any]:
+    try:
+        return dict(json.loads(_file(name).load() or b"{}"))
+    except ValueError:
+        return {}
+
+
 def name_of(gpu: Gpu | None, dtype: str) -> str:
     """Return the name of a device and an element type in the file."""
     if gpu is None:
@@ -66,11 +73,7 @@ def name_of(gpu: Gpu | None, dtype: str) -> str:
 @lru_cache(maxsize=1)
 def speeds() -> Mapping[str, float]:
     """Return how fast devices are beside what plans assume, by ``speed_key``; nothing if nothing was measured."""
-    try:
-        found = json.loads(_file("speeds.json").load() or b"{}")
-    except ValueError:
-        return {}
-    return {name: float(share) for name, share in found.items() if share > 0}
+    return {name: float(share) for name, share in _stored("speeds.json").items() if share > 0}
 
 
 def remember(measured: Mapping[str, float]) -> bool:
@@ -150,10 +153,7 @@ def _with_disk(problem: Problem, machine: Machine) -> Rates:
 @lru_cache(maxsize=1)
 def _tuned() -> Mapping[str, Mapping[str, Any]]:
     """Return the choices of the fastest plans by the names of their problems."""
-    try:
-        return dict(json.loads(_file("plans.json").load() or b"{}"))
-    except ValueError:
-        return {}
+    return _stored("plans.json")
 
 
 def tuned(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> Mapping[str, Any] | None:

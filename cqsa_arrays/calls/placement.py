@@ -7,9 +7,7 @@ from functools import lru_cache
 from math import prod
 from typing import Any
 
-from ..durable import JobFolder
 from ..durable.call_record import unfinished_passes
-from ..durable.job_record import read_job_record
 from ..engine import Inputs
 from ..planner.reduction import OnGpu
 from ..planner.whole import Stateless
@@ -20,7 +18,7 @@ from ..system.gpu_health import cublas_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
 from . import arguments
 from .out_arrays import given_arrays
-from .request import Pass, Request
+from .request import Pass, Request, unfinished_job
 from .results import describe_result
 
 BEGUN_THERE = "the job was begun there"
@@ -70,8 +68,7 @@ def _stored_device(request: Request) -> str | None:
         return None
     if (call := unfinished_passes(request.out)) is not None:
         return call.request.get("device")
-    folder = JobFolder(request.out)
-    job = read_job_record(folder) if folder.exists else None
+    job = unfinished_job(request)
     return None if job is None else job.device
 
 

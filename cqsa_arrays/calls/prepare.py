@@ -94,11 +94,8 @@ def problem_of(one: Pass) -> Problem:
 
 def plan_pass(one: Pass) -> Job:
     """Return the pass with its plan. Raises BudgetError, and as ``problem_of`` does."""
-    request, problem, gpus = (
-        replace(one.request, device=one.device, device_reason=one.device_reason),
-        problem_of(one),
-        one.gpus,
-    )
+    request = replace(one.request, device=one.device, device_reason=one.device_reason)
+    problem, gpus = problem_of(one), one.gpus
     as_statistics = request.out is None and not request.reduction.keeps_library
     alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
     plan = plan_problem(one, problem, used := gpus[:1] if alone else gpus)

@@ -15,9 +15,7 @@ from numpy.typing import ArrayLike
 from ..compat.earlier_masks import adopt_mask
 from ..durable import JobFolder
 from ..durable.job_record import JobRecord, read_job_record
-from ..engine import (
-    Inputs,
-)
+from ..engine import Inputs
 from ..planner import INPUTS, MASKS, Plan
 from ..planner.groups import ROWS, WHOLE
 from ..planner.reduction import Compiled, Input, Reduction, Reshaping, Scored
@@ -40,6 +38,7 @@ from ..storage import (
     as_array,
     as_source,
     match_parameters,
+    target_of,
 )
 from ..storage.adapters import check_open, is_plain, memory_source
 from ..storage.matching import match_rows
@@ -148,11 +147,16 @@ def is_begun(request: Request) -> bool:
     return JobFolder(os.path.realpath(request.out)).exists
 
 
-def _earlier_job(request: Request) -> JobRecord | None:
-    """Return the unfinished job that the request continues, if another release began it."""
+def unfinished_job(request: Request) -> JobRecord | None:
+    """Return the record of the job that the request continues. Raises StorageError if it is damaged."""
     if request.options.restart or not is_begun(request):
         return None
-    record = read_job_record(JobFolder(request.out))
+    return read_job_record(JobFolder(target_of(os.fspath(request.out))))
+
+
+def _earlier_job(request: Request) -> JobRecord | None:
+    """Return that record, if another release began the job."""
+    record = unfinished_job(request)
     return record if record is not None and record.is_of_another_release else None
 
 

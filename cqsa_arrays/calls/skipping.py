@@ -8,8 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ..durable import JobFolder
-from ..durable.job_record import JobRecord, read_job_record
+from ..durable.job_record import JobRecord
 from ..planner import Plan
 from ..planner.groups import ROWS
 from ..planner.reduction import Scored
@@ -22,7 +21,7 @@ from ..system.gpu_scope import USE_THE_CPU
 from ..system.lazy import clear_plan_caches
 from . import arguments
 from .prepare import plan_problem, wait_for_inputs
-from .request import Job, Pass
+from .request import Job, Pass, unfinished_job
 from .results import gpu_of_results
 
 logger = logging.getLogger("cqsa_arrays")
@@ -101,11 +100,8 @@ def _first_pass(one: Pass, *, at_any_size: bool = False) -> FirstPass | None:
 
 def _record(job: Job) -> JobRecord | None:
     """Return the record of the unfinished job that ``job`` continues."""
-    options = job.request.options
-    if not options.durable or options.restart or not (folder := JobFolder(job.request.out)).exists:
-        return None
     try:
-        return read_job_record(folder)
+        return unfinished_job(job.request)
     except StorageError:  # opening the job explains it
         return None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import pairwise, product
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -38,20 +38,20 @@ def finite(values: np.ndarray) -> np.ndarray:
     return np.where(np.isfinite(values), values, 0.0)
 
 
-def _runs(tokens: np.ndarray) -> list[tuple[slice, Range]]:
-    """Return the runs of consecutive ``tokens``, each with its place among them."""
-    borders = [0, *(np.flatnonzero(np.diff(tokens) != 1) + 1).tolist(), len(tokens)]
-    return [(slice(a, b), Range(int(tokens[a]), int(tokens[a]) + b - a)) for a, b in pairwise(borders)]
+def read_rows(source: Any, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray:
+    """Return some ``rows`` in float64, (heads, rows, dim), with one read for each run. Axes of length 1 stay so."""
+    batches, own_heads, own_rows, dim = source.shape
+    b, heads = Range(batch, batch + 1) if batches > 1 else Range(0, 1), heads if own_heads > 1 else Range(0, 1)
+    rows, blocks = rows if own_rows > 1 else np.zeros(1, np.int64), []
+    for run in np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1):
+        source.read(b, heads, Range(int(run[0]), int(run[-1]) + 1), block := np.empty((1, len(heads), len(run), dim)))
+        blocks.append(block[0])
+    return blocks[0] if len(blocks) == 1 else np.concatenate(blocks, axis=1)
 
 
 def read_tokens(source: TokenSource, batch: int, head: int, tokens: np.ndarray) -> np.ndarray:
     """Return some tokens of one head in float64, (tokens, dim). Axes of length 1 are broadcast."""
-    b, h = (Range(i, i + 1) if n > 1 else Range(0, 1) for i, n in zip((batch, head), source.shape, strict=False))
-    own = tokens if source.shape[2] > 1 else np.zeros(1, np.int64)
-    block = np.empty((1, 1, len(own), source.shape[3]))
-    for place, run in _runs(own):
-        source.read(b, h, run, block[:, :, place])
-    return np.broadcast_to(block[0, 0], (len(tokens), source.shape[3]))
+    return np.broadcast_to(read_rows(source, batch, Range(head, head + 1), tokens)[0], (len(tokens), source.shape[3]))
 
 
 @dataclass(frozen=True, slots=True, eq=False)

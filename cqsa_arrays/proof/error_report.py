@@ -8,9 +8,8 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from ..compat.pickles import defaults_for_new_fields
-from ..system.tables import html_of_text
 from ..system.units import counted
-from .tolerance import HEADINGS, UNDETERMINED, Tolerance, Verdict
+from .tolerance import HEADINGS, UNDETERMINED, Report, Tolerance, Verdict
 
 Index = tuple[int, ...]
 
@@ -40,8 +39,8 @@ class ElementError:
 
 
 @defaults_for_new_fields
-@dataclass(frozen=True, slots=True)
-class ErrorReport:
+@dataclass(frozen=True, slots=True, repr=False)
+class ErrorReport(Report):
     """The errors of a result against a reference.
 
     ``frobenius`` is the norm of the difference over the norm of the reference. A row's error is the norm of its
@@ -73,13 +72,7 @@ class ErrorReport:
     arithmetic: str | None = None
 
     @property
-    def passed(self) -> bool:
-        """Whether every row is determined and every error within its tolerance; a NaN error is not."""
-        return self.verdict == "passed"
-
-    @property
     def verdict(self) -> Verdict:
-        """ "failed" if an error is above its tolerance, else "undetermined" if any row is, else "passed"."""
         within = (
             self.mismatches == 0
             and self.frobenius <= self.tolerance.frobenius + self.inherent
@@ -122,12 +115,6 @@ class ErrorReport:
             lse_tolerance = f"(tolerance {_sum(self.tolerance.lse, self.lse.inherent)})"
             lines.append(f"  log-sum-exp, worst at {self.lse.index}: error {self.lse.error:.3g} {lse_tolerance}")
         return "\n".join([*lines, *self.undetermined_lines])
-
-    def __repr__(self) -> str:
-        return f"<ErrorReport {str(self).splitlines()[0]}>"
-
-    def _repr_html_(self) -> str:
-        return html_of_text(str(self))
 
     def to_json(self) -> str:
         """Return a JSON object: the fields, ``passed`` and ``verdict``; errors may be the strings "nan" and "inf"."""

@@ -10,7 +10,7 @@ import numpy as np
 
 from ..operations.exact import finite, norms
 from ..planner.sample import Expected
-from .tolerance import HEADINGS, Verdict, worst_verdict
+from .tolerance import HEADINGS, Report, Verdict, worst_verdict
 
 # Rows are not determined if rounding may change them by this share of their own norm and of the usual one.
 UNDETERMINED_SHARE = 0.5
@@ -50,7 +50,7 @@ class OutputErrors:
 
 
 @dataclass(frozen=True, slots=True)
-class OutputsReport:
+class OutputsReport(Report):
     """What ``verify`` finds in the result of an operation other than attention."""
 
     reduction: str
@@ -59,10 +59,6 @@ class OutputsReport:
     @property
     def verdict(self) -> Verdict:
         return worst_verdict(one.verdict for one in self.outputs)
-
-    @property
-    def passed(self) -> bool:
-        return self.verdict == "passed"
 
     def __bool__(self) -> bool:
         return self.passed

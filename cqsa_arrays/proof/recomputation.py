@@ -21,12 +21,12 @@ from ..operations.attention.reference.exact_rows import ExpectedAttention
 from ..planner.reduction import Compiled, Verified
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source
-from ..system.tables import html_of_text
 from .checks import Computation, coarsest, tolerance_dtype
 from .comparison import HEADINGS, ErrorReport, Verdict, compare_rows, worst_verdict
 from .outputs_report import OutputErrors, OutputsReport
 from .recomputed_rows import read_tokens, recomputed
 from .sources import Patch, patched
+from .tolerance import Report
 from .two_outputs import OutputComparison, differences_of
 from .verification import opened_computation, opened_inputs, opened_outputs
 
@@ -36,8 +36,8 @@ _MAX_RATIO = 5.0
 _TOLERANCE_SHARE = 0.1
 
 
-@dataclass(frozen=True, slots=True)
-class PathComparison:
+@dataclass(frozen=True, slots=True, repr=False)
+class PathComparison(Report):
     """The errors of rows against float64: as stored, and as ``device`` recomputes them in the same precision."""
 
     device: str
@@ -46,13 +46,8 @@ class PathComparison:
     again: ErrorReport
 
     @property
-    def passed(self) -> bool:
-        """Whether both pass against float64 and the stored rows are about as exact as the recomputed ones."""
-        return self.verdict == "passed"
-
-    @property
     def verdict(self) -> Verdict:
-        """Return "failed", "undetermined" or "passed". Errors of rounded scores are allowed: they differ by kernel."""
+        """Both must pass, and the stored rows be about as exact. Errors of rounded scores differ by kernel."""
         tolerance = self.stored.tolerance.frobenius
         scores = math.sqrt(max(0.0, (tolerance + self.stored.inherent) ** 2 - tolerance**2))
         bound = math.hypot(_MAX_RATIO * self.again.frobenius + _TOLERANCE_SHARE * tolerance, scores)
@@ -70,12 +65,6 @@ class PathComparison:
         lines.append(f"  tolerance {self.stored.allowed}")
         lines += self.stored.undetermined_lines
         return "\n".join([head, *lines])
-
-    def __repr__(self) -> str:
-        return f"<PathComparison {str(self).splitlines()[0]}>"
-
-    def _repr_html_(self) -> str:
-        return html_of_text(str(self))
 
     def to_json(self) -> str:
         """Return the comparison as a JSON object."""

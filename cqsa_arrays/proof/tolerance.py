@@ -14,6 +14,7 @@ that precision can be held to a result, and such a row never passes.
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from numbers import Real
@@ -27,6 +28,7 @@ from ..operations.attention.reference.exact_rows import ReferenceRows
 from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.exact import finite, norms
 from ..system.errors import ArgumentError
+from ..system.tables import html_of_text
 from ..system.wording import Choice, Phrase
 
 # The errors of a row's elements are independent roundings. So a correct row has at most a few times the error of the
@@ -48,6 +50,28 @@ def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
     'undetermined'
     """
     return max(verdicts, key=list(HEADINGS).index, default="passed")
+
+
+class Report(ABC):
+    """What all reports share. The first line of their text is the summary."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def verdict(self) -> Verdict:
+        """ "failed" if an error is above its tolerance, else "undetermined" if any row is, else "passed"."""
+
+    @property
+    def passed(self) -> bool:
+        """Whether every row is determined and every error within its tolerance; a NaN error is not."""
+        return self.verdict == "passed"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {str(self).splitlines()[0]}>"
+
+    def _repr_html_(self) -> str:
+        return html_of_text(str(self))
 
 
 @defaults_for_new_fields

@@ -25,12 +25,11 @@ from ..planner.reduction import Verified
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
-from ..system.tables import html_of_text
 from .checks import coarsest, tolerance_dtype
 from .comparison import ErrorReport, compare, differences
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
-from .tolerance import HEADINGS, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
+from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
 from .verification import StoredCall, opened_computation, opened_inputs, opened_outputs, stored_call
 
 # The reference judges so many of the rows of each output that differ most, and so many random rows.
@@ -38,8 +37,8 @@ WORST_ROWS, RANDOM_ROWS = 32, 256
 _BLOCK_ELEMENTS = 1 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class OutputComparison:
+@dataclass(frozen=True, slots=True, repr=False)
+class OutputComparison(Report):
     """The ``differences`` of two results of an operation, and ``checks`` of each against float64, if any were made."""
 
     subject: str
@@ -51,10 +50,6 @@ class OutputComparison:
     def verdict(self) -> Verdict:
         """The checks decide, if there are any."""
         return worst_verdict(one.verdict for one in (self.checks.values() or self.differences))
-
-    @property
-    def passed(self) -> bool:
-        return self.verdict == "passed"
 
     def __bool__(self) -> bool:
         return self.passed
@@ -70,12 +65,6 @@ class OutputComparison:
             )
         lines += [f"  {self.note}"] if self.note else []
         return "\n".join(lines + [indent(f"{name}: {report}", "  ") for name, report in self.checks.items()])
-
-    def __repr__(self) -> str:
-        return f"<OutputComparison {str(self).splitlines()[0]}>"
-
-    def _repr_html_(self) -> str:
-        return html_of_text(str(self))
 
     def to_json(self) -> str:
         """Return the comparison as a JSON object."""

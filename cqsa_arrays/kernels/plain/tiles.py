@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...scoring.attention import Attention
 from ...scoring.expressions.integers import pair_bytes
-from ...scoring.expressions.tree import Node
+from ...scoring.expressions.tree import depth_of
 from ...scoring.masking.condition import Condition
 
 # Each side of a tile has at most so many elements, unless that leaves too few tokens to repay its merging.
@@ -24,12 +24,8 @@ def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int)
     """Return a bound on the memory that a thread allocates for query chunks of so many ``rows``."""
     (tile_rows, keys), mask = tile_shape(head_dim, value_dim), attention.mask
     rows = min(rows, tile_rows)
-    of_pair = _PAIR_BYTES + 16 * _depth(attention.score.node) + _DISTANCE_BIAS_BYTES * (attention.bias is not None)
+    of_pair = _PAIR_BYTES + 16 * depth_of(attention.score.node) + _DISTANCE_BIAS_BYTES * (attention.bias is not None)
     of_pair += pair_bytes(mask.node)[1] if isinstance(mask, Condition) else 0
     # Keys and then values, each also transposed; queries; means and their temporaries, and the sums of the spans.
     vectors = 2 * keys * max(head_dim, value_dim) + rows * (2 * head_dim + (6 + -(-keys // 256)) * value_dim)
     return rows * keys * of_pair + 8 * vectors + 64 * rows * len(mask.layers)
-
-
-def _depth(node: Node) -> int:
-    return 1 + max(map(_depth, node[1:])) if isinstance(node, tuple) else 0

@@ -101,10 +101,8 @@ def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> I
 
 def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: bool) -> Iterator[tuple[Any, ...]]:
     """Yield the name of each output of the tile's queries or keys, with the arguments of ``_Sums.add``."""
-    arrays, dtype = (
-        sample.inputs.named | sample.outputs.named,
-        "float64" if sample.arithmetic == "float64" else "float32",
-    )
+    arrays = sample.inputs.named | sample.outputs.named
+    dtype = "float64" if sample.arithmetic == "float64" else "float32"
     unit = unit_roundoff(dtype)
 
     def of_queries(name: str) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext, suppress
@@ -18,9 +17,7 @@ from ...calls.arguments import FLOATS, compute_dtype, computing_devices
 from ...calls.batches import merged_batches
 from ...calls.out_arrays import given_arrays
 from ...calls.prepare import checked_request
-from ...calls.request import Request, is_begun, open_inputs
-from ...durable import JobFolder
-from ...durable.job_record import read_job_record
+from ...calls.request import Request, open_inputs, unfinished_job
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.kernel import Block, GpuCode, Slots
@@ -239,9 +236,7 @@ def _integer_dtype(request: Request, out: Any, result: np.ndarray) -> str | None
 
 def _continues_int64(request: Request) -> bool:
     """Whether the call continues a job of int64, which version 0.2.0 also began for booleans."""
-    if request.options.restart or not is_begun(request):
-        return False
-    record = read_job_record(JobFolder(os.path.realpath(request.out)))
+    record = unfinished_job(request)
     return record is not None and record.request.get("reduction", {}).get("dtype") == "int64"
 
 

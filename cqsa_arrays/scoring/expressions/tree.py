@@ -75,6 +75,11 @@ def walk(node: Node) -> Iterator[Any]:
             waiting += part[:0:-1]
 
 
+def depth_of(node: Node) -> int:
+    """Return the number of nested operations."""
+    return 1 + max(map(depth_of, node[1:])) if isinstance(node, tuple) else 0
+
+
 def nodes_of(node: Node, operation: str) -> list[tuple[Any, ...]]:
     """Return the distinct nodes with this ``operation``, in a fixed order."""
     return list({part: None for part in walk(node) if isinstance(part, tuple) and part[0] == operation})

@@ -55,7 +55,7 @@ class Condition(Mask):
     kind: ClassVar[str] = "condition"
 
     def __post_init__(self) -> None:
-        if _depth(self.node) > MAX_OPERATIONS:
+        if expression.depth_of(self.node) > MAX_OPERATIONS:
             found, expected = "too many nested masks", f"at most {MAX_OPERATIONS} levels of operations"
             raise ArgumentError("mask", found, expected, "Look the cases up in a cqsa.table.")
 
@@ -147,10 +147,6 @@ def _read_leaf(stored: object) -> Node | None:
         case ["within", mask, *indices] if len(indices) == len(VARIABLES):
             return ("within", Mask.from_dict(mask), *(from_json(index, VARIABLES, ["add"]) for index in indices))
     return None
-
-
-def _depth(node: Node) -> int:
-    return 1 + max(map(_depth, node[1:])) if isinstance(node, tuple) else 0
 
 
 def true_runs(shown: Any, tokens: Range) -> NDArray[np.int64]:

@@ -48,7 +48,7 @@ class BlockSums(threading.local):
 
     def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
         """Return the sizes of what is rounded on the way to ``base``."""
-        return score_sizes(score, queries)(keys, base)
+        return score_sizes(score, queries, keys, base)
 
     def largest(self, scores: np.ndarray) -> np.ndarray:
         """Return the largest score of each row."""

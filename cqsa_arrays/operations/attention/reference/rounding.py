@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable
 from functools import cache
 
 import numpy as np
@@ -37,43 +36,29 @@ _SQUARES = 1e-14
 HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _ALL = slice(None)
 
-
-# The size of the numbers that are rounded on the way to each score, (g, R, n), from the keys (n, D) and the scores.
-Sizes = Callable[[np.ndarray, np.ndarray], np.ndarray]
-# Those on the way to a distance, beside its square: a difference, its product with a factor, and the rounded factor.
+# What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
 _ROUNDED_OF_DISTANCE = 4.0
 
 
-def score_sizes(score: Score, queries: np.ndarray) -> Sizes:
-    """Return the function that measures what is rounded on the way to the ``base_of`` ``queries``."""
-    if isinstance(score, DotProduct):
-        return _ProductSizes(score.scale * queries)
-    rounded = _ROUNDED_OF_DISTANCE * (1.5 if getattr(score, "kind", "") == "laplacian" else 1)  # the root halves it
-    return lambda _keys, scores: rounded * np.abs(finite(scores))
+def score_sizes(score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
+    """Return the size of the numbers that are rounded on the way to ``base``, (g, R, n), the ``base_of`` the vectors.
 
-
-class _ProductSizes:
-    """``Sizes`` for the products of scaled ``queries`` and keys."""
-
-    def __init__(self, queries: np.ndarray) -> None:
-        self._queries = queries
-        self._unit = np.abs(finite(queries)).max() or 1.0  # squares neither overflow nor vanish
-        self._squares = np.square(queries / self._unit)
-
-    def __call__(self, keys: np.ndarray, scores: np.ndarray) -> np.ndarray:
-        """Return the size of the numbers that are rounded on the way to each score, (g, R, n).
-
-        These are its products and, D times, their running sum, which is measured after a quarter of its terms, after
-        half of them, and so on.
-        """
-        unit = np.abs(finite(keys)).max() or 1.0
-        products = self._squares @ np.square(keys / unit).T
-        dim, partial, squares = keys.shape[1], np.zeros(products.shape), np.square(scores / unit / self._unit)
-        for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
-            partial += self._queries[..., part] / self._unit @ (keys[:, part] / unit).T
-            squares += np.square(partial)
-        sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
-        return unit * self._unit * (np.sqrt(products) + sums)
+    Of a dot product, these are its products and, D times, their running sum, which is measured after a quarter of its
+    terms, after half of them, and so on.
+    """
+    if not isinstance(score, DotProduct):
+        factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
+        return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
+    queries = score.scale * queries
+    query_unit, key_unit = (np.abs(finite(x)).max() or 1.0 for x in (queries, keys))  # squares stay in range
+    queries, keys = queries / query_unit, keys / key_unit
+    products = np.square(queries) @ np.square(keys).T
+    dim, partial, squares = keys.shape[1], np.zeros(products.shape), np.square(base / key_unit / query_unit)
+    for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
+        partial += queries[..., part] @ keys[:, part].T
+        squares += np.square(partial)
+    sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
+    return key_unit * query_unit * (np.sqrt(products) + sums)
 
 
 class ScoreRounding:

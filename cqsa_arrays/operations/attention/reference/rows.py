@@ -30,6 +30,7 @@ from ....system.errors import ArgumentError
 from ....system.forks import preload
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
+from ...exact import read_rows
 from .block_sums import BlockSums
 from .exact_rows import ExpectedAttention, Rounding
 from .exact_rows import ReferenceRows as ReferenceRows
@@ -156,18 +157,16 @@ def reference_rows(
     for done, (b, heads, part) in enumerate(tasks, 1):
         seen = VisibleKeys(attention.mask, (b, heads.start), rows[part.slice], keys)
         head = Range(b, b + 1), Range(heads.start // shared, heads.start // shared + 1)
-        tokens, threads = (
-            min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims),
-            1,
-        )  # NumPy's products have threads of their own
+        queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
+        tokens, threads = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims), 1  # NumPy's products have threads of their own
         if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
         k_of_head, v_of_head = (Vectors(partial(x.read, *head), x.shape[3], lock) for x in (k, v))
         target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
         out[target], lse[target], own_rounding = HeadReference(
-            queries=_read_rows(q, b, heads, seen.rows), keys=k_of_head, values=v_of_head, seen=seen,
-            masks=[_rows_of_pairs(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
-            bias=None if bias is None else _rows_of_pairs(bias, b, heads, seen.rows),
+            queries=queries, keys=k_of_head, values=v_of_head, seen=seen,
+            masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
+            bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
             attention=attention, heads=heads, arithmetic=arithmetic, steps=steps,
             block_tokens=block_tokens or tokens, threads=threads,
             advance=advance,
@@ -212,27 +211,6 @@ def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
         return tokens, 1
     # Two blocks in flight share the buffers of a thread.
     return tokens, threads_for(tokens * (4 * (dims + 3 * max(16, heads)) + len(seen.rows)))
-
-
-def _rows_of_pairs(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray:
-    """Return some rows of a bias or mask, (g or 1, R or 1, Nk or 1)."""
-    batches, own_heads, own_rows, _ = source.shape
-    these = rows if own_rows > 1 else np.zeros(1, np.int64)
-    return _read_rows(source, batch if batches > 1 else 0, heads if own_heads > 1 else Range(0, 1), these)
-
-
-def _read_block(source: TokenBlocks, batch: int, heads: Range, tokens: Range) -> np.ndarray:
-    """Return the tokens of one batch entry, (heads, tokens, dim)."""
-    block = np.empty((1, len(heads), len(tokens), source.shape[3]))
-    source.read(Range(batch, batch + 1), heads, tokens, block)
-    return block[0]
-
-
-def _read_rows(source: TokenBlocks, batch: int, heads: Range, rows: np.ndarray) -> np.ndarray:
-    """Return ``rows`` of one batch entry, (heads, rows, dim), with one read for each run of consecutive rows."""
-    runs = np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
-    blocks = [_read_block(source, batch, heads, Range(int(run[0]), int(run[-1]) + 1)) for run in runs]
-    return np.concatenate(blocks, axis=1)
 
 
 def _checked_rows(rows: np.ndarray, tokens: int) -> np.ndarray:
