@@ -127,15 +127,22 @@ class FirstPass:
 
     def run(self) -> tuple[Mask, Verdict] | None:
         """Return the mask of the pairs that may matter, and how it was made; None if it saves too little."""
-        found: tuple[Mask, Verdict] | None
+        found: tuple[Mask, Verdict] | None = None
         if isinstance(score := self.attention.score, DotProduct):
             products = window.largest_products(score, self.queries, self.keys, self._resources)
             found = self._window(self._reaches(products))
-        else:
+        elif not self._has_infinite_values():
             leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
             leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
             found = self._near_keys(leaf, sorts=self._sorts, is_bound=False)
         return found if found is not None and self._saves(self._count(found[0]), 0) else None
+
+    def _has_infinite_values(self) -> bool:
+        """With a negligible weight, such a value gives infinity or NaN, depending on all keys and on their order."""
+        if (values := self.keys.sources.get("v")) is None:
+            return False
+        blocks = product(np.ndindex(values.shape[:2]), self._resources.slices(self.keys.tokens, self.keys.token_bytes))
+        return any(self._resources.map(lambda at: np.isinf(read_block(values, *at, self.keys.dtype)).any(), blocks))
 
     def repeat(self, stored: Mapping[str, Any]) -> tuple[Mask, Verdict] | None:
         """Return the same for the verdict that a job has ``stored``; None if that cannot be one of this problem."""

@@ -91,8 +91,16 @@ def test_special_numbers_reach_the_same_rows(verdicts, name, number):
     q, k, v = arrays.values()
     assert_same(cqsa.attention, q, k, v, score=NARROW)
     assert_same(cqsa.top_k, q, k, 2, score=NARROW, tolerance=0)
-    assert skipped(verdicts, "sorted", 2)
+    assert skipped(verdicts, "sorted", 1 if (name, number) == ("v", np.inf) else 2)
     assert_same(cqsa.attention, q, k, v, bias=cqsa.alibi([1.0]))
+
+
+@pytest.mark.parametrize(("key", "mask"), [(0, None), (1500, None), (1500, ~cqsa.window(0, 0))])
+def test_an_infinite_value_of_negligible_weight_gives_what_all_pairs_give(verdicts, key, mask):
+    (v := VALUES.copy())[key, 1] = -np.inf
+    out = assert_same(cqsa.attention, X, X, v, score=NARROW, mask=mask)
+    assert np.isnan(out[:, 1]).any()
+    assert np.isinf(out[:, 1]).any()
 
 
 def test_a_nan_in_the_gradient_of_one_query_reaches_all_keys(verdicts):
