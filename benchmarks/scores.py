@@ -59,20 +59,7 @@ def rows(repeats: int) -> Iterator[dict[str, object]]:
             "score": name, "pairs/s": f"{pairs / median(own for _, own in taken):.3g}",
             "ratio": round(median(plain / own for plain, own in taken), 3), "asked": asked,
         }  # fmt: skip
-    yield from (symmetric(repeats, tokens, dim) for tokens, dim in ((40_000, 3), (20_000, 32)))
     yield densities(repeats)
-
-
-def symmetric(repeats: int, tokens: int, dim: int) -> dict[str, object]:
-    """The density of points at themselves, with a bandwidth at which no pair is negligible."""
-    x = np.random.default_rng(0).random((tokens, dim), "f4")
-    calls = [lambda k=k: cqsa.log_sum_exp(x, k, score=cqsa.gaussian(1.0), device="cpu") for k in (x[::-1].copy(), x)]
-    taken = [[seconds(call) for call in calls] for _ in range(1 + repeats)][1:]
-    return {
-        "score": f"q is k, D = {dim}, beside keys in another order",
-        "pairs/s": f"{tokens**2 / median(own for _, own in taken):.3g}",
-        "ratio": round(median(other / own for other, own in taken), 3), "asked": "1.4",
-    }  # fmt: skip
 
 
 def densities(repeats: int) -> dict[str, object]:

@@ -85,8 +85,23 @@ def calls() -> Iterator[Row]:
         "10 neighbours, 20,000 points, D = 32": partial(cqsa.top_k, wide, wide, 10, score=cqsa.gaussian(1.0)),
     }.items():
         yield compared(f"nothing to skip: {name}", "skip=False", call, partial(call, options=ALL_PAIRS))
+    yield from symmetric()
     many, few = (density(rng.random((n, 2), np.float32), bandwidth_for(n)) for n in (2_000_000, 200_000))
     yield compared("density of 200,000 points, D = 2", "ten times the points", few, many)
+
+
+def symmetric() -> Iterator[Row]:
+    """Compare q is k with the same keys in another order, at a bandwidth at which no pair is negligible."""
+    x, lse = np.random.default_rng(0).random((60_000, 3), np.float32), partial(cqsa.log_sum_exp, device="cpu")
+    name, peer, other = "density of 60,000 points, D = 3, h = 1, q is k", "keys in another order", x[::-1].copy()
+    yield compared(name, peer, *(partial(lse, x, k, score=cqsa.gaussian(1.0)) for k in (x, other)))
+    with tempfile.TemporaryDirectory() as folder:
+        with h5py.File(path := f"{folder}/x.h5", "w") as file:
+            file.update(x=x, other=other)
+        options = cqsa.Options(chunks=7, overwrite=True)
+        of_file = partial(lse, f"{path}:/x", score=cqsa.gaussian(1.0), out=f"{folder}/out.h5", options=options)
+        keys = (partial(of_file, f"{path}:/{k}") for k in ("x", "other"))
+        yield compared(f"{name}, files in 7 CQS tasks", peer, *keys)
 
 
 def job(name: str, tokens: int, slope: float, device: str) -> Iterator[Row]:

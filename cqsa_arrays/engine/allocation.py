@@ -10,6 +10,7 @@ import numpy as np
 from ..planner import Plan
 from ..planner.kernel import QueueingKernel, StreamingKernel
 from ..planner.reduction import Blocked
+from ..planner.symmetry import is_symmetric
 from ..storage.halves import load_conversions
 from ..system import maps
 from ..system.gpu_scope import gpu_scope
@@ -84,7 +85,7 @@ def allocate(
     state_bytes = plan.chosen.residency.query_heads * problem.query_tokens * problem.state.row_bytes
     has_few_rows = problem.query_tokens <= MAX_STREAMING_ROWS and state_bytes <= MAX_STREAMING_STATE_BYTES
     streams = has_few_rows and not problem.keys_in_place and isinstance(kernel, StreamingKernel)
-    operands = Operands(open_pages(plan, inputs), problem, streams)
+    operands = Operands(open_pages(plan, inputs), problem, streams, is_symmetric(problem, plan.chosen.residency))
     # The page cache counts against a control group's limit, which may be little more than the budget.
     ahead_bytes = max(0, min(READ_AHEAD_BYTES, (plan.budget.memory_bytes - plan.memory_bytes) // 2))
     columns = None

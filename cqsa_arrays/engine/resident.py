@@ -41,6 +41,7 @@ class Operands(Generic[AnyBlocks]):
     named: Mapping[str, AnyBlocks]
     problem: Problem
     streams: bool = False  # whether the kernel may read the columns itself
+    is_symmetric: bool = False  # the columns then keep the order of the step, and include the chunk of the rows
 
     def __iter__(self) -> Iterator[AnyBlocks]:
         return iter(self.named.values())
@@ -66,7 +67,10 @@ class Operands(Generic[AnyBlocks]):
         assert work.step is not None
         rows, whole = block(ROWS, work.step.queries).part(work.rows, factor), block(WHOLE, work.rows).arrays
         keys = () if self.streams else work.step.keys
-        columns = sorted((block(COLUMNS, tokens) for tokens in keys), key=lambda one: one.tokens.start)
+        if self.is_symmetric:
+            columns = [block(COLUMNS, tokens) for tokens in dict.fromkeys((*keys, work.step.queries))]
+        else:
+            columns = sorted((block(COLUMNS, tokens) for tokens in keys), key=lambda one: one.tokens.start)
         return Part(work.group, rows, columns, whole, work.group.share(self.problem.attention), done)
 
     def of(self, work: Work) -> Iterator[tuple[AnyBlocks, Range]]:
@@ -81,7 +85,7 @@ class Operands(Generic[AnyBlocks]):
         """A CPU reads only the visible part of a block of columns, in whole tiles of the reduction."""
         problem = self.problem
         is_partial = isinstance(self.named[name], Pages) and problem.axes[name] == COLUMNS and not problem.keys_in_place
-        if is_partial:
+        if is_partial and not self.is_symmetric:
             visible, tile = work.visible(problem.attention, tokens), Blocked.of(problem.reduction).tile_rows or 1
             tokens &= Range(visible.start - visible.start % tile, visible.stop + -visible.stop % tile)
         return tokens.scaled(problem.tokens_per_row[name])

@@ -21,11 +21,9 @@ from .memory_table import (
 )
 from .problem import Problem
 from .reduction import Blocked, OnGpu
-from .sizes import DISK, MEMORY, Buffer, Residency
+from .sizes import CHUNK_TABLE_BYTES, DISK, MEMORY, Buffer, Residency
 from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
 
-# Memory per chunk while the tables of a CQS cover are built: owners of pairs, and the key chunks each chunk sees.
-CHUNK_TABLE_BYTES = 80
 # State slots on a GPU whose other states wait elsewhere: one is copied in, one is updated, one is copied out.
 STREAMED_STATE_SLOTS = 3
 # With resident keys on a GPU: slots for query tiles, as many as launches are queued, and for key blocks of the next

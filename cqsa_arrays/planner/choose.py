@@ -23,6 +23,7 @@ from .plan import Budget, Plan
 from .problem import Problem
 from .reduction import Blocked
 from .sizes import DISK, HOST, MEMORY
+from .symmetry import is_symmetric
 from .whole import whole_candidate
 
 COVERS = ("auto", "cqs", "rectangular")
@@ -132,6 +133,7 @@ def _price(problem: Problem, lanes: int, machine: Machine, candidate: Candidate,
     # Equal lanes of CQS Divide leave states. Whoever asks for that cover accepts these, and only their time counts.
     unwanted = _states_written(problem, candidate, 1) if cover == "cqs" else written
     too_much = unwanted > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
+    too_much &= machine.gpu or not is_symmetric(problem, candidate.residency)  # its states are short, and save time
     return Price(missing, too_much, shared_s(problem, candidate, lanes, machine), written)
 
 

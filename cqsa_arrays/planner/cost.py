@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 
 from ..kernels.cpu.segments import LEAST_KEYS, MOST_ITEMS
+from ..kernels.cpu.tiles import SYMMETRIC_TILE_TOKENS
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE
@@ -93,11 +94,12 @@ def estimate_s(
     copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes
     items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
     items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
+    if symmetric := is_symmetric(problem, residency):
+        items = residency.query_heads * -(-access.rows_per_step // SYMMETRIC_TILE_TOKENS)
     idle = -(-items // residency.threads) * residency.threads / items
     rows = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
     rows = min(rows, problem.batch * problem.query_heads * problem.query_tokens + problem.pairs // residency.key_chunk)
-    compute_s = kernel_s(problem, rates, residency.threads, rows) * idle
-    compute_s *= TIME_SHARE if is_symmetric(problem, residency) else 1
+    compute_s = kernel_s(problem, rates, residency.threads, rows) * idle * (TIME_SHARE if symmetric else 1)
     compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads
     first_rows = residency.key_heads * residency.key_chunk * residency.key_slots * problem.compute_itemsize
     first_s = first_rows * problem.column_dim / rates.disk_read_bytes if once else 0.0

@@ -11,6 +11,8 @@ from ..scoring.state_layout import StateLayout
 
 # Arrays on the device begin at multiples of this many bytes.
 DEVICE_ALIGNMENT = 512
+# Memory per chunk while the tables of a CQS cover are built: owners of pairs, and the key chunks each chunk sees.
+CHUNK_TABLE_BYTES = 80
 # The place of a buffer, and of partial states between tasks: memory of the computing device, host memory of a run on a
 # GPU, or a file.
 MEMORY, HOST, DISK = "memory", "host", "disk"

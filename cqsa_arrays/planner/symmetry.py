@@ -9,12 +9,12 @@ from ..storage.inputs import Inputs
 from ..storage.source import content_key
 from .problem import Problem
 from .reduction import Compiled
-from .sizes import Residency
+from .sizes import CHUNK_TABLE_BYTES, Residency
 
 # Its name among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.
 SYMMETRIC = "symmetric"
-# With fewer points, or with longer values, which each direction multiplies for itself, it gains less than 1.3 times.
-MIN_TOKENS = 6144
+# It gains less than 1.3 times with fewer points, and with long values, which each direction multiplies for itself.
+MIN_TOKENS, MIN_CHUNK_TOKENS = 6144, 1536
 # Its time, as a share of that for the same keys in another order.
 TIME_SHARE = 0.65
 
@@ -48,5 +48,6 @@ def may_be_symmetric(problem: Problem) -> bool:
 
 
 def is_symmetric(problem: Problem, sizes: Residency) -> bool:
-    """Whether this plan is: a head must be a single step."""
-    return may_be_symmetric(problem) and min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens
+    """Whether this plan is: each task must have (b, a) with (a, b). An even number of chunks has pairs without."""
+    has_quorums = sizes.cover_bytes // CHUNK_TABLE_BYTES % 2 == 1 and sizes.key_chunk >= MIN_CHUNK_TOKENS
+    return may_be_symmetric(problem) and (has_quorums or min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens)

@@ -9,12 +9,12 @@ from typing import Any, Protocol
 from ..kernels.cpu.tiles import largest_scratch_bytes
 from ..scoring.attention import Attention
 from ..storage.inputs import Inputs
-from .candidates import CHUNK_TABLE_BYTES, Candidate, cqs_candidate
+from .candidates import Candidate, cqs_candidate
 from .enumeration import head_groups, min_parts
 from .machine import Machine
 from .memory_table import OUTPUT_PIECE_BYTES, THREAD_BYTES
 from .problem import Problem
-from .sizes import MEMORY
+from .sizes import CHUNK_TABLE_BYTES, MEMORY
 
 # Larger inputs that need a conversion are left to the search, which reuses one small buffer for all heads.
 MAX_COPIED_ELEMENTS = 1 << 24

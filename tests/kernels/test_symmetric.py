@@ -27,9 +27,9 @@ def calls(monkeypatch):
     """The first row of each call of the kernel but for its probe, and whether it has mirrored."""
     accumulate, made = symmetric.SymmetricKernel.accumulate, []
 
-    def counted(self, rows, points, *arguments):
-        accumulate(self, rows, points, *arguments)
-        if points.shape[2] >= TOKENS:
+    def counted(self, rows, *arguments):
+        accumulate(self, rows, *arguments)
+        if self._tokens >= TOKENS:
             made.append((rows.start, self._mirrors))
 
     monkeypatch.setattr(symmetric.SymmetricKernel, "accumulate", counted)
@@ -55,15 +55,28 @@ def test_all_rows_are_those_of_the_ordinary_kernel(calls):
     np.testing.assert_allclose([lse, statistics.lse()], [expected.lse()] * 2, rtol=3e-7)
 
 
-@pytest.mark.parametrize("dtype", ["f4", "f8"])
-def test_threads_and_parts_change_no_bit(dtype, calls, monkeypatch):
+@pytest.fixture
+def short_chunks(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.planner.symmetry.MIN_CHUNK_TOKENS", 256)
+
+
+@pytest.mark.parametrize("chunks", [3, 5, 9, 13])  # 5 and 9 have no perfect difference set
+def test_quorums_give_the_rows_of_the_ordinary_kernel(chunks, short_chunks, calls):
+    out = cqsa.attention(X, X, V, score=GAUSSIAN, options=cqsa.Options(chunks=chunks, threads=2))
+    assert len(calls) > chunks
+    assert all(mirrors for _, mirrors in calls)
+    np.testing.assert_allclose(out, cqsa.attention(X, X.copy(), V, score=GAUSSIAN), rtol=1e-6)
+
+
+@pytest.mark.parametrize(("dtype", "chunks"), [("f4", 1), ("f8", 1), ("f4", 7), ("f8", 5)])
+def test_threads_and_parts_change_no_bit(dtype, chunks, short_chunks, calls, monkeypatch):
     x, v, results = X[0].astype(dtype), V[0].astype(dtype), []
-    for threads, rows in ((1, TOKENS), (2, 48), (3, 1001), (12, TOKENS)):
+    for threads, rows in ((1, TOKENS), (2, 48), (3, 501), (12, TOKENS)):
         monkeypatch.setattr(Pace, "rows", lambda *_, rows=rows: rows)
-        state = cqsa.statistics(x, x, v, score=GAUSSIAN, options=cqsa.Options(threads=threads, chunks=1))
+        state = cqsa.statistics(x, x, v, score=GAUSSIAN, options=cqsa.Options(threads=threads, chunks=chunks))
         results.append(state.acc.tobytes() + state.m.tobytes() + state.l.tobytes())
     assert len(set(results)) == 1
-    assert {(1001, True), (0, False)} < set(calls)  # twelve threads have too few tiles to mirror
+    assert {(501, True), (0, False)} < set(calls)  # twelve threads have too few tiles to mirror
 
 
 def test_equal_terms_keep_their_digits(calls):
@@ -95,6 +108,7 @@ def test_a_rare_label_keeps_its_relative_accuracy(calls):
 
 def test_only_plans_that_are_right_and_gain_are_symmetric():
     assert is_symmetric(X, X, V)
+    assert is_symmetric(X, X, V, options=cqsa.Options(chunks=3))
     assert not is_symmetric(X, X.copy(), V)
     assert not is_symmetric(X, X[:, ::-1], V)
     assert not is_symmetric(X[:, :500], X[:, :500], V[:, :500])
@@ -102,17 +116,18 @@ def test_only_plans_that_are_right_and_gain_are_symmetric():
     for keywords in (
         {"score": None}, {"causal": True}, {"bias": cqsa.alibi([1, 2])}, {"bias": V[0, :, 0]},
         {"mask": V[0, :, 0] > 0.5}, {"score": lambda squared_distance, key: -squared_distance * key},
-        {"options": cqsa.Options(chunks=3)}, {"options": cqsa.Options(kernel="numba")},
+        {"options": cqsa.Options(chunks=4)}, {"options": cqsa.Options(chunks=7)},
+        {"options": cqsa.Options(kernel="numba")},
     ):  # fmt: skip
         assert not is_symmetric(X, X, V, **keywords), keywords
 
 
-def job(keys="x", out="out.h5"):
-    options = cqsa.Options(durable=True, checkpoint_s=0, threads=2)
-    return cqsa.attention("in.h5:/x", f"in.h5:/{keys}", "in.h5:/v", score=GAUSSIAN, out=out, options=options)
+def job(keys="x", out="out.h5", score=GAUSSIAN, **options):
+    options = cqsa.Options(durable=True, checkpoint_s=0, threads=2, **options)
+    return cqsa.attention("in.h5:/x", f"in.h5:/{keys}", "in.h5:/v", score=score, out=out, options=options)
 
 
-def stop_at(row, monkeypatch):
+def stop_at(row, monkeypatch, **options):
     def rows(self, work):
         if work.rows.start >= row:
             raise KeyboardInterrupt
@@ -120,7 +135,7 @@ def stop_at(row, monkeypatch):
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         patch.setattr(Pace, "rows", rows)
-        job()
+        job(**options)
 
 
 @pytest.fixture
@@ -145,11 +160,35 @@ def test_a_resumed_job_has_the_bits_of_an_unbroken_one(files, calls, monkeypatch
     np.testing.assert_array_equal(resumed, cqsa.attention(X, X, V, score=GAUSSIAN))
 
 
-def test_a_job_of_the_ordinary_kernel_goes_on_with_it(files, calls, monkeypatch):
+@pytest.mark.parametrize(("score", "lanes"), [(GAUSSIAN, 1), (cqsa.gaussian(0.004), 2)])
+def test_quorums_resume_within_a_step_with_the_same_bits(score, lanes, files, calls, monkeypatch):
+    """With the narrow kernel, some states have flushed all their weights until they see their own chunk."""
+    keywords = {"score": score, "chunks": 3, "lanes": lanes, "skip": False}
+    unbroken = job(out="whole.h5", **keywords)[...]
+    stop_at(4000, monkeypatch, **keywords)  # within the second step of the first task
+    assert verify_partial("out.h5", rows=64).passed
+    calls.clear()
+    np.testing.assert_array_equal(cqsa.resume("out.h5")[...], unbroken)
+    assert calls[0] == (3024, False)
+    assert calls[-1][1]
+    assert cqsa.verify("out.h5", rows=16).passed
+
+
+def test_a_small_budget_and_lanes_are_symmetric_by_default(tmp_path):
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file.create_dataset("x", (2_000_000, 3), "f4")
+    x = f"{tmp_path}/x.h5:/x"
+    for lanes in (1, 4):
+        options = cqsa.Options(durable=True, lanes=lanes, threads=2)
+        assert is_symmetric(x, x, x, out=tmp_path / "out.h5", memory="16MiB", options=options)
+
+
+@pytest.mark.parametrize("chunks", [None, 3])
+def test_a_job_of_the_ordinary_kernel_goes_on_with_it(chunks, files, calls, monkeypatch):
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("cqsa_arrays.planner.symmetry.MIN_TOKENS", TOKENS + 1)
-        stop_at(3000, monkeypatch)
-    np.testing.assert_array_equal(job()[...], job("copy", "whole.h5")[...])
+        stop_at(3000, monkeypatch, chunks=chunks)
+    np.testing.assert_array_equal(job(chunks=chunks)[...], job("copy", "whole.h5", chunks=chunks)[...])
     assert not calls
 
 

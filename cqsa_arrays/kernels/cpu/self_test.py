@@ -13,12 +13,12 @@ import numpy as np
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.intervals import Causal, Full
-from ...scoring.ranges import Range
 from ...scoring.scores.bias import DistanceBias
 from ...scoring.scores.score import Distance, DotProduct
 from ...system.errors import KernelError
 from ...system.forks import once
 from ...system.machine_code import code_file
+from ..base import KeyBlock
 from .descriptor import Descriptor
 from .driver import compute
 from .processor import processor_name
@@ -121,10 +121,11 @@ def _symmetric_error(variant: Variant) -> float:
     """Return the same for the probe of symmetric mode."""
     tokens, value_dim, score = SYMMETRIC_TOKENS, variant.symmetric_value_dim or 0, Distance(variant.kind, (0.5,))
     x, v = (np.sin(np.arange(tokens * n) ** 1.5).reshape(tokens, n).astype(variant.dtype) for n in (3, value_dim))
-    scratch_bytes, shape = symmetric_sizes(x.itemsize, 1, tokens, 3, value_dim)
+    scratch_bytes, shape = symmetric_sizes(x.itemsize, 1, 1, tokens, 3, value_dim)
     state = BlockStatistics.empty((1, 1, tokens), value_dim, variant.dtype)
-    kernel = SymmetricKernel([np.empty(scratch_bytes, np.uint8)], np.empty(shape))
-    kernel.accumulate(Range(0, tokens), x[None, None], v[None, None], state, Attention(Full(), score), lambda _: None)
+    kernel = SymmetricKernel([np.empty(scratch_bytes, np.uint8)], np.empty(shape), tokens)
+    block = KeyBlock(0, x[None, None], v[None, None])
+    kernel.accumulate(block.tokens, [block], state, Attention(Full(), score), lambda _: None)
     errors, lse, out = [], state.lse()[0, 0], state.output()[0, 0]
     for row, point in enumerate(x.astype(np.float64)):
         squares = np.square((point - x) * score.factors(3)).sum(axis=1)

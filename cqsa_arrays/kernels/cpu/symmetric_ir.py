@@ -1,9 +1,9 @@
 """The attention of points over themselves by a distance, in which one weight serves both directions.
 
 A row's largest score is its own, 0, so all weights share that base. Work item I is a tile of rows. It computes the
-weights of each tile J >= I and adds them to the totals of I. Transposed, it adds them to those of J, once item I - 1
-has done so. Both sides are summed in the same order, and each row gets its tiles in ascending order. A row that is
-computed without mirroring, against all tiles, therefore has the same bits.
+weights of each tile J of the key blocks, in its own chunk from J = I on, and adds them to the totals of I. Transposed,
+it adds them to those of J, once item I - 1 has done so. Both sides are summed in the same order, and each row gets its
+tiles in the order of its keys. So a row has the same bits if it is computed against all tiles, without mirroring.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
 from . import wide
 from .emitter import Emitter
 from .key_sums import clear, wait_turn
-from .records import AttentionCall, Block, Keys, item_of
+from .records import AttentionCall, Block, Keys, Strided, item_of
 from .tiles import SEGMENT_DIM, SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
@@ -27,18 +27,16 @@ from .work_queue import Work, update_atomic
 
 
 class SymmetricCall(AttentionCall):
-    """A call whose only key block has all points. Its work items are the tiles from ``first_tile`` on, of each head."""
+    """A call whose first key block is the chunk of its rows, which see the others. Tokens are places in ``totals``.
+
+    Its work items are the tiles from ``first_tile`` on, of each head.
+    """
 
     # (batch * heads, 1 + Dv, parts, tokens): l and acc in float64. In that arithmetic, a second part has their errors.
     totals, part_stride = Field(POINTER), Field()
     first_tile, items, mirrors = Field(), Field(), Field()
-    passed = Field(POINTER)  # for each item, the token before which it will add nothing more
-
-
-def _unit(e: Emitter, call: SymmetricCall) -> Value:
-    """The factor of all weights, with which no sum of weighted values overflows."""
-    tokens = Keys(call.key_blocks).tokens if e.itemsize == 8 else e.value(SYMMETRIC_TILE_TOKENS)
-    return e.where(call.value_dim > 0, wide.inverse_power(tokens.astype(F64)), 1)
+    unit = Field(F64)  # the factor of all weights, with which no sum of weighted values overflows
+    passed = Field(POINTER)  # for each item, a number that grows with each tile that it has added
 
 
 def _total(e: Emitter, call: SymmetricCall, head: Value, column: Any, token: Value) -> tuple[Value, Value]:
@@ -49,60 +47,60 @@ def _total(e: Emitter, call: SymmetricCall, head: Value, column: Any, token: Val
 
 def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_values: bool) -> None:
     """Complete the totals of a tile of rows. With ``roots``, scores are minus distances, not minus their squares."""
-    keys, heads, number = Keys(call.key_blocks), call.batches * call.heads, call.items - 1 - work.item
+    own, heads, number = Keys(call.key_blocks), call.batches * call.heads, call.items - 1 - work.item
     head, start = number % heads, (call.first_tile + number // heads) * SYMMETRIC_TILE_TOKENS
-    points, values = (x.row(head // call.heads, head % call.heads, e.value(0)) for x in (keys.keys, keys.values))
-    point_stride, value_stride, rows = keys.keys.row_stride, keys.values.row_stride, keys.tokens - start
-    rows, sum_bytes = e.minimum(rows, SYMMETRIC_TILE_TOKENS), (call.value_dim + 1) * e.itemsize
-    square_bytes, block = SQUARE_TOKENS * e.itemsize, Block.on_stack(e)
+    rows, sum_bytes = e.minimum(own.tokens - start, SYMMETRIC_TILE_TOKENS), (call.value_dim + 1) * e.itemsize
+    square_bytes, block, at = SQUARE_TOKENS * e.itemsize, Block.on_stack(e), (head // call.heads, head % call.heads)
     weights, mirrored, own_sums = (work.scratch + i * SQUARE_TOKENS * square_bytes for i in range(3))
     other_sums, queries = (own_sums + sum_bytes * (i * SYMMETRIC_TILE_TOKENS) for i in (1, 2))
-    block.maxima, block.key_stride, unit = e.stack(e.vector, e.tile.vectors), point_stride, _unit(e, call)
+    block.maxima, may_mirror = e.stack(e.vector, e.tile.vectors), call.mirrors != 0
     with e.loop(rows, e.tile.rows) as row, e.loop(e.tile.vectors) as v:
         first = e.minimum(row + v * e.lanes, rows - 1)
-        packed, source = e.at(queries + row * call.head_dim * e.itemsize, 0, v), points + (start + first) * point_stride
-        to_lanes(e, packed, source, point_stride, rows - first, e.itemsize, call.head_dim)
+        packed, source = e.at(queries + row * call.head_dim * e.itemsize, 0, v), own.keys.row(*at, start + first)
+        to_lanes(e, packed, source, own.keys.row_stride, rows - first, e.itemsize, call.head_dim)
 
-    def add_values(pairs: Value, token: Value, count: Value, sums: Value) -> None:
-        _add_values(e, pairs, count, values + token * value_stride, value_stride, call.value_dim, e.at(sums, 1))
+    def add_values(pairs: Value, values: Strided, token: Value, count: Value, sums: Value) -> None:
+        _add_values(e, pairs, count, values.row(*at, token), values.row_stride, call.value_dim, e.at(sums, 1))
 
-    with e.loop(keys.tokens, SYMMETRIC_TILE_TOKENS, e.where(call.mirrors != 0, start, 0)) as other:
-        tokens, mirrors = e.minimum(keys.tokens - other, SYMMETRIC_TILE_TOKENS), (call.mirrors != 0) & (other > start)
-        clear(e, own_sums, sum_bytes * (2 * SYMMETRIC_TILE_TOKENS))
-        with e.loop(rows, SQUARE_TOKENS) as first_row, e.loop(tokens, SQUARE_TOKENS) as key:
-            block.count, first = e.minimum(tokens - key, SQUARE_TOKENS), points + (other + key) * point_stride
-            with e.loop(e.minimum(first_row + SQUARE_TOKENS, rows), e.tile.rows, first_row) as row:
-                block.scores, sums = weights + (row - first_row) * square_bytes, own_sums + row * sum_bytes
-                panel = queries + row * call.head_dim * e.itemsize
-                _set_weights(e, call, block, panel, first, unit.astype(e.scalar), roots=roots, scales=has_values)
-                _add_along_keys(e, block.scores, sums)
-                if has_values:
-                    add_values(block.scores, other + key, block.count, sums)
-            with e.when(mirrors), e.loop(block.count, e.tile.rows) as column:
-                sums = other_sums + (key + column) * sum_bytes
-                _add_along_rows(e, e.at(weights, column), sums)
-                if has_values:
-                    _transpose(e, e.at(weights, column), mirrored)
-                    add_values(mirrored, start + first_row, e.value(SQUARE_TOKENS), sums)
-        with e.when((call.mirrors != 0) & (number >= heads)):
-            wait_turn(e, call.passed, work.item, heads, other + tokens, work.item + heads)
-        _add_to_totals(e, call, own_sums, head, start, rows, (other == 0).astype(start.type))
-        with e.when(mirrors):
-            _add_to_totals(e, call, other_sums, head, other, tokens, (start == 0).astype(start.type))
-        update_atomic("xchg", call.passed + work.item * 8, other + tokens)
+    def add_square(keys: Keys, other: Value, first_row: Value, key: Value, mirrors: Value) -> None:
+        height, first = e.minimum(rows - first_row, SQUARE_TOKENS), keys.keys.row(*at, other + key)
+        block.count, block.key_stride = e.minimum(keys.tokens - other - key, SQUARE_TOKENS), keys.keys.row_stride
+        with e.loop(first_row + height, e.tile.rows, first_row) as row:
+            block.scores, sums = weights + (row - first_row) * square_bytes, own_sums + row * sum_bytes
+            panel = queries + row * call.head_dim * e.itemsize
+            _set_weights(e, call, block, panel, first, roots=roots, scales=has_values)
+            _add_along_keys(e, block.scores, sums)
+            if has_values:
+                add_values(block.scores, keys.values, other + key, block.count, sums)
+        with e.range(height, e.value(SQUARE_TOKENS)) as row, e.loop(SQUARE_TOKENS) as j:  # past the end of the chunk
+            lane = row % e.tile.rows
+            (e.at(weights + (row - lane) * square_bytes, j) + lane * e.itemsize).store(e.value(0, e.scalar))
+        with e.when(mirrors), e.loop(block.count, e.tile.rows) as column:
+            sums = other_sums + (key + column) * sum_bytes
+            _add_along_rows(e, e.at(weights, column), sums)
+            if has_values:
+                _transpose(e, e.at(weights, column), mirrored)
+                add_values(mirrored, own.values, start + first_row, height, sums)
+
+    with e.range(1, call.key_block_count) as index:
+        keys, is_own = own[index], own[index].start == own.start
+        with e.loop(keys.tokens, SYMMETRIC_TILE_TOKENS, e.where(may_mirror & is_own, start, 0)) as other:
+            tokens = e.minimum(keys.tokens - other, SYMMETRIC_TILE_TOKENS)
+            mirrors, passed = may_mirror & (~is_own | (other > start)), index * call.part_stride + other
+            clear(e, own_sums, sum_bytes * (2 * SYMMETRIC_TILE_TOKENS))
+            with e.loop(rows, SQUARE_TOKENS) as first_row, e.loop(tokens, SQUARE_TOKENS) as key:
+                add_square(keys, other, first_row, key, mirrors)
+            with e.when(may_mirror & (number >= heads)):
+                wait_turn(e, call.passed, work.item, heads, passed, work.item + heads)
+            _add_to_totals(e, call, own_sums, head, own.start + start, rows)
+            with e.when(mirrors):
+                _add_to_totals(e, call, other_sums, head, keys.start + other, tokens)
+            update_atomic("xchg", call.passed + work.item * 8, passed)
 
 
 @subroutine
 def _set_weights(
-    e: Emitter,
-    call: SymmetricCall,
-    block: Block,
-    queries: Value,
-    keys: Value,
-    unit: Value,
-    *,
-    roots: bool,
-    scales: bool,
+    e: Emitter, call: SymmetricCall, block: Block, queries: Value, keys: Value, *, roots: bool, scales: bool
 ) -> None:
     """Set ``block.scores`` to the weights of a panel, followed by zeros up to a square."""
 
@@ -114,7 +112,7 @@ def _set_weights(
     multiply(0, False)
     with e.range(SEGMENT_DIM, call.head_dim, SEGMENT_DIM) as first:
         multiply(first, True)
-    scores, size = block.scores, e.lanes * e.itemsize
+    scores, size, unit = block.scores, e.lanes * e.itemsize, call.unit.astype(e.scalar)
     with e.loop(block.count * (e.tile.vectors * size), EXP_KEYS * size) as offset:
         exponents = [e.load(scores + offset, 0, j) for j in range(EXP_KEYS)]
         for j, weight in enumerate(e.exps([-e.intrinsic("sqrt", -x) if roots else x for x in exponents])):
@@ -170,31 +168,28 @@ def _add_values(
 
 
 @subroutine
-def _add_to_totals(
-    e: Emitter, call: SymmetricCall, sums: Value, head: Value, start: Value, tokens: Value, is_first: Value
-) -> None:
-    """Add the sums of a tile to its totals, or begin these."""
+def _add_to_totals(e: Emitter, call: SymmetricCall, sums: Value, head: Value, start: Value, tokens: Value) -> None:
+    """Add the sums of a tile to its totals."""
     with e.loop(call.value_dim + 1) as column, e.loop(tokens, e.tile.rows) as row:
         panel, first = sums + row * (call.value_dim + 1) * e.itemsize, _total(e, call, head, column, start + row)
         for v in range(e.tile.vectors):
             high, low = (part + v * e.lanes * 8 for part in first)
-            with e.when(is_first != 0):
-                for part in (high, low)[: e.itemsize // 4]:
-                    part.store(e.value(0, e.wide))
             wide.add_to_sum(e, high, low, e.splat(e.value(1.0, F64)), e.load(panel, column, v).astype(F64))
 
 
 def write_rows(e: Emitter, call: SymmetricCall, work: Work) -> None:
-    """Make complete totals the state of rows that had seen no key."""
-    item, acc, unit = item_of(e, call, work.item), work.scratch, e.splat(_unit(e, call))
+    """Merge complete totals into the state of their rows."""
+    item, acc = item_of(e, call, work.item), work.scratch
     with e.loop(item.stop_row, e.lanes, item.first_row) as row:
         head, count = item.batch * call.heads + item.head, item.stop_row - row
 
         def total(column: Any) -> Value:
             return wide.whole_sum(e, *_total(e, call, head, column, call.query_start + row))
 
-        factors = merge_weights(e, call, item, row, count, e.value(0, e.wide), total(0), unit)
+        factors = merge_weights(e, call, item, row, count, e.value(0, e.wide), total(0), e.splat(call.unit))
         with e.when(call.value_dim > 0):
+            stored = call.acc.row(item.batch, item.head, row), call.acc.row_stride, count
+            to_lanes(e, acc, *stored, e.itemsize, call.value_dim)
             with e.loop(call.value_dim) as column:
-                e.store(merged_acc(e, e.splat(0), total(column + 1), factors), acc, column, 0)
-            to_rows(e, acc, call.acc.row(item.batch, item.head, row), call.acc.row_stride, count, call.value_dim)
+                e.store(merged_acc(e, e.load(acc, column, 0), total(column + 1), factors), acc, column, 0)
+            to_rows(e, acc, *stored, call.value_dim)

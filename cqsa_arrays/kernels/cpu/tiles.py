@@ -133,10 +133,10 @@ def largest_scratch_bytes(dtype: str, rows: int, head_dim: int, value_dim: int, 
 
 
 def symmetric_sizes(
-    itemsize: int, heads: int, tokens: int, head_dim: int, value_dim: int
+    itemsize: int, heads: int, chunks: int, tokens: int, head_dim: int, value_dim: int
 ) -> tuple[int, tuple[int, ...]]:
-    """Return the bytes of a thread's scratch in symmetric mode, and the shape of the float64 totals."""
+    """Return the bytes of a thread's scratch in symmetric mode, and the shape of the float64 totals of ``chunks``."""
     elements = 2 * SQUARE_TOKENS**2 + SYMMETRIC_TILE_TOKENS * (2 * (1 + value_dim) + head_dim)
     # Whole tiles, and room for a vector that begins at the last token.
     padded = tokens + -tokens % SYMMETRIC_TILE_TOKENS + 24
-    return elements * itemsize, (heads * (1 + value_dim) * (itemsize // 4), padded)
+    return elements * itemsize, (heads * (1 + value_dim) * (itemsize // 4), chunks, padded)

@@ -107,11 +107,10 @@ class SymmetricAttention(_Attention):
     def __init__(self, problem: Problem, slots_of: Slots) -> None:
         load_symmetric(problem)
         symmetric = preload("cqsa_arrays.kernels.cpu.symmetric")
-        self._kernel = symmetric.SymmetricKernel(slots_of("scratch"), slots_of("totals")[0])
+        self._kernel = symmetric.SymmetricKernel(slots_of("scratch"), slots_of("totals")[0], problem.key_tokens)
 
     def accumulate(self, part: Part, state: State) -> None:
-        (block,), statistics = key_blocks(part), BlockStatistics(**state)
-        self._kernel.accumulate(part.rows.tokens, block.keys, block.values, statistics, part.attention, part.done)
+        self._kernel.accumulate(part.rows.tokens, key_blocks(part), BlockStatistics(**state), part.attention, part.done)
 
 
 class HostAttention(_Attention):

@@ -82,7 +82,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
             size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, *dims))
             return (Buffer("temporaries", "tiles of the kernel", MEMORY, (sizes.threads, size_bytes), "uint8"),)
         if is_symmetric(problem, sizes):
-            size_bytes, shape = symmetric_sizes(problem.compute_itemsize, sizes.query_heads, problem.key_tokens, *dims)
+            quorum = sizes.query_heads, sizes.key_slots, min(sizes.key_chunk, problem.key_tokens)
+            size_bytes, shape = symmetric_sizes(problem.compute_itemsize, *quorum, *dims)
             return (
                 Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8"),
                 Buffer("totals", "sums in float64", MEMORY, (1, *shape), "float64"),
