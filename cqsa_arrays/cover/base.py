@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Protocol, Self
 
+from ..compat.deprecation import deprecated_property
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
@@ -57,6 +58,9 @@ class Cover(ABC):
     queries: Cut
     keys: Cut
     mask: Mask
+
+    longest_query_range = deprecated_property("Cover", "longest_query_range", "queries.longest")
+    longest_key_range = deprecated_property("Cover", "longest_key_range", "keys.longest")
 
     def __post_init__(self) -> None:
         for argument, cut in (("queries", self.queries), ("keys", self.keys)):

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ..compat.deprecation import deprecated_property
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
@@ -94,6 +95,7 @@ class CqsCover(Cover):
     """
 
     name = "cqs"
+    quorum_size = deprecated_property("CqsCover", "quorum_size", "marks.size")
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -41,7 +41,7 @@ class TileTask:
         return self.keys.overlapping(self.mask.runs(self.queries) if len(self.queries) else ())
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class RectangularCover(Cover):
     """Task i is query tile i against all key blocks; there may be any number of tiles and of blocks.
 
