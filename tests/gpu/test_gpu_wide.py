@@ -90,7 +90,7 @@ def test_distances(dtype, dim, width):
     ("dtype", "dim", "value_dim", "name"),
     [
         ("f2", 24, 24, "all hooks"), ("bfloat16", 24, 24, "full"), ("f2", 1100, 8, "full"), ("f4", 8, 1100, "full"),
-        ("f4", 1100, 8, "laplacian"), ("f8", 130, 70, "full"),
+        ("f4", 1100, 8, "laplacian"), ("f8", 130, 70, "full"), ("f2", 32768, 8, "full"), ("f4", 20_000, 8, "full"),
     ],
 )  # fmt: skip
 @pytest.mark.mock_ci(75, cases="bfloat16-24-24-full-top|f2-1100-8-full-sums")
