@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import math
 import os
-import platform
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from itertools import product
 from typing import TYPE_CHECKING, Any
@@ -20,8 +18,6 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError, StorageError
-from ..system.forks import once
-from ..system.limits import has_room_for_compiler
 from ..system.ordered import in_order, threads_for
 from ..system.units import format_bytes
 from ..system.wording import Choice, Phrase
@@ -37,9 +33,6 @@ if TYPE_CHECKING:
 BLOCK_TOKENS = 256
 """Tokens generated from one state of the random generator. Never change this: it would change the numbers of every
 seed."""
-
-COMPILED_ELEMENTS = 1 << 27
-"""From this many elements on, the compiled generator repays its compilation. The first blocks do not wait for it."""
 
 MAX_SEED = (1 << 128) - 1
 # Maximum elements of a vector, because many tokens are generated at once. Attention accepts at most 1024.
@@ -176,46 +169,26 @@ def make_inputs(
 
 def normal_block(spec: InputSpec, name: str, batch: int, heads: Range, tokens: Range) -> np.ndarray:
     """Generate a block of data set ``name``: (1, heads, tokens, dim), float32, or float64 if stored so."""
-    _, all_heads, all_tokens, dim = spec.shapes[name]
+    _, all_heads, _, dim = spec.shapes[name]
     wide = np.dtype("f8") if spec.dtype == "float64" else np.dtype("f4")
     first, past = tokens.start // BLOCK_TOKENS, -(-tokens.stop // BLOCK_TOKENS)
     block = np.empty((len(heads), past - first, BLOCK_TOKENS * dim), wide)
-    is_large = spec.size_bytes // SUPPORTED[spec.dtype].itemsize >= COMPILED_ELEMENTS
-    is_early = ((batch * all_heads + heads.start) * all_tokens + tokens.start) * dim < COMPILED_ELEMENTS // 64
-    fill = _compiled_fill() if is_large and not is_early and wide == np.float32 else None
     for h, of_head in enumerate(block, heads.start):
-        counter = first, batch * all_heads + h, "qkv".index(name)
-        if fill is None or not fill(of_head, int(spec.seed), counter):
-            _fill_by_numpy(of_head, spec.seed, counter)
+        _fill(of_head, spec.seed, (first, batch * all_heads + h, "qkv".index(name)))
     if spec.scale != 1:
         block *= spec.scale
     skipped = tokens.start - first * BLOCK_TOKENS
     return block.reshape(1, len(heads), -1, dim)[:, :, skipped : skipped + len(tokens)]
 
 
-def _fill_by_numpy(out: np.ndarray, seed: int, counter: tuple[int, int, int]) -> None:
-    """Fill row i of ``out`` from the counter ``(0, counter[0] + i, *counter[1:])``. This defines the numbers."""
+def _fill(out: np.ndarray, seed: int, counter: tuple[int, int, int]) -> None:
+    """Fill row i of ``out`` from the counter ``(0, counter[0] + i, *counter[1:])``."""
     bits = np.random.Philox(key=seed, counter=[0, *counter])
     generator, state = np.random.Generator(bits), bits.state
     for number, row in enumerate(out, counter[0]):
         state["state"]["counter"][1] = number
         bits.state = state  # ten times as fast as a new generator
         generator.standard_normal(dtype=out.dtype, out=row)
-
-
-@once
-def _compiled_fill() -> Callable[..., bool] | None:
-    """Return the compiled generator, if it can run and gives the numbers of this NumPy."""
-    # Elsewhere, NumPy's compiler may have fused a product and a sum, which would change a number in millions.
-    if platform.machine() != "x86_64" or not has_room_for_compiler():
-        return None
-    from .normals import fill_normal
-
-    compiled, expected = np.zeros((2, 2, 1 << 15), np.float32)
-    _fill_by_numpy(expected, 1, (2, 3, 4))
-    with suppress(ArgumentError):  # Numba is set to compile nothing
-        fill_normal(compiled, 1, (2, 3, 4))
-    return fill_normal if np.array_equal(compiled, expected) else None
 
 
 class _Report:

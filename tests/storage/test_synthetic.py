@@ -2,7 +2,6 @@
 
 import json
 import os
-import platform
 import tracemalloc
 
 import h5py
@@ -12,7 +11,7 @@ from support.cases.storage_files import BFLOAT16, DTYPES, normal, peak_bytes, qk
 from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, normals, open_file, synthetic
+from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, open_file
 from cqsa_arrays.storage.synthetic import normal_block
 from cqsa_arrays.system import ordered
 from cqsa_arrays.system.errors import ArgumentError
@@ -70,7 +69,6 @@ def released_numbers(spec, name):
     return (blocks.reshape(batch, heads, -1, dim)[:, :, :tokens] * spec.scale).astype(spec.dtype)
 
 
-@pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize(
     "changes",
     [
@@ -81,22 +79,11 @@ def released_numbers(spec, name):
     ],
     ids=["float32", "float16", "float64", "bfloat16"],
 )
-def test_threads_give_the_numbers_of_the_releases(tmp_path, monkeypatch, changes, compiled):
+def test_threads_give_the_numbers_of_the_releases(tmp_path, monkeypatch, changes):
     monkeypatch.setattr(ordered, "processors", lambda: 3)
-    if compiled and platform.machine() == "x86_64":
-        monkeypatch.setattr(synthetic, "COMPILED_ELEMENTS", 0)
-        assert synthetic._compiled_fill() is not None
     make_inputs(tmp_path / "x.h5", spec := _variant(**changes))
     for name in "qkv":
         assert _logical(tmp_path / "x.h5", name).tobytes() == released_numbers(spec, name).tobytes()
-
-
-def test_the_layers_of_the_ziggurat_are_numpys():
-    """A threshold that is off by one would change one number in 2^31. Numba has a copy of NumPy's tables."""
-    tables = pytest.importorskip("numba.np.random._constants")
-    assert np.array_equal(normals.INSIDE, tables.ki_float)
-    assert np.array_equal(normals.SIGNED_WIDTHS[:256], tables.wi_float)
-    assert np.array_equal(normals.HEIGHTS, tables.fi_float)
 
 
 def test_blocks_of_any_size_are_parts_of_one_sequence():
