@@ -6,8 +6,8 @@ Its key has all that the checks and the plan read of a request. A call for which
 from __future__ import annotations
 
 import sys
-from collections.abc import Hashable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -16,10 +16,13 @@ from ..planner.reduction import Scored
 from ..planner.whole import Stateless
 from ..scoring.masking.intervals import Causal, Window
 from ..scoring.scores.score import Distance
-from ..storage import Layout, TokenSource, as_array
+from ..storage import DeviceSource, HostSource, Layout, TokenSource, as_array, converted, unconverted
 from ..storage.adapters import is_plain
+from ..storage.converted import RepeatedHeads
+from ..storage.inputs import Inputs
 from ..storage.libraries.device import with_usual_strides
 from ..storage.libraries.host import base_memmap
+from ..storage.source import content_key
 from ..system.devices import MIN_GPU_FLOPS
 from ..system.limits import processors
 from .options import DEFAULTS
@@ -32,7 +35,24 @@ MAX_PAIRS, MAX_FLOPS = 1 << 22, MIN_GPU_FLOPS // 2
 # Arguments of these classes cannot change, and are small.
 _VALUES = frozenset((type(None), bool, int, float, str, type, Causal, Window, Distance))
 _KEY_AXES = {"k": -2, "v": -2, "bias": -1, "mask1": -1}
-_CALLS: dict[Hashable, tuple[WholeCall, dict[str, Layout]]] = {}
+
+
+class _Input(NamedTuple):
+    """How the argument ``name`` becomes a source: with elements of ``dtype``, and each head so many ``times``."""
+
+    name: str
+    layout: Layout
+    dtype: np.dtype
+    times: int
+
+    def source(self, arrays: Mapping[str, Any]) -> TokenSource:
+        kind = HostSource if type(array := arrays[self.name]) is np.ndarray else DeviceSource
+        source = converted(kind(array, self.layout, self.name), self.dtype, self.name)
+        return source if self.times == 1 else RepeatedHeads(source, self.times)
+
+
+# A call, its inputs by key, and any check of elements, which must be false as it was for the first call.
+_CALLS: dict[Hashable, tuple[WholeCall, dict[Hashable, _Input], Callable[[Mapping[str, Any]], bool] | None]] = {}
 
 
 def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
@@ -80,25 +100,46 @@ def run_cached(request: Request, key: Hashable, arrays: Mapping[str, Any]) -> di
     """Return the results of a call like an earlier one; None if there was none, or as ``WholeCall.run`` does."""
     if (cached := _CALLS.get(key)) is None:
         return None
-    call, layouts = cached
-    inputs: dict[Hashable, Any] = {name: layout.logical(arrays[name]) for name, layout in layouts.items()}
-    return call.run(request, inputs if call.gpu is None else {n: with_usual_strides(x) for n, x in inputs.items()})
+    (call, inputs, needs_float64), in_place, sources = cached, dict[Hashable, Any](), {}
+    if needs_float64 is not None and needs_float64(arrays):
+        return None
+    for name, one in inputs.items():
+        if type(name) is str:
+            view = one.layout.logical(arrays[name])
+            in_place[name] = view if call.gpu is None else with_usual_strides(view)
+        else:
+            sources[name] = one.source(arrays)
+    return call.run(request, in_place, sources)
 
 
 def remember(
     key: Hashable, arrays: Mapping[str, Any], passes: Sequence[Pass], call: WholeCall,
     sources: Mapping[Hashable, TokenSource],
 ) -> None:  # fmt: skip
-    """Keep a ``call`` that is small, uses the ``arrays`` in place, and whose checks have not read their elements."""
-    first = passes[0]
-    if not sources.keys() <= arrays.keys() or (len(passes) > 1 and passes[-1].request.out is not None):
+    """Keep a ``call`` that is small, and whose ``sources`` can be made again from the ``arrays``."""
+    first, inputs, request, recheck = passes[0], dict[Hashable, _Input](), passes[0].request, None
+    if not call.may_grow or (len(passes) > 1 and passes[-1].request.out is not None):
         return
-    if type(Scored.of(first.request.reduction)).needs_float64 is not Scored.needs_float64:
-        return
-    if isinstance(reduction := first.request.reduction, Stateless) and not first.gpus:
-        pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
+    if isinstance(request.reduction, Stateless) and not first.gpus:
+        pairs, pair_flops = request.reduction.max_work(first.inputs, first.attention)
         if pairs > MAX_PAIRS or pairs * pair_flops > MAX_FLOPS or isinstance(call.steps[0][0], HostStep):
+            return
+    for place, source in sources.items():
+        name, stored = str(place[0] if isinstance(place, tuple) else place), unconverted(source)
+        inputs[place] = one = _Input(name, stored.layout, source.dtype, source.shape[1] // stored.shape[1])
+        if name not in arrays or (
+            name != place and content_key(unconverted(one.source(arrays))) != content_key(stored)
+        ):
+            return
+    if type(scored := Scored.of(request.reduction)).needs_float64 is not Scored.needs_float64:
+        q, k = (next(one for one in inputs.values() if one.name == name) for name in "qk")
+        score, is_masked = first.attention.score, request.mask is not None or request.bias is not None
+
+        def check(arrays: Mapping[str, Any]) -> bool:
+            return scored.needs_float64(Inputs(q=q.source(arrays), k=k.source(arrays)), score, is_masked=is_masked)
+
+        if (recheck := check)(arrays):
             return
     if len(_CALLS) >= MAX_CALLS:
         _CALLS.clear()
-    _CALLS[key] = call, {str(name): source.layout for name, source in sources.items()}
+    _CALLS[key] = call, inputs, recheck

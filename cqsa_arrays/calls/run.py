@@ -32,7 +32,7 @@ from .results import file_outputs, handed_back, result_arrays, stored_results, u
 from .resumable.share import NO_SIGNALS, require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import announced, may_skip, seems_to_skip, skipping
-from .whole import plan_whole, read_inputs
+from .whole import plan_whole
 
 
 def run_call(request: Request) -> dict[str, Any]:
@@ -49,7 +49,7 @@ def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]]
         first = may_skip(passes[0])
         if not seems_to_skip(passes[0], first) and (whole := plan_whole(passes)):  # all is in memory, and fits
             call, sources = whole
-            results = call.run(passes[-1].request, read_inputs(passes[0], sources))
+            results = call.run(passes[-1].request, {}, sources)
             if results is not None and described is not None and first is None:
                 remember(*described, passes, call, sources)
         if results is None:

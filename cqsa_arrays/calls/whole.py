@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, cast
@@ -51,23 +50,29 @@ class WholeCall:
     """The kernel of each pass, the keys of its inputs by name, and its outputs. It refers to no arrays.
 
     ``models`` names for each result the argument whose library it gets, if any. ``waits``: other libraries than CuPy
-    own inputs on the ``gpu``, and may reuse their memory on other streams.
+    own inputs on the ``gpu``, and may reuse their memory on other streams. Copies of inputs on the host have the type
+    ``real``. ``may_grow``: the budget has room for copies of twice the size.
     """
 
     steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]]
     models: dict[str, str]
     gpu: int | None
     waits: bool
+    real: np.dtype
+    may_grow: bool
 
-    def run(self, request: Request, inputs: dict[Hashable, Any]) -> dict[str, Any] | None:
+    def run(
+        self, request: Request, inputs: dict[Hashable, Any], sources: Mapping[Hashable, TokenSource]
+    ) -> dict[str, Any] | None:
         """Return the results by name; None if memory or a kernel is lacking, for which the executor has remedies.
 
-        ``request`` is that of the last pass, and ``inputs`` are as kernels read them.
+        ``request`` is that of the last pass. ``inputs`` are as kernels read them; the others come from ``sources``.
         """
         try:
             if self.gpu is None:
-                return self._run(request, inputs)
+                return self._run(request, inputs | _host_arrays(sources, self.real) if sources else inputs)
             with gpu_scope(self.gpu):
+                inputs |= {key: cast("MemorySource", source).array for key, source in sources.items()}
                 results = self._run(request, inputs)
         except (KernelError, MemoryError, DeviceMemoryError):
             return None
@@ -112,26 +117,27 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenS
         if keys is None or (kernel := _kernel(one, threads)) is None:
             return None
         steps.append((kernel, keys, one.outputs))
-    needed_bytes = max(kernel.size_bytes for kernel, _, _ in steps)
+    needed_bytes, real, copied = max(kernel.size_bytes for kernel, _, _ in steps), _real(passes[0]), 0
     if copies := [source for key, source in sources.items() if not isinstance(key, str)]:
-        real = _real(passes[0])
-        needed_bytes += sum(math.prod(source.shape) for source in copies) * real.itemsize
-        needed_bytes += 2 * SLICE_BYTES + max(source.staging_bytes(real) for source in copies)
+        copied = sum(math.prod(source.shape) for source in copies)
+        needed_bytes += copied * real.itemsize + 2 * SLICE_BYTES + max(one.staging_bytes(real) for one in copies)
     for one in () if gpus else passes:
         needed_bytes += 0 if one.request.out is not None else sum(output.size_bytes for output in one.outputs)
-    if not _fits(needed_bytes, passes[-1], threads):
+    if (spare_bytes := _room_bytes(passes[-1], threads) - needed_bytes) < 0:
         return None
+    may_grow = copied <= min(spare_bytes // real.itemsize, MAX_COPIED_ELEMENTS // 2)
     returned = request.reduction.returns if request.out is None and request.reduction.keeps_library else ()
     given = (getattr(array, "array", array) for array in request.arrays.values() if type(array) is not Pending)
     waits = bool(gpus) and not all(map(is_cupy, given))
     models = {name: request.reduction.labelled_like(name)[0] for name in returned}
-    return WholeCall(steps, models, gpus[0].index if gpus else None, waits), sources
+    return WholeCall(steps, models, gpus[0].index if gpus else None, waits, real, may_grow), sources
 
 
 def _input_keys(one: Pass, sources: dict[Hashable, TokenSource]) -> dict[str, Hashable] | None:
     """Return a key for each input that the kernel reads, and add those of the caller to ``sources``.
 
-    It is the name of the array if that is used in place, or else a key of the copy. None: the pass is streamed.
+    It is the name of the array if that is used in place, or else a tuple that begins with it.
+    None: the pass is streamed.
     """
     index, real, keys, copied = one.gpus[0].index if one.gpus else None, _real(one), dict[str, Hashable](), 0
     if one.gpus and (gpu_of_results(one) != index or is_computed(one.attention.mask)):
@@ -145,7 +151,7 @@ def _input_keys(one: Pass, sources: dict[Hashable, TokenSource]) -> dict[str, Ha
             can_copy = is_repeated if one.gpus else type(unconverted(source)) is HostSource
             if not can_copy or copied > MAX_COPIED_ELEMENTS:
                 return None
-            keys[name] = content_key(source) or (name, type(source))
+            keys[name] = name, source.shape, source.dtype
         if name in keys and type(source) is not Pending:
             sources[keys[name]] = source
     return keys
@@ -155,14 +161,15 @@ def _real(one: Pass) -> np.dtype:
     return SUPPORTED[compute_dtype(one.rows.dtype)]
 
 
-def _fits(needed_bytes: int, one: Pass, threads: int) -> bool:
+def _room_bytes(one: Pass, threads: int) -> float:
     budget = resolve_budget(one.request.memory, one.request.options, None, one.gpus)
     if one.gpus:
         room_of_gpu = min(budget.memory_bytes - one.request.earlier_device_bytes, MAX_WORKSPACE_BYTES)
-        return needed_bytes <= room_of_gpu and (budget.host_bytes or 0) >= MIN_HOST_BYTES
-    room = room_bytes()  # a thread that the system refuses cannot be handled
-    has_room = room is None or needed_bytes + threads * stack_bytes() + HEAP_BYTES <= room * DEFAULT_SHARE
-    return has_room and needed_bytes <= budget.memory_bytes
+        return room_of_gpu if (budget.host_bytes or 0) >= MIN_HOST_BYTES else -1
+    if (room := room_bytes()) is None:
+        return budget.memory_bytes
+    # A thread that the system refuses cannot be handled.
+    return min(budget.memory_bytes, room * DEFAULT_SHARE - threads * stack_bytes() - HEAP_BYTES)
 
 
 def _kernel(one: Pass, threads: int) -> WholeKernel | None:
@@ -184,7 +191,7 @@ def _device_s(reduction: Stateless, one: Pass) -> float:
 @lru_cache(maxsize=256)
 def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
     """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
-    if gpu:  # ``read_inputs`` has copied repeated heads
+    if gpu:  # ``WholeCall.run`` has copied repeated heads
         problem = problem.with_operands(**{name: replace(one, in_place=True) for name, one in problem.inputs})
     chosen = whole_candidate(problem, Machine(threads, 0, _RATES, gpu, Blocked.of(problem.reduction).tile_rows))
     if chosen is None or chosen.part_rows < problem.query_tokens:
@@ -195,16 +202,18 @@ def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
     return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan) if gpu else HostStep(plan)
 
 
-def read_inputs(first: Pass, sources: Mapping[Hashable, TokenSource]) -> dict[Hashable, Any]:
+def _host_arrays(sources: Mapping[Hashable, TokenSource], real: np.dtype) -> dict[Hashable, Any]:
     """Return the inputs as kernels read them. Copies share one block, which the C heap reuses for the next call."""
-    copied = {key: source for key, source in sources.items() if not (isinstance(key, str) or first.gpus)}
-    with gpu_scope(first.gpus[0].index) if first.gpus else nullcontext():
-        inputs = {key: cast("MemorySource", source).array for key, source in sources.items() if key not in copied}
-    if copied:
+    inputs: dict[Hashable, Any] = {
+        key: cast("MemorySource", source).array for key, source in sources.items() if isinstance(key, str)
+    }
+    contents = {key: content_key(source) or key for key, source in sources.items() if key not in inputs}
+    if copies := {content: sources[key] for key, content in contents.items()}:
         load_conversions()
-        block = np.empty(sum(math.prod(source.shape) for source in copied.values()), _real(first))
-        for key, source in copied.items():
-            size, dtype = math.prod(source.shape), _BOOL if source.dtype == _BOOL else block.dtype
-            inputs[key], block = block[:size].view(dtype)[:size].reshape(source.shape), block[size:]
-            source.read(Range(0, source.shape[0]), Range(0, source.shape[1]), Range(0, source.shape[2]), inputs[key])
+        block = np.empty(sum([math.prod(source.shape) for source in copies.values()]), real)
+        for content, source in copies.items():
+            size, (batches, heads, tokens, _) = math.prod(source.shape), source.shape
+            copy, block = block[:size].view(_BOOL)[:size] if source.dtype == _BOOL else block[:size], block[size:]
+            source.read(Range(0, batches), Range(0, heads), Range(0, tokens), copy := copy.reshape(source.shape))
+            inputs |= {key: copy for key, own in contents.items() if own == content}
     return inputs

@@ -13,6 +13,7 @@ from support import tiny_library
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
+from cqsa_arrays.calls.whole import WholeCall
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]
@@ -34,7 +35,8 @@ def no_work(monkeypatch):
     def refuse(*_: object, **__: object) -> None:
         raise AssertionError("work was begun")
 
-    for name in ("run_lanes", "make_ready", "read_inputs"):
+    monkeypatch.setattr(WholeCall, "run", refuse)
+    for name in ("run_lanes", "make_ready"):
         monkeypatch.setattr(job, name, refuse)
 
 

@@ -5,12 +5,14 @@ from unittest import mock
 import numpy as np
 import pytest
 from support.whole_calls import (
+    PlannedError,
     as_whole,
     assert_same_both_ways,
     assert_whole_plan_fits,
     by_executor,
     described,
     drawn_call,
+    least_whole_budget,
     operation_calls,
 )
 
@@ -128,3 +130,49 @@ def test_a_check_of_values_is_made_in_each_call() -> None:
     x = np.random.default_rng(0).random((9, 3), "f4")
     dtypes = [cqsa.top_k(x * size, x * size, 2, device="cpu")[0].dtype for size in (1, 1e-30, 1)]
     assert dtypes == ["f4", "f8", "f4"]
+
+
+def converted_calls():
+    """Calls by name whose inputs the kernels cannot read in place, as functions of three arrays of float64."""
+    return {
+        "float16": lambda q, k, v: cqsa.attention(q.astype("f2"), k.astype("f2"), v.astype("f2"), device="cpu"),
+        "promoted": lambda q, k, v: cqsa.attention(q.astype("f4"), k, (9 * v).astype("i2"), device="cpu"),
+        "gaps": lambda q, k, v: cqsa.attention(q[..., ::2], k[..., ::2], v, device="cpu"),
+        "wide bias": lambda q, k, v: cqsa.log_sum_exp(q.astype("f4"), k.astype("f4"), bias=v[0, :, :9], device="cpu"),
+        "integer mask": lambda q, k, v: cqsa.log_sum_exp(q, k, mask=(v[0, :, :9] > -1).astype(int), device="cpu"),
+        "repeated heads": lambda q, k, v: cqsa.column_sums(q, k[:1], device="cpu"),
+        "top_k": lambda q, k, v: cqsa.top_k(q.astype("f4"), k.astype("f2"), 2, device="cpu"),
+    }
+
+
+@pytest.mark.parametrize("name", converted_calls())
+def test_a_loop_that_copies_its_inputs_is_checked_once(name, monkeypatch) -> None:
+    monkeypatch.setattr(call_cache, "_CALLS", {})
+    call, steps = converted_calls()[name], np.random.default_rng(0).standard_normal((3, 3, 2, 9, 16))
+    with mock.patch.object(run, "check_call", wraps=run.check_call) as checks:
+        results = [described(call(*arrays)) for arrays in steps]
+    assert checks.call_count == 1
+    with by_executor():
+        assert results == [described(call(*arrays)) for arrays in steps]
+
+
+def test_inputs_that_were_one_array_may_differ_in_the_next_call() -> None:
+    q, k, v = np.random.default_rng(0).standard_normal((3, 2, 11, 8)).astype("f2")
+    cqsa.attention(q, q, q, device="cpu")
+    assert_same_both_ways(cqsa.attention, q, k, v, device="cpu")
+
+
+def test_a_cached_call_still_refuses_the_elements_of_a_mask() -> None:
+    x = np.ones((5, 8))
+    cqsa.attention(x, x, x, mask=np.ones((5, 5), int), device="cpu")
+    with pytest.raises(cqsa.ArgumentError, match="only 0 and 1"):
+        cqsa.attention(x, x, x, mask=np.full((5, 5), 2), device="cpu")
+
+
+def test_copies_of_growing_keys_stay_within_the_budget(monkeypatch) -> None:
+    monkeypatch.setattr(call_cache, "_CALLS", {})
+    x = np.ones((8000, 16), "f2")
+    memory = least_whole_budget(cqsa.attention, x[:1], x[:4100], x[:4100], device="cpu")
+    cqsa.attention(x[:1], x[:4100], x[:4100], device="cpu", memory=memory)
+    with as_whole(), pytest.raises(PlannedError):
+        cqsa.attention(x[:1], x, x, device="cpu", memory=memory)

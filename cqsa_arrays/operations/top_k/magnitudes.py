@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 from typing import cast
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct, Score
+from ...storage import HostSource, Shape4
 from ...storage.content import BLOCK_TOKENS, sample_blocks
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
@@ -54,17 +56,29 @@ def _exponents(inputs: Inputs, score: Score, is_masked: bool) -> np.ndarray:
 
 
 def _sampled_pairs(inputs: Inputs) -> np.ndarray:
-    """Return queries and keys of the same heads, (2, blocks, BLOCK_TOKENS, dim). No token is paired with itself."""
-    (_, heads, queries, dim), (_, key_heads, keys, _) = inputs.q.shape, inputs.k.shape
-    blocks = sample_blocks(inputs.q.shape)
-    blocks = blocks[:: -(-len(blocks) // min(MAX_BLOCKS, max(1, MAX_ELEMENTS // (BLOCK_TOKENS * dim))))]
-    pairs, places = np.empty((2, len(blocks), BLOCK_TOKENS, dim)), np.arange(BLOCK_TOKENS)
-    for i, block in enumerate(blocks):
-        start = max(0, min(block.tokens.start * keys // queries, keys - BLOCK_TOKENS))
-        own = Range(start, min(keys, start + BLOCK_TOKENS))
-        sides = (inputs.q, block.head, block.tokens), (inputs.k, block.head // (heads // key_heads), own)
-        for side, (source, head, tokens) in enumerate(sides):
-            read = pairs[side, i, : len(tokens)]
-            source.read(Range(block.batch, block.batch + 1), Range(head, head + 1), tokens, read[None, None])
-            pairs[side, i] = read[(places + side) % len(tokens)]
+    """Return queries and keys of the same heads, (2, blocks, BLOCK_TOKENS, dim)."""
+    places = _places(inputs.q.shape, inputs.k.shape)
+    pairs = np.empty((2, *places.shape[2:], inputs.q.shape[3]))
+    for source, blocks, (batches, heads, tokens) in zip((inputs.q, inputs.k), pairs, places, strict=True):
+        if type(source) is HostSource:
+            blocks[...] = source.array[batches, heads, tokens]
+            continue
+        for block, *indices in zip(blocks, batches, heads, tokens, strict=True):
+            box = [Range(int(own.min()), int(own.max()) + 1) for own in indices]
+            source.read(box[0], box[1], box[2], block[None, None, : len(box[2])])
+            block[...] = block[indices[2] - box[2].start]
     return pairs
+
+
+@lru_cache(maxsize=64)
+def _places(q_shape: Shape4, k_shape: Shape4) -> np.ndarray:
+    """Return (batch, head, token) of each side, (2, 3, blocks, BLOCK_TOKENS). No token is paired with itself."""
+    (_, heads, queries, dim), (_, key_heads, keys, _), blocks = q_shape, k_shape, sample_blocks(q_shape)
+    blocks = blocks[:: -(-len(blocks) // min(MAX_BLOCKS, max(1, MAX_ELEMENTS // (BLOCK_TOKENS * dim))))]
+    batch, head, start, length = np.array([(b.batch, b.head, b.tokens.start, len(b.tokens)) for b in blocks]).T[
+        ..., None
+    ]
+    key_start = np.array([[max(0, min(one.tokens.start * keys // queries, keys - BLOCK_TOKENS))] for one in blocks])
+    steps = np.arange(BLOCK_TOKENS)
+    of_keys = batch, head // (heads // key_heads), key_start + (steps + 1) % min(keys, BLOCK_TOKENS)
+    return np.array([np.broadcast_arrays(batch, head, start + steps % length), np.broadcast_arrays(*of_keys)])
