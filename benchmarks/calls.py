@@ -115,6 +115,33 @@ def loop_cases() -> Iterator[Loop]:
         lambda _: cqsa.log_sum_exp(a, b, score=cqsa.gaussian(1.0), bias=weights, device="cpu"),
         lambda _: torch.logsumexp(tensor(weights) - torch.cdist(tensor(a), tensor(b)) ** 2 / 2, 1),
     )
+    yield from operation_cases()
+
+
+def operation_cases() -> Iterator[Loop]:
+    """Yield the same for the other operations on pairs, and for attention with options that change nothing."""
+    import torch
+
+    attend, options = torch.nn.functional.scaled_dot_product_attention, cqsa.Options(sync=False)
+    arrays = list(np.random.default_rng(0).standard_normal((4, 1, 4, 256, DIM), "float32"))
+    q, k, v, grad = map(torch.from_numpy, arrays)
+    leaves = [tensor.clone().requires_grad_() for tensor in (q, k, v)]
+    yield (
+        "4 heads, N = 256, with `Options(sync=False)`",
+        lambda _: cqsa.attention(*arrays[:3], device="cpu", options=options),
+        lambda _: attend(q, k, v),
+    )
+    yield (
+        "the same, forward and backward",
+        lambda _: cqsa.attention_backward(*arrays, device="cpu"),
+        lambda _: torch.autograd.grad(attend(*leaves), leaves, grad),
+    )
+    yield "the same, `top_k` of 5", lambda _: cqsa.top_k(*arrays[:2], 5, device="cpu"), lambda _: (q @ k.mT).topk(5)
+    yield (
+        "the same, `column_sums`",
+        lambda _: cqsa.column_sums(*arrays[:2], device="cpu"),
+        lambda _: (q @ k.mT / DIM**0.5).softmax(-1).sum(-2),
+    )
 
 
 def loop_ms(call: Callable[[int], Any], turn: int) -> float:

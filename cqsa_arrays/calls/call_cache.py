@@ -100,7 +100,8 @@ def run_cached(request: Request, key: Hashable, arrays: Mapping[str, Any]) -> di
     """Return the results of a call like an earlier one; None if there was none, or as ``WholeCall.run`` does."""
     if (cached := _CALLS.get(key)) is None:
         return None
-    (call, inputs, needs_float64), in_place, sources = cached, dict[Hashable, Any](), {}
+    (call, inputs, needs_float64), sources = cached, {}
+    in_place: dict[Hashable, Any] = {}
     if needs_float64 is not None and needs_float64(arrays):
         return None
     for name, one in inputs.items():

@@ -18,7 +18,7 @@ from ..engine.whole import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
 from ..planner.candidates import DEVICE_PART_S
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Blocked
+from ..planner.reduction import Blocked, Compiled
 from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_candidate
 from ..scoring.masking.condition import is_computed
 from ..scoring.ranges import Range
@@ -85,7 +85,8 @@ class WholeCall:
         return results
 
     def _run(self, request: Request, inputs: dict[Hashable, Any]) -> dict[str, Any]:
-        results, model = dict[str, Any](), request.row_array
+        results: dict[str, Any] = {}
+        model = request.row_array
         for step in self.steps:
             (kernel, keys, outputs), is_last = step, step is self.steps[-1]
             arrays, views = result_arrays(outputs, request.out if is_last else None, self.gpu is not None, model)
@@ -199,7 +200,9 @@ def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
     plan = Plan(problem, "cuda" if gpu else "cpu", Budget(chosen.memory_bytes, "", None), chosen, None, "")
     if plan.workspace_bytes > MAX_WORKSPACE_BYTES:
         return None
-    return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan) if gpu else HostStep(plan)
+    if gpu:
+        return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan)
+    return Compiled.of(problem.reduction).host_step(problem, chosen.residency) or HostStep(plan)
 
 
 def _host_arrays(sources: Mapping[Hashable, TokenSource], real: np.dtype) -> dict[Hashable, Any]:

@@ -12,6 +12,7 @@ import numpy as np
 from ..planner import Group, Plan
 from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.kernel import Block, Part
+from ..planner.sizes import aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import copy_elements
@@ -25,6 +26,9 @@ class HostStep:
         self.plan, self.problem, self.groups = plan, plan.problem, list(plan.groups)
         # ``finalize`` may copy the results.
         self.size_bytes = plan.workspace_bytes + plan.problem.output_bytes * (not plan.no_states)
+        self._buffers = {
+            one.name: (one.shape, np.dtype(one.dtype), aligned(one.slot_bytes)) for one in plan.chosen.buffers
+        }
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         problem, reduction, sums = self.problem, self.problem.reduction, {}
@@ -45,9 +49,9 @@ class HostStep:
 
     def _slots(self, name: str) -> list[np.ndarray]:
         """The C heap reuses this memory in the next call; the page faults of a new map would take longer than that."""
-        buffer = self.plan.chosen.buffer(name)
-        slots = (heap_bytes(buffer.slot_bytes) for _ in range(buffer.shape[0]))
-        return [slot.view(buffer.dtype).reshape(buffer.shape[1:]) for slot in slots]
+        (count, *shape), dtype, stride = self._buffers[name]
+        memory = heap_bytes(count * stride)
+        return [np.ndarray(shape, dtype, memory, slot * stride) for slot in range(count)]
 
     def _finish(self, state: State, outputs: Mapping[str, Any]) -> None:
         for number, (name, out) in enumerate(outputs.items()):

@@ -37,6 +37,8 @@ class Block:
 
     def part(self, tokens: Range, tokens_per_row: Callable[[str], int | Fraction] = lambda name: 1) -> Block:
         """Return the block of some of its ``tokens``. An axis of length 1 is broadcast, and stays."""
+        if tokens == self.tokens:
+            return self
         arrays = {}
         for name, array in self.arrays.items():
             at = tokens.scaled(factor := tokens_per_row(name)).within(self.tokens.scaled(factor))

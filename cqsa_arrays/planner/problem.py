@@ -210,7 +210,7 @@ class Problem:
     mask = deprecated_property("Problem", "mask", "attention.mask")
     scale = deprecated_property("Problem", "scale", "attention.score.scale")
 
-    @property
+    @lazy_attribute
     def query_heads(self) -> int:
         return Reshaping.of(self.reduction).mixed_heads or self.rows.shape[1]
 
@@ -223,7 +223,7 @@ class Problem:
         """Number of query heads that use each key head."""
         return max(1, self.query_heads // self.key_heads)
 
-    @property
+    @lazy_attribute
     def heads_per_row(self) -> int:
         """Number of heads of columns that each head of rows sums: several if the rows are grouped keys."""
         return max(1, self.key_heads // self.query_heads)
@@ -232,19 +232,19 @@ class Problem:
     def query_tokens(self) -> int:
         return self.reduction.row_count(self.rows.shape[2])
 
-    @property
+    @lazy_attribute
     def key_tokens(self) -> int:
         return self.column_shape[1]
 
-    @property
+    @lazy_attribute
     def head_dim(self) -> int:
         return self.rows.shape[3]
 
-    @property
+    @lazy_attribute
     def value_dim(self) -> int:
         return self.v.shape[3] if "v" in self.named else 0
 
-    @property
+    @lazy_attribute
     def compute_itemsize(self) -> int:
         return np.dtype(self.compute_dtype).itemsize
 

@@ -168,6 +168,10 @@ class Compiled(_Protocol):
         """Return the same reduction with the Numba kernel."""
         raise NotImplementedError
 
+    def host_step(self, problem: Problem, sizes: Residency) -> Any:
+        """Return a ``WholeKernel`` that runs a plan of one step sooner than ``HostStep`` does, or None."""
+        return None
+
 
 class OnGpu(_Protocol):
     """Has a kernel for a GPU."""

@@ -40,7 +40,7 @@ def test_each_operation_has_the_bits_of_the_executor(name, dtype) -> None:
     assert_same_both_ways(function, *arguments, device="cpu", **keywords)
 
 
-@pytest.mark.parametrize("name", ["backward", "top_k", "linear"])
+@pytest.mark.parametrize("name", ["backward", "sums, one mask", "top_k", "linear"])
 def test_the_least_budget_of_a_whole_call_holds_its_plan(name) -> None:
     function, arguments, keywords = operation_calls("f2")[name]
     assert_whole_plan_fits(function, arguments, {**keywords, "device": "cpu"})

@@ -59,6 +59,7 @@ def operation_calls(dtype="f4", put=np.asarray):
         "backward, padded": (cqsa.attention_backward, (q, k[:, :1], v[:, :1], grad), {"mask": padded}),
         "backward, out": (cqsa.attention_backward, (q, k, v, grad), {"out": (q.copy(), k.copy(), v.copy())}),
         "column_sums": (cqsa.column_sums, (q, k[:, :1]), {"mask": padded}),
+        "sums, one mask": (cqsa.column_sums, (q, k), {"causal": True, "bias": grad[0, 0, :, :1]}),
         "top_k": (cqsa.top_k, (q, k, 3), {"causal": True}),
         "linear_attention": (cqsa.linear_attention, (k, k, v), {"causal": True, "decay": 0.9}),
         "linear": (cqsa.linear, (q, up), {"residual": grad}),

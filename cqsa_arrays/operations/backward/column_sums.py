@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Any
 
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Input, Verified
+from ...planner.sizes import Residency
+from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
+from ...system.forks import preload
 from ..attention.reduction import statistics_fields
+from ..attention.whole import MAX_DIM
 from .cuda import ColumnSumsVariant
 from .reduction import SavedStatistics, WeightedSums
+from .workspace import slice_keys
 
 
 @dataclass(frozen=True)
@@ -62,3 +68,9 @@ class ColumnSums(WeightedSums, Verified):
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 2 * problem.head_dim
+
+    def host_step(self, problem: Problem, sizes: Residency) -> Any:
+        mask, is_one_slice = problem.definition.mask, slice_keys(problem, sizes) >= problem.query_tokens
+        if mask.by_batch or mask.by_head or is_computed(mask) or not is_one_slice or problem.head_dim > MAX_DIM:
+            return None
+        return preload(f"{__package__}.cpu").WholeSums(problem, sizes)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import Context
 from dataclasses import replace
 from functools import lru_cache
 from itertools import product
@@ -35,7 +36,7 @@ from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, StateLayout
 from ..attention.cpu import load_scores
 from .vector_ir import GradientCall, apply_slopes, gradient_panels
-from .workspace import ITEM_ROWS, item_rows, slice_keys
+from .workspace import ITEM_ROWS, host_workspace, item_rows, slice_keys
 
 # The queries of a launch, in whole work items. Under a mask without a table, their bounds take 40 bytes each.
 LAUNCH_ROWS, UNTABULATED_ROWS = 256 * ITEM_ROWS[-1], 16 * ITEM_ROWS[-1]
@@ -78,7 +79,7 @@ class HostSums:
         self._problem, self._sizes, self._code = problem, sizes, Code(problem)
         self._item_rows, self._scratch = item_rows(problem, sizes), slots_of("scratch")
         self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
-        self._addresses = np.array([array_fields(array)[0] for array in self._scratch])
+        self._addresses: np.ndarray | int = np.array([array_fields(array)[0] for array in self._scratch])
         self._totals = () if problem.axes["q"] == ROWS else slots_of("totals")
 
     def accumulate(self, part: Part, state: State) -> None:
@@ -121,12 +122,10 @@ class HostSums:
         mask, tokens = attention.mask, queries.tokens
         if not (isinstance(mask, Condition) and is_computed(mask)):
             has_tables = all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
-            for rows in map(
-                queries.part, reversed(list(tokens.split(LAUNCH_ROWS if has_tables else UNTABULATED_ROWS)))
-            ):
+            for rows in map(queries.part, reversed(tokens.split(LAUNCH_ROWS if has_tables else UNTABULATED_ROWS))):
                 self._launch(rows, keys, attention, next(iter(rows.masks), None), 0, report)
             return
-        for rows in map(queries.part, reversed(list(tokens.split(HOST_TILE_ROWS)))):
+        for rows in map(queries.part, reversed(tokens.split(HOST_TILE_ROWS))):
             for block in keys:
                 whole, arrays = [KeyBlock(block.tokens.start, block["k"], block["k"])], [a[0, 0] for a in rows.masks]
                 for tile, shown in computed_tiles(mask, rows.tokens, whole, arrays, chunk_rows=self._sizes.query_chunk):
@@ -143,7 +142,7 @@ class HostSums:
         blocks = [(block.tokens.start, block["k"], block.arrays.get("v", block["k"][..., :0])) for block in keys]
         bias = queries.arrays.get("bias")
         inputs = Descriptor(queries["q"], queries.tokens.start, blocks, attention, bias, booleans, first_key)
-        (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, list(queries.tokens.split(self._item_rows))
+        (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, queries.tokens.split(self._item_rows)
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
         sums = b"".join(
             Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
@@ -165,16 +164,32 @@ class HostSums:
 
         run_items(
             self._code.function, (GradientCall if value_dim else KeySumsCall).layout.pack(*fields), passed.size,
-            len(self._scratch), batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
+            self._sizes.threads, batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
             LAYER_BYTES * inputs.layer_count, self._addresses, in_parts=False, report=progress,
         )  # fmt: skip
-        if reported.any():
+        if np.count_nonzero(reported):
             progress(np.ones_like(reported))
         else:
             report(batches * heads, queries.tokens)
 
     def close(self) -> None:
         self._scratch = self._totals = ()
+
+
+class WholeSums(HostSums):
+    """The ``WholeKernel`` of column sums with one mask and one slice of keys, in the scratch of the thread pool."""
+
+    def __init__(self, problem: Problem, sizes: Residency) -> None:
+        super().__init__(problem, sizes, lambda _: ())
+        buffers = host_workspace(problem, sizes)
+        self._addresses, self.size_bytes = buffers[0].slot_bytes, sum(buffer.size_bytes for buffer in buffers)
+        self._tokens = Range(0, problem.key_tokens), Range(0, problem.query_tokens)
+
+    def run(self, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> None:
+        totals = np.zeros((*outputs["sums"].shape, 1))
+        keys = Block(self._tokens[1], {"k": inputs["k"], "sums": totals})
+        self._compute(Block(self._tokens[0], inputs), [keys], self._problem.definition, lambda *_: None)
+        Context().run(outputs["sums"].__setitem__, ..., totals[..., 0])  # without the caller's np.errstate
 
 
 @lru_cache(maxsize=8)
