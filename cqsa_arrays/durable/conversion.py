@@ -7,11 +7,11 @@ copies, and a record beside that file says how many blocks are on the disk.
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from hashlib import sha256
 from itertools import product
 
@@ -44,31 +44,10 @@ COMMIT_S = 2.0
 # Layouts whose token axis comes before the heads, and the form in which the tokens of a head are together.
 _BY_HEAD = {"bnhd": "bhnd", "nhd": "hnd"}
 
+# An input, the rows of its copy, and the batch entries, heads and tokens that are copied at once.
+Block = tuple[TokenSource, Rows, tuple[Range, Range, Range]]
 Progress = Callable[[int, int], None]
 """Called with the number of bytes copied so far and the total."""
-
-
-@dataclass(frozen=True, slots=True)
-class Block:
-    """A part of an array that is copied at once: its batch entries, heads and tokens."""
-
-    source: TokenSource
-    rows: Rows
-    place: tuple[Range, Range, Range]
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return (*map(len, self.place), self.rows.shape[3])
-
-    @property
-    def size_bytes(self) -> int:
-        return int(np.prod(self.shape)) * self.rows.dtype.itemsize
-
-    def copy_to(self, part: PartFile) -> None:
-        """Read the block and write it to its place in the new file."""
-        elements = allocate(self.shape, self.source.dtype)
-        self.source.read(*self.place, elements)
-        write_rows(part.file, self.rows, self.place, elements)
 
 
 def convert(
@@ -99,10 +78,13 @@ def convert(
     part, done = _opened(out, new, mark, record, overwrite=overwrite)
     total, copied, committed = sum(one.nbytes for one in new), 0, time.monotonic()
     try:
-        for index, block in enumerate(_blocks(sources.values(), new, part)):
+        for index, (source, rows, place) in enumerate(_blocks(sources.values(), new, part)):
+            shape = (*map(len, place), source.shape[3])
             if index >= done:
-                block.copy_to(part)
-            copied += block.size_bytes
+                source.read(*place, elements := allocate(shape, source.dtype))
+                write_rows(part.file, rows, place, elements)
+                del elements  # before the next block is read
+            copied += math.prod(shape) * rows.dtype.itemsize
             progress(copied, total)
             if time.monotonic() > committed + COMMIT_S:
                 part.file.sync()
@@ -138,7 +120,7 @@ def _opened(out: str, new: list[NewDataset], mark: str, record: str, *, overwrit
     with suppress(FileNotFoundError):  # before there is a new file, to which it would seem to belong
         os.remove(record)
         sync_directory(os.path.dirname(record))
-    return PartFile.create(out, new, attributes=attributes, links={}, overwrite=overwrite), 0
+    return PartFile.create(out, new, attributes=attributes, overwrite=overwrite), 0
 
 
 def _blocks(sources: Iterable[TokenSource], new: Sequence[NewDataset], part: PartFile) -> Iterator[Block]:
@@ -154,4 +136,4 @@ def _blocks(sources: Iterable[TokenSource], new: Sequence[NewDataset], part: Par
         at_once = max(1, BLOCK_BYTES // chunk_bytes) * source.cell[2]
         axes = Range(0, batch).split(1), Range(0, heads).split(together), Range(0, tokens).split(at_once)
         for place in product(*axes):
-            yield Block(source, rows, place)
+            yield source, rows, place

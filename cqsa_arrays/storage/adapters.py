@@ -14,6 +14,7 @@ import numpy.ma  # NumPy imports it only on first use
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from .conventions import missing_marks
+from .converted import with_missing
 from .disk_array import DiskArray
 from .dtypes import element_dtype
 from .layout import Layout, parse_layout
@@ -22,7 +23,6 @@ from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack, import
 from .libraries.gpu_import import as_cupy, is_on_gpu
 from .libraries.host import HostSource, MemmapSource, base_memmap
 from .libraries.sliced import SlicedSource, element_type, is_sliced
-from .missing import with_missing
 from .source import TokenSource
 
 EXPECTED = (
@@ -55,7 +55,9 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         return memory_source(as_array(array, argument), argument, layout)
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
-        return _with_layout(array, layout, argument).source()
+        if layout is not None or array.ndim <= 1:  # the axis of a vector depends on the argument
+            array = array.in_layout(parse_layout(layout, array.ndim, argument))
+        return array.source()
     if is_dataset(array):
         check_open(array, argument)
         return _dataset_source(array, argument, layout)
@@ -164,12 +166,6 @@ def refuse_mask(array: object, argument: str) -> None:
     if isinstance(array, np.ma.MaskedArray):
         remedy = f"Pass a plain array, such as {argument}.filled(np.nan)."
         raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
-
-
-def _with_layout(array: DiskArray, layout: str | Layout | None, argument: str) -> DiskArray:
-    if layout is None and array.ndim > 1:  # the axis of a vector depends on the argument
-        return array
-    return array.in_layout(parse_layout(layout, array.ndim, argument))
 
 
 def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:

@@ -15,7 +15,7 @@ from typing import IO
 
 import numpy as np
 
-from ..system.errors import CqsaError, StorageError
+from ..system.errors import StorageError, as_storage_error
 from .rawfile import RawFile
 
 ZIP_SIGNATURE = b"PK\x03\x04"
@@ -28,13 +28,9 @@ _LOCAL_HEADER = struct.Struct("<26xHH")
 @contextmanager
 def open_archive(path: str) -> Iterator[zipfile.ZipFile]:
     """Open the archive at ``path``. Errors of zipfile are raised as StorageError."""
-    try:
-        with zipfile.ZipFile(path) as archive:
-            yield archive
-    except CqsaError:
-        raise
-    except READ_ERRORS as error:
-        raise StorageError(f"{path} is a zip archive that cannot be read: {error}. Copy or write it again.") from error
+    subject = f"{path} is a zip archive that cannot be read"
+    with as_storage_error(subject, "Copy or write it again.", READ_ERRORS), zipfile.ZipFile(path) as archive:
+        yield archive
 
 
 def data_offset(path: str, member: zipfile.ZipInfo) -> int:

@@ -78,7 +78,8 @@ class ChangeWatch:
     def _watch_name(self, name: str, path: str) -> None:
         """For libraries that open files by name while they read."""
         if (key := f"by name: {path}") not in self._checks:
-            self._checks[key] = name, path, partial(_has_state, path, _state(path))
+            before = _state(path)
+            self._checks[key] = name, path, lambda: _state(path) == before
 
     def _watch_samples(self, name: str, path: str, source: TokenSource) -> None:
         before = self._samples.setdefault(name, now := sampled_hash(source))
@@ -111,10 +112,6 @@ def _state(path: str) -> int:
             status = os.stat(file)
             total += hash((file, status.st_size, status.st_mtime_ns))
     return total
-
-
-def _has_state(path: str, state: int) -> bool:
-    return _state(path) == state
 
 
 def _files_of(array: Any) -> Iterator[str]:

@@ -47,7 +47,7 @@ class ContiguousSource(TokenSource):
         self._reader: RawFile | MappedReader = self._file
         self._rows = stored.rows
         self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
-        self.token_major, self.cell = stored.token_major, (1, self._rows.row_shape[0], 1, self.shape[3])
+        self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
         self.identity, self.content_key = stored.identity, stored.content_key
         form = "unpacked to a temporary file" if member else "contiguous"
         self.description = f"{stored.description}, {form}"
@@ -85,11 +85,8 @@ class ContiguousSource(TokenSource):
     def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
         """See ``PlainRuns``."""
         runs = list(self._rows.runs(batch, heads, tokens))
-        if (
-            type(self) is not ContiguousSource
-            or type(self._reader) is not RawFile
-            or not self._rows.is_whole_row(runs[0])
-        ):
+        is_plain = type(self) is ContiguousSource and type(self._reader) is RawFile
+        if not (is_plain and self._rows.is_whole_row(runs[0])):
             return None
         return PlainRuns(self._file.descriptor, [(run.position, run.of(out)) for run in runs], self._file.count_read)
 

@@ -1,9 +1,9 @@
-"""Inputs whose elements are converted to another float type, or from 0 and 1 to booleans, block by block."""
+"""Inputs that are converted block by block: to another type, to more heads, or from fill values to NaN."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 import numpy as np
@@ -12,6 +12,7 @@ from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
+from .conventions import decode_missing
 from .dtypes import SLICE_BYTES, copy_elements, dtype_name
 from .layout import Layout
 from .libraries.device import DeviceSource
@@ -101,6 +102,28 @@ class RepeatedHeads(ConvertedSource):
 
     def _stored(self, heads: Range) -> Range:
         return Range(heads.start // self._times, -(-heads.stop // self._times))
+
+
+class MissingAsNan(ConvertedSource):
+    """A TokenSource that applies ``decode_missing`` to the blocks of ``original``."""
+
+    def __init__(self, original: TokenSource, marks: Mapping[str, Any], label: str) -> None:
+        super().__init__(original, original.dtype)
+        self._marks, self._label, self.description = marks, label, original.description
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """That of the original: the flags of a box are smaller, and are made after its buffer is freed."""
+        return self.original.staging_bytes(compute_dtype)
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        self.original.read(batch, heads, tokens, out)
+        for _, target in self._grid.targets(batch, heads, tokens, out):
+            decode_missing(target, self.dtype, self._marks, self._label)
+
+
+def with_missing(source: TokenSource, marks: Mapping[str, Any], label: str) -> TokenSource:
+    """Return ``source`` with the attributes ``marks``, from ``missing_marks``, applied."""
+    return MissingAsNan(source, marks, label) if marks else source
 
 
 def _narrowed(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:

@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 from .adapters import is_dataset
+from .conventions import library_of
 from .disk_array import DiskArray
 from .layout import Layout
 from .libraries.frames import is_frame
@@ -29,7 +30,7 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
         from .h5.stored import dimensions
 
         return dimensions(array)
-    if type(array).__module__.partition(".")[0] == "zarr":
+    if library_of(array) == "zarr":
         return zarr_store.dimensions(array)
     found = getattr(array, "dims", None) or getattr(array, "dimensions", None)  # of xarray, of netCDF4 and h5netcdf
     return found if isinstance(found, tuple) and len(found) == len(array.shape) else None

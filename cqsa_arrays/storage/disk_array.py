@@ -13,17 +13,16 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from ..system.errors import ArgumentError, CqsaError, StorageError, one_line
+from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.forks import preload
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from . import flat
 from .archives import open_data
 from .contiguous import ContiguousSource, TransposedSource
-from .h5.errors import why_not_opened
+from .converted import with_missing
 from .layout import Layout
 from .libraries.sliced import read_slice
-from .missing import with_missing
 from .signatures import refuse_other_format
 from .source import TokenSource
 from .stored_array import StoredArray
@@ -54,7 +53,7 @@ class DiskArray:
 
     def __init__(self, stored: StoredArray, locking: Locking = None) -> None:
         self.stored = stored
-        self._locking = locking
+        self.locking = locking  # with which the file is opened
         self._map: np.memmap | None = None
 
     @property
@@ -70,11 +69,6 @@ class DiskArray:
     @property
     def ndim(self) -> int:
         return len(self.stored.shape)
-
-    @property
-    def locking(self) -> Locking:
-        """The ``locking`` with which the file is opened."""
-        return self._locking
 
     @property
     def layout(self) -> Layout:
@@ -100,7 +94,7 @@ class DiskArray:
         from .h5.indexing import read_selection
         from .h5.links import encoded
 
-        with opened(self.stored.path, self._locking) as file:
+        with opened(self.stored.path, self.locking) as file:
             return read_selection(file[encoded(self.stored.name)], key, self.dtype)
 
     def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
@@ -126,11 +120,11 @@ class DiskArray:
 
     def __reduce__(self) -> tuple[type[DiskArray], tuple[StoredArray, Locking]]:
         """Pickle the location of the array without its elements: another process opens the file again."""
-        return type(self), (self.stored, self._locking)
+        return type(self), (self.stored, self.locking)
 
     def in_layout(self, layout: Layout) -> DiskArray:
         """The same array, with its axes interpreted as ``layout``."""
-        return DiskArray(replace(self.stored, layout=layout), self._locking)
+        return DiskArray(replace(self.stored, layout=layout), self.locking)
 
     def source(self) -> TokenSource:
         """Open a token source for this array; the caller closes it. Raises StorageError if the file has changed."""
@@ -146,7 +140,7 @@ class DiskArray:
             return zarr_store.source(self.stored)
         from .h5.chunked import open_chunked
 
-        return open_chunked(self.stored, self._locking)
+        return open_chunked(self.stored, self.locking)
 
     def _mapped(self) -> np.memmap:
         """A memory map of the whole data set, created on first use."""
@@ -154,22 +148,16 @@ class DiskArray:
             self._check_unchanged()
             assert self.stored.offset is not None
             order: Literal["C", "F"] = "F" if self.stored.fortran else "C"
-            try:
-                with open_data(self.stored.path, self.stored.compressed_member) as file:
-                    self._map = np.memmap(file, self.dtype, "r", self.stored.offset, self.shape, order)
-            except StorageError:
-                raise
-            except OSError as error:
-                raise StorageError(f"{self.stored.label}: cannot be mapped: {error.strerror}.") from error
+            path, member = self.stored.path, self.stored.compressed_member
+            with as_storage_error(f"{self.stored.label}: cannot be mapped"), open_data(path, member) as file:
+                self._map = np.memmap(file, self.dtype, "r", self.stored.offset, self.shape, order)
         return self._map
 
     def _check_unchanged(self) -> None:
         """Raise StorageError if the file has changed since it was inspected: offsets may be out of date."""
-        try:
-            found = os.stat(self.stored.path)
-        except OSError as error:
-            raise StorageError(f"{self.stored.label}: {error.strerror}. The file is no longer accessible.") from error
-        if (found.st_size, found.st_mtime_ns) != (self.stored.file_size, self.stored.file_mtime_ns):
+        with as_storage_error(self.stored.label, "The file is no longer accessible."):
+            status = os.stat(self.stored.path)
+        if (status.st_size, status.st_mtime_ns) != (self.stored.file_size, self.stored.file_mtime_ns):
             raise StorageError(f"{self.stored.label}: the file has changed since it was opened. Open it again.")
 
 
@@ -319,23 +307,10 @@ def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
     from .h5.slabs import open_for_reading
 
     check_locking(locking)
-    try:
+    with as_storage_error(path, "Check the path.", (OSError, ValueError)):  # a null character or a lone surrogate
         mode = os.stat(path).st_mode
-    except (OSError, ValueError) as error:  # ValueError: a null character or a lone surrogate in the path
-        reason = error.strerror if isinstance(error, OSError) else error
-        raise StorageError(f"{path}: {reason}. Check the path.") from error
     if not stat.S_ISREG(mode):
         what = "a directory" if stat.S_ISDIR(mode) else "not a regular file"
         raise StorageError(f"{path} is {what}; expected an HDF5 file. Name the file itself.")
-    try:
-        file = open_for_reading(path, locking)
-    except OSError as error:
-        refuse_other_format(path)
-        raise StorageError(why_not_opened(path, str(error))) from error
-    try:
-        with file:
-            yield file
-    except CqsaError:
-        raise
-    except (OSError, RuntimeError) as error:
-        raise StorageError(f"{path} is damaged: {error}") from error
+    with as_storage_error(f"{path} is damaged", kinds=(OSError, RuntimeError)), open_for_reading(path, locking) as file:
+        yield file

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import product
-from types import TracebackType
 from typing import Any, Protocol, Self
 
 import numpy as np
@@ -132,10 +131,8 @@ class OutputFile:
             if one.dtype not in SUPPORTED.values() and not (one.dtype.kind in "biu" and one.dtype.isnative):
                 raise ArgumentError("dtype", one.dtype, NAMES, "Leave it out for that of the inputs.")
         new = [one.dataset for one in outputs]
-        made = cls(
-            PartFile.create(path, new, attributes=attributes, links={}, overwrite=overwrite, part=part, sync=sync),
-            outputs,
-        )
+        file = PartFile.create(path, new, attributes=attributes, overwrite=overwrite, part=part, sync=sync)
+        made = cls(file, outputs)
         with ExitStack() as undo:
             undo.enter_context(made)
             if copied := [one for one in outputs if one.source is not None]:
@@ -197,7 +194,7 @@ class OutputFile:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_error: object) -> None:
         self.abandon()
 
 

@@ -8,20 +8,18 @@ import secrets
 import shutil
 import stat
 from collections.abc import Mapping, Sequence
-from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from ..system.disks import is_in_use, mark_in_use, sync_directory
-from ..system.errors import ArgumentError, StorageError
+from ..system.errors import ArgumentError, StorageError, as_storage_error
 from ..system.forks import preload
 from ..system.wording import Call, Choice, Phrase
+from .flat import creation
 from .rawfile import RawFile
+from .stored_array import NewDataset
 from .zarr import output as zarr_output
 from .zarr.output import is_zarr_name
 from .zarr.store import enclosing_store
-
-if TYPE_CHECKING:
-    from .stored_array import NewDataset
 
 PART_SUFFIX = ".part"
 # Suffix of the folder, beside an output, that holds what is needed to resume its job.
@@ -51,7 +49,7 @@ class PartFile:
         datasets: list[NewDataset],
         *,
         attributes: Mapping[str, object],
-        links: Mapping[str, str],
+        links: Mapping[str, str] = {},
         overwrite: bool,
         part: str | None = None,
         sync: bool = True,
@@ -71,8 +69,6 @@ class PartFile:
 
             offsets = create_contiguous(part, datasets, attributes, links, sync=sync)
         else:
-            from .flat import creation
-
             offsets = creation.create_contiguous(part, extension, datasets, attributes, sync=sync)
         made = cls(path, part, offsets, overwrite=overwrite)
         made.file.is_temporary = not sync
@@ -120,10 +116,8 @@ class PartFile:
         if os.path.exists(self.path) and not self._overwrite:
             self._close()
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
-        try:
+        with as_storage_error(f"{self.part} cannot be renamed to {self.path}"):
             os.replace(self.part, self.path)
-        except OSError as error:
-            raise StorageError(f"{self.part} cannot be renamed to {self.path}: {error.strerror}.") from error
         self._close()
         if not self.file.is_temporary:
             sync_directory(os.path.dirname(self.path))
@@ -168,7 +162,7 @@ class PartFile:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_error: object) -> None:
         self.abandon()
 
 

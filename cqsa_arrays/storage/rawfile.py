@@ -11,7 +11,7 @@ from typing import Self
 import numpy as np
 from deflate import crc32  # several times as fast as that of zlib
 
-from ..system.errors import StorageError
+from ..system.errors import StorageError, as_storage_error
 from ..system.maps import heap_bytes
 from .dtypes import SLICE_BYTES
 from .flushing import Flusher
@@ -48,7 +48,7 @@ class RawFile:
         return made
 
     def _attach(self, descriptor: int, label: str) -> None:
-        self._fd, self._closed, self.label = descriptor, False, label
+        self.descriptor, self._closed, self.label = descriptor, False, label
         self._flusher = Flusher(descriptor)
         # One counter per thread, without a lock: one held by another thread would stay locked in a forked child.
         self._bytes_by_thread: dict[int, int] = {}
@@ -57,11 +57,6 @@ class RawFile:
     def bytes_read(self) -> int:
         """Bytes read by all threads."""
         return sum(list(self._bytes_by_thread.values()))
-
-    @property
-    def descriptor(self) -> int:
-        """The file descriptor, for operations that this class does not have."""
-        return self._fd
 
     def read_into(self, array: np.ndarray, position: int) -> None:
         """Fill C-contiguous ``array`` with the bytes from ``position`` on.
@@ -76,7 +71,7 @@ class RawFile:
             except OSError as error:
                 raise StorageError(f"{self.label}: reading at byte {position + done}: {error.strerror}") from error
             if count == 0:
-                size = os.fstat(self._fd).st_size
+                size = os.fstat(self.descriptor).st_size
                 raise StorageError(
                     f"{self.label}: the file ends at byte {size}, but {len(target)} bytes were expected at byte"
                     f" {position}. It is truncated: copy or write it again."
@@ -89,14 +84,14 @@ class RawFile:
         thread = threading.get_ident()
         self._bytes_by_thread[thread] = self._bytes_by_thread.get(thread, 0) + size_bytes
 
-    def checksum(self, position: int, size_bytes: int, start: int = 0, piece_bytes: int = CHECKSUM_BYTES) -> int:
-        """CRC-32 of ``size_bytes`` bytes at ``position``, continued from ``start``. Any thread may call this."""
-        buffer = heap_bytes(min(size_bytes, piece_bytes))
+    def checksum(self, position: int, size_bytes: int, piece_bytes: int = CHECKSUM_BYTES) -> int:
+        """CRC-32 of ``size_bytes`` bytes at ``position``. Any thread may call this."""
+        buffer, checksum = heap_bytes(min(size_bytes, piece_bytes)), 0
         for offset in range(0, size_bytes, piece_bytes):
             part = buffer[: min(piece_bytes, size_bytes - offset)]
             self.read_into(part, position + offset)
-            start = crc32(part.data, start)
-        return start
+            checksum = crc32(part.data, checksum)
+        return checksum
 
     def write_from(self, array: np.ndarray, position: int) -> None:
         """Write C-contiguous ``array`` at ``position``. Raises StorageError if the disk is full or fails."""
@@ -104,7 +99,7 @@ class RawFile:
         done = 0
         while done < len(source):
             try:
-                done += os.pwrite(self._fd, source[done:], position + done)
+                done += os.pwrite(self.descriptor, source[done:], position + done)
             except OSError as error:
                 raise StorageError(f"{self.label}: writing at byte {position + done}: {error.strerror}") from error
         self._start_writeback(position, done)
@@ -130,11 +125,11 @@ class RawFile:
 
     def _discard(self, position: int, size_bytes: int, null: int) -> None:
         try:
-            os.sendfile(null, self._fd, position, size_bytes)  # Linux copies nothing
+            os.sendfile(null, self.descriptor, position, size_bytes)  # Linux copies nothing
         except (AttributeError, OSError):
             if hasattr(os, "preadv"):
                 scratch, (count, rest) = memoryview(bytearray(SCRATCH_BYTES)), divmod(size_bytes, SCRATCH_BYTES)
-                os.preadv(self._fd, [scratch] * count + [scratch[:rest]], position)
+                os.preadv(self.descriptor, [scratch] * count + [scratch[:rest]], position)
 
     def _start_writeback(self, position: int, size_bytes: int) -> None:
         """Start to flush large writes to disk at once. Otherwise all of a result stays in memory until ``sync``.
@@ -143,20 +138,18 @@ class RawFile:
         """
         if size_bytes >= WRITE_BACK_BYTES and not self.is_temporary and hasattr(os, "posix_fadvise"):
             with suppress(OSError):  # a file system may refuse the advice
-                os.posix_fadvise(self._fd, position, size_bytes, os.POSIX_FADV_DONTNEED)
+                os.posix_fadvise(self.descriptor, position, size_bytes, os.POSIX_FADV_DONTNEED)
 
     def sync(self) -> None:
         """Return once everything written is on the disk."""
-        try:
-            if not self.is_temporary:
+        if not self.is_temporary:
+            with as_storage_error(f"{self.label}: writing to disk"):
                 self._flusher.flush()
-        except OSError as error:
-            raise StorageError(f"{self.label}: writing to disk: {error.strerror}") from error
 
     def is_at(self, path: str) -> bool:
         """Whether ``path`` still names this file."""
         try:
-            return os.path.samestat(os.stat(path), os.fstat(self._fd))
+            return os.path.samestat(os.stat(path), os.fstat(self.descriptor))
         except FileNotFoundError:
             return False
 
@@ -164,7 +157,7 @@ class RawFile:
     def is_linked(self) -> bool:
         """Whether the file still has a name in any directory, according to the system."""
         try:
-            return os.fstat(self._fd).st_nlink > 0
+            return os.fstat(self.descriptor).st_nlink > 0
         except OSError:  # a network file system reports that the file was removed
             return False
 
@@ -173,14 +166,14 @@ class RawFile:
         if not self._closed:
             self._flusher.close()
             self._closed = True
-            os.close(self._fd)
+            os.close(self.descriptor)
 
     def _read_some(self, target: memoryview, position: int) -> int:
         if hasattr(os, "preadv"):
             # With one byte more, Linux already reads the next part of the file while this one is used.
             more = 1 if len(target) >= READ_AHEAD_BYTES else 0
-            return min(len(target), os.preadv(self._fd, [target, memoryview(bytearray(more))], position))
-        data = os.pread(self._fd, min(len(target), SLICE_BYTES), position)
+            return min(len(target), os.preadv(self.descriptor, [target, memoryview(bytearray(more))], position))
+        data = os.pread(self.descriptor, min(len(target), SLICE_BYTES), position)
         target[: len(data)] = data
         return len(data)
 

@@ -53,20 +53,13 @@ def reserve(descriptor: int, start: int, stop: int) -> None:
 
     Writes zeros if the system cannot reserve space.
     """
-    if stop > start and not _reserved_by_system(descriptor, start, stop - start):
-        zeros = bytes(SLICE_BYTES)
-        os.lseek(descriptor, start, os.SEEK_SET)
-        while start < stop:
-            start += os.write(descriptor, zeros[: stop - start])
-
-
-def _reserved_by_system(descriptor: int, start: int, size: int) -> bool:
-    if not hasattr(os, "posix_fallocate"):
-        return False
-    try:
-        os.posix_fallocate(descriptor, start, size)
-    except OSError as error:
-        if error.errno in _NO_RESERVATION:
-            return False
-        raise
-    return True
+    if stop > start and hasattr(os, "posix_fallocate"):
+        try:
+            return os.posix_fallocate(descriptor, start, stop - start)
+        except OSError as error:
+            if error.errno not in _NO_RESERVATION:
+                raise
+    zeros = bytes(SLICE_BYTES)
+    os.lseek(descriptor, start, os.SEEK_SET)
+    while start < stop:
+        start += os.write(descriptor, zeros[: stop - start])

@@ -20,7 +20,6 @@ class TokenSource(ABC):
     shape: Shape4  # (batch, heads, tokens, head_dim)
     dtype: np.dtype  # as the user sees it: floats, integers or booleans. The engine gets no integers
     layout: Layout  # the order of the axes of the original array
-    token_major: bool  # tokens come before heads, so blocks should be (batch, tokens, heads, head_dim)
     # The smallest unit that can be read: a chunk, all heads of a token, or one vector. Units form a grid that begins at
     # index 0 of every axis.
     cell: Shape4
@@ -30,6 +29,11 @@ class TokenSource(ABC):
     device_index: int | None = None  # the GPU on which it can be used in place
     held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
+
+    @lazy_attribute
+    def token_major(self) -> bool:
+        """Whether tokens come before heads, so that blocks should be (batch, tokens, heads, head_dim)."""
+        return self.layout.tokens_outside_heads and self.shape[1] > 1
 
     @property
     def bytes_read(self) -> int:
@@ -69,10 +73,6 @@ class MemorySource(TokenSource):
 
     array: Any
     bytes_read: int = 0
-
-    @lazy_attribute
-    def token_major(self) -> bool:
-        return self.layout.tokens_outside_heads and self.shape[1] > 1
 
     @lazy_attribute
     def cell(self) -> Shape4:

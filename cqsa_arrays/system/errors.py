@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from .wording import Choice, Phrase
@@ -85,6 +87,17 @@ class JobStopped(CqsaError):
 
 class JobBusyError(CqsaError):
     """A job whose remaining work is all being done by other processes."""
+
+
+@contextmanager
+def as_storage_error(subject: str, remedy: str = "", kinds: tuple[type[Exception], ...] = (OSError,)) -> Iterator[None]:
+    """Raise errors of these ``kinds`` as StorageError: "subject: reason. remedy". Our own errors pass unchanged."""
+    try:
+        yield
+    except CqsaError:
+        raise
+    except kinds as error:
+        raise StorageError(f"{subject}: {getattr(error, 'strerror', None) or error}. {remedy}".rstrip()) from error
 
 
 def one_line(text: str) -> str:

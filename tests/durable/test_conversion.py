@@ -54,17 +54,17 @@ def test_single_arrays_and_other_types(arrays, capsys) -> None:
 def test_an_interrupted_copy_goes_on(arrays, monkeypatch) -> None:
     monkeypatch.setattr(conversion, "BLOCK_BYTES", 64 * 3 * 16 * 4)
     monkeypatch.setattr(conversion, "COMMIT_S", 0.0)
-    copied, usual = [], conversion.Block.copy_to
+    copied, usual = [], conversion.write_rows
 
-    def noted(block: conversion.Block, part: object) -> None:
-        copied.append(block.place)
-        usual(block, part)
+    def noted(file, rows, place, elements) -> None:
+        copied.append(place)
+        usual(file, rows, place, elements)
 
     def stop(done: int, total: int) -> None:
         if done > 0.7 * total:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(conversion.Block, "copy_to", noted)
+    monkeypatch.setattr(conversion, "write_rows", noted)
     sources = {name: dataset(f"in.h5:/{name}").source() for name in "qkv"}
     with pytest.raises(KeyboardInterrupt):
         convert(sources, "out.h5", progress=stop)

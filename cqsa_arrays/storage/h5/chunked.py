@@ -1,7 +1,4 @@
-"""Read chunked, compressed and other data that need HDF5, block by block through h5py.
-
-This module imports h5py, so it is imported only when such a data set is opened.
-"""
+"""Read chunked, compressed and other data that need HDF5, block by block through h5py."""
 
 from __future__ import annotations
 
@@ -24,7 +21,6 @@ from ..source import TokenSource
 from ..stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
 from .deflate import chunk_inflater
-from .errors import why_not_opened
 from .links import encoded, storage_errors
 from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, open_for_reading, read_slab
 
@@ -52,8 +48,7 @@ class ChunkedSource(TokenSource):
         self.description = f"{stored.description}, {how}, block reads through h5py"
         self.layout, self.is_writable = stored.layout, not owns_file and dataset.file.mode != "r"
         self.identity, self.content_key = stored.identity, stored.content_key
-        self.shape, self.dtype, self.token_major = stored.logical_shape, stored.dtype, stored.token_major
-        self.cell = self._grid.cell
+        self.shape, self.dtype, self.cell = stored.logical_shape, stored.dtype, self._grid.cell
         self.held_bytes, self.touched_bytes = LIBRARY_BYTES, CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
             chunk_cache_bytes = dataset.id.get_access_plist().get_chunk_cache()[1]
@@ -164,8 +159,4 @@ class ChunkedSource(TokenSource):
 
 def open_chunked(stored: StoredArray, locking: bool | str | None) -> ChunkedSource:
     """Reopen the file of ``stored`` to read it block by block."""
-    try:
-        file = open_for_reading(stored.path, locking)
-    except OSError as error:
-        raise StorageError(why_not_opened(stored.path, str(error))) from error
-    return ChunkedSource(file[encoded(stored.name)], stored, owns_file=True)
+    return ChunkedSource(open_for_reading(stored.path, locking)[encoded(stored.name)], stored, owns_file=True)

@@ -1,8 +1,7 @@
 """Map the stored chunks of a data set to byte ranges of its file, for read-ahead.
 
 To locate one chunk, HDF5 visits all of them, while h5py's lock is held: 30 ms for 100,000 chunks. The map is therefore
-built in a single pass, and its size is bounded. This module imports h5py, so it is imported only when an HDF5 file is
-opened.
+built in a single pass, and its size is bounded.
 """
 
 from __future__ import annotations

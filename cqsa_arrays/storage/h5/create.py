@@ -1,7 +1,4 @@
-"""Create HDF5 files with all disk space allocated, so that elements can be written in place afterwards.
-
-This module imports h5py, so it is imported only when a file is created.
-"""
+"""Create HDF5 files with all disk space allocated, so that elements can be written in place afterwards."""
 
 from __future__ import annotations
 

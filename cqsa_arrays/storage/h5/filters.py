@@ -1,7 +1,4 @@
-"""Find the HDF5 filters, such as compression, that a data set needs but that are not installed.
-
-This module imports h5py, so it is imported only when an HDF5 file is opened.
-"""
+"""Find the HDF5 filters, such as compression, that a data set needs but that are not installed."""
 
 from __future__ import annotations
 

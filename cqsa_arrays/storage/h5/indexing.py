@@ -1,13 +1,9 @@
-"""NumPy indexing for data that need HDF5: the selected elements are read box by box, then indexed in memory.
-
-This module imports h5py, so it is imported only when an HDF5 file is opened.
-"""
+"""NumPy indexing for data that need HDF5: the selected elements are read box by box, then indexed in memory."""
 
 from __future__ import annotations
 
 import itertools
 import operator
-from dataclasses import dataclass
 from typing import Any
 
 import h5py
@@ -17,14 +13,6 @@ from .slabs import read_slab
 
 _Index = Any
 """The part of a key for one axis: an int, a slice or an array of ints."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Selection:
-    """The ascending ``indices`` to read along one axis, and the ``key`` that selects from what was read."""
-
-    indices: range | np.ndarray
-    key: _Index
 
 
 def read_selection(dataset: h5py.Dataset, key: Any, dtype: np.dtype) -> np.ndarray:
@@ -37,15 +25,13 @@ def read_selection(dataset: h5py.Dataset, key: Any, dtype: np.dtype) -> np.ndarr
     selected = np.broadcast_to(np.uint8(0), shape)[key]  # NumPy checks the key; takes a byte per selected element
     if selected.size == 0:
         return np.empty(selected.shape, dtype)
-    axes: list[_Selection] = []
-    parts: list[Any] = []
-    for part in _expanded(key, len(shape)):
-        if _consumes_no_axis(part):
-            parts.append(part)
-            continue
-        axes.append(_axis(part, shape[len(axes)]))
-        parts.append(axes[-1].key)
-    return _read(dataset, [axis.indices for axis in axes], dtype)[tuple(parts)]
+    wanted: list[range | np.ndarray] = []
+    parts = _expanded(key, len(shape))
+    for place, part in enumerate(parts):
+        if not _consumes_no_axis(part):
+            indices, parts[place] = _axis(part, shape[len(wanted)])
+            wanted.append(indices)
+    return _read(dataset, wanted, dtype)[tuple(parts)]
 
 
 def _expanded(key: Any, rank: int) -> list[Any]:
@@ -73,16 +59,16 @@ def _consumes_no_axis(part: _Index) -> bool:
     return part is None or part is Ellipsis or isinstance(part, (bool, np.bool_))
 
 
-def _axis(part: _Index, length: int) -> _Selection:
-    """What ``part`` of a key selects on an axis of ``length``."""
+def _axis(part: _Index, length: int) -> tuple[range | np.ndarray, _Index]:
+    """Return the ascending indices to read on an axis of ``length``, and the key that selects ``part`` from them."""
     if isinstance(part, slice):
         wanted = range(length)[part]
-        return _Selection(wanted, slice(None)) if wanted.step > 0 else _Selection(wanted[::-1], slice(None, None, -1))
+        return (wanted, slice(None)) if wanted.step > 0 else (wanted[::-1], slice(None, None, -1))
     if isinstance(part, int):
         index = range(length)[part]
-        return _Selection(range(index, index + 1), 0)
+        return range(index, index + 1), 0
     indices, inverse = np.unique(np.where(part < 0, part + length, part), return_inverse=True)
-    return _Selection(indices, inverse.reshape(part.shape))
+    return indices, inverse.reshape(part.shape)
 
 
 def _read(dataset: h5py.Dataset, wanted: list[range | np.ndarray], dtype: np.dtype) -> np.ndarray:

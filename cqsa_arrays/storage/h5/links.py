@@ -1,19 +1,16 @@
-"""Find data sets in an HDF5 file, link by link, so that no other file is opened without permission.
-
-This module imports h5py, so it is imported only when an HDF5 file is opened.
-"""
+"""Find data sets in an HDF5 file, link by link, so that no other file is opened without permission."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 import h5py
 from h5py import h5l, h5o
 
-from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice
 from ..conventions import refuse_group
 
@@ -32,15 +29,9 @@ class External:
     name: str
 
 
-@contextmanager
-def storage_errors(location: str) -> Iterator[None]:
+def storage_errors(location: str) -> AbstractContextManager[None]:
     """Convert errors that h5py raises in this block to a StorageError that names ``location``."""
-    try:
-        yield
-    except CqsaError:
-        raise
-    except H5PY_ERRORS as error:
-        raise StorageError(f"{location} is damaged: {error}. Copy or write it again.") from error
+    return as_storage_error(f"{location} is damaged", "Copy or write it again.", H5PY_ERRORS)
 
 
 def encoded(name: str) -> bytes:

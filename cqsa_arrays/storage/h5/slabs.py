@@ -1,7 +1,4 @@
-"""Read through HDF5 in bounded memory, with caches of known size and a limit on the chunks of one read.
-
-This module imports h5py, so it is imported only when an HDF5 file is opened.
-"""
+"""Read through HDF5 in bounded memory, with caches of known size and a limit on the chunks of one read."""
 
 from __future__ import annotations
 
@@ -11,6 +8,10 @@ from collections.abc import Sequence
 import h5py
 import numpy as np
 from h5py import h5s
+
+from ...system.errors import StorageError
+from ..signatures import refuse_other_format
+from .errors import why_not_opened
 
 METADATA_CACHE_BYTES = 96 << 10
 """Maximum size of HDF5's cache for the structure of a file, counted as stored; the default is up to 32 MiB. In memory
@@ -30,16 +31,17 @@ KiB."""
 
 
 def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
-    """Open the file at ``path`` in h5py, with a small metadata cache and no chunk cache.
+    """Open the file at ``path`` in h5py, with a small metadata cache and no chunk cache. Raises StorageError.
 
     The chunk cache allocates from the C heap and fragments it: this took 20 MiB with a budget of 15 MiB.
     """
     try:
         file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
     except OSError as error:
-        if locking is not False or "flag values don't match" not in str(error):
-            raise
-        file = h5py.File(path, "r", rdcc_nbytes=0)  # this process has it open with a lock, which HDF5 shares
+        if locking is False and "flag values don't match" in str(error):
+            return open_for_reading(path, None)  # this process has it open with a lock, which HDF5 shares
+        refuse_other_format(path)
+        raise StorageError(why_not_opened(path, str(error))) from error
     config = file.id.get_mdc_config()
     config.set_initial_size = True
     config.initial_size = config.min_size = config.max_size = METADATA_CACHE_BYTES

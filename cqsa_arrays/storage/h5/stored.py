@@ -1,7 +1,4 @@
-"""Collect and check the properties of a data set before it is read, while its file is open in h5py.
-
-This module imports h5py, so it is imported only when an HDF5 file is opened.
-"""
+"""Collect and check the properties of a data set before it is read, while its file is open in h5py."""
 
 from __future__ import annotations
 

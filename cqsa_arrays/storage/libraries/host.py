@@ -85,24 +85,14 @@ class MemmapSource(TokenSource):
         self._array = layout.logical(array)
         self._label = label
         self._pages = _Pages(owner)
-        self.token_major = layout.tokens_outside_heads and self._array.shape[1] > 1
-        self.cell = 1, self.shape[1] if self._heads_adjacent else 1, 1, self.shape[3]
+        _, head_stride, token_stride, _ = map(abs, self._array.strides)
+        heads_together = self.shape[1] if head_stride < token_stride else 1
+        self.cell = 1, heads_together, 1, self.shape[3]
+        # Bytes from one token to the next, but at least the size of the vectors read together for one token.
+        self._row_bytes: int = max(token_stride, heads_together * self.shape[3] * self.dtype.itemsize)
         kept = "" if self._pages.shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
         self.identity, self.is_writable = _map_identity(array, owner), owner.mode in ("r+", "w+")
-
-    @property
-    def _row_bytes(self) -> int:
-        """Bytes from one token to the next, but at least the size of the vectors read together for one token."""
-        _, heads, _, head_dim = self.shape
-        together = heads if self._heads_adjacent else 1
-        return max(abs(self._array.strides[2]), together * head_dim * self.dtype.itemsize)
-
-    @property
-    def _heads_adjacent(self) -> bool:
-        """Whether, by its strides, the heads of one token are closer together than consecutive tokens."""
-        _, head_stride, token_stride, _ = self._array.strides
-        return abs(head_stride) < abs(token_stride)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """Bytes of the map that are in memory while one slice is copied: the slice and a window on either side."""
@@ -134,9 +124,10 @@ class _Pages:
     """The pages of one np.memmap, to be released or read ahead."""
 
     def __init__(self, owner: np.memmap) -> None:
-        self._map = _base_mmap(owner)
-        self._start = np.frombuffer(self._map, np.uint8).__array_interface__["data"][0]
-        self.shared = owner.mode != "c"
+        assert isinstance(owner.base, mmap.mmap)
+        self._map: mmap.mmap = owner.base
+        self._start: int = np.frombuffer(self._map, np.uint8).__array_interface__["data"][0]
+        self.shared: bool = owner.mode != "c"
 
     def release(self, array: np.ndarray) -> None:
         """Unmap the pages that hold ``array``, and those around them.
@@ -174,11 +165,6 @@ def base_memmap(array: np.ndarray) -> np.memmap | None:
             return base
         base = base.base
     return None
-
-
-def _base_mmap(owner: np.memmap) -> mmap.mmap:
-    assert isinstance(owner.base, mmap.mmap)
-    return owner.base
 
 
 def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:

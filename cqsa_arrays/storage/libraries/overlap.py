@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -45,13 +46,6 @@ def _addresses(array: Any) -> np.ndarray:
         return array.view(np.ndarray)
     address = array.__cuda_array_interface__["data"][0]
     # Bytes, on a last axis of their own: NumPy 2.1.0 would read elements of type void.
-    return np.asarray(_ArrayInterface(address, (*array.shape, array.itemsize), (*array.strides, 1)))
-
-
-class _ArrayInterface:
-    """Describes memory for NumPy, which converts this object to an array."""
-
-    def __init__(self, address: int, shape: tuple[int, ...], strides: tuple[int, ...]) -> None:
-        self.__array_interface__ = {
-            "version": 3, "data": (address, True), "shape": shape, "strides": strides, "typestr": "|u1",
-        }  # fmt: skip
+    shape, strides = (*array.shape, array.itemsize), (*array.strides, 1)
+    interface = {"version": 3, "data": (address, True), "shape": shape, "strides": strides, "typestr": "|u1"}
+    return np.asarray(SimpleNamespace(__array_interface__=interface))

@@ -6,8 +6,8 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from numbers import Integral
 from typing import Any
@@ -16,7 +16,7 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.ranges import Range
-from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ..archives import READ_ERRORS
 from ..chunk_grid import ChunkGrid
 from ..conventions import check_zero_fill, decode_missing, library_of, missing_marks
@@ -125,15 +125,9 @@ def element_type(array: Any, argument: str) -> np.dtype:
     return dtype
 
 
-@contextmanager
-def read_errors(label: str, key: object) -> Iterator[None]:
+def read_errors(label: str, key: object) -> AbstractContextManager[None]:
     """Raise the errors of a library that reads the slice ``key`` as StorageError."""
-    try:
-        yield
-    except CqsaError:
-        raise
-    except READ_ERRORS as error:
-        raise StorageError(f"{label}: its slice {key} cannot be read: {error}") from error
+    return as_storage_error(f"{label}: its slice {key} cannot be read", kinds=READ_ERRORS)
 
 
 class SlicedSource(TokenSource):
@@ -164,14 +158,13 @@ class SlicedSource(TokenSource):
             raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy)
         shape = tuple(map(int, array.shape))
         self.shape = layout.logical_shape(shape)
-        self._lock = NETCDF_LOCK if type(array).__module__.startswith("netCDF4") else nullcontext()
-        self.token_major = layout.tokens_outside_heads and self.shape[1] > 1
+        self._lock = NETCDF_LOCK if library_of(array) == "netCDF4" else nullcontext()
         chunks = chunks_of(self._array)
         chunk = None if chunks is None else layout.logical_shape(chunks)
         self._grid = ChunkGrid.of(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
-        self.cell, kind = self._grid.cell, type(array)
+        self.cell = self._grid.cell
         how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
-        self.description = f"{label}, {kind.__module__.partition('.')[0]}.{kind.__name__}{how}, sliced block by block"
+        self.description = f"{label}, {library_of(array)}.{type(array).__name__}{how}, sliced block by block"
         self.description += ", reordered by its labels" if positions else ""
         self.identity = identity or {"shape": list(shape), "dtype": dtype.name}
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):

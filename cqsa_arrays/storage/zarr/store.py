@@ -19,11 +19,11 @@ from ...system.errors import ArgumentError
 from ..archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..content import BLOCKS
 from ..conventions import describe_encoding, missing_marks
+from ..converted import with_missing
 from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..layout import Layout, stored_layout
 from ..libraries.sliced import SlicedSource, chunks_of, element_type, read_slice
-from ..missing import with_missing
 from ..signatures import first_bytes
 from ..source import TokenSource
 from ..stored_array import WHOLE_FILE, StoredArray
