@@ -82,7 +82,7 @@ class Ledger:
 
     def listing(self) -> Listing:
         """The lanes that have a commit, and those that are done."""
-        [[batch, heads, _, _]] = Fields({"q": self.job.problem.get("q", [])[:1]}, self.entries.path).wholes("q", 4)
+        [[batch, heads, _, _]] = Fields({"q": self.job.problem.get("q", [])[:1]}, self.entries.path).rows("q", 4)
         groups = -(-batch // self.job.chosen["batches"]) * -(-heads // self.job.chosen["heads"])
         lanes = [lane for lane in range(self.job.lanes) if f"lane/{lane}" in self.entries.found]
         done = frozenset(lane for lane in lanes if self.checkpoint(lane).position.group == groups)
@@ -91,9 +91,8 @@ class Ledger:
     def checkpoint(self, lane: int, plan: Plan | None = None) -> LaneRecord:
         """The last commit of a lane that has one; with its states if the ``plan`` is given."""
         entry, path = self.entries.within(f"lane/{lane}"), self.entries.path
-        if not isinstance(groups := entry.found.get("groups"), list):
-            raise entry.wrong("groups")
-        states = [[group, *state] for group in groups for state in self.entries.wholes(f"states/{lane}/{group}", 5)]
+        groups = entry.checked("groups", (list,))
+        states = [[group, *state] for group in groups for state in self.entries.rows(f"states/{lane}/{group}", 5)]
         fields = {
             **entry.found, "key": self.job.key, "lane": lane, "attempt": ATTEMPT, "by": asdict(UNKNOWN_PROCESS),
             "position": [entry.found.get("position")], "states": states if plan else [], "journals": {},

@@ -16,9 +16,9 @@ from .folder import MAX_RETRIES, JobPaths, Listing
 from .journal import Extent, Journal
 from .lane_record import LaneRecord, parse_lane_record
 from .record_file import damaged, link_once, read_record, write_record
-from .state_files import attempts_with_states, heirs_of, make_states, open_states, remove_states_of
+from .state_files import attempts_with_states, make_states, open_states, remove_states_of, successors_of
 
-MOST_STATE_BYTES = 1 << 60
+MAX_STATE_BYTES = 1 << 60
 
 
 class Attempt:
@@ -33,7 +33,7 @@ class Attempt:
     ) -> None:
         self.name, self._claim = new_attempt_name(claim), claim
         self._paths, self._plan, self.record = paths, plan, record
-        self._ended, self._is_heir = ended, False
+        self._ended, self._is_successor = ended, False
         self._number, self._is_named, self._at_end = 0, False, False
         self.journal = Journal(paths.journal(self.name), self.name)
         self._before, self._path = record, paths.states(record.lane, self.name)
@@ -58,21 +58,21 @@ class Attempt:
         try:
             # Only one attempt can create this link, so the file has one writer. (If the reply is lost, copy the file.)
             os.link(before, f"{before}.heir")
-            self._is_heir = True
+            self._is_successor = True
             os.link(before, self._path)
         except FileExistsError:
-            if not (os.path.samefile(before, self._path) if self._is_heir else self._adopt_from_heir()):
+            if not (os.path.samefile(before, self._path) if self._is_successor else self._adopt_from_successor()):
                 return None
         except OSError:
-            if self._is_heir:  # the second link may exist, so that a copy could not have its name
+            if self._is_successor:  # the second link may exist, so that a copy could not have its name
                 raise
             return None  # no hard links on this disk
         return open_states(self._path, self._plan, self.record.lane, write=True)
 
-    def _adopt_from_heir(self) -> bool:
-        """Adopt the states of a dead heir that never committed; return whether the rename, possible once, worked."""
-        for heir in heirs_of(self._paths, self.record.lane, self.record.attempt, self._ended):
-            states = self._paths.states(self.record.lane, heir)
+    def _adopt_from_successor(self) -> bool:
+        """Adopt the states of a dead successor without a commit; return whether the rename, possible once, worked."""
+        for successor in successors_of(self._paths, self.record.lane, self.record.attempt, self._ended):
+            states = self._paths.states(self.record.lane, successor)
             if os.path.exists(f"{states}.over"):  # it has committed, but its checkpoint is not visible yet
                 return False
             try:
@@ -80,8 +80,8 @@ class Attempt:
             except FileNotFoundError:
                 if not os.path.exists(self._path):  # else the rename succeeded, but its reply was lost
                     continue
-            self._is_heir = True
-            return True  # stop here: renaming another heir's file would leave two names for one file
+            self._is_successor = True
+            return True  # stop here: renaming another successor's file would leave two names for one file
         return False
 
     def _copy_states(self) -> StateFile:
@@ -107,8 +107,8 @@ class Attempt:
 
     def _remove_states(self) -> None:
         """Remove the states of this attempt, which has committed nothing, so that another can adopt the old file."""
-        heir = f"{self._paths.states(self._before.lane, self._before.attempt)}.heir"
-        remove_if_present(self._path, *([heir] if self._is_heir else []))
+        link = f"{self._paths.states(self._before.lane, self._before.attempt)}.heir"
+        remove_if_present(self._path, *([link] if self._is_successor else []))
 
     def journals(self, extent: Extent) -> tuple[Extent, ...]:
         """The journals that a checkpoint must list if ``extent`` of this attempt's own journal is committed."""
@@ -128,7 +128,7 @@ class Attempt:
         if self._number:
             old.append(self._paths.checkpoint(record.lane, self.name, self._number))
         remove_if_present(*old)
-        if first and self._is_heir:
+        if first and self._is_successor:
             remove_attempts(self._paths, record.lane, self._paths.look(), [self._before.attempt])
         if at_end:
             left = attempts_with_states(self._paths, record.lane) if self._claim > 1 else [self.name]
@@ -149,25 +149,25 @@ def remove_unneeded_states(paths: JobPaths, plan: Plan, lane: int, attempts: lis
             remove_states_of(paths, lane, attempt)
 
 
-def remove_attempts(paths: JobPaths, lane: int, picture: Listing, attempts: Iterable[str]) -> None:
+def remove_attempts(paths: JobPaths, lane: int, listing: Listing, attempts: Iterable[str]) -> None:
     """Remove the checkpoints and states of ended ``attempts``, which another attempt has passed."""
     for attempt in attempts:
-        for _, number in filter(lambda found: found[0] == attempt, picture.checkpoints.get(lane, ())):
+        for _, number in filter(lambda found: found[0] == attempt, listing.checkpoints.get(lane, ())):
             remove_if_present(paths.checkpoint(lane, attempt, number))
         remove_states_of(paths, lane, attempt)
 
 
-def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, picture: Listing) -> LaneRecord:
+def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, listing: Listing) -> LaneRecord:
     """Return the newest checkpoint of a lane: of all attempts, the one with the highest position.
 
-    Raises FileNotFoundError if a checkpoint in ``picture`` has been removed since, because there must be a newer one;
+    Raises FileNotFoundError if a checkpoint in ``listing`` has been removed since, because there must be a newer one;
     StorageError if a checkpoint is invalid.
     """
-    if lane in picture.done:
+    if lane in listing.done:
         record = _read_checkpoint(paths.done(lane), paths, lane)
         return record if plan is None else validated(record, plan, paths.done(lane))
     found = []
-    for attempt, number in picture.checkpoints.get(lane, ()):
+    for attempt, number in listing.checkpoints.get(lane, ()):
         path = paths.checkpoint(lane, attempt, number)
         record = _read_checkpoint(path, paths, lane)
         found.append(record if plan is None else validated(record, plan, path))
@@ -175,22 +175,22 @@ def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, picture: Li
 
 
 def newest_checkpoint_now(
-    paths: JobPaths, plan: Plan | None, lane: int, picture: Listing, look_again: Callable[[], Listing]
+    paths: JobPaths, plan: Plan | None, lane: int, listing: Listing, look_again: Callable[[], Listing]
 ) -> LaneRecord | None:
     """Like ``newest_checkpoint``, but ``look_again`` if a file was removed; None after MAX_RETRIES failures."""
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):
-            return newest_checkpoint(paths, plan, lane, picture)
-        picture = look_again()
+            return newest_checkpoint(paths, plan, lane, listing)
+        listing = look_again()
     return None
 
 
-def link_done(paths: JobPaths, lane: int, picture: Listing, record: LaneRecord) -> None:
+def link_done(paths: JobPaths, lane: int, listing: Listing, record: LaneRecord) -> None:
     """Mark the lane as done with ``record``, its last checkpoint, whose attempt died before it could do so.
 
     Raises FileNotFoundError if the attempt is alive after all: it has marked the lane and removed the checkpoint.
     """
-    numbers = [number for attempt, number in picture.checkpoints.get(lane, ()) if attempt == record.attempt]
+    numbers = [number for attempt, number in listing.checkpoints.get(lane, ()) if attempt == record.attempt]
     link_once(paths.checkpoint(lane, record.attempt, max(numbers, default=0)), paths.done(lane))
     sync_directory(paths.directory)
 
@@ -203,7 +203,7 @@ def validated(record: LaneRecord, plan: Plan, path: str) -> LaneRecord:
     """Return ``record`` if its position and states are valid for the plan; else raise StorageError."""
     rows = plan.problem.query_tokens
     for (group, start), version in record.versions.items():
-        if group >= len(plan.groups) or max(start, version.rows) > rows or version.size_bytes > MOST_STATE_BYTES:
+        if group >= len(plan.groups) or max(start, version.rows) > rows or version.size_bytes > MAX_STATE_BYTES:
             raise damaged(path, f"it lists an invalid state, of group {group} and row {start}")
     try:
         known = Schedule.of(plan, record.lane).may_begin(record.position)

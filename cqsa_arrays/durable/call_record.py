@@ -128,7 +128,7 @@ def read_passes(out: str) -> PassesRecord | None:
     key, request = fields.text("key", KEY), fields.mapping("request")
     with suppress(FileNotFoundError):
         request = read_record(os.path.join(_directory(out, key), "moved")).mapping("request")
-    if len(sizes := [PassSize(*row) for row in fields.wholes("sizes", 3)]) < 2:
+    if len(sizes := [PassSize(*row) for row in fields.rows("sizes", 3)]) < 2:
         raise fields.wrong("sizes")
     problem, inputs = fields.mapping("problem"), fields.mapping("inputs")
     return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes)

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
 from ..engine.checkpoint import Saving
-from ..engine.schedule import Position, Work
+from ..engine.schedule import Position, Schedule, Work
 from ..engine.statefile import StateFile, Version
 from ..planner import Plan, Rates
 from ..planner.durability import MAX_COMMIT_SHARE
@@ -22,19 +22,6 @@ from .claims import this_process
 from .journal import Extent
 from .lane_record import RECENT, Moment
 from .stop import Stop
-
-
-@dataclass(frozen=True, slots=True)
-class LaneFiles:
-    """The files to which a lane is saved: those of this attempt, and the output.
-
-    ``check`` raises an error if an input has changed, or the job was finished, moved or removed.
-    """
-
-    plan: Plan
-    attempt: Attempt
-    output: OutputFile
-    check: Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,17 +40,19 @@ class LaneCheckpoint:
     """``Checkpoint`` of one lane: commits at the plan's interval, and stops the run when ``stop`` asks for it.
 
     The computing thread waits only until the states are written to the page cache. Another thread syncs and commits
-    them while the computation continues. ``close`` waits for a pending commit.
+    them while the computation continues. ``close`` waits for a pending commit. ``check`` raises an error if an input
+    has changed, or the job was finished, moved or removed.
     """
 
-    def __init__(self, lane: LaneFiles, end: Position, stop: Stop) -> None:
-        self._lane, self._record, self._end, self._stop = lane, lane.attempt.record, end, stop
-        self._interval_s = self._asked_s = lane.plan.durability.interval_s if lane.plan.durability else 0.0
+    def __init__(self, plan: Plan, attempt: Attempt, output: OutputFile, check: Callable[[], None], stop: Stop) -> None:
+        self._plan, self._attempt, self._output, self._check, self._stop = plan, attempt, output, check, stop
+        self._record, self._end = attempt.record, Schedule.of(plan).end
+        self._interval_s = self._asked_s = plan.durability.interval_s if plan.durability else 0.0
         self._begun = self._last = time.perf_counter()
         self._pairs, self._before_s = self._record.pairs, self._record.computed_s
         # Durations of the last part and the last commit. The first commit is estimated from the plan's rates.
         self._part_s = 0.0
-        self._commit_s = lane.plan.durability.checkpoint_bytes / Rates().saved_bytes if lane.plan.durability else 0.0
+        self._commit_s = plan.durability.checkpoint_bytes / Rates().saved_bytes if plan.durability else 0.0
         self._reached = self._begun
         self._pool = Pool(1, "commit")
         self._pending: Future[None] | None = None
@@ -74,10 +63,10 @@ class LaneCheckpoint:
 
     @property
     def states(self) -> StateFile:
-        return self._lane.attempt.states
+        return self._attempt.states
 
     def done(self, work: Work) -> None:
-        self._pairs += work.pairs(self._lane.plan.problem.attention)
+        self._pairs += work.pairs(self._plan.problem.attention)
         if work.step is not None:
             self._stop.worked = True
 
@@ -112,7 +101,7 @@ class LaneCheckpoint:
         with span("save states"):
             resident.save()
         moment = Moment(time.time(), self._pairs, self._before_s + time.perf_counter() - self._begun)
-        attempt = self._lane.attempt
+        attempt = self._attempt
         journals = attempt.journals(attempt.journal.seal())
         pending = _PendingCommit(position, moment, *attempt.states.seal(), journals, time.perf_counter() - began)
         self._pending = self._pool.submit(self._commit, pending)
@@ -130,6 +119,7 @@ class LaneCheckpoint:
             pending, self._pending = self._pending, None
             pending.result()
 
+    @span("commit")
     def _commit(self, pending: _PendingCommit) -> None:
         """Write a checkpoint after everything that it refers to is on the disk.
 
@@ -140,20 +130,15 @@ class LaneCheckpoint:
         5. Write, sync and rename the checkpoint.
         6. Release the slots of the previous commit.
         """
-        began = time.perf_counter()
-        with span("commit"):
-            self._write(pending, began)
-
-    def _write(self, pending: _PendingCommit, began: float) -> None:
-        lane, attempt = self._lane, self._lane.attempt
+        attempt, began = self._attempt, time.perf_counter()
         try:
             versions = attempt.states.checked(pending.written)
             if pending.journals != self._record.journals:
-                lane.output.sync()
+                self._output.sync()
                 attempt.journal.sync()
             if versions:
                 attempt.states.sync()
-            lane.check()
+            self._check()
             record = replace(
                 self._record, attempt=attempt.name, by=this_process(), position=pending.position,
                 moments=(*self._record.moments, pending.moment)[-RECENT:],
@@ -168,7 +153,7 @@ class LaneCheckpoint:
 
     def _kept(self, position: Position, versions: dict[tuple[int, int], Version]) -> dict[tuple[int, int], Version]:
         """The states that a later run needs: those of finished groups only if lanes must be merged."""
-        first = 0 if self._lane.plan.lanes_share_rows else position.group
+        first = 0 if self._plan.lanes_share_rows else position.group
         return {key: version for key, version in versions.items() if key[0] >= first}
 
     def close(self) -> None:

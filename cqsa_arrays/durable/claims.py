@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import secrets
 import socket
 import threading
@@ -20,12 +19,12 @@ from typing import Self
 
 from ..system.errors import StorageError
 from .folder import NAME, JobFolder, Listing
-from .record_file import GONE, NO_LINKS, gone_or_failed
+from .record_file import GONE, NO_LINKS, Fields, gone_or_failed
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
 BEAT_S, STALE_S = 2.0, 20.0
 UNKNOWN = -1
-_MOST_BYTES = 4096
+_MAX_FILE_BYTES = 4096
 _TRIES = 9
 
 
@@ -38,6 +37,12 @@ class ProcessInfo:
     pid: int
     started: int
     since: float
+
+    @classmethod
+    def parse(cls, fields: Fields) -> Self:
+        """The inverse of ``asdict``. Raises StorageError if a field is invalid."""
+        pid, started = fields.whole("pid"), fields.whole("started", UNKNOWN)
+        return cls(fields.text("host"), fields.text("machine"), pid, started, fields.number("since"))
 
     def __str__(self) -> str:
         return f"process {self.pid} on {self.host}"
@@ -93,33 +98,23 @@ def _is_there(pid: int) -> bool:
     return True
 
 
-def worker_path(folder: str, name: str) -> str:
-    """The path of a worker's file."""
-    return os.path.join(folder, f"worker-{name}")
-
-
 def read_worker(folder: str, name: str) -> tuple[ProcessInfo | None, bytes]:
     """Return the process of a worker (None if its file is invalid) and the content of its file.
 
     Raises FileNotFoundError if the worker has ended.
     """
     try:
-        with open(worker_path(folder, name), "rb") as file:
-            text = file.read(_MOST_BYTES)
+        with open(path := os.path.join(folder, f"worker-{name}"), "rb") as file:
+            text = file.read(_MAX_FILE_BYTES)
     except OSError as error:
-        raise gone_or_failed(worker_path(folder, name), error) from error
+        raise gone_or_failed(path, error) from error
     return _parse_process(text), text
 
 
-_KINDS = {"host": str, "machine": str, "pid": int, "started": int, "since": float}
-
-
 def _parse_process(text: bytes) -> ProcessInfo | None:
-    try:
-        found = json.loads(text)
-        return ProcessInfo(**{name: kind(found[name]) for name, kind in _KINDS.items()})
-    except (ValueError, TypeError, KeyError, RecursionError, OverflowError):
-        return None
+    with suppress(StorageError, ValueError, AttributeError, RecursionError):
+        return ProcessInfo.parse(Fields(json.loads(text), ""))
+    return None
 
 
 class Worker:
@@ -127,6 +122,7 @@ class Worker:
 
     def __init__(self, folder: JobFolder) -> None:
         self._job_folder, self.folder, self.name = folder, folder.path, secrets.token_hex(4)
+        self.path = os.path.join(self.folder, f"worker-{self.name}")
         self._who, self._beats, self._end = this_process(), 0, threading.Event()
         self._thread = threading.Thread(target=self._beat, name="cqsa-heartbeat", daemon=True)
         self._last, self._gap_s, self._mount = time.monotonic(), 0.0, UNKNOWN
@@ -153,7 +149,7 @@ class Worker:
         while not self._end.wait(BEAT_S):
             self._beats += 1
             with suppress(OSError):  # try again; if the disk keeps failing, the next commit reports the error
-                self._write(self.path, 0)
+                self.write(self.path, 0)
                 self._gap_s = max(self._gap_s, time.monotonic() - self._last)
                 self._last = time.monotonic()
 
@@ -162,32 +158,22 @@ class Worker:
         """Whether this process was paused for so long that others may have considered it gone."""
         return max(self._gap_s, time.monotonic() - self._last) >= STALE_S / 2
 
-    @property
-    def path(self) -> str:
-        """The path of this worker's file."""
-        return worker_path(self.folder, self.name)
-
-    @property
-    def text(self) -> bytes:
-        """The content of this worker's file and of its claims."""
-        facts = {"name": self.name, **asdict(self._who), "mount": self._mount, "beats": f"{self._beats:012}"}
-        return json.dumps(facts).encode()
-
     def make_file(self) -> None:
         """Create this worker's file. Raises OSError."""
         temporary, self._mount = f"{self.path}.new-{self.name}", os.stat(self.folder).st_dev
-        self._write(temporary, os.O_CREAT)
+        self.write(temporary, os.O_CREAT)
         try:
             os.rename(temporary, self.path)  # a process killed before this leaves no file that looks like a live worker
         except FileNotFoundError:
             if not os.path.exists(self.path):  # else the rename succeeded, but its reply was lost
                 raise
 
-    def _write(self, path: str, flags: int) -> None:
-        """Overwrite the file with text of the same length. Closing it makes a network file system send the change."""
+    def write(self, path: str, flags: int) -> None:
+        """Write this worker's file or a claim, always of one length. Closing it makes a network file system send it."""
+        facts = {"name": self.name, **asdict(self._who), "mount": self._mount, "beats": f"{self._beats:012}"}
         descriptor = os.open(path, os.O_WRONLY | flags, 0o666)
         try:
-            os.write(descriptor, self.text)
+            os.write(descriptor, json.dumps(facts).encode())
             if flags:  # after a power loss, others would have to wait STALE_S for a claim that names no worker
                 os.fsync(descriptor)
         finally:
@@ -224,78 +210,45 @@ class Observer:
         return name in self._seen and self._seen[name][2] > 0
 
 
+@dataclass(frozen=True, slots=True)
 class Claims:
     """Claims parts of a job for a ``worker``: "begin", "lane-<i>" or "finish". Claim files are in ``directory``."""
 
-    def __init__(self, directory: str, worker: Worker, observer: Observer) -> None:
-        self._directory, self._worker, self._observer = directory, worker, observer
+    directory: str
+    worker: Worker
+    observer: Observer
 
-    @property
-    def worker(self) -> str:
-        """The name of the worker that claims."""
-        return self._worker.name
-
-    @property
-    def may_be_lost(self) -> bool:
-        """Whether others may have considered the worker gone, and claimed its lanes."""
-        return self._worker.was_paused
-
-    @property
-    def observer(self) -> Observer:
-        """The observer that decides which workers are gone."""
-        return self._observer
-
-    def within(self, directory: str) -> Claims:
-        """Claims of the same worker in another directory."""
-        return Claims(directory, self._worker, self._observer)
-
-    def take(self, what: str, picture: Listing) -> bool:
+    def take(self, what: str, listing: Listing) -> bool:
         """Claim ``what`` unless another worker that is not known to be gone holds it; return whether that worked."""
-        highest = picture.claims.get(what, 0)
-        held_by = self.holder(what, highest) if highest else ""
-        if highest and held_by != self.worker and not self._observer.is_gone(held_by):
+        highest = listing.claims.get(what, 0)
+        held_by = holder(self.directory, what, highest) if highest else ""
+        if highest and held_by != self.worker.name and not self.observer.is_gone(held_by):
             return False
-        return self._create(what, highest + 1)
+        return self._create(claim_path(self.directory, what, highest + 1))
 
-    def _create(self, what: str, number: int) -> bool:
+    def _create(self, path: str) -> bool:
         """Create a claim: a hard link to the worker's file, or a copy of it on disks without links."""
-        path = self._path(what, number)
         try:
-            os.link(self._worker.path, path)
+            os.link(self.worker.path, path)
         except FileExistsError:
             with suppress(FileNotFoundError):
-                return os.path.samefile(self._worker.path, path)  # the link was created, but its reply was lost
+                return os.path.samefile(self.worker.path, path)  # the link was created, but its reply was lost
             return False
         except OSError as error:
-            if error.errno in GONE and not os.path.exists(self._worker.path):
-                self._worker.make_file()  # others have removed it while this process was paused
+            if error.errno in GONE and not os.path.exists(self.worker.path):
+                self.worker.make_file()  # others have removed it while this process was paused
                 return False
             if error.errno not in NO_LINKS:
                 raise
-            return self._write(path)
+            try:
+                self.worker.write(path, os.O_CREAT | os.O_EXCL)
+            except FileExistsError:
+                return False
         return True
-
-    def _write(self, path: str) -> bool:
-        try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
-        except FileExistsError:
-            return False
-        try:
-            os.write(descriptor, self._worker.text)
-        finally:
-            os.close(descriptor)
-        return True
-
-    def holder(self, what: str, number: int) -> str:
-        """The name of the worker that holds the claim; "" if the claim does not name one yet."""
-        return holder(self._path(what, number))
 
     def is_mine(self, what: str, number: int) -> bool:
         """Whether claim ``number`` is still the newest one."""
-        return not os.path.exists(self._path(what, number + 1))
-
-    def _path(self, what: str, number: int) -> str:
-        return claim_path(self._directory, what, number)
+        return not os.path.exists(claim_path(self.directory, what, number + 1))
 
 
 def claim_path(directory: str, what: str, number: int) -> str:
@@ -303,13 +256,11 @@ def claim_path(directory: str, what: str, number: int) -> str:
     return os.path.join(directory, f"{what}.claim-{number}")
 
 
-def holder(claim: str) -> str:
-    """The name of the worker in the file ``claim``; "" if there is none."""
-    try:
-        found = json.loads(_text_of(claim)).get("name")
-    except (ValueError, AttributeError, RecursionError):
-        return ""
-    return found if isinstance(found, str) and re.fullmatch(NAME, found) else ""
+def holder(directory: str, what: str, number: int) -> str:
+    """The name of the worker that holds a claim; "" if the claim does not name one yet."""
+    with suppress(StorageError, ValueError, AttributeError, RecursionError):
+        return Fields(json.loads(_text_of(claim_path(directory, what, number))), "").text("name", NAME)
+    return ""
 
 
 def claimed_by(directory: str, what: str, number: int) -> ProcessInfo | None:
@@ -328,5 +279,5 @@ def writes_no_more(directory: str, what: str, number: int) -> bool:
 
 def _text_of(claim: str) -> bytes:
     with suppress(OSError), open(claim, "rb") as file:
-        return file.read(_MOST_BYTES)
+        return file.read(_MAX_FILE_BYTES)
     return b""

@@ -13,7 +13,7 @@ from ..compat import format1
 from ..storage import PART_SUFFIX, OutputFile, describe
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
-from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from .claims import BEAT_S, STALE_S, Observer, read_worker
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
@@ -59,14 +59,10 @@ def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, *, wai
         if os.path.exists(paths.dropped):
             raise StorageError(f"{folder.out}: the job was dropped by another process.")
         if not (waits and output.file.is_linked and wait.goes_on()):
-            raise _job_removed_error(folder)
-
-
-def _job_removed_error(folder: JobFolder) -> StorageError:
-    return StorageError(
-        f"{folder.path}: removed or replaced while the job was running. Its committed work is lost: begin the job"
-        " again."
-    )
+            raise StorageError(
+                f"{folder.path}: removed or replaced while the job was running. Its committed work is lost: begin the"
+                " job again."
+            )
 
 
 def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> None:
@@ -126,17 +122,15 @@ def _publish_store(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
 def remove_job(folder: JobFolder, job: JobRecord) -> None:
     """Remove a finished or dropped job. Any process may do so, and repeat it."""
     paths = job.paths(folder)
-    try:
+    with as_storage_error(f"{folder.path}: cannot be removed"):
         if paths.scratch != paths.directory:  # first, because only the record says where they are
             remove_states(paths.scratch, job.key)
         # Fails if another process was first: a job's directory is removed before the next job can begin.
         with suppress(FileNotFoundError, NotADirectoryError):
-            os.rename(folder.record, os.path.join(paths.directory, "ended"))
+            os.rename(folder.record, paths.ended)
         _remove_part_link(folder, paths)
         remove_job_directory(paths.directory)
         remove_unused_folder(folder, Observer(folder.path))
-    except OSError as error:
-        raise StorageError(f"{folder.path}: cannot be removed: {error.strerror}.") from error
 
 
 def remove_job_directory(directory: str) -> None:
@@ -154,11 +148,11 @@ def remove_other_jobs(folder: JobFolder, own: str = "") -> bool:
     """
     others = [directory for directory in folder.directories() if directory != own]
     for directory in others:
-        _void(JobPaths(directory, "", ""))
+        _void(JobPaths(directory))
     if exists_now(folder.record):
         return False
     for directory in (*others, *folder.directories(".new")):
-        _remove_part_link(folder, JobPaths(directory, "", ""))
+        _remove_part_link(folder, JobPaths(directory))
         remove_job_directory(directory)
     return True
 
@@ -190,27 +184,19 @@ def remove_unused_folder(folder: JobFolder, observer: Observer) -> None:
     for name in names:
         if (found := WORKER.fullmatch(name)) and observer.is_gone(found[1]):
             remove_if_present(os.path.join(folder.path, name))
-    if (
-        not any(name in ("job", LEDGER) or WORKER.fullmatch(name) for name in _names(folder))
-        and not folder.directories()
-    ):
+    is_used = any(name in ("job", LEDGER) or WORKER.fullmatch(name) for name in folder.names())
+    if not (is_used or folder.directories()):
         remove_files(folder.path, LEFTOVER_FILE)
 
 
 def _remove_ended_jobs(folder: JobFolder) -> None:
     """Remove the directories of ended jobs, even if a paused process still has one open."""
     for directory in folder.directories():
-        if os.path.exists(os.path.join(directory, "ended")):
-            _remove_part_link(folder, JobPaths(directory, "", ""))
+        if os.path.exists(JobPaths(directory).ended):
+            _remove_part_link(folder, JobPaths(directory))
             remove_job_directory(directory)
     for directory in folder.directories(".gone"):
         remove_files(directory, JOB_FILE)
-
-
-def _names(folder: JobFolder) -> list[str]:
-    with suppress(FileNotFoundError):
-        return os.listdir(folder.path)
-    return []
 
 
 def _remove_part_link(folder: JobFolder, paths: JobPaths) -> None:
@@ -257,8 +243,8 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
         job = read_job_record(folder)
     except StorageError as error:
         logger.info("dropping a job whose record cannot be read: %s", error)
-        _drop_unread(folder)
-        return
+        _remove_record(folder, "")
+        job = None
     if job is None:
         remove_remains(folder)
         return
@@ -271,11 +257,6 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
     if not os.path.isdir(paths.directory):
         _remove_record(folder, job.key)  # the job's directory was removed by hand
     remove_job(folder, job)
-
-
-def _drop_unread(folder: JobFolder) -> None:
-    _remove_record(folder, "")
-    remove_remains(folder)
 
 
 def _remove_record(folder: JobFolder, key: str) -> None:
@@ -309,6 +290,6 @@ def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: 
 
 def live_workers(folder: JobFolder, observer: Observer) -> Iterator[str]:
     """The names of the workers that are not known to be gone."""
-    for name in _names(folder):
+    for name in folder.names():
         if (found := WORKER.fullmatch(name)) and not observer.is_gone(found[1]):
             yield found[1]

@@ -26,8 +26,7 @@ def require_finished(out: str) -> None:
         return
     if (passes := unfinished_passes(out := target_of(out))) is None and not JobFolder(out).exists:
         return
-    found = passes_status(passes) if passes else status(out)
-    share = found.done_pairs / max(1, found.pairs)
+    share = (passes_status(passes) if passes else status(out)).share
     partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
     remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
     if passes:

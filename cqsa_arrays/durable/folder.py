@@ -9,16 +9,18 @@ from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
 
 from ..storage import JOB_SUFFIX, describe
 from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
 from ..system.disks import remove_if_present
-from ..system.errors import ArgumentError, StorageError
+from ..system.errors import ArgumentError, StorageError, as_storage_error
 from ..system.wording import Call, Phrase
 from .record_file import refresh_names
 
 # How often files are read again if another process changes them meanwhile.
 MAX_RETRIES = 100
+IS_FINISHED = Phrase.of("It is finished: ", Call("verify"), " checks it.")
 KEY, NAME = r"[0-9a-f]{16}", r"[0-9a-f]{8}"
 # An attempt's name: the number of its claim, and a random name.
 ATTEMPT = rf"\d{{1,9}}-{NAME}"
@@ -99,29 +101,32 @@ class JobFolder:
     def require(self) -> None:
         """Raise ArgumentError if there is no unfinished job."""
         if not self.exists:
-            found, remedy = f"{self.out}, which has no unfinished job", Phrase.of("Name the output of a job.")
+            remedy: str | Phrase = "Name the output of a job."
             if os.path.exists(self.out):
-                finished = Phrase.of("It is finished: ", Call("verify"), " checks it.")
                 remedy = (
-                    finished
-                    if _is_output(self.out)
-                    else Phrase.of("That file is not the output of a job: name one that is.")
+                    IS_FINISHED if _is_output(self.out) else "That file is not the output of a job: name one that is."
                 )
-            raise ArgumentError("out", found, "the output of an unfinished job", remedy)
+            raise self.no_job_error("out", remedy)
+
+    def no_job_error(self, argument: str, remedy: str | Phrase = IS_FINISHED) -> ArgumentError:
+        """Return the error that there is no unfinished job."""
+        found = f"{self.out}, which has no unfinished job"
+        return ArgumentError(argument, found, "the output of an unfinished job", remedy)
+
+    def names(self) -> list[str]:
+        """The names in the folder, if it exists."""
+        with suppress(FileNotFoundError):
+            return os.listdir(self.path)
+        return []
 
     def make(self) -> None:
         """Create the folder if it does not exist. Raises StorageError on failure, or if it contains foreign files."""
-        try:
+        with as_storage_error(self.path, "The job keeps its files there."):
             with suppress(FileExistsError):
                 os.mkdir(self.path)
-            others = (
-                name for name in os.listdir(self.path) if not (FOLDER_FILE.fullmatch(name) or OLD_FILE.fullmatch(name))
-            )
-            foreign = sorted(name for name in others if not name.startswith("."))  # not .nfs... or .DS_Store
-        except OSError as error:
-            raise StorageError(f"{self.path}: {error.strerror}. The job keeps its files there.") from error
-        if foreign:
-            found = f"{self.path} contains {foreign[0]}, which is not a file of a job"
+            names = [name for name in os.listdir(self.path) if not name.startswith(".")]  # not .nfs... or .DS_Store
+        if foreign := [name for name in names if not (FOLDER_FILE.fullmatch(name) or OLD_FILE.fullmatch(name))]:
+            found = f"{self.path} contains {min(foreign)}, which is not a file of a job"
             raise StorageError(f"{found}. Move it, or name another output.")
 
     def refuse_inputs(self, inputs: Iterable[str], suffix: str = JOB_SUFFIX) -> None:
@@ -135,11 +140,12 @@ class JobFolder:
 
     def directories(self, ending: str = "") -> list[str]:
         """The directories of jobs. With ``ending`` ".new": those being created; with ".gone": those being removed."""
-        with suppress(FileNotFoundError):
-            names = (name for name in os.listdir(self.path) if re.fullmatch(KEY + re.escape(ending), name))
-            paths = (os.path.join(self.path, name) for name in sorted(names))
-            return [path for path in paths if not os.path.islink(path)]  # jobs create no symbolic links
-        return []
+        names = (name for name in sorted(self.names()) if re.fullmatch(KEY + re.escape(ending), name))
+        return [path for path in map(self.job_directory, names) if not os.path.islink(path)]  # jobs create no links
+
+
+def _in_directory(name: str) -> Any:
+    return property(lambda paths: os.path.join(paths.directory, name))
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,42 +153,17 @@ class JobPaths:
     """The paths of one job's files: states in ``scratch``, the rest in ``directory``, which may be the same."""
 
     directory: str
-    key: str
-    scratch: str
+    key: str = ""
+    scratch: str = ""
 
-    @property
-    def record(self) -> str:
-        return os.path.join(self.directory, "job")
-
-    @property
-    def void(self) -> str:
-        """The name of the record once the job can no longer begin."""
-        return os.path.join(self.directory, "void")
-
-    @property
-    def output(self) -> str:
-        """The output while it is written."""
-        return os.path.join(self.directory, "output")
-
-    @property
-    def ordered(self) -> str:
-        """A complete copy of the output in the caller's order, if the job computes it sorted in space."""
-        return os.path.join(self.directory, "ordered")
-
-    @property
-    def finished(self) -> str:
-        """The output when it is complete but not yet published."""
-        return os.path.join(self.directory, "finished")
-
-    @property
-    def dropped(self) -> str:
-        """The output of a job that is being dropped."""
-        return os.path.join(self.directory, "dropped")
-
-    @property
-    def store(self) -> str:
-        """The folder of a Zarr output, from the beginning of the job until it is published."""
-        return os.path.join(self.directory, NEW_STORE)
+    record = _in_directory("job")
+    void = _in_directory("void")  # the record, once the job can no longer begin
+    output = _in_directory("output")  # while it is written
+    ordered = _in_directory("ordered")  # a complete copy in the caller's order, if the job computes it sorted in space
+    finished = _in_directory("finished")  # the output when it is complete but not yet published
+    dropped = _in_directory("dropped")  # the output of a job that is being dropped
+    ended = _in_directory("ended")  # the record of a job that is being removed
+    store = _in_directory(NEW_STORE)  # the folder of a Zarr output, from the job's beginning until it is published
 
     def moved(self, number: int) -> str:
         return os.path.join(self.directory, f"moved-{number}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from string import digits
 from typing import Any
 
@@ -17,19 +17,9 @@ from ..compat.records import upgraded
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS
 from ..planner.reduction import Reduction
-from ..storage import (
-    INTEGERS,
-    SUPPORTED,
-    Check,
-    TokenSource,
-    full_hash,
-    never_stop,
-    part_statuses,
-    sampled_hash,
-    split_reference,
-    unconverted,
-)
-from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, split_reference, unconverted
+from ..storage.content import Check, full_hash, never_stop, sampled_hash
+from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.wording import Choice
 from .record_file import Fields
 
@@ -97,8 +87,7 @@ class KnownInput:
     def record(self) -> dict[str, object]:
         """The fields that a job's record stores, for JSON and ``read_known``."""
         path = {} if self.path is None else {"path": self.path}
-        hints = {} if self.hints is None else {name: getattr(self.hints, name) for name in _HINTS}
-        return self.attributes | path | hints
+        return self.attributes | path | (asdict(self.hints) if self.hints else {})
 
 
 def differences(stored: KnownInput, now: KnownInput) -> list[str]:
@@ -133,10 +122,8 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
     """Describe the content of ``source``, with the hints of its file from before it was read."""
     identity = source.identity
     path = identity.get("path")
-    try:
+    with as_storage_error(str(path), "The file is gone since it was opened."):
         hints = None if path is None else Hints.of(str(path))
-    except OSError as error:
-        raise StorageError(f"{path}: {error.strerror}. The file is gone since it was opened.") from error
     shape, size = identity["shape"], identity.get("size")
     assert isinstance(shape, list)
     return KnownInput(
@@ -214,8 +201,7 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
     layout, shape = said.text("layout"), said.shape("shape")
     if not len(set(layout) & set("bhnd")) == len(layout) == len(shape):
         raise said.wrong("layout")
-    if said.text("dtype") not in (*SUPPORTED, *INTEGERS, "bool"):
-        raise said.wrong("dtype")
+    dtype = said.text("dtype", "|".join((*SUPPORTED, *INTEGERS, "bool")))
     earlier = "sample" not in found
     if earlier and found.keys() & {"relative", "given", "inode"}:
         raise said.wrong("sample")
@@ -227,7 +213,7 @@ def read_known(found: Mapping[str, object]) -> KnownInput:
     if "inode" in found or "ctime_ns" in found:
         hints = Hints(*(said.whole(name, 0 if name == "inode" else -LARGEST, LARGEST - 1) for name in _HINTS))
     return KnownInput(
-        layout=layout, shape=shape, dtype=said.text("dtype"),
+        layout=layout, shape=shape, dtype=dtype,
         size=said.whole("size", 0, LARGEST - 1) if found.get("size") is not None else None,
         sample=None if earlier else said.text("sample", _HASH),
         full=said.text("full", _HASH) if "full" in found else None,
@@ -250,9 +236,9 @@ class _InputFields(Fields):
         return None if self.found.get(name) is None else self.file_name(name, r"[^\0]+")
 
     def shape(self, name: str) -> tuple[int, ...]:
-        value = self.found.get(name)
-        if not isinstance(value, list) or not 1 <= len(value) <= 4:
+        lengths = self.checked(
+            name, (list,), lambda value: all(type(one) is int and 0 < one < LARGEST for one in value)
+        )
+        if not 1 <= len(lengths) <= 4:
             raise self.wrong(name)
-        if not all(type(one) is int and 0 < one < LARGEST for one in value):
-            raise self.wrong(name)
-        return tuple(value)
+        return tuple(lengths)

@@ -19,7 +19,7 @@ from .versions import VERSION
 
 # The fields of a plan's choice that another machine must adopt to use the same cover, chunks and states.
 _COUNTS = ("query_parts", "key_parts", "batches", "heads", "tile_tokens")
-_MOST_PARTS = 1 << 50
+_MAX_PARTS = 1 << 50
 _DEVICE, _ARITHMETIC = r"[a-z]+(:[a-z0-9]+)?", r"[\w.-]{0,32}( [\w.-]{1,32})?"
 
 
@@ -132,32 +132,33 @@ def parse_job(fields: Fields) -> JobRecord:
     fields = Fields({**fields.found, **implied_fields(fields.whole("format"))}, fields.path)
     return JobRecord(
         mark=fields.text("mark", KEY), key=fields.text("key", KEY), package=fields.text("package", VERSION),
-        identity=fields.text("identity", r"[0-9a-f]{1,64}"), device=fields.text("device", _DEVICE),
-        arithmetic=fields.text("arithmetic", _ARITHMETIC),
-        lanes=fields.whole("lanes", 1, MAX_LANES), chosen=_chosen(fields.within("chosen")),
-        problem=fields.mapping("problem"), inputs=fields.mapping("inputs"), request=fields.mapping("request"),
+        lanes=fields.whole("lanes", 1, MAX_LANES), problem=fields.mapping("problem"), inputs=fields.mapping("inputs"),
         states=fields.file_name("states", r"(/[^\0]*)?"), overwrite=fields.flag("overwrite"),
         pairs=fields.whole("pairs"), flops=fields.whole("flops"),
         begun=fields.number("begun"), cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
         cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC), deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
+        **_of_device(fields),
     )  # fmt: skip
 
 
 def _parse_moved(job: JobRecord, fields: Fields) -> JobRecord:
     fields.text("key", job.key)
-    return replace(
-        job, device=fields.text("device", _DEVICE), arithmetic=fields.text("arithmetic", _ARITHMETIC),
-        identity=fields.text("identity", r"[0-9a-f]{1,64}"),
-        chosen=_chosen(fields.within("chosen")), request=fields.mapping("request"), moves=job.moves + 1,
-        cpu_lanes=0, cpu_arithmetic="",
-    )  # fmt: skip
+    return replace(job, **_of_device(fields), moves=job.moves + 1, cpu_lanes=0, cpu_arithmetic="")
+
+
+def _of_device(fields: Fields) -> dict[str, Any]:
+    """The fields that a move to another device changes."""
+    return {
+        "identity": fields.text("identity", r"[0-9a-f]{1,64}"), "device": fields.text("device", _DEVICE),
+        "arithmetic": fields.text("arithmetic", _ARITHMETIC), "chosen": _chosen(fields.within("chosen")),
+        "request": fields.mapping("request"),
+    }  # fmt: skip
 
 
 def _chosen(fields: Fields) -> dict[str, Any]:
     fields.text("cover", "cqs|rectangular")
-    if fields.found.get("states") not in (MEMORY, HOST, DISK):
-        raise fields.wrong("states")
+    fields.text("states", f"{MEMORY}|{HOST}|{DISK}")
     fields.flag("keys_stay")
     for name in _COUNTS:
-        fields.whole(name, 1, _MOST_PARTS)
+        fields.whole(name, 1, _MAX_PARTS)
     return dict(fields.found)

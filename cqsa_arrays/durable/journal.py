@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import struct
 import threading
-import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -18,7 +17,7 @@ import numpy as np
 from deflate import crc32
 
 from ..storage import RawFile
-from ..system.errors import START_OVER, StorageError
+from ..system.errors import START_OVER, StorageError, as_storage_error
 from .record_file import create_own, damaged
 
 PAGE = 4096
@@ -82,9 +81,10 @@ class Journal:
         if not self._buffer:
             return
         if self._file is None:
-            self._file = _create(self._path)
+            with as_storage_error(self._path, "The job keeps its files there."):
+                self._file = RawFile.of_descriptor(create_own(self._path), self._path)
         self._file.write_from(np.frombuffer(self._buffer, np.uint8), self._size)
-        self._checksum = zlib.crc32(self._buffer, self._checksum)
+        self._checksum = crc32(self._buffer, self._checksum)
         self._size += len(self._buffer)
         self._buffer = bytearray()
 
@@ -101,14 +101,6 @@ class Journal:
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
-
-
-def _create(path: str) -> RawFile:
-    try:
-        descriptor = create_own(path)
-    except OSError as error:
-        raise StorageError(f"{path}: {error.strerror}. The job keeps its files there.") from error
-    return RawFile.of_descriptor(descriptor, path)
 
 
 class PagedFile:
@@ -148,7 +140,7 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
                 header = file.read(_ENTRY.size)
                 if len(header) < _ENTRY.size:
                     raise damaged(path, f"it ends at byte {offset}")
-                checksum, offset = zlib.crc32(header, checksum), offset + _ENTRY.size
+                checksum, offset = crc32(header, checksum), offset + _ENTRY.size
                 position, size_bytes, stride, count, of_pages = _ENTRY.unpack(header)
                 entry = Entry(position, size_bytes, stride, count, of_pages, offset)
                 left = size_bytes * count
@@ -158,7 +150,7 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
                     piece = file.read(min(left, _BUFFER_BYTES))
                     if not piece:
                         raise damaged(path, f"it ends in the entry before byte {offset}")
-                    checksum, offset, left = zlib.crc32(piece, checksum), offset + len(piece), left - len(piece)
+                    checksum, offset, left = crc32(piece, checksum), offset + len(piece), left - len(piece)
                 yield entry
     except OSError as error:
         if isinstance(error, StorageError):

@@ -71,37 +71,27 @@ def parse_lane_record(fields: Fields, key: str, lane: int) -> LaneRecord:
     """Read the checkpoint of a lane of the job ``key``. Raises StorageError if it is invalid."""
     fields.text("key", key)
     fields.whole("lane", lane, lane)
-    if len(positions := fields.wholes("position", 4)) != 1:
+    if len(positions := fields.rows("position", 4)) != 1:
         raise fields.wrong("position")
     versions: dict[tuple[int, int], Version] = {}
-    for group, start, slot, size_bytes, rows, checksum in fields.wholes("states", 6):
+    for group, start, slot, size_bytes, rows, checksum in fields.rows("states", 6):
         if slot > 1 or checksum >= 1 << 32:
             raise fields.wrong("states")
         versions[group, start] = Version(slot, size_bytes, rows, checksum)
     moments = []
-    for at, pairs, seconds in fields.rows("moments", 3):
+    for at, pairs, seconds in fields.rows("moments", 3, (int, float)):
         if type(pairs) is not int:
             raise fields.wrong("moments")
         moments.append(Moment(float(at), pairs, float(seconds)))
     return LaneRecord(
-        key, lane, fields.text("attempt", ATTEMPT), _parse_process(fields.within("by")), Position(*positions[0]),
+        key, lane, fields.text("attempt", ATTEMPT), ProcessInfo.parse(fields.within("by")), Position(*positions[0]),
         tuple(moments), versions, _parse_journals(fields),
     )  # fmt: skip
 
 
-def _parse_process(fields: Fields) -> ProcessInfo:
-    return ProcessInfo(
-        fields.text("host"),
-        fields.text("machine"),
-        fields.whole("pid"),
-        fields.whole("started"),
-        fields.number("since"),
-    )
-
-
 def _parse_journals(fields: Fields) -> tuple[Extent, ...]:
     listed: Mapping[str, Any] = fields.mapping("journals")
-    names = Fields({"names": list(listed.values())}, fields.path).wholes("names", 2)
+    names = Fields({"names": list(listed.values())}, fields.path).rows("names", 2)
     for name in listed:
         Fields({"journals": name}, fields.path).text("journals", ATTEMPT)
     return tuple(Extent(name, size, checksum) for name, (size, checksum) in zip(listed, names, strict=True))

@@ -6,19 +6,18 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 
 from ..engine import Progress, RunReport, run
-from ..engine.schedule import Position, Schedule
+from ..engine.schedule import Schedule
 from ..planner import Plan
 from ..system.disks import sync_directory
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from .attempt import Attempt, link_done, newest_checkpoint, remove_attempts, remove_unneeded_states
-from .checkpoint import LaneCheckpoint, LaneFiles
+from .checkpoint import LaneCheckpoint
 from .ending import JobEnded, require_active
 from .folder import MAX_RETRIES, Listing
-from .journal import PagedFile
 from .open_job import OpenJob
 from .record_file import exists_now
-from .state_files import attempts_with_states, ended_attempts, heirs_of
+from .state_files import attempts_with_states, ended_attempts, successors_of
 from .stop import Stop
 from .waiting import FOR_WORKER, Wait
 
@@ -57,19 +56,19 @@ def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:
     ended, wait = Ended(NO_WORK), None
     with suppress(JobEnded):  # another process has finished the job
         while True:
-            picture = opened.look()
-            left = [lane for lane in range(opened.plan.lanes) if lane not in picture.done]
+            listing = opened.look()
+            left = [lane for lane in range(opened.plan.lanes) if lane not in listing.done]
             mine = [lane for lane in left if lane in own and share.lane in (None, lane)]
             if len(ended.lanes) == share.most_lanes or (not mine and (not left or share.lane is not None)):
                 return replace(ended, left=len(left))
             if not mine:
                 whose = "processors" if own.start == 0 else "GPUs"
                 return replace(ended, others=(f"{counted(len(left), 'lane')} left for {whose}",), left=len(left))
-            ran = _run_free_lanes(opened, mine, picture, stop, progress, ended)
+            ran = _run_free_lanes(opened, mine, listing, stop, progress, ended)
             if ran is not None:
                 ended, wait = ran, None
                 continue
-            others = opened.others([f"lane-{lane}" for lane in mine], picture)
+            others = opened.others([f"lane-{lane}" for lane in mine], listing)
             if others is not None:
                 return replace(ended, others=others, left=len(left))
             (wait := wait or Wait(opened.setup.name, FOR_WORKER)).sleep()
@@ -77,7 +76,7 @@ def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:
 
 
 def _run_free_lanes(
-    opened: OpenJob, lanes: list[int], picture: Listing, stop: Stop, progress: Progress, ended: Ended
+    opened: OpenJob, lanes: list[int], listing: Listing, stop: Stop, progress: Progress, ended: Ended
 ) -> Ended | None:
     """Run those of ``lanes`` that can be claimed, and add them to ``ended``; return None if none can."""
     found = None
@@ -85,8 +84,8 @@ def _run_free_lanes(
         stop.check()
         if found is not None and len(found.lanes) == opened.setup.share.most_lanes:
             break
-        if opened.claims.take(f"lane-{lane}", picture):
-            claim = picture.claims.get(f"lane-{lane}", 0) + 1
+        if opened.claims.take(f"lane-{lane}", listing):
+            claim = listing.claims.get(f"lane-{lane}", 0) + 1
             with suppress(ClaimLost):
                 report, found = _run_lane(opened, lane, claim, stop, progress), found or ended
                 if report is not None:
@@ -100,43 +99,42 @@ def _run_free_lanes(
 
 def _run_lane(opened: OpenJob, lane: int, claim: int, stop: Stop, progress: Progress) -> RunReport | None:
     """Run a lane to its end; return None if another process had done so."""
-    end = Schedule.of(opened.plan).end
     paths = opened.paths
     for _ in range(MAX_RETRIES):
         # The first claim of a lane finds no files. Skip the listing, which would cost time quadratic in the lanes.
         # List the ended attempts before the checkpoints: an ended attempt cannot add a newer one after that.
         ended = ended_attempts(paths, lane) if claim > 1 else frozenset()
-        picture = opened.look_again() if claim > 1 else Listing()
+        listing = opened.look_again() if claim > 1 else Listing()
         try:
-            record = newest_checkpoint(paths, opened.plan, lane, picture)
-            if lane in picture.done:
+            record = newest_checkpoint(paths, opened.plan, lane, listing)
+            if lane in listing.done:
                 return None
-            if record.position == end:
-                link_done(paths, lane, picture, record)
+            if record.position == Schedule.of(opened.plan).end:
+                link_done(paths, lane, listing, record)
                 remove_unneeded_states(paths, opened.plan, lane, attempts_with_states(paths, lane))
                 return NO_WORK
         except FileNotFoundError:  # the lane has a newer checkpoint: list the files again
             continue
         if claim > 1:
             sync_directory(paths.directory)  # other workers' renames may not be on the disk yet; act on them only then
-        remove_attempts(paths, lane, picture, ended - {record.attempt, *heirs_of(paths, lane, record.attempt, ended)})
+        remove_attempts(
+            paths, lane, listing, ended - {record.attempt, *successors_of(paths, lane, record.attempt, ended)}
+        )
         attempt = Attempt(paths, opened.plan, record, claim, ended)
         with suppress(StaleCheckpoint):
-            return _run_attempt(opened, attempt, claim, end, stop, progress)
+            return _run_attempt(opened, attempt, claim, stop, progress)
     raise opened.unstable_files_error(lane)
 
 
-def _run_attempt(
-    opened: OpenJob, attempt: Attempt, claim: int, end: Position, stop: Stop, progress: Progress
-) -> RunReport:
+def _run_attempt(opened: OpenJob, attempt: Attempt, claim: int, stop: Stop, progress: Progress) -> RunReport:
     plan, setup, record = opened.plan, opened.setup, attempt.record
     with closing(opened.reopen_output()) as output_now:
         opened.committed_output([record]).check(output_now, plan.chosen.residency.threads, stop.check)
 
     def check() -> None:
-        setup.check_inputs()
+        setup.watch.check()
         # If this process was not paused, its claim holds, and no other process can have ended the job.
-        require_active(opened.folder, opened.job, opened.output, waits=opened.claims.may_be_lost)
+        require_active(opened.folder, opened.job, opened.output, waits=opened.claims.worker.was_paused)
         check_mine()
 
     def check_mine() -> None:
@@ -150,10 +148,8 @@ def _run_attempt(
             if opened.newest_checkpoint(record.lane) == record:
                 raise
             raise StaleCheckpoint from None
-        output = opened.output.through(PagedFile(opened.output.file, attempt.journal))
-        files = LaneFiles(plan, attempt, opened.output, check)
-        checkpoint = stack.enter_context(closing(LaneCheckpoint(files, end, stop)))
-        results = stack.enter_context(closing(opened.results(output)))
+        checkpoint = stack.enter_context(closing(LaneCheckpoint(plan, attempt, opened.output, check, stop)))
+        results = stack.enter_context(closing(opened.results(attempt.journal)))
         try:
             report = run(plan, setup.inputs, results, progress, checkpoint, record.lane)
         except OSError:  # the process that has claimed the lane since may have removed the files

@@ -21,7 +21,7 @@ from ..system.errors import START_OVER, StorageError
 from .attempt import new_attempt_name, newest_checkpoint
 from .claims import this_process
 from .folder import JobPaths, Listing
-from .journal import Journal, PagedFile
+from .journal import Journal
 from .lane_record import LaneRecord, parse_lane_record
 from .open_job import OpenJob
 from .record_file import damaged, read_record, write_record_once
@@ -32,8 +32,8 @@ from .stop import Stop
 def merge_rows(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
     """Merge ranges of rows until none is free. Return descriptions of the processes that merge the rest."""
 
-    def left(picture: Listing) -> list[str]:
-        return [f"merge-{part}" for part in range(opened.plan.merge_parts) if part not in picture.merged]
+    def left(listing: Listing) -> list[str]:
+        return [f"merge-{part}" for part in range(opened.plan.merge_parts) if part not in listing.merged]
 
     states_of: StatesOf | None = None
     while True:
@@ -51,7 +51,7 @@ def _merge_part(opened: OpenJob, part: int, claim: int, states_of: StatesOf, sto
     """Merge one range of rows, and record its journal. Two workers that do so write the same bytes."""
     plan, paths, output, name = opened.plan, opened.paths, opened.output, new_attempt_name(claim)
     with closing(Journal(paths.journal(name), name)) as journal:
-        with closing(opened.results(output.through(PagedFile(output.file, journal)))) as results:
+        with closing(opened.results(journal)) as results:
             merge_lanes(plan, states_of, results, stop.check, part)
         extent = journal.seal()
         output.sync()
@@ -62,18 +62,18 @@ def _merge_part(opened: OpenJob, part: int, claim: int, states_of: StatesOf, sto
     sync_directory(paths.directory)
 
 
-def merged_records(opened: OpenJob, picture: Listing) -> list[LaneRecord]:
+def merged_records(opened: OpenJob, listing: Listing) -> list[LaneRecord]:
     """Return the records of all ranges of rows that were merged."""
     paths = opened.paths
-    return [parse_lane_record(read_record(paths.merged(part)), paths.key, part) for part in sorted(picture.merged)]
+    return [parse_lane_record(read_record(paths.merged(part)), paths.key, part) for part in sorted(listing.merged)]
 
 
-def last_checkpoints(opened: OpenJob, picture: Listing, stop: Stop) -> list[LaneRecord]:
+def last_checkpoints(opened: OpenJob, listing: Listing, stop: Stop) -> list[LaneRecord]:
     """Return the last checkpoint of each lane. Raises StorageError if one is not at the end of its lane."""
     records = []
     for lane in range(opened.plan.lanes):
         stop.check()
-        records.append(newest_checkpoint(opened.paths, opened.plan, lane, picture))
+        records.append(newest_checkpoint(opened.paths, opened.plan, lane, listing))
         if records[-1].position != Schedule.of(opened.plan).end:
             raise damaged(opened.paths.done(lane), "its position is not the end of the lane")
     return records

@@ -11,12 +11,12 @@ from ..planner import Plan
 from ..storage import OutputFile, RawFile
 from ..system.errors import StorageError
 from .attempt import newest_checkpoint_now
-from .claims import Claims, Observer, read_worker
+from .claims import Claims, holder, read_worker
 from .committed import CommittedOutput
 from .ending import require_active
 from .folder import JobFolder, JobPaths, Listing
 from .job_record import JobRecord
-from .journal import Extent
+from .journal import Journal, PagedFile
 from .lane_record import LaneRecord
 from .record_file import refresh_names
 from .setup import Setup
@@ -32,7 +32,6 @@ class OpenJob:
     folder: JobFolder
     paths: JobPaths
     claims: Claims
-    observer: Observer
     output: OutputFile
     job: JobRecord
     plan: Plan
@@ -70,23 +69,24 @@ class OpenJob:
         wait = Wait(self.setup.name, FOR_WORKER)
         while True:
             stop.check()
-            picture = self.look()
-            if not (items := left(picture)):
+            listing = self.look()
+            if not (items := left(listing)):
                 return None, ()
             with self.detecting_end():
-                mine = next((item for item in items if self.claims.take(item, picture)), None)
+                mine = next((item for item in items if self.claims.take(item, listing)), None)
             if mine is not None:
-                return (mine, picture.claims.get(mine, 0) + 1), ()
-            if (others := self.others(items, picture)) is not None:
+                return (mine, listing.claims.get(mine, 0) + 1), ()
+            if (others := self.others(items, listing)) is not None:
                 return None, others
             wait.sleep()
 
-    def others(self, items: list[str], picture: Listing) -> tuple[str, ...] | None:
+    def others(self, items: list[str], listing: Listing) -> tuple[str, ...] | None:
         """Describe the workers that have claimed all ``items``; None until all of them are known to be alive."""
-        names = {item: self.claims.holder(item, picture.claims.get(item, 1)) for item in items}
-        if self.claims.worker in names.values() or any(self.observer.is_gone(name) for name in set(names.values())):
+        names = {item: holder(self.claims.directory, item, listing.claims.get(item, 1)) for item in items}
+        holders, observer = set(names.values()), self.claims.observer
+        if self.claims.worker.name in holders or any(map(observer.is_gone, holders)):
             return None
-        if not all(self.observer.is_known_alive(name) for name in names.values()):
+        if not all(map(observer.is_known_alive, holders)):
             return None
         found = []
         for item, name in names.items():
@@ -95,9 +95,9 @@ class OpenJob:
                 found.append(f"{_described(item)} is computed by {who}")
         return tuple(found) or None  # they have ended since
 
-    def newest_checkpoint(self, lane: int, picture: Listing | None = None) -> LaneRecord:
+    def newest_checkpoint(self, lane: int, listing: Listing | None = None) -> LaneRecord:
         """The newest checkpoint of a lane. If it is removed meanwhile, there is a newer one: look again."""
-        found = newest_checkpoint_now(self.paths, self.plan, lane, picture or self.look_again(), self.look_again)
+        found = newest_checkpoint_now(self.paths, self.plan, lane, listing or self.look_again(), self.look_again)
         if found is None:
             raise self.unstable_files_error(lane)
         return found
@@ -113,13 +113,13 @@ class OpenJob:
         """Open the output again: on a network file system, a file that was opened earlier may show stale data."""
         return RawFile(self.paths.output, self.output.file.label, write=True)
 
-    def results(self, output: OutputFile) -> OutputResults:
-        """Return the destination of finished rows that writes to ``output``."""
-        return OutputResults.of_plan(self.plan, output)
+    def results(self, journal: Journal) -> OutputResults:
+        """Return the destination of finished rows, which writes them to the output and to ``journal``."""
+        return OutputResults.of_plan(self.plan, self.output.through(PagedFile(self.output.file, journal)))
 
     def committed_output(self, records: list[LaneRecord]) -> CommittedOutput:
         """Return the parts of the output that the journals of ``records`` say were committed."""
-        extents: list[Extent] = [extent for record in records for extent in record.journals]
+        extents = (extent for record in records for extent in record.journals)
         return CommittedOutput(extents, self.paths.journal, self.output.place)
 
 

@@ -21,15 +21,7 @@ from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
 from .call_record import unfinished_passes
 from .claims import Claims
-from .ending import (
-    JobEnded,
-    raise_no_job,
-    remove_job,
-    remove_other_jobs,
-    require_idle,
-    was_finished,
-    withdraw,
-)
+from .ending import JobEnded, raise_no_job, remove_job, remove_other_jobs, require_idle, was_finished, withdraw
 from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
@@ -98,7 +90,7 @@ def open_job(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop, stack:
                 raise JobEnded
             check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
             continue
-        return _open_output(setup, folder, job, claims.within(paths.directory), stack, stop)
+        return _open_output(setup, folder, job, replace(claims, directory=paths.directory), stack, stop)
 
 
 def _migrate(setup: Setup, folder: JobFolder, stop: Stop) -> None:
@@ -159,8 +151,9 @@ def _open_output(
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
     output = _reopen_output(setup, job, paths, paths.output)
     stack.callback(output.keep)
-    _link_part(folder, paths)
-    return OpenJob(setup, folder, paths, claims, claims.observer, output, job, plan)
+    with suppress(OSError):  # no hard links on this disk, or the link exists
+        os.link(paths.output, folder.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
+    return OpenJob(setup, folder, paths, claims, output, job, plan)
 
 
 def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> OutputFile:
@@ -177,7 +170,7 @@ def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> 
 
 def _move(setup: Setup, folder: JobFolder, job: JobRecord, plan: Plan, claims: Claims, stop: Stop) -> JobRecord:
     """Move the job to the device of ``plan``. Raises ArgumentError while another process works on it."""
-    require_idle(folder, stop, "device", plan.device, claims.worker)
+    require_idle(folder, stop, "device", plan.device, claims.worker.name)
     job, paths = job.moved(plan, setup.request), job.paths(folder)
     if not write_record_once(paths.moved(job.moves), job.to_dict()):
         raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
@@ -236,7 +229,7 @@ def _check_may_begin(setup: Setup) -> None:
 def _create_job_directory(setup: Setup, folder: JobFolder, job: JobRecord) -> None:
     """Create the job directory with its output and record, and sync all of them."""
     spec, directory = setup.output, folder.job_directory(job.key)
-    new = JobPaths(f"{directory}.new", job.key, "")
+    new = JobPaths(f"{directory}.new")
     with ExitStack() as undo:
         with suppress(FileExistsError):  # the call succeeded, but its reply was lost
             os.mkdir(new.directory)
@@ -271,12 +264,6 @@ def _new_job_record(setup: Setup) -> JobRecord:
         pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(), cpu_lanes=plan.cpu_lanes,
         cpu_arithmetic=plan.cpu_arithmetic, deal=plan.deal,
     )  # fmt: skip
-
-
-def _link_part(folder: JobFolder, paths: JobPaths) -> None:
-    """Link the unfinished output to ``out.h5.part``, where users expect it; nothing depends on that name."""
-    with suppress(OSError):  # no hard links on this disk, or the link exists
-        os.link(paths.output, folder.out + PART_SUFFIX)
 
 
 def _is_same(setup: Setup, job: JobRecord) -> bool:
@@ -347,9 +334,9 @@ def _plan_to_resume(setup: Setup, folder: JobFolder, job: JobRecord) -> Plan:
         return setup.plan
     try:
         plan = setup.adopt_plan(job)
+    except ArgumentError:
+        raise
     except (KeyError, TypeError, ValueError, ZeroDivisionError) as error:
-        if isinstance(error, ArgumentError):
-            raise
         raise damaged(folder.record, f"its plan is incomplete ({error!r})") from error
     where = f" on {plan.device}: results may differ in the last bits from here on"
     moved = "" if job.uses_device_of(plan) else where

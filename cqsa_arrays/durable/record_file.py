@@ -11,7 +11,7 @@ import os
 import re
 import secrets
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -22,12 +22,12 @@ FORMAT = 4
 # Format 3 lacks some fields of the job's record. Format 1 has no records: see ``compat.format1``.
 READABLE_FORMATS = (3, FORMAT)
 # The largest number that a record may contain.
-MOST = 1 << 100
+MAX_NUMBER = 1 << 100
 # Errors of systems and disks that do not support hard links.
 NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK, errno.EXDEV)
 # Errors for a file that was removed: before it was opened, or by another machine afterwards.
 GONE = (errno.ENOENT, errno.ESTALE)
-_MOST_BYTES = 1 << 30
+_MAX_RECORD_BYTES = 1 << 30
 
 
 def write_record(path: str, facts: Mapping[str, Any]) -> None:
@@ -36,7 +36,12 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
     Call ``sync_directory`` to make the name durable, too. Raises OSError.
     """
     with _written(path, facts) as (temporary, data):
-        _rename(temporary, path, data)
+        try:
+            os.replace(temporary, path)
+        except FileNotFoundError:
+            with open(path, "rb") as file:
+                if file.read() != data:  # else the call succeeded, but its reply was lost
+                    raise
 
 
 def write_record_once(path: str, facts: Mapping[str, Any]) -> bool:
@@ -76,21 +81,11 @@ def create_own(path: str) -> int:
         return os.open(path, os.O_RDWR)  # the call succeeded, but its reply was lost
 
 
-def _rename(temporary: str, path: str, data: bytes) -> None:
-    try:
-        os.replace(temporary, path)
-    except FileNotFoundError:
-        with open(path, "rb") as file:
-            if file.read() != data:
-                raise
-        # the call succeeded, but its reply was lost
-
-
 def read_record(path: str) -> Fields:
     """Read a record of ``write_record``. Raises FileNotFoundError, or StorageError if it is not valid."""
     try:
         with open(path, "rb") as file:
-            data = file.read(min(os.fstat(file.fileno()).st_size, _MOST_BYTES))
+            data = file.read(min(os.fstat(file.fileno()).st_size, _MAX_RECORD_BYTES))
     except OSError as error:
         raise gone_or_failed(path, error) from error
     text, _, checksum = data.removesuffix(b"\n").rpartition(b"\n")
@@ -178,28 +173,26 @@ class Fields:
     path: str
 
     def wrong(self, name: str) -> Exception:
-        return damaged(self.path, f"the value of {name!r} is invalid: {_shown(self.found.get(name))}")
+        shown = repr(self.found.get(name))
+        return damaged(self.path, f"the value of {name!r} is invalid: {shown[:60]}{'...' * (len(shown) > 60)}")
 
-    def whole(self, name: str, least: int = 0, most: int = MOST) -> int:
-        """An integer from ``least`` to ``most``."""
-        value: Any = self.found.get(name)
-        if type(value) is not int or not least <= value <= most:
+    def checked(self, name: str, kinds: tuple[type, ...], is_valid: Callable[[Any], object] = lambda _: True) -> Any:
+        """A value of one of these types, which ``is_valid``."""
+        if type(value := self.found.get(name)) not in kinds or not is_valid(value):
             raise self.wrong(name)
         return value
+
+    def whole(self, name: str, least: int = 0, most: int = MAX_NUMBER) -> int:
+        """An integer from ``least`` to ``most``."""
+        return self.checked(name, (int,), lambda value: least <= value <= most)
 
     def number(self, name: str) -> float:
         """A finite number, at least 0."""
-        value: Any = self.found.get(name)
-        if type(value) not in (int, float) or not 0 <= value < MOST:
-            raise self.wrong(name)
-        return float(value)
+        return float(self.checked(name, (int, float), lambda value: 0 <= value < MAX_NUMBER))
 
     def text(self, name: str, pattern: str = r"[^\0]*") -> str:
         """Text that fully matches ``pattern``."""
-        value = self.found.get(name)
-        if not isinstance(value, str) or not re.fullmatch(pattern, value, re.DOTALL):
-            raise self.wrong(name)
-        return value
+        return self.checked(name, (str,), re.compile(pattern, re.DOTALL).fullmatch)
 
     def file_name(self, name: str, pattern: str) -> str:
         """Like ``text``, but the system must be able to encode it."""
@@ -210,40 +203,20 @@ class Fields:
         return value
 
     def flag(self, name: str) -> bool:
-        value = self.found.get(name)
-        if not isinstance(value, bool):
-            raise self.wrong(name)
-        return value
+        return self.checked(name, (bool,))
 
     def mapping(self, name: str) -> dict[str, Any]:
-        value = self.found.get(name)
-        if not isinstance(value, dict):
-            raise self.wrong(name)
-        return value
+        return self.checked(name, (dict,))
 
     def within(self, name: str) -> Fields:
         """The nested object of that name."""
         return Fields(self.mapping(name), self.path)
 
-    def rows(self, name: str, columns: int) -> list[list[Any]]:
+    def rows(self, name: str, columns: int, kinds: tuple[type, ...] = (int,)) -> list[list[Any]]:
         """A list of lists with ``columns`` numbers each, all at least 0."""
-        value = self.found.get(name)
-        if not isinstance(value, list):
-            raise self.wrong(name)
-        for row in value:
-            good = isinstance(row, list) and len(row) == columns
-            if not good or not all(type(x) in (int, float) and 0 <= x < MOST for x in row):
-                raise self.wrong(name)
-        return value
 
-    def wholes(self, name: str, columns: int) -> list[list[int]]:
-        """Like ``rows``, with integers only."""
-        value = self.rows(name, columns)
-        if any(type(x) is not int for row in value for x in row):
-            raise self.wrong(name)
-        return value
+        def is_row(row: Any) -> bool:
+            has_columns = isinstance(row, list) and len(row) == columns
+            return has_columns and all(type(x) in kinds and 0 <= x < MAX_NUMBER for x in row)
 
-
-def _shown(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else text[:60] + "..."
+        return self.checked(name, (list,), lambda rows: all(map(is_row, rows)))

@@ -118,10 +118,10 @@ def _is_new(folder: JobFolder) -> bool:
     if job is None:
         return True
     try:
-        picture = job.paths(folder).look()
+        listing = job.paths(folder).look()
     except FileNotFoundError:  # another process has just finished or dropped it
         return False
-    return not picture.done and not picture.checkpoints
+    return not listing.done and not listing.checkpoints
 
 
 def _join_job(setup: Setup, folder: JobFolder, stop: Stop) -> Ended:
@@ -148,11 +148,11 @@ def _run_job(opened: OpenJob, stop: Stop) -> Ended:
 
 def _done_pairs(opened: OpenJob, stop: Stop) -> int:
     """The number of visible (query, key) pairs committed by all lanes."""
-    picture, pairs = opened.paths.look(), 0
-    for lane in {*picture.done, *picture.checkpoints}:
+    listing, pairs = opened.paths.look(), 0
+    for lane in {*listing.done, *listing.checkpoints}:
         stop.check()
         if lane < opened.plan.lanes:
-            pairs += opened.newest_checkpoint(lane, picture).pairs
+            pairs += opened.newest_checkpoint(lane, listing).pairs
     return pairs
 
 
@@ -177,15 +177,15 @@ def _finish(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
 
 def _assemble_output(opened: OpenJob, stop: Stop) -> None:
     """Write the border pages, verify all pages, and sync the output. May be repeated after a crash."""
-    plan, output, picture = opened.plan, opened.output, opened.look()
-    pages = opened.committed_output([*last_checkpoints(opened, picture, stop), *merged_records(opened, picture)])
+    plan, output, listing = opened.plan, opened.output, opened.look()
+    pages = opened.committed_output([*last_checkpoints(opened, listing, stop), *merged_records(opened, listing)])
     if pages.size_bytes != (expected := sum(len(rows.place) for rows in output.data_sets)):
         raise damaged(opened.paths.directory, f"its lanes have written {pages.size_bytes} of {expected} bytes")
     output.sync()
     with closing(opened.reopen_output()) as output_now:
         pages.check(output_now, plan.chosen.residency.threads, stop.check)
         pages.compose(output_now, os.fstat(output_now.descriptor).st_size, stop.check)
-        opened.setup.check_inputs()
+        opened.setup.watch.check()
         output_now.sync()
 
 

@@ -10,7 +10,7 @@ import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
 
@@ -23,8 +23,6 @@ from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..storage import OutputFile, Rows, copy_elements
-from ..system.errors import ArgumentError
-from ..system.wording import Call, Phrase
 from .attempt import newest_checkpoint
 from .claims import Observer
 from .committed import CommittedOutput
@@ -110,8 +108,8 @@ class SavedJob:
         """List the commits of the job. Raises FileNotFoundError if it has ended."""
         return self.ledger.listing() if self.ledger else self.paths.look()
 
-    def lane(self, number: int, picture: Listing | None = None) -> SavedLane:
-        """The last commit of a lane, by the listing ``picture`` or a new one.
+    def lane(self, number: int, listing: Listing | None = None) -> SavedLane:
+        """The last commit of a lane, by this ``listing`` or a new one.
 
         Raises FileNotFoundError if the lane has a newer commit, or the job has ended.
         """
@@ -119,7 +117,7 @@ class SavedJob:
             record = self.ledger.checkpoint(number, self.plan)
             states = partial(self.ledger.open_states, self.plan, number)
         else:
-            record = newest_checkpoint(self.paths, self.plan, number, picture or self.look())
+            record = newest_checkpoint(self.paths, self.plan, number, listing or self.look())
             states = partial(open_states, self.paths.states(number, record.attempt), self.plan, number)
         places = (*_finished_places(self.plan, record), *_unfinished_places(self.plan, record, number))
         return SavedLane(states, self.plan, record, places)
@@ -150,9 +148,7 @@ class SavedJob:
     def require_unnamed(self) -> None:
         """Raise ArgumentError if the output is published, and only the job's folder is left."""
         if self.is_ending and not os.path.exists(self.paths.finished) and was_finished(self.folder.out, self.fact):
-            finished = Phrase.of("It is finished: ", Call("verify"), " checks it.")
-            found = f"{self.folder.out}, which has no unfinished job"
-            raise ArgumentError("path", found, "the output of an unfinished job", finished)
+            raise self.folder.no_job_error("path")
 
     @property
     def is_worked_on(self) -> bool:
@@ -191,7 +187,7 @@ def _unfinished_places(plan: Plan, record: LaneRecord, lane: int) -> Iterator[Pl
             if work.step is None:
                 continue
             done = record.position
-            if (done.group, done.task, done.step) == _step_of(work.position) and done.rows:
+            if done.rows and work.position == replace(done, rows=work.position.rows):
                 split = work.step.queries.start + done.rows
                 more = work.step.queries, Range(work.step.queries.start, split), work.step.keys
             else:
@@ -206,7 +202,3 @@ def _unfinished_places(plan: Plan, record: LaneRecord, lane: int) -> Iterator[Pl
         for chunk, found in seen.items():
             if chunk.start in saved:
                 yield Place(group, chunk, chunk, tuple(found), finished=False)
-
-
-def _step_of(position: Position) -> tuple[int, int, int]:
-    return position.group, position.task, position.step

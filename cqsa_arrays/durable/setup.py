@@ -50,7 +50,7 @@ BEGIN = Share(most_lanes=0, finishes=False)
 
 
 class WholeCall(Protocol):
-    """What a job needs of the call of which it is a pass; see ``passes.PassesRecord``."""
+    """What a job needs of the call of which it is a pass; see ``call_record.PassesRecord``."""
 
     @property
     def out(self) -> str: ...
@@ -97,10 +97,6 @@ class Setup:
         """Tell the call that this job has published its output, if it is the last pass."""
         if self.call and self.call.out == self.out:
             self.call.mark_published()
-
-    def check_inputs(self) -> None:
-        """Raise StorageError if the content of an input has changed."""
-        self.watch.check()
 
 
 def problem_fields(problem: Problem, layout: Layout) -> dict[str, object]:

@@ -90,27 +90,27 @@ def ended_attempts(paths: JobPaths, lane: int) -> frozenset[str]:
     return frozenset(filter(is_over, attempts_with_states(paths, lane)))
 
 
-def heirs_of(paths: JobPaths, lane: int, attempt: str, attempts: Iterable[str]) -> list[str]:
+def successors_of(paths: JobPaths, lane: int, attempt: str, attempts: Iterable[str]) -> list[str]:
     """Those of ``attempts`` that have adopted the state file of ``attempt``.
 
-    They share its file. An earlier attempt may share it, too, but has had an heir itself. It is left out, because
+    They share its file. An earlier attempt may share it, too, but has had a successor itself. It is left out, because
     adopting the file from it would give the file a second writer.
     """
     mine = paths.states(lane, attempt)
 
-    def is_heir(other: str) -> bool:
+    def is_successor(other: str) -> bool:
         its = paths.states(lane, other)
-        with suppress(OSError):  # an attempt whose file is gone is no heir
+        with suppress(OSError):  # an attempt whose file is gone is no successor
             return other != attempt and not os.path.lexists(f"{its}.heir") and os.path.samefile(mine, its)
         return False
 
-    return sorted(filter(is_heir, attempts))
+    return sorted(filter(is_successor, attempts))
 
 
 def remove_states_of(paths: JobPaths, lane: int, attempt: str) -> None:
     """Remove the states of one attempt, with their ".heir" and ".over" files."""
     path = paths.states(lane, attempt)
-    remove_if_present(path, f"{path}.heir", f"{path}.over")  # in this order: ``heirs_of`` asks for ".heir"
+    remove_if_present(path, f"{path}.heir", f"{path}.over")  # in this order: ``successors_of`` asks for ".heir"
 
 
 def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:
@@ -118,12 +118,8 @@ def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:
     if plan.lanes_share_rows:
         rows, place = _chunk_rows(plan, lane)
         return StateFile(file, rows, row_bytes, place, all_groups=True)
-    place = by_rows if plan.cover_name == "cqs" else _single_tile
+    place = by_rows if plan.cover_name == "cqs" else lambda group, start: 0  # a single tile
     return StateFile(file, state_rows(plan.problem, plan.chosen), row_bytes, place)
-
-
-def _single_tile(group: int, start: int) -> int:
-    return 0
 
 
 def _chunk_rows(plan: Plan, lane: int) -> tuple[int, Places]:

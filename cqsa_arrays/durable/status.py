@@ -17,7 +17,7 @@ from ..system.tables import html_table
 from ..system.units import format_seconds
 from .attempt import newest_checkpoint_now
 from .call_record import PassesRecord
-from .claims import BEAT_S, Observer, ProcessInfo, claim_path, claimed_by, holder, read_worker
+from .claims import BEAT_S, Observer, ProcessInfo, claimed_by, holder, read_worker
 from .ending import was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
 from .job_record import JobRecord
@@ -26,7 +26,7 @@ from .opening import require_job
 from .waiting import POLL_S
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
-MOST_LINES = 16
+MAX_LINES = 16
 # A lane is slow if it computes at less than half of the usual rate.
 SLOW = 0.5
 
@@ -133,9 +133,9 @@ class JobStatus:
         if len(self.lanes) > 1:
             lines.append(f"  {self._lane_counts()}")
         busy = [lane for lane in self.lanes if lane.running or lane.left_by]
-        shown = self.lanes if len(self.lanes) <= MOST_LINES else busy[:MOST_LINES]
+        shown = self.lanes if len(self.lanes) <= MAX_LINES else busy[:MAX_LINES]
         lines += [f"  lane {lane.lane}: {', '.join(self._lane_facts(lane))}" for lane in shown]
-        lines += [f"  the final step is computed by {one_line(who)}" for who in self.finishing[:MOST_LINES]]
+        lines += [f"  the final step is computed by {one_line(who)}" for who in self.finishing[:MAX_LINES]]
         if not self.running:
             lines.append(f"  resume it: cqsa resume {out}")
         return "\n".join(lines)
@@ -194,25 +194,23 @@ def status(out: str) -> JobStatus:
 
 def _status(out: str, folder: JobFolder, job: JobRecord, ledger: format1.Ledger | None) -> JobStatus:
     paths = job.paths(folder)
-    picture = ledger.listing() if ledger else paths.look()
+    listing = ledger.listing() if ledger else paths.look()
 
     def look_later() -> Listing:
         time.sleep(POLL_S)  # a cached listing must expire: refreshing it would be a write
         return paths.look()
 
     records = [
-        (ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, picture, look_later))
-        if lane in picture.done or lane in picture.checkpoints
+        (ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, listing, look_later))
+        if lane in listing.done or lane in listing.checkpoints
         else None
         for lane in range(job.lanes)
     ]
-    runners = _runners(folder, paths, picture)
-    lanes = tuple(_lane(lane, record, paths, picture, runners) for lane, record in enumerate(records))
-    rates = [(lane.rate, lane.running) for lane in lanes]
-    now = [rate for rate, running in rates if running and rate is not None]
-    known = [rate for rate, _ in rates if rate is not None]
+    runners = _runners(folder, paths, listing)
+    lanes = tuple(_lane(lane, record, paths, listing, runners) for lane, record in enumerate(records))
     # Rates add up only for lanes that run at the same time.
-    rate = sum(now) if now else max(known, default=None)
+    rates = [lane.rate for lane in lanes if lane.running and lane.rate is not None]
+    rate = sum(rates) if rates else max((lane.rate for lane in lanes if lane.rate is not None), default=None)
     known_records = [record for record in records if record is not None]
     done, computed = sum(r.pairs for r in known_records), sum(r.computed_s for r in known_records)
     left = None if not rate else (job.pairs - done) / rate
@@ -225,12 +223,12 @@ def _status(out: str, folder: JobFolder, job: JobRecord, ledger: format1.Ledger 
 
 
 def _lane(
-    lane: int, record: LaneRecord | None, paths: JobPaths, picture: Listing, runners: dict[str, ProcessInfo | None]
+    lane: int, record: LaneRecord | None, paths: JobPaths, listing: Listing, runners: dict[str, ProcessInfo | None]
 ) -> LaneStatus:
-    what, done = f"lane-{lane}", lane in picture.done
+    what, done = f"lane-{lane}", lane in listing.done
     running, who, left_by = what in runners, runners.get(what), None
-    if what in picture.claims and not (done or running):
-        left_by = str(claimed_by(paths.directory, what, picture.claims[what]) or "a process")
+    if what in listing.claims and not (done or running):
+        left_by = str(claimed_by(paths.directory, what, listing.claims[what]) or "a process")
     return LaneStatus(
         lane, record.pairs if record else 0, record.computed_s if record else 0.0, done,
         str(who or "another process") if running else None, who.since if who else None,
@@ -238,13 +236,13 @@ def _lane(
     )  # fmt: skip
 
 
-def _runners(folder: JobFolder, paths: JobPaths, picture: Listing) -> dict[str, ProcessInfo | None]:
+def _runners(folder: JobFolder, paths: JobPaths, listing: Listing) -> dict[str, ProcessInfo | None]:
     """The live processes by claimed item. One on another machine is live if its counter changes within seconds."""
     observer, until = Observer(folder.path), time.monotonic() + 2 * BEAT_S
     claimed = {
-        what: holder(claim_path(paths.directory, what, number))
-        for what, number in picture.claims.items()
-        if not _is_done(what, picture)
+        what: holder(paths.directory, what, number)
+        for what, number in listing.claims.items()
+        if not _is_done(what, listing)
     }
     unknown, found = set(claimed.values()), dict[str, ProcessInfo | None]()
     while unknown:
@@ -263,10 +261,10 @@ def _runners(folder: JobFolder, paths: JobPaths, picture: Listing) -> dict[str, 
     return {what: found[name] for what, name in claimed.items() if name in found}
 
 
-def _is_done(what: str, picture: Listing) -> bool:
+def _is_done(what: str, listing: Listing) -> bool:
     """Whether the claimed item ``what`` is done, or is nothing that is computed."""
     kind, _, number = what.partition("-")
-    done = {"lane": picture.done, "merge": picture.merged}.get(kind)
+    done = {"lane": listing.done, "merge": listing.merged}.get(kind)
     return kind != "finish" if done is None else int(number) in done
 
 

@@ -9,18 +9,8 @@ from dataclasses import replace
 from functools import cache
 
 from ..engine import Inputs
-from ..storage import (
-    Check,
-    Locking,
-    TokenSource,
-    dataset_in,
-    full_hash,
-    is_cheaper_to_sample,
-    never_stop,
-    place_of,
-    sampled_hash,
-    unconverted,
-)
+from ..storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
+from ..storage.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Choice, Phrase
 from .inputs import Hints, KnownInput, differences, naming_argument

@@ -14,7 +14,7 @@ from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, 
 
 from cqsa_arrays.durable import attempt, claims
 from cqsa_arrays.durable.folder import JobPaths
-from cqsa_arrays.durable.state_files import heirs_of
+from cqsa_arrays.durable.state_files import successors_of
 from cqsa_arrays.engine.statefile import StateFile
 
 
@@ -60,8 +60,8 @@ def test_the_attempt_before_an_heir_is_not_its_heir(here) -> None:
     key = os.path.basename(states[0])[:16]
     paths = JobPaths(os.path.dirname(states[0]), key, os.path.dirname(states[0]))
     assert os.path.samefile(*states)
-    assert heirs_of(paths, 0, first, [first, second]) == [second]
-    assert heirs_of(paths, 0, second, [first, second]) == []
+    assert successors_of(paths, 0, first, [first, second]) == [second]
+    assert successors_of(paths, 0, second, [first, second]) == []
 
 
 @pytest.mark.slow

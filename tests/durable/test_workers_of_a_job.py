@@ -71,7 +71,7 @@ def test_a_claim_is_taken_once_and_free_when_its_worker_ends(folder) -> None:
             assert theirs.take("lane-1", look(folder.path))
             assert mine.is_mine("lane-0", 1)
         assert mine.take("lane-1", look(folder.path))
-        assert theirs.holder("lane-1", 2) == one.name
+        assert claims.holder(folder.path, "lane-1", 2) == one.name
 
 
 def test_a_worker_is_gone_when_its_counter_stands_still_by_the_clock_of_who_looks(folder) -> None:
@@ -98,6 +98,14 @@ def test_a_process_of_this_machine_that_is_no_more_is_gone_at_once(folder) -> No
     assert not Observer(folder.path).is_gone("0000abcd")
     another(folder, machine=me.machine, pid=me.pid, started=me.started + 1)  # its number was used again
     assert Observer(folder.path).is_gone("0000abcd")
+
+
+def test_a_job_finishes_where_the_start_of_a_process_is_unknown(here, monkeypatch) -> None:
+    """Systems without /proc do not tell it. The checkpoints that such a process writes must be readable."""
+    monkeypatch.setattr(claims, "_start_ticks", lambda pid: claims.UNKNOWN)
+    x = np.ones((40, 4), "float32")
+    out = cqsa.attention(x, x, x, out="out.h5", device="cpu", options=cqsa.Options(durable=True))
+    assert np.allclose(out[...], 1)
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"pid": []}', "\x00" * 50, "9" * 5000])

@@ -218,20 +218,20 @@ def late_writes(short_tiles, monkeypatch):
 
 
 def test_a_commit_includes_the_tile_that_is_being_written(late_writes, tmp_path, monkeypatch) -> None:
-    arrays, write = stored(tmp_path), checkpoint.LaneCheckpoint._write
+    arrays, write = stored(tmp_path), checkpoint.LaneCheckpoint._commit
     expected = cqsa.attention(*arrays, mask=WINDOW, device="cpu", out=tmp_path / "whole.h5")
     assert cqsa.verify(tmp_path / "whole.h5").passed
 
-    def crash(self, pending, began):
-        write(self, pending, began)
+    def crash(self, pending):
+        write(self, pending)
         if pending.position.task == 2:
             raise ZeroDivisionError
 
     call = {"mask": WINDOW, "device": "cpu", "options": cqsa.Options(durable=True, checkpoint_s=0)}
-    monkeypatch.setattr(checkpoint.LaneCheckpoint, "_write", crash)
+    monkeypatch.setattr(checkpoint.LaneCheckpoint, "_commit", crash)
     with pytest.raises(ZeroDivisionError):
         cqsa.attention(*arrays, out=tmp_path / "out.h5", **call)
-    monkeypatch.setattr(checkpoint.LaneCheckpoint, "_write", write)
+    monkeypatch.setattr(checkpoint.LaneCheckpoint, "_commit", write)
     assert np.array_equal(cqsa.attention(*arrays, out=tmp_path / "out.h5", **call)[...], expected[...])
 
 
