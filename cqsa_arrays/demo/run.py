@@ -5,21 +5,18 @@ from __future__ import annotations
 import os
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from contextlib import nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from .. import api
 from ..calls.options import Options
 from ..engine import make_ready
-from ..planner import Plan
 from ..plotting.figures import PlotError
 from ..proof.verification import verify
-from ..storage import DiskArray
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import parse_bytes
 from . import recording
@@ -38,15 +35,6 @@ CHUNKS = 7
 """Chunks of the CQS cover: the smallest number whose tasks hold less than half of the windows."""
 
 PLOT_NAME = "cqsa_demo.png"
-
-
-@dataclass(frozen=True, slots=True)
-class Measured:
-    """The plan of the attention, its time in seconds, and its measured peak memory in bytes."""
-
-    plan: Plan
-    elapsed_s: float
-    peak_bytes: int | None
 
 
 def run_demo(
@@ -101,45 +89,32 @@ def run_demo(
         raise ArgumentError("samples", samples, f"{WINDOW} to {len(clean)}", "Leave it out for all of them.")
     clean = clean[:samples]
     noisy = recording.add_noise(clean, NOISE_DB, seed)
-    with _workspace(directory, keep) as folder:
-        inputs, output = folder / "cqsa_demo_qkv.h5", folder / "cqsa_demo_out.h5"
+    with nullcontext(directory) if keep else tempfile.TemporaryDirectory(prefix="cqsa_demo_", dir=directory) as folder:
+        inputs, output = Path(folder, "cqsa_demo_qkv.h5"), Path(folder, "cqsa_demo_out.h5")
         write_windows(inputs, noisy)
-        averaged, measured = _attend(inputs, output, bandwidth(noisy), memory, progress)
+        qkv = [f"{inputs}:/{name}" for name in "qkv"]
+        arguments: dict[str, Any] = {"scale": 1 / bandwidth(noisy) ** 2, "memory": memory, "out": output}
+        options = Options(overwrite=True, progress=progress)
+        with suppress(BudgetError):  # a smaller budget leaves the choice to the planner
+            api.plan(*qkv, **arguments, options=(quorums := replace(options, chunks=CHUNKS)))
+            options = quorums
+        make_ready(plan := api.plan(*qkv, **arguments, options=options))  # compiles before the measurement
+        start, peak = time.perf_counter(), PeakMemory()
+        averaged = api.attention(*qkv, **arguments, options=options)
+        elapsed_s, peak_bytes = time.perf_counter() - start, peak.increase_bytes()
         denoised = overlap_average(averaged, noisy)
         error = verify(output, rows=256, seed=seed)
     signals = Signals(clean, noisy, recording.moving_average(noisy, width := _best_width(clean, noisy)), denoised)
-    memory_report = _memory_report(measured, parse_bytes(memory, "memory"), len(clean))
     signal_report = _signal_report(signals, width)
+    memory_report = MemoryReport(
+        budget_bytes=parse_bytes(memory, "memory"), planned_bytes=plan.memory_bytes, peak_bytes=peak_bytes,
+        score_matrix_bytes=len(clean) ** 2 * np.dtype(np.float32).itemsize,
+    )  # fmt: skip
     path, notice = _plot(directory / PLOT_NAME, signals, signal_report, memory_report) if plot else (None, None)
     return DemoReport(
-        signal=signal_report, memory=memory_report, error=error, elapsed_s=measured.elapsed_s,
-        flops=measured.plan.problem.flops, plot=path, notice=notice, cover=measured.plan.cover_summary,
+        signal=signal_report, memory=memory_report, error=error, elapsed_s=elapsed_s, flops=plan.problem.flops,
+        plot=path, notice=notice, cover=plan.cover_summary,
     )  # fmt: skip
-
-
-@contextmanager
-def _workspace(directory: Path, keep: bool) -> Iterator[Path]:
-    """Yield the folder for the HDF5 files: ``directory`` to keep them, otherwise a temporary folder in it."""
-    if keep:
-        yield directory
-        return
-    with tempfile.TemporaryDirectory(prefix="cqsa_demo_", dir=directory) as folder:
-        yield Path(folder)
-
-
-def _attend(inputs: Path, output: Path, h: float, memory: int | str, progress: bool) -> tuple[DiskArray, Measured]:
-    """Compute attention over the windows in the file ``inputs``, write it to ``output``, and measure the run."""
-    qkv = [f"{inputs}:/{name}" for name in "qkv"]
-    scale, options = 1 / h**2, Options(overwrite=True, progress=progress)
-    plan_with = partial(api.plan, *qkv, scale=scale, memory=memory, out=output)
-    with suppress(BudgetError):  # a smaller budget leaves the choice to the planner
-        plan_with(options=(quorums := replace(options, chunks=CHUNKS)))
-        options = quorums
-    plan = plan_with(options=options)
-    make_ready(plan)  # compiles before the measurement
-    start, peak = time.perf_counter(), PeakMemory()
-    averaged = api.attention(*qkv, scale=scale, memory=memory, out=output, options=options)
-    return averaged, Measured(plan, time.perf_counter() - start, peak.increase_bytes())
 
 
 def _best_width(clean: np.ndarray, noisy: np.ndarray) -> int:
@@ -162,15 +137,6 @@ def _signal_report(signals: Signals, width: int) -> SignalReport:
         noise_mv=recording.noise_level(signals.noisy),
         bandwidth_mv=bandwidth(signals.noisy),
         window=WINDOW,
-    )
-
-
-def _memory_report(measured: Measured, budget_bytes: int, samples: int) -> MemoryReport:
-    return MemoryReport(
-        budget_bytes=budget_bytes,
-        planned_bytes=measured.plan.memory_bytes,
-        peak_bytes=measured.peak_bytes,
-        score_matrix_bytes=samples * samples * np.dtype(np.float32).itemsize,
     )
 
 

@@ -60,12 +60,8 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
         options, with_function = request.options, None if request.keeps_alive is None else request
         while finished(path) is None:
             share = Share(1, finishes=False) if left else Share(most_lanes=0)
-            run(
-                _take_lane,
-                (path, share, request.memory, options.check_inputs, with_function),
-                left or parts,
-                supervisor,
-            )
+            arguments = path, share, request.memory, options.check_inputs, with_function
+            run(_take_lane, arguments, left or parts, supervisor)
             if finished(path) is None:  # else workers have finished it
                 left = sum(not lane.done for lane in status(path).lanes)
     return stored_results(path, request.reduction, request.locking)

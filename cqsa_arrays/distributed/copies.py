@@ -19,7 +19,7 @@ from ..storage import check_target, read_whole
 from ..storage.conventions import library_of, missing_marks
 from ..storage.dtypes import BFLOAT16
 from ..storage.zarr.store import metadata_file
-from ..system.errors import ArgumentError, StorageError
+from ..system.errors import ArgumentError, as_storage_error
 
 # The name of the values of an xarray.DataArray, in a group with their labels.
 VALUES = "cqsa_values"
@@ -61,12 +61,8 @@ class Copies:
         store = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
         goes_on = is_unfinished(request.out) and not request.options.restart
         if store not in self._written and not (goes_on and os.path.exists(store)):
-            try:
+            with as_storage_error(f"{argument} cannot be copied to {store}"):
                 _copy(array, argument, store, request, self._compute if is_distributed else _compute_here)
-            except OSError as error:
-                if isinstance(error, StorageError):
-                    raise
-                raise StorageError(f"{argument} cannot be copied to {store}: {error}") from error
         self._written.add(store)
         return store if is_lazy(array) else os.path.join(store, VALUES)
 
@@ -84,10 +80,8 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
     import zarr
 
     os.makedirs(os.path.dirname(store), exist_ok=True)
-    unfinished, (lazy, name) = (
-        f"{store}.{secrets.token_hex(4)}",
-        (array, "") if is_lazy(array) else (array.data, VALUES),
-    )
+    unfinished = f"{store}.{secrets.token_hex(4)}"
+    lazy, name = (array, "") if is_lazy(array) else (array.data, VALUES)
     try:
         lazy = lazy.rechunk(lazy.chunksize)  # Zarr needs equal blocks
         new, old = _create(array, argument, unfinished, lazy.chunksize), None

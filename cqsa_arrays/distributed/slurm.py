@@ -15,7 +15,7 @@ from ..durable import stored_request
 from ..durable.call_record import unfinished_passes
 from ..storage import target_of
 from ..system.codefiles import write_atomically
-from ..system.errors import ArgumentError, StorageError, one_line
+from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.limits import processors
 from ..system.units import format_seconds, parse_bytes
 from .cluster import process_bytes
@@ -125,9 +125,6 @@ def submit_script(script: str) -> str:
 
 def write_script(array: TaskArray) -> str:
     """Write the script beside the output, and return its path."""
-    path = f"{array.out}.sbatch"
-    try:
+    with as_storage_error(path := f"{array.out}.sbatch"):
         write_atomically(Path(path), array.script().encode())
-    except OSError as error:
-        raise StorageError(f"{path}: {error.strerror}") from error
     return path

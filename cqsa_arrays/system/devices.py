@@ -117,17 +117,12 @@ def planned_device(device: object, here: int | None) -> Gpu | None:
     """
     if not isinstance(device, str) or not device.startswith("cuda") or here is not None:
         return resolve_device(device, here)
-    if re.fullmatch(r"cuda(:\d+)?", device):
-        return resolve_device(device, here) if gpus() else _modelled(DEFAULT_MODEL)
-    key = model_key(device.removeprefix("cuda:"))
-    if key is None:
+    is_numbered = re.fullmatch(r"cuda(:\d+)?", device)
+    if is_numbered and gpus():
+        return resolve_device(device, here)
+    if (key := DEFAULT_MODEL if is_numbered else model_key(device.removeprefix("cuda:"))) is None:
         raise _unknown(device)
-    return _modelled(key)
-
-
-def _modelled(key: str) -> Gpu:
-    model = MODELS[key]
-    return Gpu(None, model.title, model.total_bytes, model.capability)
+    return Gpu(None, MODELS[key].title, MODELS[key].total_bytes, MODELS[key].capability)
 
 
 def _unknown(device: object) -> ArgumentError:
@@ -140,11 +135,8 @@ def _unknown(device: object) -> ArgumentError:
     if model_key(model) is not None:
         remedy = "A model can only be planned for; to compute, name a GPU of this machine."
         return ArgumentError("device", repr(device), _EXPECTED, remedy)
-    return ArgumentError("device", repr(device), f"{_EXPECTED}; for a plan {_models()}", _LEAVE_OUT)
-
-
-def _models() -> str:
-    return f"also a model: {', '.join(f'cuda:{key}' for key in MODELS)}"
+    models = ", ".join(f"cuda:{key}" for key in MODELS)
+    return ArgumentError("device", repr(device), f"{_EXPECTED}; for a plan also a model: {models}", _LEAVE_OUT)
 
 
 def gpus() -> list[Gpu]:

@@ -22,10 +22,15 @@ def file_system(path: str) -> str:
     path, longest, kind = os.path.join(os.path.realpath(path), ""), "", ""
     with suppress(OSError, ValueError), open("/proc/self/mounts", errors="surrogateescape") as mounts:
         for _, escaped, own_kind, *_ in map(str.split, mounts):
-            point = os.path.join(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped), "")
+            point = os.path.join(mount_point(escaped), "")
             if path.startswith(point) and len(point) >= len(longest):
                 longest, kind = point, own_kind
     return kind
+
+
+def mount_point(escaped: str) -> str:
+    """Decode a path in the system's tables of mounts, in which spaces and backslashes are octal escapes."""
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped)
 
 
 def is_local(path: str) -> bool:

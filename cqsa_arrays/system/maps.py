@@ -26,13 +26,7 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     np.float32(0.0)
     """
     count = int(math.prod(shape) if isinstance(shape, (tuple, list)) else shape)
-    size_bytes = max(1, count * np.dtype(dtype).itemsize)
-    try:
-        pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    except OSError as error:
-        if error.errno != errno.ENOMEM:
-            raise
-        raise MemoryError(f"the system refused {format_bytes(size_bytes)} of memory") from error
+    pages = _anonymous_map(max(1, count * np.dtype(dtype).itemsize), "memory", mmap.MAP_PRIVATE)
     if hasattr(mmap, "MADV_HUGEPAGE"):  # one page fault per 2 MiB instead of 512
         pages.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(pages, dtype, count).reshape(shape)
@@ -53,9 +47,13 @@ def check_address_space(size_bytes: int) -> None:
     Nothing stays allocated. Shared libraries, and what allocators reserve for threads, count towards this limit but are
     not requested through ``allocate``.
     """
+    _anonymous_map(size_bytes, "address space (ulimit -v)", mmap.MAP_SHARED, prot=mmap.PROT_READ).close()
+
+
+def _anonymous_map(size_bytes: int, what: str, flags: int, prot: int = mmap.PROT_READ | mmap.PROT_WRITE) -> mmap.mmap:
     try:
-        mmap.mmap(-1, size_bytes, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ).close()
+        return mmap.mmap(-1, size_bytes, flags=flags | mmap.MAP_ANONYMOUS, prot=prot)
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
-        raise MemoryError(f"the system refused {format_bytes(size_bytes)} of address space (ulimit -v)") from error
+        raise MemoryError(f"the system refused {format_bytes(size_bytes)} of {what}") from error

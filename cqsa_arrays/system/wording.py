@@ -76,13 +76,8 @@ class Phrase:
 
     def spelled(self, spell: Callable[[Named], str]) -> str:
         """The text, with ``spell(part)`` for each choice and call."""
-        return "".join(_spelled(part, spell) for part in self.parts)
+        parts = (part.spelled(spell) if isinstance(part, Phrase) else part for part in self.parts)
+        return "".join(spell(part) if isinstance(part, (Choice, Call)) else str(part) for part in parts)
 
 
 Named: TypeAlias = Choice | Call
-
-
-def _spelled(part: object, spell: Callable[[Named], str]) -> str:
-    if isinstance(part, Phrase):
-        return part.spelled(spell)
-    return spell(part) if isinstance(part, (Choice, Call)) else str(part)
