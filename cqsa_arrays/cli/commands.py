@@ -31,7 +31,7 @@ from ..distributed.slurm import submit_script, task_array, write_script
 from ..durable import Ended, Share, Stop
 from ..durable.conversion import convert as copy_arrays
 from ..durable.setup import BEGIN
-from ..engine import RunReport
+from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
 from ..proof.comparison import Verdict
 from ..proof.device_check import check_devices
@@ -47,7 +47,6 @@ from .parser import build_parser
 from .requests import request_of
 from .signals import REASONS
 from .watching import watch
-from .written import BytesWritten
 
 
 def _text(arguments: Namespace, report: Any) -> str:
@@ -239,8 +238,8 @@ def compare(arguments: Namespace) -> Verdict:
 def make(arguments: Namespace) -> bool:
     """Write synthetic inputs, and print what the file holds."""
     spec = InputSpec(**{field.name: getattr(arguments, field.name) for field in fields(InputSpec)})
-    with closing(BytesWritten("make", spec.size_bytes)) as progress:
-        make_inputs(arguments.path, spec, overwrite=arguments.overwrite, progress=progress)
+    with closing(ProgressBar(spec.size_bytes, spec.size_bytes, what="make", unit="B")) as bar:
+        make_inputs(arguments.path, spec, overwrite=arguments.overwrite, progress=lambda done, _: bar.reach(done))
     return _list_new_file(arguments, arguments.path)
 
 
@@ -249,12 +248,14 @@ def convert(arguments: Namespace) -> bool:
     arrays = _to_convert(arguments)
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in arrays.items()}
-        progress = stack.enter_context(closing(BytesWritten("convert", sum(one.nbytes for one in arrays.values()))))
+        total_bytes = sum(one.nbytes for one in arrays.values())
+        bar = stack.enter_context(closing(ProgressBar(total_bytes, total_bytes, what="convert", unit="B")))
         dtype = None if arguments.dtype is None else resolve_dtype(arguments.dtype, np.dtype("f4"))
         inputs = [path for array in arrays.values() for path in (array.stored.path, *array.stored.linked_from)]
         copy_arrays(
-            sources, arguments.out, inputs=inputs, dtype=dtype, overwrite=arguments.overwrite, progress=progress
-        )
+            sources, arguments.out, inputs=inputs, dtype=dtype, overwrite=arguments.overwrite,
+            progress=lambda done, _: bar.reach(done),
+        )  # fmt: skip
     return _list_new_file(arguments, arguments.out)
 
 

@@ -13,12 +13,12 @@ from ..durable import JobStatus
 EVERY_S = 3.0
 
 
-def watch(look: Callable[[], JobStatus], text_of: Callable[[JobStatus], str]) -> None:
+def watch(read_status: Callable[[], JobStatus], text_of: Callable[[JobStatus], str]) -> None:
     """Print the status every ``EVERY_S`` seconds until the job is finished, or until Ctrl-C."""
     height = 0
     with suppress(KeyboardInterrupt):
         while True:
-            text = text_of(status := look())
+            text = text_of(status := read_status())
             # Move the cursor to the first line of the last text, and clear from there on.
             print(f"\x1b[{height}F\x1b[J{text}" if height else text, flush=True)
             if status.finished:

@@ -79,7 +79,7 @@ class _Tasks:
             self._ended.wait(POLL_S)
             self._ended.clear()
             results += self._collect()
-            self._supervisor.look()
+            self._supervisor.poll()
         return results
 
     def close(self) -> None:

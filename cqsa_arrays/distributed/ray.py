@@ -10,7 +10,7 @@ from typing import Any
 from ..calls.request import Request
 from ..system.units import parse_bytes
 from .cluster import Run, process_bytes, unsendable
-from .supervision import LOOK_S, Supervisor
+from .supervision import POLL_S, Supervisor
 
 _DEATHS = ("WorkerCrashedError", "NodeDiedError", "LocalRayletDiedError", "OutOfMemoryError")
 
@@ -29,7 +29,7 @@ def run_on_ray(ray: ModuleType, request: Request, resources: Mapping[str, float]
         results = []
         try:
             while pending:
-                for task in ray.wait(list(pending), timeout=LOOK_S)[0]:
+                for task in ray.wait(list(pending), timeout=POLL_S)[0]:
                     history = pending.pop(task)
                     try:
                         results += ray.get([task])
@@ -37,7 +37,7 @@ def run_on_ray(ray: ModuleType, request: Request, resources: Mapping[str, float]
                         if (successor := supervisor.after_deaths(history, supervisor.retries + 1)) is None:
                             raise
                         pending[remote.remote(*arguments)] = successor
-                supervisor.look()
+                supervisor.poll()
         finally:
             for task in pending:
                 ray.cancel(task)

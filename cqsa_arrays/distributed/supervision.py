@@ -11,7 +11,7 @@ from ..engine import ProgressBar
 from ..system.errors import CqsaError
 
 # How often the progress bar reads the job's records.
-LOOK_S = 3.0
+POLL_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Supervisor:
     def __init__(self, out: str, retries: int) -> None:
         self._out, self.retries = out, retries or 0
         self._bar: ProgressBar | None = None
-        self._shown_pairs, self._looked = 0, 0.0
+        self._updated_at = 0.0
 
     def new_history(self) -> TaskHistory:
         """Return the history of a task that starts now."""
@@ -42,25 +42,20 @@ class Supervisor:
         return TaskHistory(deaths, history.done_pairs) if deaths <= self.retries else None
 
     def show_progress(self) -> None:
-        """Open a progress bar, which ``look`` advances."""
+        """Open a progress bar, which ``poll`` advances."""
         now = status(self._out)
-        self._bar, self._shown_pairs = ProgressBar(now.pairs, now.flops, now.done_pairs), now.done_pairs
+        self._bar = ProgressBar(now.pairs, now.flops, now.done_pairs)
 
-    def look(self) -> None:
-        """Show what has been committed since the last look. May be called at any rate."""
-        if time.monotonic() - self._looked >= LOOK_S:
-            self._advance()
+    def poll(self) -> None:
+        """Show what has been committed. May be called at any rate."""
+        if self._bar is not None and time.monotonic() - self._updated_at >= POLL_S:
+            self._bar.reach(self._done_pairs())
+            self._updated_at = time.monotonic()
 
     def close(self) -> None:
         if self._bar is not None:
-            self._advance()
+            self._bar.reach(self._done_pairs())
             self._bar.close()
-
-    def _advance(self) -> None:
-        if self._bar is not None:
-            new_pairs = max(0, self._done_pairs() - self._shown_pairs)
-            self._bar.advance(new_pairs)
-            self._shown_pairs, self._looked = self._shown_pairs + new_pairs, time.monotonic()
 
     def _done_pairs(self) -> int:
         with suppress(CqsaError):  # the job has not begun, or changes while it is read

@@ -129,7 +129,7 @@ class Attempt:
             old.append(self._paths.checkpoint(record.lane, self.name, self._number))
         remove_if_present(*old)
         if first and self._is_successor:
-            remove_attempts(self._paths, record.lane, self._paths.look(), [self._before.attempt])
+            remove_attempts(self._paths, record.lane, self._paths.list_files(), [self._before.attempt])
         if at_end:
             left = attempts_with_states(self._paths, record.lane) if self._claim > 1 else [self.name]
             remove_unneeded_states(self._paths, self._plan, record.lane, left)
@@ -143,7 +143,7 @@ def new_attempt_name(claim: int) -> str:
 
 def remove_unneeded_states(paths: JobPaths, plan: Plan, lane: int, attempts: list[str]) -> None:
     """Remove the states of ``attempts`` at a finished lane, even if one is still running; keep those to be merged."""
-    needed = _read_checkpoint(paths.done(lane), paths, lane).attempt if plan.lanes_share_rows else ""
+    needed = read_checkpoint(paths.done(lane), paths.key, lane).attempt if plan.lanes_share_rows else ""
     for attempt in attempts:
         if attempt != needed:
             remove_states_of(paths, lane, attempt)
@@ -164,24 +164,20 @@ def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, listing: Li
     StorageError if a checkpoint is invalid.
     """
     if lane in listing.done:
-        record = _read_checkpoint(paths.done(lane), paths, lane)
-        return record if plan is None else validated(record, plan, paths.done(lane))
-    found = []
-    for attempt, number in listing.checkpoints.get(lane, ()):
-        path = paths.checkpoint(lane, attempt, number)
-        record = _read_checkpoint(path, paths, lane)
-        found.append(record if plan is None else validated(record, plan, path))
-    return max(found, key=lambda record: (record.position, record.attempt), default=LaneRecord(paths.key, lane))
+        return read_checkpoint(paths.done(lane), paths.key, lane, plan)
+    files = (paths.checkpoint(lane, *checkpoint) for checkpoint in listing.checkpoints.get(lane, ()))
+    records = (read_checkpoint(path, paths.key, lane, plan) for path in files)
+    return max(records, key=lambda record: (record.position, record.attempt), default=LaneRecord(paths.key, lane))
 
 
 def newest_checkpoint_now(
-    paths: JobPaths, plan: Plan | None, lane: int, listing: Listing, look_again: Callable[[], Listing]
+    paths: JobPaths, plan: Plan | None, lane: int, listing: Listing, list_afresh: Callable[[], Listing]
 ) -> LaneRecord | None:
-    """Like ``newest_checkpoint``, but ``look_again`` if a file was removed; None after MAX_RETRIES failures."""
+    """Like ``newest_checkpoint``, but ``list_afresh`` if a file was removed; None after MAX_RETRIES failures."""
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):
             return newest_checkpoint(paths, plan, lane, listing)
-        listing = look_again()
+        listing = list_afresh()
     return None
 
 
@@ -195,8 +191,10 @@ def link_done(paths: JobPaths, lane: int, listing: Listing, record: LaneRecord) 
     sync_directory(paths.directory)
 
 
-def _read_checkpoint(path: str, paths: JobPaths, lane: int) -> LaneRecord:
-    return parse_lane_record(read_record(path), paths.key, lane)
+def read_checkpoint(path: str, key: str, lane: int, plan: Plan | None = None) -> LaneRecord:
+    """Read a checkpoint of the job ``key``, and check it against the ``plan`` if one is given."""
+    record = parse_lane_record(read_record(path), key, lane)
+    return record if plan is None else validated(record, plan, path)
 
 
 def validated(record: LaneRecord, plan: Plan, path: str) -> LaneRecord:

@@ -15,7 +15,7 @@ from typing import Literal
 from ..compat.records import ignored_encodings
 from ..storage import DiskArray, Layout, Locking, dataset_in, describe, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
-from ..system.wording import Call
+from ..system.wording import Call, Phrase
 from .folder import JobFolder
 from .inputs import KnownInput, describe_input, differences, naming_argument
 from .job_record import read_job_record
@@ -57,17 +57,18 @@ class Finder:
         if named is not None:
             array = self._named(name, stored, named)
             if different := self._differences(stored, array):
-                raise self._another(name, array.stored.label, different)
+                raise self._other_input_error(name, array.stored.label, different)
             return array
         if stored.dataset is None:
             raise ArgumentError(
                 "path", f"{name} was an array in memory", "inputs in files", "Compare with compare instead."
             )
-        return self._looked_for(name, stored)
+        return self._search(name, stored)
 
-    def _looked_for(self, name: str, stored: KnownInput) -> DiskArray:
+    def _search(self, name: str, stored: KnownInput) -> DiskArray:
         """Return the array of the first candidate file that matches ``stored``."""
         refusal: CqsaError | None = None
+        since = f"the job of {self.out} was begun" if self.command == "resume" else f"{self.out} was computed"
         for path in self._candidates(stored):
             if not os.path.exists(path):
                 continue
@@ -79,8 +80,14 @@ class Finder:
                 continue
             if not different:
                 return array
-            refusal = refusal or self._changed(name, place_of(path, str(stored.dataset)), different)
-        raise self._missing(name, stored) if refusal is None else refusal
+            refusal = refusal or StorageError(
+                f"{name}: {place_of(path, str(stored.dataset))} has changed since {since} (different:"
+                f" {', '.join(different)}). If the original data is in another file, name it: ", self._naming(name),
+            )  # fmt: skip
+        raise refusal or StorageError(
+            f"{name}: the input {stored.dataset} of {self.out} was not found: no file"
+            f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._naming(name),
+        )  # fmt: skip
 
     def _candidates(self, stored: KnownInput) -> list[str]:
         """Paths to try: relative to the output (also with links resolved), as given, and the old absolute path."""
@@ -98,7 +105,7 @@ class Finder:
         return opened() if array.stored.ignored_encoding and not self._begun_without_decoding() else array
 
     def _begun_without_decoding(self) -> bool:
-        if not self._unfinished:
+        if self.command == "verify":
             attributes = describe(self.out, locking=self.locking).attributes
             return ignored_encodings(str(attributes.get("versions", attributes.get("creator"))))
         if (folder := JobFolder(self.out)).is_old:
@@ -124,31 +131,13 @@ class Finder:
                 return ["full"]
         return different
 
-    @property
-    def _unfinished(self) -> bool:
-        return self.command == "resume"
+    def _naming(self, name: str) -> Phrase:
+        return Phrase.of(Call(self.command, self.out, (naming_argument(name),)), ".")
 
-    def _naming(self, name: str) -> Call:
-        return Call(self.command, self.out, (naming_argument(name),))
-
-    def _missing(self, name: str, stored: KnownInput) -> StorageError:
-        places = " or ".join(self._candidates(stored))
-        return StorageError(
-            f"{name}: the input {stored.dataset} of {self.out} was not found: no file {places}. Name where it is now: ",
-            self._naming(name), ".",
-        )  # fmt: skip
-
-    def _changed(self, name: str, place: str, different: list[str]) -> StorageError:
-        since = f"the job of {self.out} was begun" if self._unfinished else f"{self.out} was computed"
-        return StorageError(
-            f"{name}: {place} has changed since {since} (different: {', '.join(different)}). If the original data is in"
-            " another file, name it: ", self._naming(name), ".",
-        )  # fmt: skip
-
-    def _another(self, name: str, place: str, different: list[str]) -> StorageError:
-        if self._unfinished:
+    def _other_input_error(self, name: str, place: str, different: list[str]) -> StorageError:
+        if self.command == "resume":
             return other_input_error(name, place, self.out, different, of_file=True)
         return StorageError(
             f"{name}: {place} is not the input that {self.out} was computed from (different: {', '.join(different)})."
-            " Name that input: ", self._naming(name), ".",
+            " Name that input: ", self._naming(name),
         )  # fmt: skip

@@ -187,12 +187,12 @@ class JobPaths:
     def states(self, lane: int, attempt: str) -> str:
         return os.path.join(self.scratch, f"{self.key}-{lane}-{attempt}.states")
 
-    def look(self) -> Listing:
+    def list_files(self) -> Listing:
         """List the directory. Raises FileNotFoundError if it is gone."""
-        return look(self.directory)
+        return list_files(self.directory)
 
 
-def look(directory: str) -> Listing:
+def list_files(directory: str) -> Listing:
     """List a job's directory. Raises FileNotFoundError if it is gone."""
     done, merged = set(), set()
     claims, checkpoints = dict[str, int](), defaultdict[int, list[tuple[str, int]]](list)

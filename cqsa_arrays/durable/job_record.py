@@ -56,7 +56,7 @@ class JobRecord:
 
     @property
     def is_of_another_release(self) -> bool:
-        """Whether another release began the job. Those with the cyclic deal may have the same version number."""
+        """Whether another release began the job. Those that assign tasks cyclically may have the same version."""
         return self.package != __version__ or self.deal == CYCLIC
 
     @property

@@ -56,7 +56,7 @@ def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:
     ended, wait = Ended(NO_WORK), None
     with suppress(JobEnded):  # another process has finished the job
         while True:
-            listing = opened.look()
+            listing = opened.list_files()
             left = [lane for lane in range(opened.plan.lanes) if lane not in listing.done]
             mine = [lane for lane in left if lane in own and share.lane in (None, lane)]
             if len(ended.lanes) == share.most_lanes or (not mine and (not left or share.lane is not None)):
@@ -104,7 +104,7 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, stop: Stop, progress: Prog
         # The first claim of a lane finds no files. Skip the listing, which would cost time quadratic in the lanes.
         # List the ended attempts before the checkpoints: an ended attempt cannot add a newer one after that.
         ended = ended_attempts(paths, lane) if claim > 1 else frozenset()
-        listing = opened.look_again() if claim > 1 else Listing()
+        listing = opened.list_afresh() if claim > 1 else Listing()
         try:
             record = newest_checkpoint(paths, opened.plan, lane, listing)
             if lane in listing.done:

@@ -18,13 +18,13 @@ from ..scoring.ranges import Range
 from ..storage import RawFile
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, StorageError
-from .attempt import new_attempt_name, newest_checkpoint
+from .attempt import new_attempt_name, newest_checkpoint, read_checkpoint
 from .claims import this_process
 from .folder import JobPaths, Listing
 from .journal import Journal
-from .lane_record import LaneRecord, parse_lane_record
+from .lane_record import LaneRecord
 from .open_job import OpenJob
-from .record_file import damaged, read_record, write_record_once
+from .record_file import damaged, write_record_once
 from .state_files import open_states
 from .stop import Stop
 
@@ -42,7 +42,7 @@ def merge_rows(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
             return others
         with opened.detecting_end():
             if states_of is None:
-                records = last_checkpoints(opened, opened.look(), stop)
+                records = last_checkpoints(opened, opened.list_files(), stop)
                 states_of = lane_states(opened.plan, records, opened.paths, stop)
             _merge_part(opened, int(claimed[0].removeprefix("merge-")), claimed[1], states_of, stop)
 
@@ -64,8 +64,7 @@ def _merge_part(opened: OpenJob, part: int, claim: int, states_of: StatesOf, sto
 
 def merged_records(opened: OpenJob, listing: Listing) -> list[LaneRecord]:
     """Return the records of all ranges of rows that were merged."""
-    paths = opened.paths
-    return [parse_lane_record(read_record(paths.merged(part)), paths.key, part) for part in sorted(listing.merged)]
+    return [read_checkpoint(opened.paths.merged(part), opened.paths.key, part) for part in sorted(listing.merged)]
 
 
 def last_checkpoints(opened: OpenJob, listing: Listing, stop: Stop) -> list[LaneRecord]:

@@ -36,15 +36,15 @@ class OpenJob:
     job: JobRecord
     plan: Plan
 
-    def look(self) -> Listing:
+    def list_files(self) -> Listing:
         """List the files of the job. Raises JobEnded if another process has finished it."""
         with self.detecting_end():
-            return self.paths.look()
+            return self.paths.list_files()
 
-    def look_again(self) -> Listing:
-        """Like ``look``, but never from the cache of a network file system."""
+    def list_afresh(self) -> Listing:
+        """Like ``list_files``, but never from the cache of a network file system."""
         refresh_names(self.paths.directory)
-        return self.look()
+        return self.list_files()
 
     def require_active(self) -> None:
         """Raise JobEnded if another process has finished the job, StorageError if it was moved or dropped."""
@@ -69,7 +69,7 @@ class OpenJob:
         wait = Wait(self.setup.name, FOR_WORKER)
         while True:
             stop.check()
-            listing = self.look()
+            listing = self.list_files()
             if not (items := left(listing)):
                 return None, ()
             with self.detecting_end():
@@ -97,7 +97,7 @@ class OpenJob:
 
     def newest_checkpoint(self, lane: int, listing: Listing | None = None) -> LaneRecord:
         """The newest checkpoint of a lane. If it is removed meanwhile, there is a newer one: look again."""
-        found = newest_checkpoint_now(self.paths, self.plan, lane, listing or self.look_again(), self.look_again)
+        found = newest_checkpoint_now(self.paths, self.plan, lane, listing or self.list_afresh(), self.list_afresh)
         if found is None:
             raise self.unstable_files_error(lane)
         return found

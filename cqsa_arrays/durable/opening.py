@@ -22,7 +22,7 @@ from ..version import __version__
 from .call_record import unfinished_passes
 from .claims import Claims
 from .ending import JobEnded, raise_no_job, remove_job, remove_other_jobs, require_idle, was_finished, withdraw
-from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, look, remove_files
+from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, list_files, remove_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
 from .open_job import OpenJob
@@ -182,7 +182,7 @@ def _begin(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop) -> None:
     """Create the job, or wait until another process has done so."""
     wait = Wait(folder.out, f"the job to be begun, or for {FOR_WORKER}")
     while not folder.exists:
-        if claims.take("begin", look(folder.path)):
+        if claims.take("begin", list_files(folder.path)):
             _create_job(setup, folder)
             return
         stop.check()

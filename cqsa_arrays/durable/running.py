@@ -118,7 +118,7 @@ def _is_new(folder: JobFolder) -> bool:
     if job is None:
         return True
     try:
-        listing = job.paths(folder).look()
+        listing = job.paths(folder).list_files()
     except FileNotFoundError:  # another process has just finished or dropped it
         return False
     return not listing.done and not listing.checkpoints
@@ -148,7 +148,7 @@ def _run_job(opened: OpenJob, stop: Stop) -> Ended:
 
 def _done_pairs(opened: OpenJob, stop: Stop) -> int:
     """The number of visible (query, key) pairs committed by all lanes."""
-    listing, pairs = opened.paths.look(), 0
+    listing, pairs = opened.paths.list_files(), 0
     for lane in {*listing.done, *listing.checkpoints}:
         stop.check()
         if lane < opened.plan.lanes:
@@ -177,7 +177,7 @@ def _finish(opened: OpenJob, stop: Stop) -> tuple[str, ...]:
 
 def _assemble_output(opened: OpenJob, stop: Stop) -> None:
     """Write the border pages, verify all pages, and sync the output. May be repeated after a crash."""
-    plan, output, listing = opened.plan, opened.output, opened.look()
+    plan, output, listing = opened.plan, opened.output, opened.list_files()
     pages = opened.committed_output([*last_checkpoints(opened, listing, stop), *merged_records(opened, listing)])
     if pages.size_bytes != (expected := sum(len(rows.place) for rows in output.data_sets)):
         raise damaged(opened.paths.directory, f"its lanes have written {pages.size_bytes} of {expected} bytes")

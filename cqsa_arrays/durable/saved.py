@@ -106,7 +106,7 @@ class SavedJob:
 
     def look(self) -> Listing:
         """List the commits of the job. Raises FileNotFoundError if it has ended."""
-        return self.ledger.listing() if self.ledger else self.paths.look()
+        return self.ledger.listing() if self.ledger else self.paths.list_files()
 
     def lane(self, number: int, listing: Listing | None = None) -> SavedLane:
         """The last commit of a lane, by this ``listing`` or a new one.

@@ -194,14 +194,14 @@ def status(out: str) -> JobStatus:
 
 def _status(out: str, folder: JobFolder, job: JobRecord, ledger: format1.Ledger | None) -> JobStatus:
     paths = job.paths(folder)
-    listing = ledger.listing() if ledger else paths.look()
+    listing = ledger.listing() if ledger else paths.list_files()
 
-    def look_later() -> Listing:
+    def list_later() -> Listing:
         time.sleep(POLL_S)  # a cached listing must expire: refreshing it would be a write
-        return paths.look()
+        return paths.list_files()
 
     records = [
-        (ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, listing, look_later))
+        (ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, listing, list_later))
         if lane in listing.done or lane in listing.checkpoints
         else None
         for lane in range(job.lanes)

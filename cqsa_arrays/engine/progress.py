@@ -62,25 +62,30 @@ def _bar_class() -> Any:
 
 
 class ProgressBar:
-    """A progress bar on standard error, with rate and time left.
+    """A progress bar on standard error, with rate and time left. The ``pairs`` are ``flops`` of the ``unit`` in all.
 
     If standard error is neither a terminal nor a notebook, a line is printed from time to time instead. Notebooks show
     the same text bar: widgets would need another package, and are not made for updates from worker threads.
     """
 
-    def __init__(self, pairs: int, flops: int, done_pairs: int = 0) -> None:
-        self._lock = threading.Lock()
+    def __init__(self, pairs: int, flops: int, done_pairs: int = 0, what: str = "attend", unit: str = "FLOP") -> None:
+        self._lock, self._done_pairs = threading.Lock(), done_pairs
         self._flops_per_pair = flops / max(1, pairs)
-        form = "{l_bar}{bar}| {n_fmt}/{total_fmt}FLOP [{elapsed}<{remaining}, {rate_fmt}]"
+        form = "{l_bar}{bar}| {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}]"
         self._bar = _bar_class()(
-            total=flops, initial=int(done_pairs * self._flops_per_pair), desc="attend", unit="FLOP", unit_scale=True,
+            total=flops, initial=int(done_pairs * self._flops_per_pair), desc=what, unit=unit, unit_scale=True,
             # With None, tqdm asks standard error whether it is a terminal. Daemons have no standard error to ask.
             disable=True if sys.stderr is None else False if in_notebook() else None, bar_format=form, smoothing=0.1,
         )  # fmt: skip
-        self._lines = ProgressLines("attend", flops, done_pairs * self._flops_per_pair, "FLOP/s")
+        self._lines = ProgressLines(what, flops, done_pairs * self._flops_per_pair, f"{unit}/s")
+
+    def reach(self, done_pairs: int) -> None:
+        """Advance to ``done_pairs`` in all, but never go back. For one thread."""
+        self.advance(max(0, done_pairs - self._done_pairs))
 
     def advance(self, pairs: int) -> None:
         with self._lock:
+            self._done_pairs += pairs
             self._bar.update(pairs * self._flops_per_pair)
             if self._bar.disable:
                 self._lines.advance(pairs * self._flops_per_pair)

@@ -10,25 +10,23 @@ import os
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import ml_dtypes
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.errors import ArgumentError, StorageError
+from ..system.errors import ArgumentError, as_storage_error
 from ..system.ordered import in_order, threads_for
 from ..system.units import format_bytes
 from ..system.wording import Choice, Phrase
 from .dtypes import SUPPORTED, block_rows, copy_elements
 from .layout import LAYOUTS, Layout, Shape4
-from .output import write_rows
+from .output import Output, write_rows
 from .partfile import PartFile, check_target, flat_extension, target_of
 from .rows import Rows
-
-if TYPE_CHECKING:
-    from .stored_array import NewDataset
 
 BLOCK_TOKENS = 256
 """Tokens generated from one state of the random generator. Never change this: it would change the numbers of every
@@ -44,6 +42,7 @@ MAX_BYTES, MAX_CHUNK_BYTES = (1 << 63) - 1, (1 << 32) - 1
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes written so far and the total."""
+_Report = Callable[[int], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,29 +140,27 @@ def make_inputs(
 
     >>> make_inputs("qkv.h5", InputSpec(tokens=1 << 20, heads=8, dtype="float16"))    # doctest: +SKIP
     """
-    from .stored_array import NewDataset
-
     check_target(path := target_of(os.fspath(path)), (), overwrite=overwrite)
     if flat_extension(path) is not None:
         found = f"{path}, which has the extension of another format"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
-    layout, dtype = Layout(spec.layout), SUPPORTED[spec.dtype]
-    names = ["q"] if spec.shared else ["q", "k", "v"]
-    links = {"/k": "/q", "/v": "/q"} if spec.shared else {}
-    attributes: dict[str, object] = {"synthetic": asdict(spec)}
-    report = _Report(progress, spec.size_bytes)
-    new = [
-        NewDataset(f"/{name}", layout.physical_shape(spec.shapes[name]), dtype, {"layout": spec.layout})
-        for name in names
-    ]
-    if spec.chunk_tokens is None:
-        with PartFile.create(path, new, attributes=attributes, links=links, overwrite=overwrite) as part:
-            for name, offset in zip(names, part.offsets, strict=True):
-                _write_contiguous(part, Rows(spec.shapes[name], dtype, offset, _token_major(spec)), spec, name, report)
-            part.finish()
-        return
-    with PartFile.create(path, [], attributes=attributes, links={}, overwrite=overwrite) as part:
-        _write_chunked(part, new, links, spec, report)
+    names, links = ("q", {"/k": "/q", "/v": "/q"}) if spec.shared else ("qkv", {})
+    arrays = [Output(name, spec.shapes[name], SUPPORTED[spec.dtype], Layout(spec.layout)) for name in names]
+    create = partial(PartFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
+    written_bytes, total_bytes = 0, spec.size_bytes
+
+    def report(size_bytes: int) -> None:
+        nonlocal written_bytes
+        written_bytes += size_bytes
+        if progress is not None:
+            progress(written_bytes, total_bytes)
+
+    with create([]) if spec.chunk_tokens else create([one.dataset for one in arrays], links=links) as part:
+        if spec.chunk_tokens:
+            _write_chunked(part, arrays, links, spec, report)
+        else:
+            for array, offset in zip(arrays, part.offsets, strict=True):
+                _write_contiguous(part, array.rows(offset), spec, array.name, report)
         part.finish()
 
 
@@ -189,18 +186,6 @@ def _fill(out: np.ndarray, seed: int, counter: tuple[int, int, int]) -> None:
         state["state"]["counter"][1] = number
         bits.state = state  # ten times as fast as a new generator
         generator.standard_normal(dtype=out.dtype, out=row)
-
-
-class _Report:
-    """Counts bytes towards ``total_bytes`` and tells ``progress``."""
-
-    def __init__(self, progress: Progress | None, total_bytes: int) -> None:
-        self._progress, self._total, self._done = progress, total_bytes, 0
-
-    def add(self, size_bytes: int) -> None:
-        self._done += size_bytes
-        if self._progress is not None:
-            self._progress(self._done, self._total)
 
 
 def _token_major(spec: InputSpec) -> bool:
@@ -229,7 +214,7 @@ def _write_contiguous(part: PartFile, rows: Rows, spec: InputSpec, name: str, re
         return block.size * rows.dtype.itemsize
 
     at_once = max(1, block_rows(rows.row_bytes) // BLOCK_TOKENS) * BLOCK_TOKENS
-    in_order(_blocks(spec, name, at_once), write, lambda _, size: report.add(size), _threads(spec, name, at_once))
+    in_order(_blocks(spec, name, at_once), write, lambda _, size: report(size), _threads(spec, name, at_once))
 
 
 def _write_chunks(dataset: Any, spec: InputSpec, name: str, report: _Report) -> None:
@@ -251,7 +236,7 @@ def _write_chunks(dataset: Any, spec: InputSpec, name: str, report: _Report) -> 
             dataset.id.write_direct_chunk(layout.order((b.start, h.start, t.start + i * chunk_tokens, 0)), chunk)
         if not chunks:
             dataset[layout.order((b.slice, h.slice, t.slice, slice(None)))] = layout.physical(block).view(dataset.dtype)
-        report.add(block.nbytes)
+        report(block.nbytes)
 
     # HDF5 allocates kilobytes for each chunk of a write.
     at_once = chunk_tokens * min(256, block_rows(4 * math.prod(dataset.chunks) * dtype.itemsize))
@@ -259,25 +244,20 @@ def _write_chunks(dataset: Any, spec: InputSpec, name: str, report: _Report) -> 
 
 
 def _write_chunked(
-    part: PartFile, new: list[NewDataset], links: dict[str, str], spec: InputSpec, report: _Report
+    part: PartFile, arrays: list[Output], links: dict[str, str], spec: InputSpec, report: _Report
 ) -> None:
     """Write through h5py, chunk by chunk. A chunk holds tokens of one head; in token-major layouts, of all heads."""
     import h5py
 
     from .h5.create import stored_form, write_attributes
 
-    layout, chunk_tokens = Layout(spec.layout), spec.chunk_tokens or 1
-    try:
-        with h5py.File(part.part, "r+", locking=False) as file:  # no other process uses it yet
-            for one in new:
-                stored, marks = stored_form(one.dtype)
-                name = one.name.strip("/")
-                _, heads, tokens, dim = spec.shapes[name]
-                chunk = layout.order((1, heads if _token_major(spec) else 1, min(chunk_tokens, tokens), dim))
-                made = file.create_dataset(name, one.shape, stored, chunks=chunk, compression=spec.compression)
-                write_attributes(made, {**marks, **one.attributes})
-                _write_chunks(made, spec, name, report)
-            for name, target in links.items():
-                file[name] = file[target]
-    except (OSError, RuntimeError) as error:
-        raise StorageError(f"{part.part}: cannot be written: {error}") from error
+    errors = as_storage_error(f"{part.part}: cannot be written", kinds=(OSError, RuntimeError))
+    with errors, h5py.File(part.part, "r+", locking=False) as file:  # no other process uses it yet
+        for one in arrays:
+            (stored, marks), (_, heads, tokens, dim) = stored_form(one.dtype), one.shape
+            chunk = one.layout.order((1, heads if _token_major(spec) else 1, min(spec.chunk_tokens or 1, tokens), dim))
+            made = file.create_dataset(one.name, one.physical_shape, stored, chunks=chunk, compression=spec.compression)
+            write_attributes(made, {**marks, **one.dataset.attributes})
+            _write_chunks(made, spec, one.name, report)
+        for name, target in links.items():
+            file[name] = file[target]

@@ -40,7 +40,7 @@ from cqsa_arrays import ArgumentError
 from cqsa_arrays.durable import claims, ending, opening, running, waiting
 from cqsa_arrays.durable.claims import STALE_S, Claims, Observer, Worker, this_process
 from cqsa_arrays.durable.ending import require_idle
-from cqsa_arrays.durable.folder import JobFolder, look
+from cqsa_arrays.durable.folder import JobFolder, list_files
 from cqsa_arrays.durable.stop import Stop
 
 LANES = CASES[4:]
@@ -64,13 +64,13 @@ def another(folder: JobFolder, name: str = "0000abcd", **facts) -> Path:
 def test_a_claim_is_taken_once_and_free_when_its_worker_ends(folder) -> None:
     with Worker(folder) as one:
         mine = Claims(folder.path, one, Observer(folder.path))
-        assert mine.take("lane-0", look(folder.path))
+        assert mine.take("lane-0", list_files(folder.path))
         with Worker(folder) as two:
             theirs = Claims(folder.path, two, Observer(folder.path))
-            assert not theirs.take("lane-0", look(folder.path))
-            assert theirs.take("lane-1", look(folder.path))
+            assert not theirs.take("lane-0", list_files(folder.path))
+            assert theirs.take("lane-1", list_files(folder.path))
             assert mine.is_mine("lane-0", 1)
-        assert mine.take("lane-1", look(folder.path))
+        assert mine.take("lane-1", list_files(folder.path))
         assert claims.holder(folder.path, "lane-1", 2) == one.name
 
 
@@ -342,14 +342,14 @@ def test_who_stands_still_until_the_folder_of_the_job_is_gone_ends_well(here) ->
     os.rename("out.h5", "kept.h5")
 
     def others_finish() -> None:
-        usual = opening.look
+        usual = opening.list_files
 
-        def look(path):
+        def list_files(path):
             shutil.rmtree(path)
             os.rename("kept.h5", "out.h5")
             return usual(path)
 
-        opening.look = look
+        opening.list_files = list_files
 
     assert run(command(case), others_finish) == 0, log()
     assert digest() == expected
