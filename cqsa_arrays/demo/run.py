@@ -7,16 +7,18 @@ import tempfile
 import time
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from .. import api
 from ..calls.options import Options
 from ..engine import make_ready
+from ..planner import Plan
 from ..plotting.figures import PlotError
 from ..proof.verification import verify
+from ..storage import DiskArray
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import parse_bytes
 from . import recording
@@ -92,16 +94,7 @@ def run_demo(
     with nullcontext(directory) if keep else tempfile.TemporaryDirectory(prefix="cqsa_demo_", dir=directory) as folder:
         inputs, output = Path(folder, "cqsa_demo_qkv.h5"), Path(folder, "cqsa_demo_out.h5")
         write_windows(inputs, noisy)
-        qkv = [f"{inputs}:/{name}" for name in "qkv"]
-        arguments: dict[str, Any] = {"scale": 1 / bandwidth(noisy) ** 2, "memory": memory, "out": output}
-        options = Options(overwrite=True, progress=progress)
-        with suppress(BudgetError):  # a smaller budget leaves the choice to the planner
-            api.plan(*qkv, **arguments, options=(quorums := replace(options, chunks=CHUNKS)))
-            options = quorums
-        make_ready(plan := api.plan(*qkv, **arguments, options=options))  # compiles before the measurement
-        start, peak = time.perf_counter(), PeakMemory()
-        averaged = api.attention(*qkv, **arguments, options=options)
-        elapsed_s, peak_bytes = time.perf_counter() - start, peak.increase_bytes()
+        averaged, plan, elapsed_s, peak_bytes = _attend(inputs, output, bandwidth(noisy), memory, progress)
         denoised = overlap_average(averaged, noisy)
         error = verify(output, rows=256, seed=seed)
     signals = Signals(clean, noisy, recording.moving_average(noisy, width := _best_width(clean, noisy)), denoised)
@@ -115,6 +108,23 @@ def run_demo(
         signal=signal_report, memory=memory_report, error=error, elapsed_s=elapsed_s, flops=plan.problem.flops,
         plot=path, notice=notice, cover=plan.cover_summary,
     )  # fmt: skip
+
+
+def _attend(
+    inputs: Path, output: Path, h: float, memory: int | str, progress: bool
+) -> tuple[DiskArray, Plan, float, int | None]:
+    """Compute attention from file to file. Return the result, its plan, the seconds and the peak memory in bytes."""
+    qkv = [f"{inputs}:/{name}" for name in "qkv"]
+    scale, options = 1 / h**2, Options(overwrite=True, progress=progress)
+    plan_with = partial(api.plan, *qkv, scale=scale, memory=memory, out=output)
+    with suppress(BudgetError):  # a smaller budget leaves the choice to the planner
+        plan_with(options=(quorums := replace(options, chunks=CHUNKS)))
+        options = quorums
+    plan = plan_with(options=options)
+    make_ready(plan)  # compiles before the measurement
+    start, peak = time.perf_counter(), PeakMemory()
+    averaged = api.attention(*qkv, scale=scale, memory=memory, out=output, options=options)
+    return averaged, plan, time.perf_counter() - start, peak.increase_bytes()
 
 
 def _best_width(clean: np.ndarray, noisy: np.ndarray) -> int:
