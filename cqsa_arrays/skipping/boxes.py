@@ -84,6 +84,11 @@ class Tree:
             nodes = 2 * nodes + is_right
         return nodes
 
+    def distances(self, points: np.ndarray, keys: np.ndarray) -> np.ndarray:
+        """Return the distances of each of the ``points`` (D, n) from its ``keys`` (n, m, D)."""
+        differences = np.subtract(keys.transpose(2, 0, 1), points[..., None], order="C", dtype=points.dtype)
+        return _squares(differences, self._factors[: self._dim, None])
+
     def farthest(self, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
         """Return a bound on the distance of each of the ``points`` (D, n) from all keys of its node."""
         boxes, special = self.levels[level]

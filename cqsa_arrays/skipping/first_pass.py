@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import sys
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any, cast
@@ -41,6 +42,8 @@ MIN_FAR_SHARE = 0.5
 MAX_LAYERS = 4
 # Queries that share a search: a panel of the CPU kernel, or a part of a GPU's launch; more if there are too many.
 CPU_LEAF, GPU_LEAF, MAX_LEAVES = 48, 384, 1 << 19
+# The distances that a sorted query computes for each key that it needs. The host of a GPU has no time for them.
+PROBES = 3
 # The share of the budget for temporary arrays, and the least that is left to the plan.
 RESERVED_SHARE = 1 / 8
 
@@ -108,16 +111,15 @@ class FirstPass:
             return False
         if self.attention.bias is None:
             return self._saves(0, MIN_SEARCH_PAIRS) and bool(np.isfinite(self._search.factors).all())
-        return self._saves(0, MIN_WINDOW_PAIRS) and self._window_pays(np.zeros(self.queries.points.shape[1]))
+        return self._saves(0, MIN_WINDOW_PAIRS) and self._window_pays(np.zeros((self.queries.points.shape[1], 1)))
 
-    def _window_pays(self, products: np.ndarray) -> bool:
-        return self._saves(self._count(self._windowed(self._reaches(products))), MIN_WINDOW_PAIRS)
+    def _window_pays(self, norms: np.ndarray) -> bool:
+        return self._saves(self._count(self._window_of_heads(norms)[0]), MIN_WINDOW_PAIRS)
 
     def sample_pays(self) -> bool:
         """Whether a sample of the tokens lets the pass seem worth trying. The larger the call, the less is risked."""
-        if isinstance(score := self.attention.score, DotProduct):
-            products = window.largest_products(score, self.queries, self.keys, self._resources, SAMPLE_POINTS)
-            return self._window_pays(products)
+        if self.attention.bias is not None:
+            return self._window_pays(np.multiply(*self._norms(SAMPLE_POINTS)))
         if self._saves(0, 100 * MIN_SEARCH_PAIRS):
             return True
         looseness = 2.0 if self._saves(0, 5 * MIN_SEARCH_PAIRS) else 3.0
@@ -128,13 +130,12 @@ class FirstPass:
     def run(self) -> tuple[Mask, Verdict] | None:
         """Return the mask of the pairs that may matter, and how it was made; None if it saves too little."""
         found: tuple[Mask, Verdict] | None = None
-        if isinstance(score := self.attention.score, DotProduct):
-            products = window.largest_products(score, self.queries, self.keys, self._resources)
-            found = self._window(self._reaches(products))
+        if self.attention.bias is not None:
+            found = self._narrowest_window(*self._norms())
         elif not self._has_infinite_values():
             leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
             leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
-            found = self._near_keys(leaf, sorts=self._sorts, is_bound=False)
+            found = self._near_keys(leaf, PROBES * (self._sorts and not self.on_gpu), sorts=self._sorts, is_bound=False)
         return found if found is not None and self._saves(self._count(found[0]), 0) else None
 
     def _has_infinite_values(self) -> bool:
@@ -150,20 +151,44 @@ class FirstPass:
         if not (isinstance(parameters, list) and all(type(x) is int and -1 <= x < 2**60 for x in parameters)):
             return None
         if self.attention.bias is not None:
-            is_valid = method == WINDOW and len(parameters) in (1, self.queries.points.shape[1])
-            return self._window(tuple(parameters)) if is_valid else None
-        if method not in (SORTED, STORED) or len(parameters) != 1 or not 0 < parameters[0] // CPU_LEAF <= MAX_TOKENS:
+            heads, blocks = self.queries.points.shape[1], len(window.blocks_of(self.queries.tokens))
+            is_valid = method == WINDOW and len(parameters) in (1, heads, heads * blocks)
+            return self._window(parameters) if is_valid else None
+        leaf, *probes = parameters or [0]
+        if (method, *probes) not in ((SORTED, PROBES), (SORTED,), (STORED,)) or not 0 < leaf // CPU_LEAF <= MAX_TOKENS:
             return None
-        return self._near_keys(parameters[0], sorts=method == SORTED, is_bound=True)
+        return self._near_keys(leaf, sum(probes), sorts=method == SORTED, is_bound=True)
 
-    def _reaches(self, products: np.ndarray) -> tuple[int, ...]:
-        return window.reaches_of(self.attention, products, self.relevance, self.keys.dtype, self.keys.tokens)
+    def _norms(self, tokens: int = sys.maxsize) -> tuple[np.ndarray, np.ndarray]:
+        """Return bounds (query heads, blocks) on the norms of the first queries and keys."""
+        of_keys = of_queries = window.largest_norms(self.queries, self._resources, tokens)
+        if list(self.keys.distinct) != list(self.queries.distinct):
+            of_keys = window.largest_norms(self.keys, self._resources, tokens)
+        return of_queries, of_keys.repeat(len(of_queries) // len(of_keys), axis=0)
 
-    def _windowed(self, reaches: tuple[int, ...]) -> Mask:
-        return window.windowed(self.attention, reaches, self.queries.points.shape[:3], self.keys.tokens)
+    def _reaches(self, norms: np.ndarray) -> list[int]:
+        return window.reaches_of(self.attention, norms, self.relevance, self.keys.dtype, self.keys.tokens)
 
-    def _window(self, reaches: tuple[int, ...]) -> tuple[Mask, Verdict]:
-        return self._windowed(reaches), Verdict(WINDOW, reaches, self.attention.mask)
+    def _window(self, reaches: Sequence[int]) -> tuple[Mask, Verdict]:
+        mask = window.windowed(self.attention, reaches, self.queries.points.shape[:3], self.keys.tokens)
+        return mask, Verdict(WINDOW, tuple(reaches), self.attention.mask)
+
+    def _window_of_heads(self, norms: np.ndarray) -> tuple[Mask, Verdict]:
+        return self._window(window.shared(self._reaches(norms)))
+
+    def _narrowest_window(self, of_queries: np.ndarray, of_keys: np.ndarray) -> tuple[Mask, Verdict]:
+        """Bound each head, and then each block by the keys that are left to it, if a few large norms make that pay."""
+        of_heads = self._window_of_heads(of_queries.max(axis=1, keepdims=True) * of_keys.max(axis=1, keepdims=True))
+        if all((norms.max(axis=1) <= 2 * norms.min(axis=1)).all() for norms in (of_queries, of_keys)):
+            return of_heads
+        seen = window.norms_seen(of_heads[0], of_keys, self.queries.points.shape[:3], self.keys.tokens)
+        of_blocks = self._window(self._reaches(of_queries * seen))
+        pays = self._count(of_blocks[0]) < MAX_LIVE_SHARE * self._count(of_heads[0])
+        return of_blocks if pays and self._is_usable(of_blocks[0]) else of_heads
+
+    def _is_usable(self, mask: Mask) -> bool:
+        """The transpose of too many ranges would be evaluated pair by pair."""
+        return not (self.keys_are_rows and isinstance(mask.transposed(), Condition))
 
     @lazy_attribute
     def _search(self) -> Search:
@@ -208,9 +233,9 @@ class FirstPass:
     def _kept_bytes(self) -> int:
         return int(self.room_bytes * (1 - 2 * RESERVED_SHARE))
 
-    def _near_keys(self, leaf: int, *, sorts: bool, is_bound: bool) -> tuple[Mask, Verdict] | None:
+    def _near_keys(self, leaf: int, probes: int, *, sorts: bool, is_bound: bool) -> tuple[Mask, Verdict] | None:
         """Search for the keys near each ``leaf`` queries: for more if memory is short, unless a job ``is_bound``."""
-        search, order = replace(self._search, is_square=self._is_square), None
+        search, order = replace(self._search, is_square=self._is_square, probes=probes), None
         held_bytes, room_bytes = 0, self._kept_bytes
         if sorts:
             sorting = self._sorting(self._is_square)
@@ -223,8 +248,7 @@ class FirstPass:
         run_bytes = RUN_BYTES * (3 if self.keys_are_rows else 1)
         while True:
             found = search.live_mask(leaf, 2**62 if is_bound else room_bytes - held_bytes, run_bytes)
-            # The transpose of too many ranges would be evaluated pair by pair.
-            if found is not None and not (self.keys_are_rows and isinstance(found[0].transposed(), Condition)):
+            if found is not None and self._is_usable(found[0]):
                 break
             if (leaf := 2 * leaf) > min(self.queries.tokens, self.keys.tokens):
                 return None
@@ -232,4 +256,5 @@ class FirstPass:
         if order is not None:
             order = replace(order, spare_bytes=room_bytes - held_bytes)
             checksum = zlib.crc32(order.keys.data, zlib.crc32(order.queries.data, checksum))
-        return mask, Verdict(SORTED if sorts else STORED, (leaf,), self.attention.mask, checksum, held_bytes, order)
+        method, parameters = SORTED if sorts else STORED, (leaf, probes) if probes else (leaf,)
+        return mask, Verdict(method, parameters, self.attention.mask, checksum, held_bytes, order)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass
+from typing import cast
 
 import numpy as np
 
@@ -30,7 +31,10 @@ TRIALS, DENSE_SHARE = 6, 0.9
 
 @dataclass(frozen=True)
 class Search:
-    """The search for the keys that matter. ``is_square``: in each head, the queries are the keys."""
+    """The search for the keys that matter. ``is_square``: in each head, the queries are the keys.
+
+    If the keys are sorted, a query may measure its distance from ``probes`` near ones for each that it needs.
+    """
 
     queries: Side
     keys: Side
@@ -39,6 +43,7 @@ class Search:
     mask: Mask
     resources: Resources
     is_square: bool = False
+    probes: int = 0
 
     @lazy_attribute
     def factors(self) -> np.ndarray:
@@ -159,10 +164,11 @@ class Search:
         return self.is_square and self.relevance.rank == 1 and self._hidden(Window(0, 0)) == {0}
 
     def _anchors(self, tree: Tree, head: tuple[int, int], rows: Range, points: np.ndarray) -> np.ndarray:
-        """Return for each row a distance within which it sees ``rank`` keys: that of a visible node near it."""
+        """Return for each row a distance within which it sees ``rank`` keys, from a visible node near it."""
         if self._own_key_suffices:
             return np.zeros(len(rows), points.dtype)
-        level = ((self.relevance.rank + self.hides_only_own - 1) // tree.cell).bit_length()
+        rank = self.relevance.rank + self.hides_only_own
+        level = (((self.probes or 1) * rank - 1) // tree.cell).bit_length()
         size, anchors = tree.cell << level, np.full(len(rows), np.inf, points.dtype)
         if level >= len(tree.levels) or size > tree.tokens:
             return anchors
@@ -170,6 +176,13 @@ class Search:
         if self.is_square or not self.hides_nothing:  # in stored order, tokens that are near often are so in space
             homes.append(np.arange(rows.start, rows.stop) // size)
         last_node, coordinates = tree.tokens // size - 1, np.ascontiguousarray(points.T)
+        if self.probes:  # the corners of a box are far from its keys, the more so in many dimensions
+            keys = cast(HostSource, self.keys.points).array[self.key_head(head)][: (last_node + 1) * size]
+            keys, nodes = keys.reshape(-1, size, len(self.factors)), homes[0].clip(0, last_node)
+            for some in self.resources.slices(len(rows), size * self.factors.nbytes):
+                squares = tree.distances(coordinates[:, some.slice], keys.take(nodes[some.slice], axis=0))
+                anchors[some.slice] = np.sort(squares)[:, rank - 1]
+            return np.fmin(anchors, np.inf)
         for layer in [None] if self.hides_nothing or self.hides_only_own else self.mask.of(*head).layers:
             low, high = (0, tree.tokens) if layer is None else layer.bounds(rows).clip(0, tree.tokens)
             first, last = -(-low // size), high // size - 1

@@ -40,9 +40,9 @@ NORMALIZER = Relevance((25, 54))
 class Verdict:
     """How the mask of a problem came from the one that the caller has ``asked`` for.
 
-    ``parameters`` make the same mask again: the reach of each head's window, or the rows that share a search for
-    points. The ``checksum`` of that search shows whether they did. ``held_bytes`` is the memory of the mask, and of any
-    ``order`` with its sorted inputs.
+    ``parameters`` make the same mask again: the reach of each window, or the rows that share a search for
+    points and any probes. The ``checksum`` of that search shows whether they did. ``held_bytes`` is the memory of the
+    mask, and of any ``order`` with its sorted inputs.
     """
 
     method: str

@@ -9,7 +9,7 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
-from cqsa_arrays.skipping import boxes, first_pass
+from cqsa_arrays.skipping import boxes, first_pass, window
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from cqsa_arrays.storage import as_source
@@ -95,6 +95,33 @@ def test_keys_outside_of_the_window_are_negligible():
         scores += bias.at(np.arange(keys) - np.arange(rows)[:, None])[0]
         shares.append(assert_negligible(scores, *(shown(m, rows, keys) for m in (mask, live)), relevance, "float32"))
     assert np.median(shares) < 0.6
+
+
+def test_a_large_norm_widens_only_the_windows_near_it(monkeypatch):
+    monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", 40)
+    rng, by_blocks = np.random.default_rng(9), 0
+    for trial in range(30):
+        rows, keys, relevance = *rng.integers(700, 900, 2), RELEVANCES[trial % 5]
+        q, k = np.ones((rows, 1), "f"), rng.choice(np.float32([-1, 1]), (keys, 1))
+        (q if trial % 4 == 0 else k)[rng.integers(700, size=2), 0] = rng.uniform(100, 300), -rng.uniform(100, 300)
+        mask = [Full(), Causal(int(rng.integers(-50, 200))), cqsa.lengths(600), outside(60)][rng.integers(4)]
+        bias = cqsa.alibi([rng.uniform(3, 8)], offset=int(rng.integers(-100, 100)))
+        first = first_pass_of(Attention(mask, DotProduct(1.0), bias), relevance, q, k)
+        live, verdict = first.run()
+        assert first.repeat(verdict.to_dict()) == (live, verdict)
+        scores = q.astype("f8") @ k.T + bias.at(np.arange(keys) - np.arange(rows)[:, None])[0]
+        assert_negligible(scores, *(shown(m, rows, keys) for m in (mask, live)), relevance, "float32")
+        by_blocks += len(verdict.parameters) > 1
+    assert by_blocks > 15
+
+
+def test_a_search_without_probes_is_repeated_as_it_was_stored():
+    x = cloud("uniform", np.random.default_rng(0), 3000, 3)
+    first = first_pass_of(Attention(Full(), Distance("gaussian", (1.0,))), Relevance(None, 10), x, x)
+    stored = {"method": "sorted", "parameters": [48], "checksum": 3657086276}
+    mask, verdict = first.repeat(stored)
+    assert verdict.to_dict() == stored
+    assert first._count(first.repeat(stored | {"parameters": [48, 3]})[0]) < 0.8 * first._count(mask)
 
 
 def test_threads_and_slices_change_no_verdict(monkeypatch):

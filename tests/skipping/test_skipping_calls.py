@@ -15,7 +15,7 @@ from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking import patterns
-from cqsa_arrays.skipping import first_pass, order, sorting
+from cqsa_arrays.skipping import first_pass, order, sorting, window
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
 rng = np.random.default_rng(0)
@@ -67,6 +67,18 @@ def test_every_operation_takes_the_window_of_each_head(verdicts):
     ):  # fmt: skip
         assert_same(function, *arrays, **keywords)
         assert skipped(verdicts, "window", passes)
+
+
+@pytest.mark.parametrize("number", [500, np.nan])
+def test_one_large_key_leaves_most_of_its_head_narrow(verdicts, monkeypatch, number):
+    monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", 100)
+    q, k, v, g = (np.random.default_rng(n).random((2, heads, 3000, 2)) for n, heads in enumerate((2, 1, 1, 2)))
+    q, k, v, g = (x.astype("f") for x in (q, k, v, g))
+    k[1, 0, 2750] = number
+    same = partial(assert_same, bias=cqsa.alibi([2, 1]), causal=True, tolerance=2e-4)
+    for function, arrays, passes in ((cqsa.attention, (q, k, v), 1), (cqsa.column_sums, (q, k), 2)):
+        same(function, *arrays)
+        assert skipped(verdicts, "window", passes, 0.25), passes
 
 
 def test_blocks_grow_until_the_mask_can_be_transposed(verdicts, monkeypatch):
