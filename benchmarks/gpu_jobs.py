@@ -3,7 +3,7 @@
     python benchmarks/gpu_jobs.py --directory DIR [--only dense billion] [--results benchmarks/results]
 
 dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It runs unbroken, then is killed after a
-commit and resumed, and both outputs must have the same bytes. The yardstick is the kernel on resident arrays.
+commit and resumed, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
 billion: 2^30 tokens, D = 8, float16, with q = k = v: a window of 128, and 16 queries against all keys, on the GPU and
 on all cores. DIR needs 37 GiB. Inputs are in the page cache if RAM allows it.
 """

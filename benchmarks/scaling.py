@@ -59,7 +59,7 @@ def planned(tokens: int, workers: int, causal: bool) -> Plan:
 
 
 def lane_pairs(plan: Plan) -> np.ndarray:
-    """The visible pairs of each lane. Tasks of CQS Divide are equal; query tiles are dealt as the engine does."""
+    """The visible pairs of each lane. Tasks of CQS Divide are equal; query tiles are assigned as the engine does."""
     if plan.cover_name == "cqs" or plan.lanes == 1:
         return np.full(plan.lanes, plan.problem.pairs / plan.lanes)
     cover, pairs = plan.build_cover(), np.zeros(plan.lanes)

@@ -24,10 +24,10 @@ from ..planner import (
     Plan,
     Problem,
     Rates,
+    estimated_on,
     expected_s,
     gpu_pair_s,
     kernel_of,
-    priced_on,
     rate_source,
 )
 from ..planner.cost import kernel_s
@@ -130,13 +130,13 @@ def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
         if gpu is None:
             measured = replace(machine, rates=_with_disk(problem, machine).computing(share))
             return expected_s(problem, candidate, measured) + FILE_S * (problem.result.place == "file")
-        return priced_on(gpu, problem, candidate, machine, share).estimated_s
+        return estimated_on(gpu, problem, candidate, machine, share).estimated_s
 
     if gpu is not None:
-        chosen, *others = (priced_on(gpu, problem, one, machine) for one in candidates)
+        chosen, *others = (estimated_on(gpu, problem, one, machine) for one in candidates)
         source = rate_source(kernel_of(problem, chosen, gpu), gpu)
-        # A reason may quote the prices of the choice, which are not those that the plan shows.
-        reason = plan.reason + (", at fixed reference rates" if "priced" in plan.reason else "")
+        # A reason may quote the times of the choice, which are not those that the plan shows.
+        reason = plan.reason + (", at fixed reference rates" if "estimated" in plan.reason else "")
         plan = replace(plan, chosen=chosen, alternative=next(iter(others), None), reason=reason, rate_source=source)
     if speed_key(problem, plan.chosen, gpu) not in speeds():
         return plan

@@ -93,7 +93,7 @@ def with_lanes(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Pla
 def adopted_plan(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord
 ) -> Plan:
-    """Return the plan with the cover, lanes and deal of the unfinished ``job``. Raises BudgetError."""
+    """Return the plan with the cover, lanes and assignment of the unfinished ``job``. Raises BudgetError."""
     threads = arguments.machine(options, gpu).threads
     threads = threads if gpu or options.threads else min(threads, MAX_UPGRADE_THREADS)
     allowance = threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0

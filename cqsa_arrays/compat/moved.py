@@ -95,6 +95,7 @@ NAMES = {
         "mask_from_dict": "scoring.masking.base:Mask.from_dict",
         "mask_to_dict": "compat.retired",
         "output_piece_rows": "compat.retired",
+        "priced_on": ".gpu_rates:estimated_on",
         "take_over": ".choose:adopt_plan",
     },
     "storage": {"ComputedPairs": "compat.retired", "output_staging_bytes": "compat.retired"},

@@ -18,7 +18,7 @@ from ..calls.plans import with_kernel
 from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.run import compute
-from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, priced_on, rivals, same_for
+from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, estimated_on, rivals, same_for
 from ..system.units import counted, format_seconds
 
 logger = logging.getLogger("cqsa_arrays")
@@ -79,7 +79,7 @@ def try_plans(request: Request) -> TuningReport:
         others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if same_for(one) != same_for(usual))
         plans = [usual, *others][:MOST_PLANS]
         if job.gpu is not None:
-            plans = [priced_on(job.gpu, problem, plan, machine) for plan in plans]
+            plans = [estimated_on(job.gpu, problem, plan, machine) for plan in plans]
         taken = seconds_of(job, plans)
         best = min(range(len(plans)), key=taken.__getitem__)
         if taken[best] > (1 - LEAST_GAIN) * taken[0]:

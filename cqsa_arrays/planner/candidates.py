@@ -41,7 +41,7 @@ DEVICE_PART_TILES = 16
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One way to run a problem, with its price.
+    """One way to run a problem, with its cost in time and memory.
 
     Queries are cut into ``query_parts`` chunks, keys into ``key_parts``. A group of ``batches`` x ``heads`` query
     heads goes through the cover together, with the key heads that they use; groups run one after the other. ``states``
@@ -158,7 +158,7 @@ def cqs_candidate(problem: Problem, machine: Machine, group: tuple[int, int], st
     groups = problem.batch * problem.query_heads / heads
     steps = ceil(groups * chunks * loads)
     access = AccessPattern(loads, loads, moves, steps, residency.query_chunk, residency.key_chunk)
-    return _priced("cqs", problem, machine, group, (chunks, chunks), states, residency, access)
+    return _estimated("cqs", problem, machine, group, (chunks, chunks), states, residency, access)
 
 
 def rectangular_residency(
@@ -224,10 +224,10 @@ def rectangular_candidate(
         1.0, passes, 0.0, steps, residency.query_chunk, first, same_rows=same_rows, keys_stay=keys_stay,
         rows_are_keys=residency.writes_behind and residency.is_square,
     )  # fmt: skip
-    return _priced("rectangular", problem, machine, group, parts, MEMORY, residency, access)
+    return _estimated("rectangular", problem, machine, group, parts, MEMORY, residency, access)
 
 
-def _priced(
+def _estimated(
     cover: str,
     problem: Problem,
     machine: Machine,

@@ -37,7 +37,7 @@ MAX_STATE_WRITES = 2.0
 MAX_DETOUR = 1.5
 # or allow a durable job to be saved only at longer intervals than this, or than its caller asks for.
 MAX_INTERVAL_S = 900.0
-# Several lanes are there for speed, and their prices differ mostly by work that is counted, not estimated.
+# Several lanes are there for speed, and their costs differ mostly by work that is counted, not estimated.
 MAX_SLOWDOWN_OF_LANES = 1.01
 
 
@@ -74,25 +74,25 @@ def choose(
         return Plan(problem, device, budget, whole, other, "the whole problem fits the budget")
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
     fitting_rectangular = [c for c in rectangular if _fits_host(c, budget)]
-    price = partial(_price, problem, lanes, machine, cover=cover)
+    cost = partial(_cost, problem, lanes, machine, cover=cover)
     is_streamed = problem.rows.file_bytes or not problem.result.holds_states
     if cover == "auto" and fitting_rectangular and is_streamed and blocked.block_rows(problem, gpu=False):
         reason = "each row is read once, so that short chunks suffice"
-        return Plan(problem, device, budget, min(fitting_rectangular, key=price), None, reason)
+        return Plan(problem, device, budget, min(fitting_rectangular, key=cost), None, reason)
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     fitting_cqs = [c for c in cqs if _fits_host(c, budget)]
     found = {
-        "cqs": min(fitting_cqs, key=price, default=None),
-        "rectangular": min(fitting_rectangular, key=price, default=None),
+        "cqs": min(fitting_cqs, key=cost, default=None),
+        "rectangular": min(fitting_rectangular, key=cost, default=None),
     }
     slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
-    chosen, reason = _select(found["cqs"], found["rectangular"], cover, price, slowdown)
+    chosen, reason = _select(found["cqs"], found["rectangular"], cover, cost, slowdown)
     if durable and cover == "auto" and chosen is not None and (tiles := found["rectangular"]) is not None:
         shortest_s = partial(min_interval_s, problem, rates=machine.rates)
         limit_s = max(MAX_INTERVAL_S if interval_s is None else interval_s, shortest_s(tiles))
         if (cqs_interval_s := shortest_s(chosen)) > limit_s:  # smaller groups of heads have fewer states to save
-            often = min((c for c in fitting_cqs if shortest_s(c) <= limit_s), key=price, default=None)
-            chosen, reason = _select(often, tiles, cover, price, slowdown)
+            often = min((c for c in fitting_cqs if shortest_s(c) <= limit_s), key=cost, default=None)
+            chosen, reason = _select(often, tiles, cover, cost, slowdown)
             if chosen is tiles:
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
     if chosen is None:
@@ -118,7 +118,7 @@ def _lean(problem: Problem, machine: Machine) -> Machine:
     return replace(machine, lean_scratch=True)
 
 
-class Price(NamedTuple):
+class Cost(NamedTuple):
     """What the chosen plan has least of, the first counting most."""
 
     missing_lanes: int
@@ -127,14 +127,14 @@ class Price(NamedTuple):
     written_bytes: int
 
 
-def _price(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, cover: str = "auto") -> Price:
-    """Return the price of a candidate whose work ``lanes`` share, if the caller has asked for ``cover``."""
+def _cost(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, cover: str = "auto") -> Cost:
+    """Return the cost of a candidate whose work ``lanes`` share, if the caller has asked for ``cover``."""
     missing, written = lanes - lanes_of(problem, candidate, lanes), _states_written(problem, candidate, lanes)
     # Equal lanes of CQS Divide leave states. Whoever asks for that cover accepts these, and only their time counts.
     unwanted = _states_written(problem, candidate, 1) if cover == "cqs" else written
     too_much = unwanted > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
     too_much &= machine.gpu or not is_symmetric(problem, candidate.residency)  # its states are short, and save time
-    return Price(missing, too_much, shared_s(problem, candidate, lanes, machine), written)
+    return Cost(missing, too_much, shared_s(problem, candidate, lanes, machine), written)
 
 
 def choices_of(candidate: Candidate) -> dict[str, Any]:
@@ -161,7 +161,7 @@ def rivals(problem: Problem, budget: Budget, machine: Machine, most: int) -> lis
         same_for(one): one
         for one in every
         if _fits_host(one, budget)
-        and not _price(problem, 1, machine, one).writes_too_much
+        and not _cost(problem, 1, machine, one).writes_too_much
         and min_interval_s(problem, one, machine.rates) <= MAX_INTERVAL_S
     }
     return sorted(different.values(), key=lambda one: one.estimated_s)[:most]
@@ -237,7 +237,7 @@ def _select(
     cqs: Candidate | None,
     rectangular: Candidate | None,
     cover: str,
-    price: Callable[[Candidate], Price],
+    cost: Callable[[Candidate], Cost],
     slowdown: float,
 ) -> tuple[Candidate | None, str]:
     if cover == "cqs":
@@ -246,17 +246,18 @@ def _select(
         return rectangular, "asked for"
     if cqs is None or rectangular is None:
         return (cqs or rectangular), "the only cover that fits the budget"
-    if rectangular.residency.writes_behind and not price(rectangular).missing_lanes:
+    if rectangular.residency.writes_behind and not cost(rectangular).missing_lanes:
         return rectangular, "rows see few keys, so that short tiles suffice"
-    priced, other = price(cqs), price(rectangular)
-    if priced.missing_lanes != other.missing_lanes:
-        more = cqs if priced.missing_lanes < other.missing_lanes else rectangular
+    of_cqs, of_tiles = cost(cqs), cost(rectangular)
+    if of_cqs.missing_lanes != of_tiles.missing_lanes:
+        more = cqs if of_cqs.missing_lanes < of_tiles.missing_lanes else rectangular
         return more, "the cover that gives the most lanes"
-    if priced.writes_too_much and other.seconds < MAX_DETOUR * priced.seconds:
-        written, output = map(format_bytes, (priced.written_bytes, cqs.traffic.output_written_bytes))
+    if of_cqs.writes_too_much and of_tiles.seconds < MAX_DETOUR * of_cqs.seconds:
+        written, output = map(format_bytes, (of_cqs.written_bytes, cqs.traffic.output_written_bytes))
         return rectangular, f"cqs would write {written} of states for {output} of output"
-    if (ratio := priced.seconds / other.seconds) > slowdown:
-        return rectangular, f"cqs is priced {f'{ratio - 1:.0%} slower' if ratio < 2 else f'{ratio:.3g} times as slow'}"
+    if (ratio := of_cqs.seconds / of_tiles.seconds) > slowdown:
+        slower = f"{ratio - 1:.0%} slower" if ratio < 2 else f"{ratio:.3g} times as slow"
+        return rectangular, f"cqs is estimated to be {slower}"
     return cqs, f"the default; the other would save less than {100 * (slowdown - 1):.0f} %"
 
 

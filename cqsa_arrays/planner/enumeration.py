@@ -28,7 +28,7 @@ from .streaming import has_few_keys, short_tiles
 
 # More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
 MAX_CHUNKS = 1 << 20
-# Number of fitting block sizes that are priced if smaller blocks can be faster: a GPU waits for its first ones, and
+# Number of fitting block sizes that are compared if smaller blocks can be faster: a GPU waits for its first ones, and
 # several lanes need as many tasks.
 CHOICES = 6
 # Tasks of several lanes have at least so many tiles of tokens: smaller ones compute more slowly.

@@ -1,6 +1,6 @@
-"""Price a plan by its CUDA kernel and the model of its GPU.
+"""Estimate the time of a plan from its CUDA kernel and the model of its GPU.
 
-Plans are chosen by the fixed ``Rates``, so that their bits do not depend on estimates, and priced here afterwards.
+Plans are chosen before, by the fixed ``Rates``, so that their bits do not depend on these estimates.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
 
 
 @plan_cache(maxsize=64)
-def priced_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine, speed: float = 1.0) -> Candidate:
+def estimated_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine, speed: float = 1.0) -> Candidate:
     """Return ``candidate`` with its times on ``gpu``, if that computes ``speed`` times as fast as is estimated.
 
     The parts of its steps become as much shorter as the kernel is slower. That changes no bit of the result.

@@ -33,7 +33,7 @@ class Rates:
     merged_bytes: float = 3.2e9
     # Output that a thread finalizes, converts and writes to the page cache.
     finished_bytes: float = 0.9e9
-    # One GPU of the Hopper generation, by element type of the inputs. ``gpu_rates`` prices other kernels and models.
+    # One GPU of the Hopper generation, by element type of the inputs. ``gpu_rates`` estimates other kernels and models.
     device_flops: tuple[tuple[str, float], ...] = (
         ("float16", 500e12), ("bfloat16", 500e12), ("float32", 75e12), ("float64", 35e12),
     )  # fmt: skip

@@ -230,7 +230,7 @@ class Plan:
         return json.dumps({**self.to_dict(), "reads": reads, "expected_s": self.expected_s, **rate}, indent=1)
 
     def __str__(self) -> str:
-        lines = [*self._problem_lines(), "", *self._cover_lines(), "", *self._memory_lines(), "", *self._price_lines()]
+        lines = [*self._problem_lines(), "", *self._cover_lines(), "", *self._memory_lines(), "", *self._cost_lines()]
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -329,12 +329,12 @@ class Plan:
             lines.append("  besides      the CUDA context and the code of the kernels, once for each process")
         return lines
 
-    def _price_lines(self) -> list[str]:
-        header = f"  {'price':<16}{'time':>12}{'inputs read':>14}{'states moved':>14}{'written':>12}{'disk space':>12}"
-        rows = [header, self._price_row(self.chosen, self.expected_s, "chosen")]
+    def _cost_lines(self) -> list[str]:
+        header = f"  {'cost':<16}{'time':>12}{'inputs read':>14}{'states moved':>14}{'written':>12}{'disk space':>12}"
+        rows = [header, self._cost_row(self.chosen, self.expected_s, "chosen")]
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
-            rows.append(self._price_row(self.alternative, seconds, "not chosen"))
+            rows.append(self._cost_row(self.alternative, seconds, "not chosen"))
         if self.may_skip:
             rows.append("  time         an upper bound, with every pair computed")
         if self.kernel:
@@ -342,7 +342,7 @@ class Plan:
             rows.append(f"  rate         {basis} {self.rate_source}")
         return rows
 
-    def _price_row(self, c: Candidate, seconds: float, remark: str) -> str:
+    def _cost_row(self, c: Candidate, seconds: float, remark: str) -> str:
         t = c.traffic
         disk = c.scratch_bytes + t.output_written_bytes + self._lane_disk_bytes(c)
         cells = (

@@ -167,7 +167,7 @@ def test_plan_shows_its_table_and_writes_nothing(command):
     before = sorted(os.listdir())
     done = command("plan in.h5 --memory 4MiB --threads 2 --causal")
     assert (done.code, done.err) == (0, "")
-    for words in ("plan ", "causal, offset 0", "memory\n", "kernel scratch", "of 4 MiB (memory='4MiB')", "price"):
+    for words in ("plan ", "causal, offset 0", "memory\n", "kernel scratch", "of 4 MiB (memory='4MiB')", "cost"):
         assert words in done.out
     assert sorted(os.listdir()) == before
 

@@ -121,7 +121,7 @@ def test_a_refusal_names_the_smallest_plan_and_its_largest_term() -> None:
             44 << 20,
             Machine(2, 1 << 40, Rates(cached_bytes=1e7)),
             "rectangular",
-            "is priced 2",
+            "is estimated to be 2",
         ),
     ],
     ids=["in memory", "in place", "cqs writes 76 times the output", "2.6 times", "cqs copies too much"],

@@ -96,7 +96,7 @@ def test_the_text_shows_everything_that_a_reader_asks(cover) -> None:
         assert line.split(term.name)[1].strip() == format_bytes(term.size_bytes)
     assert f"{format_bytes(plan.memory_bytes)}  of 12 MiB (memory={12 << 20})" in rows["total"]
     header, *priced = text.splitlines()[-3:]
-    assert header.split("  ")[1].strip() == "price"
+    assert header.split("  ")[1].strip() == "cost"
     for candidate, remark, line in zip((chosen, plan.alternative), ("chosen", "not chosen"), priced, strict=True):
         moved = candidate.traffic
         disk = candidate.scratch_bytes + moved.output_written_bytes
