@@ -68,10 +68,8 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
     for part, query, key in [(mask, "query", "key"), *(node[1:4] for node in parts)]:
         for axis, fitting, index in zip(AXES, part.sizes, ("batch", "head", query, key), strict=True):
             if index in lengths and not fitting.start <= lengths[index] < fitting.stop:
-                found, expected = (
-                    f"a mask for {numbers(fitting)} {axis}",
-                    f"one for q {inputs.q.shape} and k {inputs.k.shape}",
-                )
+                found = f"a mask for {numbers(fitting)} {axis}"
+                expected = f"one for q {inputs.q.shape} and k {inputs.k.shape}"
                 raise ArgumentError("mask", found, expected, "Make it for these arrays.")
 
 

@@ -41,6 +41,7 @@ from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
 from .in_memory import NO_LIMIT, computation_of
 from .outputs_report import OutputsReport
 from .sources import Patch, exact_sources, patched
+from .tolerance import Report
 
 # Largest number of lanes that are checked, and of places in each lane.
 MAX_LANES, PLACES_PER_LANE = 64, 4
@@ -75,16 +76,11 @@ class PlaceReport:
 
 
 @dataclass(frozen=True, slots=True)
-class PartialReport:
+class PartialReport(Report):
     """The errors that ``verify_partial`` found at sampled ``places``; ``lanes`` counts the lanes with a commit."""
 
     places: tuple[PlaceReport, ...]
     lanes: int
-
-    @property
-    def passed(self) -> bool:
-        """Whether every row at every place is determined and every error within its tolerance."""
-        return self.verdict == "passed"
 
     @property
     def verdict(self) -> Verdict:
@@ -175,7 +171,7 @@ class _Check:
         try:
             picture = self.saved.look()
         except FileNotFoundError as error:
-            require_unfinished(self.saved)
+            self.saved.folder.require()
             raise StorageError(f"{error.filename}: removed while the job was checked. Try again.") from None
         lanes = sorted(lane for lane in {*picture.done, *picture.checkpoints} if lane < self.saved.fact.lanes)
         chosen = lanes if len(lanes) <= MAX_LANES else sorted(rng.choice(lanes, MAX_LANES, replace=False).tolist())
@@ -198,13 +194,13 @@ class _Check:
         try:
             now = self.saved.lane(number)
         except FileNotFoundError:  # it has committed again
-            require_unfinished(self.saved)
+            self.saved.folder.require()
             return
         except StorageError:
-            require_unfinished(self.saved)
+            self.saved.folder.require()
             raise
         if seen is not None and now.record == seen.record:
-            require_unfinished(self.saved)
+            self.saved.folder.require()
             if self.saved.is_ending:
                 self.saved.require_unnamed()
                 time.sleep(ENDING_S)
@@ -338,11 +334,6 @@ def _is_patched(shape: tuple[int, ...], patches: list[Patch], rows: np.ndarray) 
     for patch in patches:
         held[patch.batch.slice, patch.heads.slice] |= np.isin(rows, patch.rows)
     return held
-
-
-def require_unfinished(saved: SavedJob) -> None:
-    """Raise ArgumentError if the job has ended meanwhile."""
-    saved.folder.require()
 
 
 def _sampled(place: Place, count: int, rng: np.random.Generator) -> np.ndarray:

@@ -70,11 +70,8 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
     normalizer, rounding = total.value * moved, e.value(1, e.wide)
     if e.itemsize < 8:  # what rounding takes from m goes into l and acc
         exact = normalizer * e.where(m * 0 == 0, wide.exp(e, m - _rounded(e, m)), 1)
-        m, normalizer, rounding = (
-            _rounded(e, m),
-            _rounded(e, exact),
-            e.where(exact != 0, _rounded(e, exact) / normalizer, 1),
-        )
+        rounding = e.where(exact != 0, _rounded(e, exact) / normalizer, 1)
+        m, normalizer = _rounded(e, m), _rounded(e, exact)
     saw_no_key = (m == -np.inf) & (normalizer == 0)
 
     def acc(column: Value) -> Value:

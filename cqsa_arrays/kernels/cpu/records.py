@@ -128,10 +128,8 @@ def key_blocks(e: Builder, call: Call, item: Item, block: Block) -> Iterator[tup
     segment_start, head = e.variable(item.segment * call.segment_keys), item.head // call.heads_per_key
     with e.range(0, call.key_block_count) as index:
         given = Keys(call.key_blocks)[index]
-        first, stop = (
-            e.maximum(segment_start.value, 0),
-            e.minimum(segment_start.value + call.segment_keys, given.tokens),
-        )
+        first = e.maximum(segment_start.value, 0)
+        stop = e.minimum(segment_start.value + call.segment_keys, given.tokens)
         segment_start.value -= given.tokens
         at = e.variable(first)
         with e.repeat(lambda: at.value < stop):

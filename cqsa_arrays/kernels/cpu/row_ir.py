@@ -43,10 +43,8 @@ def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
 @subroutine
 def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *, rows: int, biased: bool) -> None:
     """Add the keys of a step to the ``sums`` of one or two rows, and update their largest scores, ``tops``."""
-    scores, (low, row_bytes) = (
-        [e.stack(e.vector, STEP_KEYS // e.lanes) for _ in range(rows)],
-        sum_bytes(e, step.value_dim),
-    )
+    scores = [e.stack(e.vector, STEP_KEYS // e.lanes) for _ in range(rows)]
+    low, row_bytes = sum_bytes(e, step.value_dim)
     kept, count, stride, value_dim = [], step.count, step.value_stride, step.value_dim
     for row, best in enumerate(_scores(e, step, queries, scores, biased)):
         before, factor = (tops + row * e.itemsize).load(e.scalar), e.variable(1, F64)

@@ -83,11 +83,8 @@ def _add_keys(
     """Add what some rows see to their sums."""
     lowest, highest, block = e.variable(FAR), e.variable(0), Block.on_stack(e)
     with e.loop(call.layer_count) as index, e.loop(rows) as i:
-        layer, token, interval = (
-            item.layers(call)[index],
-            call.query_start + first_row + i,
-            intervals[index * rows + i],
-        )
+        layer, token = item.layers(call)[index], call.query_start + first_row + i
+        interval = intervals[index * rows + i]
         interval.low, interval.high = bounds(layer, piece_of(e, layer, token), token)
         lowest.value, highest.value = e.minimum(lowest.value, interval.low), e.maximum(highest.value, interval.high)
     with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):

@@ -59,10 +59,8 @@ class ChunkTasks:
         def scan(b: int, h: int, variant: int, scratch: Array) -> None:
             entry = self.entries[part.group.batch.start + b]
             factor = self.decays.item(part.group.key_heads.start + h, variant) ** self.chunk
-            own, first = (
-                self._unpacked(prefixes)[b, h, :, variant],
-                entry.start_of(rows.start * self.chunk) // self.chunk,
-            )
+            own = self._unpacked(prefixes)[b, h, :, variant]
+            first = entry.start_of(rows.start * self.chunk) // self.chunk
             for block in part.columns:
                 sums, columns = self._unpacked(block["earlier_sums"])[b, h, :, variant], block.tokens
                 total = np.zeros(sums.shape[1:], np.float64)
