@@ -1,22 +1,41 @@
 """A GPU computes only the pairs that the first pass leaves."""
 
+from functools import partial
+
+import h5py
 import numpy as np
 import pytest
 from support.cases.gpu_cases import sized
 from support.cases.skipping_cases import cloud, skipped, verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import first_pass
+from cqsa_arrays.skipping import first_pass, window
 
 TOKENS = sized(20_000, 500)
 X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05])
 NARROW = {"score": cqsa.gaussian(0.003)}
+ALIBI = {"bias": cqsa.alibi([2.0]), "causal": True}
+LARGE_KEY = X * np.where(np.arange(TOKENS) == TOKENS - 90, 30, 1).astype("f")[:, None]
+
+
+def statistics(*arrays, **keywords):
+    return cqsa.statistics(*arrays, **keywords).output()
+
+
 CALLS = {
     "regression": (cqsa.attention, (X, X, X), NARROW, "sorted", 1),
-    "alibi": (cqsa.attention, (X, X, X), {"bias": cqsa.alibi([2.0]), "causal": True}, "window", 1),
+    "statistics": (statistics, (X, X, X), NARROW, "sorted", 1),
+    "density": (cqsa.log_sum_exp, (X[::-1] + np.float32(0.01), X), NARROW, "sorted", 1),
     "column sums": (cqsa.column_sums, (X, X), NARROW, "sorted", 2),
     "gradients": (cqsa.attention_backward, (X, X, X[::-1].copy(), X), NARROW, "sorted", 3),
     "neighbours": (cqsa.top_k, (np.sort(X, axis=0),) * 2, NARROW | {"count": 3}, "stored", 1),
+    "alibi": (cqsa.attention, (X, X, X), ALIBI, "window", 1),
+    "alibi, a large key": (cqsa.attention, (10 * X, LARGE_KEY, X), ALIBI, "window", 1),
+    "alibi, statistics": (statistics, (X, X, X), ALIBI, "window", 1),
+    "alibi, log-sum-exp": (cqsa.log_sum_exp, (X, X), ALIBI, "window", 1),
+    "alibi, column sums": (cqsa.column_sums, (10 * X, LARGE_KEY), ALIBI, "window", 2),
+    "alibi, gradients": (cqsa.attention_backward, (10 * X, LARGE_KEY, X, X), ALIBI, "window", 3),
+    "alibi, top-k": (cqsa.top_k, (X, X), ALIBI | {"count": 1}, "window", 1),
 }
 
 
@@ -26,9 +45,28 @@ def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: 
     import cupy
 
     monkeypatch.setattr(first_pass, "GPU_LEAF", sized(first_pass.GPU_LEAF, 96))
+    monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", sized(window.MIN_BLOCK_TOKENS, 50))
     function, arrays, keywords, method, passes = CALLS[name]
     results = function(*map(cupy.asarray, arrays), **keywords)
     assert skipped(verdicts, method, passes)
     expected = function(*arrays, **keywords, device="cpu", options=cqsa.Options(skip=False))
     for result, wanted in zip(*((x if isinstance(x, tuple) else (x,)) for x in (results, expected)), strict=True):
         np.testing.assert_allclose(result.get(), wanted, 0, 1e-4 * np.abs(wanted).max() * (wanted.dtype.kind == "f"))
+
+
+@pytest.mark.parametrize("name", ["regression", "neighbours", "alibi, column sums"])
+def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypatch, tmp_path, name):  # noqa: F811
+    monkeypatch.setattr(first_pass, "GPU_LEAF", sized(first_pass.GPU_LEAF, 96))
+    monkeypatch.chdir(tmp_path)
+    function, arrays, keywords, method, passes = CALLS[name]
+    with h5py.File("x.h5", "w") as file:
+        file.update(zip("qkv", arrays, strict=False))
+    call = partial(function, *(f"x.h5:/{one}" for one in "qkv"[: len(arrays)]), **keywords, device="cuda:0")
+    call(out="whole.h5", options=cqsa.Options(durable=True, lanes=3, chunks=3))
+    assert skipped(verdicts, method, passes)
+    with pytest.raises(cqsa.JobStopped):
+        call(out="out.h5", options=cqsa.Options(durable=True, lanes=3, chunks=3, max_time_s=1e-9))
+    cqsa.resume("out.h5")
+    with h5py.File("out.h5") as resumed, h5py.File("whole.h5") as whole:
+        assert all(np.array_equal(resumed[one], whole[one]) for one in whole)
+    assert cqsa.verify("out.h5", rows=16).passed
