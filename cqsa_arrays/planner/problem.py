@@ -330,7 +330,7 @@ class Problem:
         }
 
 
-@plan_cache(maxsize=64)  # needed by every price estimate of a problem
+@plan_cache(maxsize=64)  # needed by every estimate of a problem
 def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
     """Return the number of pairs in the intervals of ``mask``, of all heads."""
     masks = batch if mask.by_batch else 1, heads if mask.by_head else 1

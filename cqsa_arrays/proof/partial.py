@@ -27,6 +27,7 @@ from ..engine import Inputs
 from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import LONG_PAIRS, reference_rows
 from ..planner.kernel import NUMBA
+from ..planner.reduction import Verified
 from ..planner.symmetry import SYMMETRIC
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
@@ -144,7 +145,7 @@ def verify_partial(
     depth: Depth = "full" if check_inputs == "full" else "sampled"
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
     request = replace(request, dry_run=True)
-    if request.reduction.kind != "attention":
+    if not Verified.of(request.reduction).stores_softmax:
         return _verify_finished_rows(request, rows or 256, seed, tolerance, progress)
     with prepared(request) as planned, skipping(planned) as job:
         saved = SavedJob.of(path, lambda fact: plan_of(job, fact))

@@ -91,7 +91,7 @@ def compare_with_device(
         found = opened_inputs(os.fspath(path), locking)
         computation = opened_computation(found, stack)
         outputs, arrays = opened_outputs(found.call, computation, locking, stack)
-        if computation.reduction.kind == "attention":
+        if Verified.of(computation.reduction).stores_softmax:
             return _compare_attention(computation, outputs, found.arrays, device, rows, seed)
         return _compare_operation(computation, outputs, {**found.arrays, **arrays}, device, rows, seed)
 

@@ -114,7 +114,7 @@ def _compare_outputs(
     if operations[0] != operations[1]:
         found, expected = f"an output of {operations[1]}", f"one of {operations[0]}, as {one.path} is"
         raise ArgumentError("reference", found, expected, "To compare single arrays, name them: file.h5:/out.")
-    names = ("out", "lse") if operations[0] == "attention" else one.reduction.returns
+    names = ("out", "lse") if Verified.of(one.reduction).stores_softmax else one.reduction.returns
     arithmetic = coarsest(*(tolerance_dtype(np.dtype("f8"), call.dtype, call.device) for call in (one, other)))
     errors, worst = list[OutputErrors](), list[int]()
     with ExitStack() as stack:

@@ -14,7 +14,7 @@ from ...kernels.plain.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import NUMBA, VECTOR, HostKernel, Slots
-from ...planner.reduction import Compiled, Input, OnGpu, Reduction, Scored, StateOutputs
+from ...planner.reduction import Compiled, Input, OnGpu, Reduction, Scored, StateOutputs, Verified
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k
@@ -40,11 +40,11 @@ def statistics_fields(value_dim: int, dtype: str) -> tuple[Field, ...]:
 
 
 @dataclass(frozen=True)
-class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Stateless):
+class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Stateless, Verified):
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"
-    accumulates_in_output = calibrates = True
+    accumulates_in_output = calibrates = stores_softmax = True
     relevance: ClassVar[Relevance] = WEIGHTS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
@@ -169,7 +169,7 @@ class Statistics(SoftmaxAttention):
     kind = "attention.statistics"
     returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
     returns_state = True
-    keeps_library = needs_pairs = calibrates = False
+    keeps_library = needs_pairs = calibrates = stores_softmax = False
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return statistics_fields(inputs.v.shape[3], compute)
@@ -187,7 +187,7 @@ class LogSumExp(SoftmaxAttention):
     kind = "attention.log_sum_exp"
     relevance = NORMALIZER
     returns, finishes_in_field = ("lse",), "m"
-    accumulates_in_output = keeps_library = needs_pairs = calibrates = False
+    accumulates_in_output = keeps_library = needs_pairs = calibrates = stores_softmax = False
 
     @property
     def inputs(self) -> tuple[Input, ...]:
