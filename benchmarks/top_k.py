@@ -1,6 +1,7 @@
 """Exact search on the CPU: top_k beside faiss and scikit-learn, which must be installed.
 
 python benchmarks/top_k.py --json benchmarks/results/top_k.json
+python benchmarks/top_k.py --wide --json benchmarks/results/top_k_wide.json
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import cqsa_arrays as cqsa
 
 # A time is the best of the calls within so many seconds, of at least two.
 TIMING_S = 0.4
-# Score, data, queries, keys, count, and D unless it is 64.
+# Score, data, queries, keys, count.
 CASES = [
     ("product", "normal", 2048, 100_000, 10),
     ("distance", "normal", 2048, 100_000, 10),
@@ -28,9 +29,10 @@ CASES = [
     ("product", "normal", 1, 1_000_000, 10),
     ("distance", "normal", 1, 1_000_000, 10),
     ("product", "normal", 16, 100_000, 10),
-    ("product", "normal", 1000, 20_000, 10, 1536),
-    ("distance", "normal", 1000, 20_000, 10, 1536),
 ]
+# Queries and count, for ``WIDE_KEYS`` keys of ``WIDE_DIM`` numbers.
+WIDE_CASES = [(1, 10), (16, 10), (1000, 10), (1000, 100), (1000, 1000)]
+WIDE_KEYS, WIDE_DIM, ROUNDS = 20_000, 1536, 3
 
 
 def points(score: str, data: str, queries: int, keys: int, dim: int) -> tuple[np.ndarray, np.ndarray]:
@@ -83,13 +85,42 @@ def measure(score: str, data: str, queries: int, keys: int, count: int, dim: int
     }  # fmt: skip
 
 
+def measure_wide(score: str, queries: int, count: int) -> dict[str, object]:
+    """Time both libraries in turns, in one thread, by processor time."""
+    import faiss
+    from threadpoolctl import threadpool_limits
+
+    q, k = points(score, "normal", queries, WIDE_KEYS, WIDE_DIM)
+    index = (faiss.IndexFlatIP if score == "product" else faiss.IndexFlatL2)(WIDE_DIM)
+    index.add(k)
+    keywords = {"scale": 1} if score == "product" else {"score": cqsa.laplacian(1)}
+    searches = {
+        "ms": lambda: cqsa.top_k(q, k, count, device="cpu", options=cqsa.Options(threads=1), **keywords),
+        "faiss ms": lambda: index.search(q, count),
+    }
+    times, indices = dict.fromkeys(searches, np.inf), {}
+    with threadpool_limits(1):
+        for name, search in list(searches.items()) * (ROUNDS if queries > 100 else 10 * ROUNDS):
+            start = time.process_time()
+            indices[name] = search()[1]
+            times[name] = min(times[name], 1e3 * (time.process_time() - start))
+    return {
+        "score": score, "queries": queries, "keys": WIDE_KEYS, "count": count, "D": WIDE_DIM, **times,
+        "ratio": times["faiss ms"] / times["ms"], "common keys": recall(*indices.values()),
+    }  # fmt: skip
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", help="store the results in this file")
+    parser.add_argument("--wide", action="store_true", help="embeddings in one thread, beside faiss alone")
     arguments = parser.parse_args()
-    rows = table(measure(*case) for case in CASES)
+    wide = (measure_wide(score, *case) for score in ("product", "distance") for case in WIDE_CASES)
+    rows = table(wide if arguments.wide else (measure(*case) for case in CASES))
     if arguments.json:
-        peers = f"faiss {version('faiss-cpu')}, scikit-learn {version('scikit-learn')}"
+        peers = f"faiss {version('faiss-cpu')}" + (
+            "" if arguments.wide else f", scikit-learn {version('scikit-learn')}"
+        )
         store(arguments.json, {"machine": machine(), "peer": peers, "rows": rows})
 
 

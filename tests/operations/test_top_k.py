@@ -214,7 +214,7 @@ def test_products_rule_out_no_neighbour(data, dtype, monkeypatch):
     }[data].astype(dtype)
     for score in NEAR, cqsa.gaussian(rng.uniform(0.5, 2, 21)):
         every = cqsa.top_k(x[:60], x[60:], 740, score=score)
-        for count in 1, 5:
+        for count in 1, 5, 40:
             np.testing.assert_equal(cqsa.top_k(x[:60], x[60:], count, score=score), [a[:, :count] for a in every])
 
 

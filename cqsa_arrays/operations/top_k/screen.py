@@ -3,7 +3,8 @@
 With a centre c and the factors f of the coordinates, let A = |f (q - c)|^2, B = |f (k - c)|^2 and w = 2 f^2 (q - c).
 Minus the squared distance is then ``w . k - B - (A + w . c)``: a product, a term of the key and a term of the query.
 Both terms are lowered by the worst case of all rounding errors, so no key is ruled out wrongly. A term that might
-overflow becomes NaN, which rules out nothing. Keys that remain get their distance from differences of coordinates.
+overflow becomes NaN, which rules out nothing. Keys that remain are candidates with that upper bound. Those that
+later keys have not ruled out get their distance from differences of coordinates.
 """
 
 from __future__ import annotations
@@ -29,6 +30,11 @@ def _error(e: Emitter, call: Call, magnitude: Value) -> Value:
     info = np.finfo(e.tile.dtype)
     error = (magnitude + float(info.tiny / info.eps)) * relative_error(e, call)
     return e.where(magnitude < float(info.max) / 16, error, np.nan)
+
+
+def lower_bound(e: Emitter, call: Call, upper: Value, query_error: Value) -> Value:
+    """Return less than minus the squared distance of any key whose upper bound is at least ``upper``."""
+    return (upper - 7 * query_error) * (1 + 5 * relative_error(e, call))
 
 
 def choose_centre(e: Emitter, call: Call, item: Item, centre: Value) -> None:

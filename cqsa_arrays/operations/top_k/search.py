@@ -10,13 +10,13 @@ from llvmlite import ir
 
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.panels import Group, groups, scored_blocks
-from ...kernels.cpu.records import Block, Item, Panel, item_of
+from ...kernels.cpu.records import Block, Item, Keys, Panel, item_of
 from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
 from ...kernels.cpu.visible import parts
 from ...kernels.cpu.work_queue import Work
 from ...system.ir_builder import I1, I32, I64, Value, subroutine
 from . import screen
-from .candidates import encode, merge_into, partial_sort, state_entry
+from .candidates import decode, encode, merge_into, partial_sort, state_entry
 from .pairs import pair_score
 from .records import Rows, SearchCall
 from .sizes import ROW_BYTES
@@ -31,14 +31,13 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
     key_terms, terms_start = e.stack(e.scalar, BLOCK_KEYS), e.variable(-1)
 
     @contextmanager
-    def each_row(group: Group) -> Iterator[tuple[Rows, Value, Value, Value]]:
+    def each_row(group: Group) -> Iterator[tuple[Panel, Rows, Value]]:
         with e.loop(group.size) as index, e.loop((panel := group.panels[index]).rows) as row:
-            at = item.batch, item.head, panel.first_row + row
-            yield Rows(e, call, item, panel, lists, bits), row, call.scores.row(*at), call.indices.row(*at)
+            yield panel, Rows(e, call, item, panel, lists, bits), row
 
     with groups(e, call, item, work.workspace, panels, panel_bytes) as group:
-        with _locked(e, call), each_row(group) as (rows, row, scores, indices):
-            rows.set_floor(row, state_entry(e, scores, indices, call.count - 1, bits))
+        with _locked(e, call), each_row(group) as (panel, rows, row):
+            rows.set_floor(row, state_entry(e, *_state_row(call, item, panel, row), call.count - 1, bits))
             (rows.sizes + row * 8).store(e.value(0))
         if distance:
             screen.choose_centre(e, call, item, centre)
@@ -53,11 +52,74 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
                         screen.set_key_terms(e, call, block, centre, key_terms)
                         terms_start.value = block.start
                 _add_block(e, call, item, panel, block, lists, key_terms, bits=bits, distance=distance)
-        with each_row(group) as (rows, row, scores, indices):
-            entries, size = rows.candidates(row), (rows.sizes + row * 8).load(I64)
-            partial_sort(e, entries.pointer, 0, size, 0, call.count, bits=bits)
-            with _locked(e, call):
-                merge_into(e, scores, indices, call.count, entries, e.minimum(size, call.count))
+        with each_row(group) as (panel, rows, row):
+            if distance:
+                _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
+            _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
+
+
+def _state_row(call: SearchCall, item: Item, panel: Panel, row: Value) -> tuple[Value, Value]:
+    at = item.batch, item.head, panel.first_row + row
+    return call.scores.row(*at), call.indices.row(*at)
+
+
+def _given_index(e: Emitter, call: SearchCall, item: Item, token: Value) -> Value:
+    """Return the caller's index of a key, which differs from its token if the keys are sorted."""
+    index = e.variable(token)
+    with e.when(call.key_indices.data.is_set):
+        index.value = call.key_indices.row(item.batch, item.head // call.heads_per_key, token).load(I32).astype(I64)
+    return index.value
+
+
+def _key(e: Emitter, call: SearchCall, item: Item, token: Value) -> Value:
+    blocks, number = Keys(call.key_blocks), e.variable(0)
+    with e.repeat(lambda: blocks[number.value].start + blocks[number.value].tokens <= token):
+        number.value += 1
+    block = blocks[number.value]
+    return block.keys.row(item.batch, item.head // call.heads_per_key, token - block.start)
+
+
+@subroutine
+def _prune(
+    e: Emitter, call: SearchCall, item: Item, panel: Panel, lists: Value, row: Value, *, bits: int, distance: str
+) -> None:
+    """Raise the floor of a row to what ``count`` of its candidates reach, and drop those that cannot beat it."""
+    rows = Rows(e, call, item, panel, lists, bits)
+    entries, size, kept = rows.candidates(row), (rows.sizes + row * 8).load(I64), e.variable(call.count)
+    with e.when(size <= call.count):
+        e.leave()
+    partial_sort(e, entries.pointer, 0, size, call.count - 1, call.count, bits=bits)
+    floor = entries[call.count - 1]
+    if distance:
+        bound = screen.lower_bound(e, call, decode(e, floor)[0], (rows.errors + row * e.itemsize).load(e.scalar))
+        with e.range(call.count, size) as i:
+            entries[kept.value] = entry = entries[i]
+            kept.value += (decode(e, entry)[0] > bound).astype(I64)
+        floor = encode(e, -e.intrinsic("sqrt", -bound) if distance == "laplacian" else bound, e.value(0), bits)
+    rows.set_floor(row, e.maximum(floor, entries[-1]))
+    (rows.sizes + row * 8).store(kept.value)
+
+
+@subroutine
+def _flush(
+    e: Emitter, call: SearchCall, item: Item, panel: Panel, lists: Value, row: Value, *, bits: int, distance: str
+) -> None:
+    """Move the candidates of a row to its state. With a ``distance``, their scores replace their bounds first."""
+    rows, state = Rows(e, call, item, panel, lists, bits), _state_row(call, item, panel, row)
+    entries, size = rows.candidates(row), (rows.sizes + row * 8).load(I64)
+    if distance:
+        query, kept = call.queries.row(item.batch, item.head, panel.first_row + row), e.variable(0)
+        with e.range(0, size) as i:
+            token, following = (decode(e, entries[at])[1] for at in (i, e.minimum(i + 1, size - 1)))
+            score = pair_score(e, call, query, _key(e, call, item, token), _key(e, call, item, following), distance)
+            entries[kept.value] = entry = encode(e, score, _given_index(e, call, item, token), bits)
+            kept.value += (entry > entries[-1]).astype(I64)
+        size = kept.value
+    partial_sort(e, entries.pointer, 0, size, 0, call.count, bits=bits)
+    with _locked(e, call):
+        merge_into(e, *state, call.count, entries, e.minimum(size, call.count))
+        rows.set_floor(row, e.maximum(state_entry(e, *state, call.count - 1, bits), entries[-1]))
+    (rows.sizes + row * 8).store(e.value(0))
 
 
 @contextmanager
@@ -146,21 +208,22 @@ def _add_block(
             )
         with _set_bits(e, passing_rows & (1 << panel.rows) - 1) as row:
             entries, size = rows.candidates(row), e.variable((rows.sizes + row * 8).load(I64))
+            lacks_bound = e.variable(0)
             with _set_bits(e, (words + row * 4).load(I32)) as bit:
+                score, token = (e.at(scores, first + bit) + row * e.itemsize).load(e.scalar), start + first + bit
                 if distance:
-                    query = call.queries.row(item.batch, item.head, panel.first_row + row)
-                    point = block.keys + (offset + first + bit) * block.key_stride
-                    score = pair_score(e, call, query, point, distance)
+                    score -= (key_terms + (offset + first + bit) * e.itemsize).load(e.scalar)
+                    score -= (rows.terms + row * e.itemsize).load(e.scalar)
+                    entries[size.value] = encode(e, score, token, bits)
+                    size.value, lacks_bound.value = size.value + 1, lacks_bound.value | (score != score).astype(I64)
                 else:
-                    score = (e.at(scores, first + bit) + row * e.itemsize).load(e.scalar)
-                index = e.variable(start + first + bit)
-                with e.when(is_sorted):
-                    place = call.key_indices.row(item.batch, item.head // call.heads_per_key, index.value)
-                    index.value = place.load(I32).astype(I64)
-                entries[size.value] = entry = encode(e, score, index.value, bits)
-                size.value += (entry > entries[-1]).astype(I64)
-            with e.when(size.value >= call.capacity - PART_KEYS):
-                partial_sort(e, entries.pointer, 0, size.value, call.count - 1, call.count, bits=bits)
-                rows.set_floor(row, entries[call.count - 1])
-                size.value = call.count
+                    entries[size.value] = entry = encode(e, score, _given_index(e, call, item, token), bits)
+                    size.value += (entry > entries[-1]).astype(I64)
             (rows.sizes + row * 8).store(size.value)
+            with e.when((size.value >= call.capacity - PART_KEYS) | (lacks_bound.value != 0)):
+                with e.when(lacks_bound.value == 0):
+                    _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
+                if distance:  # the bounds cannot tell near ties apart
+                    is_crowded = 2 * (rows.sizes + row * 8).load(I64) >= call.capacity - PART_KEYS + call.count
+                    with e.when(is_crowded | (lacks_bound.value != 0)):
+                        _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
