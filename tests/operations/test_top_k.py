@@ -218,6 +218,14 @@ def test_products_rule_out_no_neighbour(data, dtype, monkeypatch):
             np.testing.assert_equal(cqsa.top_k(x[:60], x[60:], count, score=score), [a[:, :count] for a in every])
 
 
+def test_distances_from_several_windows_of_keys():
+    """Single queries take no screen, and have the same bits."""
+    x = np.random.default_rng(0).standard_normal((9001, 256), "f4")
+    scores, indices = cqsa.top_k(x[:5], x, 4000, score=NEAR)
+    for row in 0, 4:
+        np.testing.assert_equal(cqsa.top_k(x[row, None], x, 4000, score=NEAR), (scores[[row]], indices[[row]]))
+
+
 @pytest.mark.parametrize("dim", [2, 16, 37, 300])
 def test_neighbours_keep_their_digits_far_from_the_origin(dim):
     rng = np.random.default_rng(4)

@@ -14,12 +14,17 @@ from ...kernels.cpu.records import Block, Item, Keys, Panel, item_of
 from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
 from ...kernels.cpu.visible import parts
 from ...kernels.cpu.work_queue import Work
+from ...scoring.masking.base import FAR
 from ...system.ir_builder import I1, I32, I64, Value, subroutine
 from . import screen
 from .candidates import decode, encode, merge_into, partial_sort, state_entry
 from .pairs import pair_score
 from .records import Rows, SearchCall
 from .sizes import ROW_BYTES
+
+# Rows take their last distances from one window of keys after the other, which stays in the third-level cache. Each
+# window is a pass over all candidates, so short keys have few.
+WINDOW_BYTES, BYTES_PER_WINDOW = 4 << 20, 256
 
 
 def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -> None:
@@ -52,9 +57,17 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
                         screen.set_key_terms(e, call, block, centre, key_terms)
                         terms_start.value = block.start
                 _add_block(e, call, item, panel, block, lists, key_terms, bits=bits, distance=distance)
-        with each_row(group) as (panel, rows, row):
-            if distance:
+        if distance:
+            with each_row(group) as (panel, _, row):
                 _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
+            last, key_bytes = Keys(call.key_blocks)[call.key_block_count - 1], call.head_dim * e.itemsize
+            first, stop = Keys(call.key_blocks).start, last.start + last.tokens
+            windows = 1 + e.minimum((stop - first) * key_bytes // WINDOW_BYTES, key_bytes // BYTES_PER_WINDOW)
+            tokens = (stop - first) // windows + 1
+            with e.loop(windows) as window, each_row(group) as (panel, _, row):
+                start = first + window * tokens
+                _score(e, call, item, panel, lists, row, start, start + tokens, bits=bits, distance=distance)
+        with each_row(group) as (panel, _, row):
             _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
 
 
@@ -101,17 +114,37 @@ def _prune(
 
 
 @subroutine
+def _score(
+    e: Emitter, call: SearchCall, item: Item, panel: Panel, lists: Value, row: Value, start: Value, stop: Value,
+    *, bits: int, distance: str,
+) -> None:  # fmt: skip
+    """Replace the bounds of a row's candidates from token ``start`` to ``stop`` by their scores."""
+    rows, query = (
+        Rows(e, call, item, panel, lists, bits),
+        call.queries.row(item.batch, item.head, panel.first_row + row),
+    )
+    entries, size, pending = rows.candidates(row), (rows.sizes + row * 8).load(I64), e.variable(-1)
+    with e.loop(size + 1) as i:  # one candidate behind, so that the next key is prefetched
+        token = e.where(i < size, decode(e, entries[i - (i == size).astype(I64)])[1], start)
+        with e.when((token >= start) & (token < stop)):
+            with e.when(pending.value >= 0):
+                own = decode(e, entries[pending.value])[1]
+                key, next_key = (_key(e, call, item, one) for one in (own, e.where(i < size, token, own)))
+                entries[pending.value] = encode(e, pair_score(e, call, query, key, next_key, distance), own, bits)
+            pending.value = i
+
+
+@subroutine
 def _flush(
     e: Emitter, call: SearchCall, item: Item, panel: Panel, lists: Value, row: Value, *, bits: int, distance: str
 ) -> None:
-    """Move the candidates of a row to its state. With a ``distance``, their scores replace their bounds first."""
+    """Move the candidates of a row to its state. With a ``distance``, they come from ``_score``."""
     rows, state = Rows(e, call, item, panel, lists, bits), _state_row(call, item, panel, row)
     entries, size = rows.candidates(row), (rows.sizes + row * 8).load(I64)
     if distance:
-        query, kept = call.queries.row(item.batch, item.head, panel.first_row + row), e.variable(0)
+        kept = e.variable(0)
         with e.range(0, size) as i:
-            token, following = (decode(e, entries[at])[1] for at in (i, e.minimum(i + 1, size - 1)))
-            score = pair_score(e, call, query, _key(e, call, item, token), _key(e, call, item, following), distance)
+            score, token = decode(e, entries[i])
             entries[kept.value] = entry = encode(e, score, _given_index(e, call, item, token), bits)
             kept.value += (entry > entries[-1]).astype(I64)
         size = kept.value
@@ -226,4 +259,5 @@ def _add_block(
                 if distance:  # the bounds cannot tell near ties apart
                     is_crowded = 2 * (rows.sizes + row * 8).load(I64) >= call.capacity - PART_KEYS + call.count
                     with e.when(is_crowded | (lacks_bound.value != 0)):
+                        _score(e, call, item, panel, lists, row, 0, FAR, bits=bits, distance=distance)
                         _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
