@@ -47,6 +47,7 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
 
     It begins on a worker, because the plan is for the devices of workers. There are as many tasks as lanes; if some are
     left because workers have died, they are followed by others. Then as many tasks as are useful finish the output.
+    Each task repeats a job's search for near points, so a task of such a job takes lanes until none is free.
     """
     path, progress = os.path.abspath(output_path(request.out)), request.options.progress
     request = _for_workers(replace(request, out=path), copies)
@@ -54,12 +55,12 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
         begun = run(_begin, (request,), 1, supervisor)[0]
         if isinstance(begun, CqsaError):
             raise begun
-        left, parts = begun
+        left, parts, searches = begun
         if progress and finished(path) is None:
             supervisor.show_progress()
         options, with_function = request.options, None if request.keeps_alive is None else request
         while finished(path) is None:
-            share = Share(1, finishes=False) if left else Share(most_lanes=0)
+            share = Share(None if searches else 1, finishes=False) if left else Share(most_lanes=0)
             arguments = path, share, request.memory, options.check_inputs, with_function
             run(_take_lane, arguments, left or parts, supervisor)
             if finished(path) is None:  # else workers have finished it
@@ -104,8 +105,8 @@ def _refer_to_function(request: Request, refer: Callable[[Any], Any] | None) -> 
     return replace(request, reduction=replace(reduction, function=refer and refer(request.keeps_alive)))
 
 
-def _begin(request: Request) -> tuple[int, int] | CqsaError:
-    """Begin the job, unless it exists. Return the numbers of lanes to compute, and of tasks that can finish it.
+def _begin(request: Request) -> tuple[int, int, bool] | CqsaError:
+    """Begin the job, unless it exists. Return its lanes to compute, the tasks that can finish it, and if it may search.
 
     Return an error of the caller instead of raising it: the cluster would only try again.
     """
@@ -116,10 +117,11 @@ def _begin(request: Request) -> tuple[int, int] | CqsaError:
             if name in PAIRS and not operand.on_disk:  # other workers could not read it
                 raise not_in_a_file(name.rstrip(digits), "an array in memory")
         left = work_on(request, BEGIN, Stop(None, time.monotonic()))[0].left
+        searches = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
         if len(plans) > 1:
-            return left, max(1, *(plan.merge_parts for plan in plans))
+            return left, max(1, *(plan.merge_parts for plan in plans)), searches
         with prepared(request) as job:
-            return left, _merge_parts(request.out, job)
+            return left, _merge_parts(request.out, job), searches
     except (ArgumentError, BudgetError) as error:
         return error
 
@@ -138,6 +140,8 @@ def _take_lane(
 ) -> None:
     """Compute ``share`` of the job: a lane, or a part of the final step. Its record holds all but a function."""
     with _ONE_LANE:
+        if share.most_lanes is None and (finished(out) is not None or all(lane.done for lane in status(out).lanes)):
+            return
         if with_function is None:
             take_lane(out, share, device=None, memory=memory, options=Options(durable=True, check_inputs=check_inputs))
         elif finished(out) is None:

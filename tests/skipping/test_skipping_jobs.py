@@ -11,8 +11,11 @@ from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.distributed.cluster import attend_on
+from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import status
 from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.skipping.points import Search
 
 Q, K, V = "x.h5:/q", "x.h5:/k", "x.h5:/v"
 SCORES = {"sorted": {"score": cqsa.gaussian(0.004)}, "window": {"bias": cqsa.alibi([1.0]), "causal": True}}
@@ -114,3 +117,18 @@ def test_an_interrupted_end_publishes_the_callers_order(verdicts, monkeypatch, o
 def test_the_summary_of_a_command_says_what_was_skipped(verdicts, capsys, flags):
     outcome = run_without_trial(capsys, "log-sum-exp", "x.h5", "-o", "out.h5", "--gaussian", "0.004", *flags)
     assert (outcome.code, "skipped distant keys" in outcome.out) == (0, not flags)
+
+
+@pytest.mark.parametrize(("name", "passes"), [("attention", 1), ("column_sums", 2)])
+def test_a_worker_of_a_cluster_does_not_search_for_each_lane(verdicts, monkeypatch, name, passes):
+    searches, live_mask = [], Search.live_mask
+    monkeypatch.setattr(Search, "live_mask", lambda *arguments: searches.append(1) or live_mask(*arguments))
+
+    def one_worker(function, arguments, count, _):
+        return [function(*arguments) for _ in range(count)]
+
+    options = Options(durable=True, lanes=8, threads=1)
+    request = getattr(cqsa, name).request(*CALLS[name], **SCORES["sorted"], out="out.h5", options=options)
+    attend_on(one_worker, request, Copies(), 0)
+    assert len(searches) <= 3 * passes  # to begin, to compute and to finish
+    assert cqsa.verify("out.h5", rows=16).passed
