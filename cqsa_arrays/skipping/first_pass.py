@@ -122,7 +122,7 @@ class FirstPass:
             return self._window_pays(np.multiply(*self._norms(SAMPLE_POINTS)))
         if self._saves(0, 100 * MIN_SEARCH_PAIRS):
             return True
-        looseness = 2.0 if self._saves(0, 5 * MIN_SEARCH_PAIRS) else 3.0
+        looseness = 3 - sum(self._saves(0, times * MIN_SEARCH_PAIRS) for times in (2, 5)) / 2
         if self._search.far_share(looseness, in_stored_order=False) < MIN_FAR_SHARE:
             return False
         return self._sorts or self._search.far_share(looseness, in_stored_order=True) >= MIN_FAR_SHARE
