@@ -37,6 +37,14 @@ SUMMARIES = {
             "{count} exact neighbours of {queries} points among {keys}",
             "{ms} ms; faiss {faiss ms} ms and scikit-learn {scikit-learn ms} ms, without their set-up",
         ),
+        *(
+            Figure(
+                "top_k_wide", {"score": "distance", "queries": queries, "count": count},
+                "{count} neighbours of {queries} among {keys} points, D = {D}, one thread",
+                "{ratio} times the speed of faiss, by processor time",
+            )
+            for queries, count in ((1, 10), (1000, 100), (1000, 1000))
+        ),
         Figure(
             "scores_cpu", {"score": "log density of 50,000 points, 200,000 samples, float64, beside SciPy"},
             "log density of 200,000 samples at 50,000 points, float64",
