@@ -112,13 +112,18 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenS
     request, gpus = passes[-1].request, passes[-1].gpus
     if not allows_whole(request) or len(gpus) > 1 or request.result_positions:
         return None
-    threads, steps, sources = int(request.options.threads or processors()), [], dict[Hashable, TokenSource]()
+    threads, sources = int(request.options.threads or processors()), dict[Hashable, TokenSource]()
+    steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]] = []
+    needed_bytes = 0
     for one in passes:
         keys = _input_keys(one, sources) if one.gpus == gpus else None
         if keys is None or (kernel := _kernel(one, threads)) is None:
             return None
+        if getattr(kernel, "replaces_passes", False):  # it needs no results of earlier ones
+            steps, keys = [], {name: key for name, key in keys.items() if key in sources}
         steps.append((kernel, keys, one.outputs))
-    needed_bytes, real, copied = max(kernel.size_bytes for kernel, _, _ in steps), _real(passes[0]), 0
+        needed_bytes = max(needed_bytes, kernel.size_bytes)
+    real, copied = _real(passes[0]), 0
     if copies := [source for key, source in sources.items() if not isinstance(key, str)]:
         copied = sum(math.prod(source.shape) for source in copies)
         needed_bytes += copied * real.itemsize + 2 * SLICE_BYTES + max(one.staging_bytes(real) for one in copies)
@@ -202,7 +207,8 @@ def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
         return None
     if gpu:
         return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan)
-    return Compiled.of(problem.reduction).host_step(problem, chosen.residency) or HostStep(plan)
+    step = HostStep(plan)
+    return Compiled.of(problem.reduction).host_step(problem, chosen.residency, step.size_bytes) or step
 
 
 def _host_arrays(sources: Mapping[Hashable, TokenSource], real: np.dtype) -> dict[Hashable, Any]:

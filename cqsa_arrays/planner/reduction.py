@@ -168,8 +168,8 @@ class Compiled(_Protocol):
         """Return the same reduction with the Numba kernel."""
         raise NotImplementedError
 
-    def host_step(self, problem: Problem, sizes: Residency) -> Any:
-        """Return a ``WholeKernel`` that runs a plan of one step sooner than ``HostStep`` does, or None."""
+    def host_step(self, problem: Problem, sizes: Residency, plan_bytes: int) -> Any:
+        """Return a ``WholeKernel`` for this plan of one step, or None. One that ``replaces_passes`` runs alone."""
         return None
 
 

@@ -176,3 +176,14 @@ def test_copies_of_growing_keys_stay_within_the_budget(monkeypatch) -> None:
     cqsa.attention(x[:1], x[:4100], x[:4100], device="cpu", memory=memory)
     with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(x[:1], x, x, device="cpu", memory=memory)
+
+
+@pytest.mark.parametrize(("rows", "keys"), [(1, 1), (130, 97), (50, 1536), (50, 1537)])
+def test_column_sums_of_kept_scores_have_the_bits_of_two_passes(rows, keys) -> None:
+    rng = np.random.default_rng(0)
+    q, k = (5 * rng.standard_normal((2, count, 8), "f4") for count in (rows, keys))
+    q[1, rows // 2] = np.nan
+    for mask in None, cqsa.window(40, 0) | cqsa.global_tokens(2), cqsa.causal(-(rows // 3)):
+        sums = cqsa.column_sums(q, k, mask=mask, device="cpu")
+        with by_executor():
+            np.testing.assert_array_equal(sums, cqsa.column_sums(q, k, mask=mask, device="cpu"))

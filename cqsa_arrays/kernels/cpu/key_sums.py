@@ -9,18 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import numpy as np
 
 from ...scoring.masking.base import FAR
 from ...system.exponentials import LOG2E
-from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
+from ...system.ir_builder import F64, I64, POINTER, Field, Value, subroutine
 from .emitter import Emitter
-from .panels import Group, groups, scored_blocks
+from .panels import Around, Group, groups, scored_blocks
 from .records import Block, Call, Item, Keys, Panel, Strided
 from .tiles import BLOCK_KEYS
+from .totals import normalized
 from .transpose_ir import gather
-from .vector_ir import EXP_KEYS
+from .vector_ir import EXP_KEYS, weights
 from .visible import bounds, piece_of, pieces
 from .work_queue import Work, load_atomic, update_atomic, wait_while
 
@@ -64,7 +66,7 @@ class OrderedItem:
 
     @contextmanager
     def blocks(
-        self, group: Group, begin: Callable[[Block], object], add: Callable[[Keys], object]
+        self, group: Group, begin: Callable[[Block], object], add: Callable[[Keys], object], *around: Around
     ) -> Iterator[tuple[Panel, Block]]:
         """``scored_blocks``, with the scores at the start of the scratch.
 
@@ -80,7 +82,7 @@ class OrderedItem:
                 _locate(e, call, self.item, target)
                 add(target)
 
-        with scored_blocks(e, call, self.item, group, self._work.scratch) as (panel, block):
+        with scored_blocks(e, call, self.item, group, self._work.scratch, *around) as (panel, block):
             with e.when(block.start != target.start):
                 end_block()
                 with e.when(last.first_row + last.rows == self.item.stop_row):  # a later group would start over
@@ -149,8 +151,12 @@ def clear(e: Emitter, memory: Value, size_bytes: Value | int) -> None:
         (memory + offset).store(e.splat(0))
 
 
-def sum_weights(e: Emitter, call: KeySumsCall, work: Work) -> None:
-    """Add the weights of a work item to the float64 sums of their keys. Each panel is followed by m and 1 / l."""
+def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = False) -> None:
+    """Add the weights of a work item to the float64 sums of their keys. Each panel is followed by m and 1 / l.
+
+    If it ``keeps_scores``, after the panels, it needs no statistics: a first loop finds them, with the bits that
+    attention gives for one span of keys, and the second multiplies nothing.
+    """
     ordered, size, keys = OrderedItem(e, call, work), e.lanes * e.itemsize, BLOCK_KEYS + 16
     by_lane, row_bytes = e.at(work.scratch, keys), e.tile.rows * e.itemsize
 
@@ -163,13 +169,39 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work) -> None:
             total = target.keys.data + key * target.keys.row_stride
             total.store(total.load(F64) + (sums + key * e.itemsize).load(e.scalar).astype(F64))
 
-    with ordered.groups(e.at(by_lane, keys), (call.head_dim + 2) * row_bytes) as group:
+    def next_kept(block: Block, score: Callable[[], object], *, is_new: bool) -> None:
+        header, block.scores = kept.value, kept.value + row_bytes
+        kept.value += (1 + keys) * row_bytes
+        if is_new:
+            score()
+            header.store(block.offset)
+            (header + 8).store(block.count)
+        block.offset, block.count = header.load(I64), (header + 8).load(I64)
+
+    panels, panel_bytes = e.at(by_lane, keys), (call.head_dim + 2) * row_bytes
+    kept = e.variable(first_kept := panels + call.max_panels * panel_bytes)
+    with ordered.groups(panels, panel_bytes) as group:
+        if keeps_scores:
+            with e.loop(group.size) as index, e.loop((panel := group.panels[index]).vectors) as v:
+                e.store(e.splat(-np.inf), panel.queries, call.head_dim, v)
+                e.store(e.splat(0), panel.queries, call.head_dim + 1, v)
+            kept.value, keep = first_kept, partial(next_kept, is_new=True)
+            with scored_blocks(e, call, ordered.item, group, work.scratch, keep) as (panel, block):
+                m, normalizer = (e.at(panel.queries, call.head_dim + i) for i in range(2))
+                weights(e, block, panel.vectors, m, normalizer, work.scratch, stores=False)
+            kept.value = first_kept
         with e.loop(group.size) as index, e.loop((panel := group.panels[index]).vectors) as v:
-            m, normalizer = statistics_of(e, call, ordered.item, panel, v)
+            if keeps_scores:
+                m, normalizer, _ = normalized(
+                    e, *(e.load(panel.queries, call.head_dim + i, v).astype(F64) for i in (0, 1))
+                )
+            else:
+                m, normalizer = statistics_of(e, call, ordered.item, panel, v)
             e.store(m, panel.queries, call.head_dim, v)
             e.store(e.splat(1) / normalizer, panel.queries, call.head_dim + 1, v)
+        around = [partial(next_kept, is_new=False)] * keeps_scores
         with (
-            ordered.blocks(group, lambda _: clear(e, by_lane, keys * size), add) as (panel, block),
+            ordered.blocks(group, lambda _: clear(e, by_lane, keys * size), add, *around) as (panel, block),
             e.loop(panel.vectors) as v,
         ):
             m, factor = (e.load(panel.queries, call.head_dim + i, v) for i in range(2))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import NamedTuple
 
 from ...scoring.masking.base import FAR
@@ -17,6 +18,11 @@ from .visible import cut_panel
 
 # The workspace that a thread needs for each layer of the mask.
 LAYER_BYTES = GROUP_PANELS * Reach.layout.size
+Around = Callable[[Block, Callable[[], object]], None]
+
+
+def _just_score(block: Block, score: Callable[[], object]) -> None:
+    score()
 
 
 class Group(NamedTuple):
@@ -48,11 +54,14 @@ def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value,
 
 
 @contextmanager
-def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Value) -> Iterator[tuple[Panel, Block]]:
+def scored_blocks(
+    e: Emitter, call: Call, item: Item, group: Group, scores: Value, around: Around = _just_score
+) -> Iterator[tuple[Panel, Block]]:
     """Loop over each block and pending panel with a visible pair, once for each layer in which they have one.
 
     ``scores`` is a panel array of ``BLOCK_KEYS`` keys. Blocks are the outer loop, so that their keys and values stay in
     the first-level cache while all panels use them. Blocks that no panel sees take no time.
+    ``around`` gets each block and a function that scores it, which it may replace.
     """
     block, first_span, span_keys = Block.on_stack(e), e.variable(0), e.variable(0)
     block.scores, block.maxima = scores, e.stack(e.vector, e.tile.vectors)
@@ -75,7 +84,7 @@ def scored_blocks(e: Emitter, call: Call, item: Item, group: Group, scores: Valu
                 with _layers_within(e, call, item, panel, reaches, block) as (layer, reach):
                     with e.when(panel.is_packed == 0):
                         _pack(e, call, item, panel, block.during_scores)
-                    e.call(call.score_block, call, item, panel, layer, reach, block)
+                    around(block, partial(e.call, call.score_block, call, item, panel, layer, reach, block))
                     with e.when(block.count > 0):
                         yield panel, block
                 next_key.value = e.minimum(next_key.value, panel.next_key)

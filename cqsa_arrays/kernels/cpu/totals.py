@@ -45,10 +45,7 @@ def merge_weights(
             kept, added = wide.exp(e, before - top.value), wide.exp(e, base - top.value)
             total.value = e.where(is_fresh, total.value, weight * kept + total.value * added)
             old.value, new.value = e.where(is_fresh, -1, kept), e.where(is_fresh, 1, added)
-    exact = total.value
-    is_regular = (exact > 0) & (exact < np.inf) & (top.value < np.inf)
-    m = e.where(is_regular, top.value + wide.log(e, exact), top.value).astype(e.scalar)
-    normalizer = e.where(is_regular, exact * wide.exp(e, top.value - m.astype(F64)), exact).astype(e.scalar)
+    m, normalizer, is_regular = normalized(e, top.value, exact := total.value)
     rounding, saw_no_key = e.where(is_regular, normalizer.astype(F64) / exact, 1), (base == -np.inf) & (weights == 0)
     with e.when(has_state):
         scatter(e, e.where(saw_no_key, old_m.value, m), *places[0])
@@ -57,6 +54,13 @@ def merge_weights(
         scatter(e, log_sum_exp(e, m, normalizer), *places[0])
     old_factor = e.where(old.value < 0, -1, old.value * rounding)
     return Factors(old_factor, e.where(saw_no_key, -1, new.value * rounding / unit), normalizer)
+
+
+def normalized(e: Emitter, top: Value, total: Value) -> tuple[Value, Value, Value]:
+    """Return m and an l near 1 for a float64 ``total`` of weights, and whether that is positive and finite."""
+    is_regular = (total > 0) & (total < np.inf) & (top < np.inf)
+    m = e.where(is_regular, top + wide.log(e, total), top).astype(e.scalar)
+    return m, e.where(is_regular, total * wide.exp(e, top - m.astype(F64)), total).astype(e.scalar), is_regular
 
 
 def log_sum_exp(e: Emitter, m: Value, normalizer: Value) -> Value:

@@ -93,8 +93,10 @@ def products(
 
 
 @subroutine
-def weights(e: Emitter, block: Block, vectors: Value, m: Value, normalizer: Value, alpha: Value) -> None:
-    """One softmax step, which turns the scores into weights. It updates m and l, and sets ``alpha``."""
+def weights(
+    e: Emitter, block: Block, vectors: Value, m: Value, normalizer: Value, alpha: Value, *, stores: bool = True
+) -> None:
+    """One softmax step, which ``stores`` the weights over the scores. It updates m and l, and sets ``alpha``."""
     offset, count, bases = block.offset, block.count, block.maxima
     with e.loop(vectors) as v:
         old = e.load(m, 0, v)
@@ -109,7 +111,8 @@ def weights(e: Emitter, block: Block, vectors: Value, m: Value, normalizer: Valu
                 with e.range(start, stop, step) as key:
                     row = e.at(scores, key)
                     for j, weight in enumerate(e.exps([e.load(row, j, 0) - base for j in range(step)])):
-                        e.store(weight, row, j, 0)
+                        if stores:
+                            e.store(weight, row, j, 0)
                         part.value += weight
             total.value += part.value
         e.store(e.fma(e.load(normalizer, 0, v), e.load(alpha, 0, v), total.value), normalizer, 0, v)

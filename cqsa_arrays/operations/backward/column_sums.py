@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from ...kernels.cpu.tiles import BLOCK_KEYS, SPAN_KEYS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.reduction import Input, Verified
@@ -18,7 +19,10 @@ from ..attention.reduction import statistics_fields
 from ..attention.whole import MAX_DIM
 from .cuda import ColumnSumsVariant
 from .reduction import SavedStatistics, WeightedSums
-from .workspace import slice_keys
+from .workspace import PADDED_KEYS, item_rows
+
+# The scores that a thread may keep, in its caches and in the thread pool's memory.
+MAX_KEPT_BYTES = 2 << 20
 
 
 @dataclass(frozen=True)
@@ -69,8 +73,10 @@ class ColumnSums(WeightedSums, Verified):
     def flops_per_pair(self, problem: Problem) -> int:
         return 2 * problem.head_dim
 
-    def host_step(self, problem: Problem, sizes: Residency) -> Any:
-        mask, is_one_slice = problem.definition.mask, slice_keys(problem, sizes) >= problem.query_tokens
-        if mask.by_batch or mask.by_head or is_computed(mask) or not is_one_slice or problem.head_dim > MAX_DIM:
+    def host_step(self, problem: Problem, sizes: Residency, plan_bytes: int) -> Any:
+        mask, keys = problem.definition.mask, problem.query_tokens
+        if mask.by_batch or mask.by_head or is_computed(mask) or keys > SPAN_KEYS or problem.head_dim > MAX_DIM:
             return None
-        return preload(f"{__package__}.cpu").WholeSums(problem, sizes)
+        cpu, blocks = preload(f"{__package__}.cpu"), -(-keys // BLOCK_KEYS) * len(mask.layers)
+        kept_bytes = blocks * (1 + PADDED_KEYS) * item_rows(problem, sizes) * problem.compute_itemsize
+        return cpu.WholeSums(problem, sizes, plan_bytes, kept_bytes) if kept_bytes <= MAX_KEPT_BYTES else None

@@ -19,6 +19,7 @@ from ...kernels.cpu.formula import program_of
 from ...kernels.cpu.key_sums import KeySumsCall, sum_weights
 from ...kernels.cpu.panels import LAYER_BYTES
 from ...kernels.cpu.records import Keys
+from ...kernels.cpu.self_test import require_sound
 from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
@@ -47,11 +48,11 @@ Report = Callable[[int, Range], None]
 class Code:
     """The machine code of a problem, and the last ``fields`` of a ``GradientCall``."""
 
-    def __init__(self, problem: Problem) -> None:
+    def __init__(self, problem: Problem, keeps_scores: bool = False) -> None:
         load_queue()
         dtype, score = problem.compute_dtype, problem.definition.score
         if "v" not in problem.named:
-            self.function = address_of(sum_weights, dtype)
+            self.function = address_of(sum_weights, dtype, keeps_scores)
             return
         assert isinstance(score, (Distance, DotProduct))
         squares, slope, slopes = isinstance(score, Distance), derivative(score.node, score.variable), (0, 0)
@@ -75,8 +76,8 @@ def load_kernel(problem: Problem) -> None:
 class HostSums:
     """The HostKernel of all ``WeightedSums``. It computes the results that it finds among the arrays of its blocks."""
 
-    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
-        self._problem, self._sizes, self._code = problem, sizes, Code(problem)
+    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots, *, keeps_scores: bool = False) -> None:
+        self._problem, self._sizes, self._code = problem, sizes, Code(problem, keeps_scores)
         self._item_rows, self._scratch = item_rows(problem, sizes), slots_of("scratch")
         self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
         self._addresses: np.ndarray | int = np.array([array_fields(array)[0] for array in self._scratch])
@@ -177,18 +178,22 @@ class HostSums:
 
 
 class WholeSums(HostSums):
-    """The ``WholeKernel`` of column sums with one mask and one slice of keys, in the scratch of the thread pool."""
+    """Both passes of column sums in one launch, for one mask and one span of keys, in the thread pool's scratch."""
 
-    def __init__(self, problem: Problem, sizes: Residency) -> None:
-        super().__init__(problem, sizes, lambda _: ())
-        buffers = host_workspace(problem, sizes)
-        self._addresses, self.size_bytes = buffers[0].slot_bytes, sum(buffer.size_bytes for buffer in buffers)
+    replaces_passes = True
+
+    def __init__(self, problem: Problem, sizes: Residency, plan_bytes: int, kept_bytes: int) -> None:
+        super().__init__(problem, sizes, lambda _: (), keeps_scores=True)
         self._tokens = Range(0, problem.key_tokens), Range(0, problem.query_tokens)
+        self._addresses = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
+        self.size_bytes = plan_bytes + sizes.threads * kept_bytes
 
     def run(self, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> None:
+        dtype, attention = self._problem.compute_dtype, self._problem.definition
+        require_sound(dtype, False, attention, self._problem.head_dim, "bias" in inputs, "mask1" in inputs)
         totals = np.zeros((*outputs["sums"].shape, 1))
         keys = Block(self._tokens[1], {"k": inputs["k"], "sums": totals})
-        self._compute(Block(self._tokens[0], inputs), [keys], self._problem.definition, lambda *_: None)
+        self._compute(Block(self._tokens[0], inputs), [keys], attention, lambda *_: None)
         Context().run(outputs["sums"].__setitem__, ..., totals[..., 0])  # without the caller's np.errstate
 
 
