@@ -24,7 +24,7 @@ from ..system.lazy import lazy_attribute
 from . import window
 from .boxes import MAX_NODES
 from .points import RUN_BYTES, SAMPLE_POINTS, Search
-from .reading import Resources, Side, read_block
+from .reading import MIN_SLICE_BYTES, Resources, Side, read_block
 from .sorting import MAX_TOKENS, Sorting
 from .verdict import SORTED, STORED, WINDOW, Relevance, Verdict
 
@@ -135,7 +135,9 @@ class FirstPass:
         elif not self._has_infinite_values():
             leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
             leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
-            found = self._near_keys(leaf, PROBES * (self._sorts and not self.on_gpu), sorts=self._sorts, is_bound=False)
+            min_slice_tokens = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.token_bytes)  # must hold a query's probes
+            probes = self._sorts and not self.on_gpu and 2 * PROBES * (self.relevance.rank + 1) <= min_slice_tokens
+            found = self._near_keys(leaf, PROBES * probes, sorts=self._sorts, is_bound=False)
         return found if found is not None and self._saves(self._count(found[0]), 0) else None
 
     def _has_infinite_values(self) -> bool:

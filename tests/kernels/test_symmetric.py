@@ -177,10 +177,11 @@ def test_quorums_resume_within_a_step_with_the_same_bits(score, lanes, files, ca
 def test_a_small_budget_and_lanes_are_symmetric_by_default(tmp_path):
     with h5py.File(tmp_path / "x.h5", "w") as file:
         file.create_dataset("x", (2_000_000, 3), "f4")
-    x = f"{tmp_path}/x.h5:/x"
-    for lanes in (1, 4):
+        file.create_dataset("v", (2_000_000, 1), "f4")
+    x, v = (f"{tmp_path}/x.h5:/{name}" for name in "xv")
+    for lanes, memory in ((1, "16MiB"), (2, "1GiB"), (8, "64MiB")):
         options = cqsa.Options(durable=True, lanes=lanes, threads=2)
-        assert is_symmetric(x, x, x, out=tmp_path / "out.h5", memory="16MiB", options=options)
+        assert is_symmetric(x, x, v, out=tmp_path / "out.h5", memory=memory, options=options)
 
 
 @pytest.mark.parametrize("chunks", [None, 3])

@@ -124,6 +124,12 @@ def test_a_search_without_probes_is_repeated_as_it_was_stored():
     assert first._count(first.repeat(stored | {"parameters": [48, 3]})[0]) < 0.8 * first._count(mask)
 
 
+def test_probes_that_exceed_a_slice_are_not_made():
+    x, attention = cloud("uniform", np.random.default_rng(0), 6000, 3), Attention(Full(), Distance("gaussian", (1.0,)))
+    verdicts = (first_pass_of(attention, Relevance(None, rank), x, x).run()[1] for rank in (10, 1000))
+    assert [verdict.parameters for verdict in verdicts] == [(24, 3), (24,)]
+
+
 def test_threads_and_slices_change_no_verdict(monkeypatch):
     rng = np.random.default_rng(1)
     q, k = cloud("duplicates", rng, 9000, 3), cloud("grid", rng, 20_000, 3)
