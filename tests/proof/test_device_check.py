@@ -10,7 +10,7 @@ from support.command_line import run_command
 
 from cqsa_arrays.calls.run import plan_call
 from cqsa_arrays.kernels.cuda.source import HERE
-from cqsa_arrays.operations.backward.column_sums import ColumnSums
+from cqsa_arrays.operations.backward.cpu import WholeSums
 from cqsa_arrays.proof import device_check
 from cqsa_arrays.proof.device_check import CASES
 from cqsa_arrays.system.gpu_health import NO_CUPY, Obstacle
@@ -53,7 +53,13 @@ def test_a_wrong_result_fails(capsys, monkeypatch, factor):
 @pytest.mark.parametrize("code", [0, 1])
 def test_other_reductions_are_verified(capsys, monkeypatch, code):
     monkeypatch.setattr(device_check, "CASES", [replace(CASES[9], dtypes=("float32",))])
-    monkeypatch.setattr(ColumnSums, "finalize", lambda _, state, name, **how: state[name] + code / 100)
+    run = WholeSums.run
+
+    def run_with_error(self, inputs, outputs):
+        run(self, inputs, outputs)
+        outputs["sums"][...] += code / 100
+
+    monkeypatch.setattr(WholeSums, "run", run_with_error)
     assert run_command(capsys, "doctor", "--check", "--quick").code == code
 
 
