@@ -130,7 +130,7 @@ def test_a_long_call_can_be_interrupted() -> None:
     expected = cqsa.log_sum_exp(X, X, device="cpu")
     usual = signal.signal(signal.SIGVTALRM, signal.default_int_handler)
     try:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0.1)
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0.1, 5)  # again, for Python drops one that arrives in a finalizer
         with as_whole(), pytest.raises(KeyboardInterrupt):
             cqsa.log_sum_exp(q, k, device="cpu", out=(out := np.zeros(q.shape[:2], "f4")))
     finally:
