@@ -6,10 +6,9 @@ that there may be millions of them.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, Protocol, Self
+from typing import Protocol, Self
 
 from ..compat.deprecation import deprecated_property
 from ..scoring.masking.base import Mask
@@ -46,15 +45,55 @@ class Task(Protocol):
         """Return the distinct key ranges of the steps."""
 
 
-@dataclass(frozen=True)
-class Cover(ABC):
+class Cover(Protocol):
     """A partition of the visible (query, key) pairs into tasks 0 .. task_count - 1.
 
     Any two query ranges of a cover are the same or disjoint: a partial state belongs to one query range.
     """
 
-    # Names this kind of cover in plans and reports.
-    name: ClassVar[str]
+    @property
+    def name(self) -> str:
+        """Name of this kind of cover in plans and reports."""
+
+    @property
+    def queries(self) -> Cut:
+        """The division of the query rows into chunks."""
+
+    @property
+    def keys(self) -> Cut:
+        """The division of the key rows into chunks."""
+
+    @property
+    def mask(self) -> Mask:
+        """The mask, which says what keys a row sees."""
+
+    def under(self, mask: Mask) -> Self:
+        """Return the same cover under another mask."""
+
+    @property
+    def task_count(self) -> int:
+        """Number of tasks; some may have no step."""
+
+    def task(self, index: int) -> Task:
+        """Return task ``index``, or raise IndexError."""
+
+    def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
+        """Yield the tasks of ``among`` (None: of all) that have a step or complete rows, in order.
+
+        The others have nothing to do, and skipping them takes no time.
+        """
+
+    def finished_by(self, index: int) -> Iterator[Range]:
+        """Yield the query ranges that task ``index`` completes, when tasks run in order.
+
+        Over all tasks, each query row is returned exactly once, even if it sees no key.
+        """
+
+
+@dataclass(frozen=True)
+class CoverBase:
+    """What the built-in covers share: one task for each query chunk."""
+
     queries: Cut
     keys: Cut
     mask: Mask
@@ -69,31 +108,11 @@ class Cover(ABC):
                 raise ArgumentError(argument, cut, expected, "Cut the tokens into whole tiles.")
 
     def under(self, mask: Mask) -> Self:
-        """Return the same cover under another mask."""
         return self if mask is self.mask else replace(self, mask=mask)
 
     @property
     def task_count(self) -> int:
-        """Number of tasks, one for each query chunk; some may have no step."""
         return len(self.queries)
-
-    @abstractmethod
-    def task(self, index: int) -> Task:
-        """Return task ``index``, or raise IndexError."""
-
-    @abstractmethod
-    def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
-        """Yield the tasks of ``among`` (None: of all) that have a step or complete rows, in order.
-
-        The others have nothing to do, and skipping them takes no time.
-        """
-
-    @abstractmethod
-    def finished_by(self, index: int) -> Iterator[Range]:
-        """Yield the query ranges that task ``index`` completes, when tasks run in order.
-
-        Over all tasks, each query row is returned exactly once, even if it sees no key.
-        """
 
     def _check_index(self, index: int) -> None:
         if not 0 <= index < self.task_count:

@@ -22,7 +22,7 @@ from ..compat.deprecation import deprecated_property
 from ..scoring.ranges import Cut, Range
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
-from .base import Cover, Step
+from .base import CoverBase, Step
 from .difference import difference_set
 
 # Number of chunk pairs that are processed together, so that their arrays stay in cache.
@@ -85,7 +85,7 @@ class QuorumTask:
 
 
 @dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
-class CqsCover(Cover):
+class CqsCover(CoverBase):
     """c tasks over c query chunks and c key chunks, for every c >= 1; each task needs about l/c of the tokens.
 
     >>> from cqsa_arrays.scoring.masking.intervals import Causal

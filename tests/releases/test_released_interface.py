@@ -4,7 +4,9 @@ import json
 import runpy
 import subprocess
 import sys
+from dataclasses import dataclass
 from importlib import import_module
+from operator import attrgetter
 from pkgutil import resolve_name
 
 import numpy as np
@@ -14,7 +16,8 @@ from support.command_line import environment
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser
-from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.cover import Cover, RectangularCover, check_cover
+from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import Layout, describe
 
 pytestmark = pytest.mark.filterwarnings("ignore:cqsa_arrays.* is deprecated:DeprecationWarning")
@@ -150,6 +153,20 @@ def test_properties_of_covers_and_layouts():
     with pytest.deprecated_call():
         assert (cover.quorum_size, cover.longest_query_range) == (3, cover.queries.longest)
     assert Layout("nhd").lse_shape((1, 2, 10, 64)) == (2, 10)
+
+
+def test_a_subclass_of_cover_chooses_its_own_fields():
+    @dataclass
+    class Wrapped(Cover):
+        inner: RectangularCover
+        name = "wrapped"
+        queries, keys, mask, task_count, tasks, finished_by = (
+            property(attrgetter(f"inner.{name}"))
+            for name in ("queries", "keys", "mask", "task_count", "tasks", "finished_by")
+        )
+
+    cover = Wrapped(RectangularCover(Cut(6, 3, 1), Cut(6, 2, 1), cqsa.causal()))
+    assert check_cover(cover).counted_pairs == 21
 
 
 def test_a_moved_module_is_one_object_under_both_names():
