@@ -39,6 +39,7 @@ MOVED = {
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
     "plots": "compat.plots",
+    "ranges": "scoring.ranges",
     "reference": "compat.reference",
     "proof.reference": "operations.attention.reference.rows",
     "scoring.band": "scoring.masking.band",

@@ -31,3 +31,14 @@ def defaults_for_new_fields(cls: Class) -> Class:
 
     cls.__setstate__ = set_state  # type: ignore[attr-defined]
     return cls
+
+
+def without_stored_bytes(cls: Class) -> Class:
+    """Decorate ``StoredArray``. Of its 14 fields in dc534db, the ninth is gone, and two came before the last."""
+    set_state = cls.__setstate__  # type: ignore[attr-defined]
+
+    def set_any_state(self: Any, state: list[Any]) -> None:
+        set_state(self, [*state[:8], *state[9:13], False, None, state[13]] if len(state) == 14 else state)
+
+    cls.__setstate__ = set_any_state  # type: ignore[attr-defined]
+    return cls

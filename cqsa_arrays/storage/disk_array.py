@@ -122,6 +122,10 @@ class DiskArray:
         """Pickle the location of the array without its elements: another process opens the file again."""
         return type(self), (self.stored, self.locking)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Read a pickle of dc534db, which holds the attributes."""
+        DiskArray.__init__(self, state["stored"], state["_locking"])
+
     def in_layout(self, layout: Layout) -> DiskArray:
         """The same array, with its axes interpreted as ``layout``."""
         return DiskArray(replace(self.stored, layout=layout), self.locking)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from ..compat.pickles import defaults_for_new_fields
+from ..compat.pickles import defaults_for_new_fields, without_stored_bytes
 from ..system.errors import StorageError
 from .layout import Layout, Shape4
 from .rows import Rows
@@ -27,6 +27,7 @@ def place_of(path: str, name: str) -> str:
     return path if name == WHOLE_FILE else f"{path}:{name}"
 
 
+@without_stored_bytes
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class StoredArray:

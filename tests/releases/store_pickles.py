@@ -3,9 +3,15 @@
 PYTHONPATH=CHECKOUT python tests/releases/store_pickles.py COMMIT
 """
 
+import os
 import pickle
 import sys
+from contextlib import chdir
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
+import h5py
 import numpy as np
 from store_release import STORED
 
@@ -43,12 +49,28 @@ def attend(name, value):
     return cqsa.attention(X, X, X, device="cpu", **call)
 
 
+def file_and_array():
+    """Return the bytes of "x.h5", modified at time 0, and the array in it, which has that relative path."""
+    with TemporaryDirectory() as folder, chdir(folder):
+        with h5py.File("x.h5", "w") as file:
+            file["k"] = file["v"] = file.create_dataset("q", data=X, chunks=X.shape)
+        os.utime("x.h5", (0, 0))
+        array = cqsa.open("x.h5").q
+        array.stored = replace(array.stored, path="x.h5")
+        return Path("x.h5").read_bytes(), array
+
+
 def returned_values(release):
     """Return values other than arguments by name, each as a pickle of its own."""
     values = {
         "statistics": cqsa.statistics(X, X, X, device="cpu"),
         "report": cqsa.compare(X + 1e-3, X),
         "options": cqsa.Options(threads=3, lanes=2, restart=True),
+        "file and array": file_and_array(),
+        "covers": [
+            cqsa.plan(X, X, X, causal=True, device="cpu", options=cqsa.Options(**options)).build_cover()
+            for options in ({"cover": "cqs", "chunks": 3}, {"cover": "rectangular"})
+        ],
     }
     try:
         cqsa.attention(X, X, X, device="cpu", memory=1)

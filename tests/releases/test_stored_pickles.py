@@ -1,5 +1,6 @@
 """What releases have pickled has the same meaning today."""
 
+import os
 import pickle
 
 import numpy as np
@@ -8,6 +9,7 @@ from store_pickles import X, attend
 from store_release import RELEASES, STORED
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cover import check_cover
 
 
 def values_of(release):
@@ -32,6 +34,22 @@ def test_statistics_reports_options_and_errors(release):
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
     assert "does not fit 1 B" in str(values["error"])
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_covers(release):
+    reports = [check_cover(cover) for cover in values_of(release)["covers"]]
+    assert [(report.cover, report.counted_pairs) for report in reports] == [("cqs", 78), ("rectangular", 78)]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_arrays_in_files(release, tmp_path, monkeypatch):
+    content, array = values_of(release)["file and array"]
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "x.h5").write_bytes(content)
+    os.utime("x.h5", (0, 0))
+    np.testing.assert_array_equal(array[...], X)
+    np.testing.assert_allclose(cqsa.attention(array, X, X, device="cpu"), attend("causal", False), atol=1e-13)
 
 
 def test_plans():
