@@ -51,7 +51,7 @@ MAX_ATTEMPTS = 100
 # Time to wait for a job that is about to end.
 ENDING_S = 0.05
 # Symmetric mode flushes weights by the row's own key, which a state may still lack. Below this, it may be inexact.
-FAINT_LSE = -30
+FAINT_LSE = {"float32": -30, "float64": -500}
 # A job may have been moved to another device half-way.
 ANY_DEVICE = ""
 
@@ -251,8 +251,10 @@ class _Check:
                 loops=self.saved.fact.arithmetic != NUMBA,
             )  # fmt: skip
         if SYMMETRIC in self.saved.fact.arithmetic and not place.finished:
-            faint = np.maximum(lse, reference.lse) < FAINT_LSE
-            out = np.where(faint[..., None], reference.out.astype(out.dtype), out)
+            faint = np.maximum(lse, reference.lse) < FAINT_LSE[problem.compute_dtype]
+            # Flushing gives no NaN or infinity, except for 0 / 0 where it has left no weight.
+            is_spoiled = ~np.isfinite(out) & np.isfinite(reference.out) & np.isfinite(lse)[..., None]
+            out = np.where(faint[..., None] & ~is_spoiled, reference.out.astype(out.dtype), out)
             lse = np.where(faint, reference.lse, lse)
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)

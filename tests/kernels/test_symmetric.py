@@ -174,6 +174,21 @@ def test_quorums_resume_within_a_step_with_the_same_bits(score, lanes, files, ca
     assert cqsa.verify("out.h5", rows=16).passed
 
 
+@pytest.mark.parametrize(("dtype", "factor"), [("f8", 1), ("f8", 2), ("f4", np.nan)])
+def test_faint_states_are_checked_as_far_as_their_type_allows(dtype, factor, files, monkeypatch):
+    with h5py.File("in.h5", "w") as file:
+        file.update(x=X[0].astype(dtype), v=V[0].astype(dtype))
+    accumulate = symmetric.SymmetricKernel.accumulate
+
+    def faulty(self, rows, blocks, state, *arguments):
+        accumulate(self, rows, blocks, state, *arguments)
+        state.acc[state.lse() < -40] *= factor
+
+    monkeypatch.setattr(symmetric.SymmetricKernel, "accumulate", faulty)
+    stop_at(4000, monkeypatch, score=cqsa.gaussian(0.002), chunks=3, skip=False)
+    assert verify_partial("out.h5", rows=256).verdict == ("passed" if factor == 1 else "failed")
+
+
 def test_a_small_budget_and_lanes_are_symmetric_by_default(tmp_path):
     with h5py.File(tmp_path / "x.h5", "w") as file:
         file.create_dataset("x", (2_000_000, 3), "f4")
