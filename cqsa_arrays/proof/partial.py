@@ -25,7 +25,7 @@ from ..durable import Depth, JobFolder, Listing, Place, SavedJob, SavedLane, sto
 from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
 from ..engine.progress import ShareBar
-from ..operations.attention.reference.rows import LONG_PAIRS, reference_rows
+from ..operations.attention.reference.rows import LONG_PAIRS, ReferenceRows, reference_rows
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Verified
 from ..planner.symmetry import SYMMETRIC
@@ -52,6 +52,8 @@ MAX_ATTEMPTS = 100
 ENDING_S = 0.05
 # Symmetric mode flushes weights by the row's own key, which a state may still lack. Below this, it may be inexact.
 FAINT_LSE = {"float32": -30, "float64": -500}
+# Its weights are also scaled down, so a weighted value may be off by this many of the smallest numbers.
+UNDERFLOW_STEPS = 256
 # A job may have been moved to another device half-way.
 ANY_DEVICE = ""
 
@@ -251,14 +253,24 @@ class _Check:
                 loops=self.saved.fact.arithmetic != NUMBA,
             )  # fmt: skip
         if SYMMETRIC in self.saved.fact.arithmetic and not place.finished:
-            faint = np.maximum(lse, reference.lse) < FAINT_LSE[problem.compute_dtype]
-            # Flushing gives no NaN or infinity, except for 0 / 0 where it has left no weight.
-            is_spoiled = ~np.isfinite(out) & np.isfinite(reference.out) & np.isfinite(lse)[..., None]
-            out = np.where(faint[..., None] & ~is_spoiled, reference.out.astype(out.dtype), out)
-            lse = np.where(faint, reference.lse, lse)
+            out, lse = _without_flushing(out, lse, reference, sum(map(len, place.keys)))
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
         return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=self.tolerance)
+
+
+@np.errstate(all="ignore")
+def _without_flushing(
+    out: np.ndarray, lse: np.ndarray, reference: ReferenceRows, keys: int
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return a state of symmetric mode with the reference's numbers wherever flushing or underflow may explain it."""
+    largest = np.maximum(lse, reference.lse)
+    faint = largest < FAINT_LSE[out.dtype.name]
+    underflow = UNDERFLOW_STEPS * keys * np.finfo(out.dtype).smallest_subnormal
+    # Flushing gives no NaN or infinity, except for 0 / 0 where it has left no weight.
+    is_spoiled = ~np.isfinite(out) & np.isfinite(reference.out) & np.isfinite(lse)[..., None]
+    is_excused = (faint[..., None] & ~is_spoiled) | (abs(out - reference.out) * np.exp(largest)[..., None] <= underflow)
+    return np.where(is_excused, reference.out.astype(out.dtype), out), np.where(faint, reference.lse, lse)
 
 
 class _FinishedRows(_Check):

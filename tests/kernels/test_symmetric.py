@@ -174,15 +174,17 @@ def test_quorums_resume_within_a_step_with_the_same_bits(score, lanes, files, ca
     assert cqsa.verify("out.h5", rows=16).passed
 
 
-@pytest.mark.parametrize(("dtype", "factor"), [("f8", 1), ("f8", 2), ("f4", np.nan)])
-def test_faint_states_are_checked_as_far_as_their_type_allows(dtype, factor, files, monkeypatch):
+@pytest.mark.parametrize(
+    ("dtype", "size", "factor"), [("f8", 1, 1), ("f8", 1, 2), ("f4", 1, np.nan), ("f4", 1e-28, 1), ("f4", 1e-28, 2)]
+)
+def test_faint_states_are_checked_as_far_as_their_type_allows(dtype, size, factor, files, monkeypatch):
     with h5py.File("in.h5", "w") as file:
-        file.update(x=X[0].astype(dtype), v=V[0].astype(dtype))
+        file.update(x=X[0].astype(dtype), v=size * V[0].astype(dtype))
     accumulate = symmetric.SymmetricKernel.accumulate
 
     def faulty(self, rows, blocks, state, *arguments):
         accumulate(self, rows, blocks, state, *arguments)
-        state.acc[state.lse() < -40] *= factor
+        state.acc[state.lse() < (-40 if size == 1 else -5)] *= factor
 
     monkeypatch.setattr(symmetric.SymmetricKernel, "accumulate", faulty)
     stop_at(4000, monkeypatch, score=cqsa.gaussian(0.002), chunks=3, skip=False)
