@@ -95,7 +95,7 @@ class TiledVariant(Variant):
 
     @property
     def similar(self) -> str:
-        """The measured kernel of attention like which plans price this one."""
+        """The measured kernel of attention from which plans estimate this one's time."""
         return "half.cu" if self.tensor else "single.cu"
 
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
