@@ -55,7 +55,8 @@ class ProcessInfo:
     @property
     def is_dead(self) -> bool:
         """Whether the process is certainly dead: it ran on this machine and no longer exists."""
-        return self.is_local and _start_ticks(self.pid) not in (UNKNOWN, self.started)
+        now = _start_ticks(self.pid) if self.is_local else UNKNOWN
+        return now == 0 or (now != self.started and UNKNOWN not in (now, self.started))
 
 
 def this_process() -> ProcessInfo:
