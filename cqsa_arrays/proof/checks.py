@@ -17,13 +17,14 @@ from ..operations.attention.reference.exact_rows import ExpectedAttention
 from ..operations.attention.reference.rows import TokenBlocks, sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Verified
+from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Scored, Verified
 from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
+from ..skipping.verdict import WEIGHTS
 from ..storage import DiskArray
 from ..system.errors import ArgumentError
-from .comparison import compare_rows
+from .comparison import as_flushed, compare_rows
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
 
@@ -88,6 +89,8 @@ class Computation:
                 return compare_rows(got, lse, expected.exact, precision, seed=seed, tolerance=tolerance)
             # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
             values, allowed = expected.values.reshape(got.shape), expected.allowed.reshape(got.shape[:3])
+            if Scored.of(self.reduction).relevance == WEIGHTS:
+                values = as_flushed(values, got)
             counted = None if only is None else only[name](expected.rows)
             shaped = Expected(expected.rows, values, allowed)
             errors.append(output_errors(name, got, dtype, shaped, tolerance, self.arithmetic, counted))

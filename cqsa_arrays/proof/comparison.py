@@ -122,7 +122,7 @@ def compare_rows(
     allowed = allowance(reference, name, limits)
     got, expected = as_numpy(_array(out, "out"), "out").astype(np.float64), reference.out
     _check_shape("out", got.shape, expected.shape)
-    difference, mismatch = differences(got, expected)
+    difference, mismatch = differences(got, as_flushed(expected, got))
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
     determined, lse_error = allowed.out_determined, None
     if lse is not None:
@@ -259,6 +259,14 @@ def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.n
     with np.errstate(invalid="ignore", over="ignore"):  # inf - inf, replaced here; a difference beyond float64 is inf
         difference = np.where(alike, 0.0, np.abs(got - expected))
     return np.where(mismatch, np.inf, difference), mismatch
+
+
+def as_flushed(expected: np.ndarray, got: np.ndarray) -> np.ndarray:
+    """Return weighted sums with the element of ``got`` wherever one of the two is NaN, and the other infinite.
+
+    An infinity times a negligible weight is NaN if that counts as 0, which depends on the kernel and the order of keys.
+    """
+    return np.where((np.isnan(got) & np.isinf(expected)) | (np.isinf(got) & np.isnan(expected)), got, expected)
 
 
 def _lse_error(lse: Any, reference: ReferenceRows, allowed: Allowance, tolerance: float) -> RowError:
