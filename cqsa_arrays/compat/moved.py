@@ -99,7 +99,10 @@ NAMES = {
         "priced_on": ".gpu_rates:estimated_on",
         "take_over": ".choose:adopt_plan",
     },
-    "storage": {"ComputedPairs": "compat.retired", "output_staging_bytes": "compat.retired"},
+    "storage": {
+        "PartFile": ".output:OutputFile",
+        **dict.fromkeys(("ComputedPairs", "NewDataset", "output_staging_bytes"), "compat.retired"),
+    },
 }
 # These warn, and name what to use instead.
 DEPRECATED = {

@@ -46,6 +46,11 @@ def output_staging_bytes(shape: Shape4, dtype: np.dtype, layout: Layout) -> int:
     return Output("out", shape, dtype, layout).staging_bytes
 
 
+def NewDataset(name: str, shape: Any, dtype: np.dtype, attributes: Any = None, dimensions: Any = ()) -> Output:
+    layout = Layout((attributes or {}).get("layout", "bhnd"[-len(shape) :]))
+    return Output(name.removeprefix("/"), layout.logical_shape(shape), dtype, layout, dimensions)
+
+
 def ComputedPairs(shape: Shape4, shown: Callable[[int, int, Range], np.ndarray], description: str) -> TokenSource:
     def read(key: tuple[slice, ...]) -> np.ndarray:
         batches, heads, rows = (range(length)[part] for length, part in zip(shape[:3], key, strict=False))

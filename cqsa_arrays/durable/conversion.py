@@ -10,7 +10,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import product
@@ -22,15 +22,13 @@ from ..storage import (
     PART_SUFFIX,
     SUPPORTED,
     Layout,
-    NewDataset,
-    PartFile,
-    Rows,
+    Output,
+    OutputFile,
     TokenSource,
     check_target,
     common_dtype,
     element_dtype,
     target_of,
-    write_rows,
 )
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
@@ -44,8 +42,6 @@ COMMIT_S = 2.0
 # Layouts whose token axis comes before the heads, and the form in which the tokens of a head are together.
 _BY_HEAD = {"bnhd": "bhnd", "nhd": "hnd"}
 
-# An input, the rows of its copy, and the batch entries, heads and tokens that are copied at once.
-Block = tuple[TokenSource, Rows, tuple[Range, Range, Range]]
 Progress = Callable[[int, int], None]
 """Called with the number of bytes copied so far and the total."""
 
@@ -73,21 +69,22 @@ def convert(
         raise ArgumentError("out", f"{out} for {len(sources)} arrays", "a file that can hold them", remedy)
     # Integers become the floats that attention would make of them.
     common = common_dtype([element_dtype(one.dtype, "source") for one in sources.values()])
-    new = [_new_dataset(name, one, dtype or SUPPORTED.get(one.dtype.name, common)) for name, one in sources.items()]
+    new = [_copy_of(name, one, dtype or SUPPORTED.get(one.dtype.name, common)) for name, one in sources.items()]
     mark, record = _mark(sources, new), out + PART_SUFFIX + ".done"
     part, done = _opened(out, new, mark, record, overwrite=overwrite)
-    total, copied, committed = sum(one.nbytes for one in new), 0, time.monotonic()
+    total, copied, committed = sum(one.size_bytes for one in new), 0, time.monotonic()
     try:
-        for index, (source, rows, place) in enumerate(_blocks(sources.values(), new, part)):
+        blocks = ((one, sources[one.name], place) for one in new for place in _blocks(sources[one.name]))
+        for index, (output, source, place) in enumerate(blocks):
             shape = (*map(len, place), source.shape[3])
             if index >= done:
                 source.read(*place, elements := allocate(shape, source.dtype))
-                write_rows(part.file, rows, place, elements)
+                part.write(output.name, *place, elements)
                 del elements  # before the next block is read
-            copied += math.prod(shape) * rows.dtype.itemsize
+            copied += math.prod(shape) * output.dtype.itemsize
             progress(copied, total)
             if time.monotonic() > committed + COMMIT_S:
-                part.file.sync()
+                part.sync()
                 write_record(record, {"mark": mark, "done": max(done, index + 1)})
                 committed = time.monotonic()
         part.finish()
@@ -96,44 +93,38 @@ def convert(
     remove_if_present(record)
 
 
-def _new_dataset(name: str, source: TokenSource, dtype: np.dtype) -> NewDataset:
-    layout = Layout(_BY_HEAD.get(source.layout.name, source.layout.name))
-    shape = layout.physical_shape(source.shape)
-    return NewDataset(f"/{name}", shape, dtype, {"layout": layout.name})
+def _copy_of(name: str, source: TokenSource, dtype: np.dtype) -> Output:
+    return Output(name, source.shape, dtype, Layout(_BY_HEAD.get(source.layout.name, source.layout.name)))
 
 
-def _mark(sources: Mapping[str, TokenSource], new: Sequence[NewDataset]) -> str:
+def _mark(sources: Mapping[str, TokenSource], new: Sequence[Output]) -> str:
     """Identify a copy by its inputs, their times, and the blocks in which they are copied."""
     content = [(one.content, one.hints and one.hints.mtime_ns) for one in map(describe_input, sources.values())]
     blocks = [(one.cell, one.token_major) for one in sources.values()]
-    form = [(one.name, one.shape, one.dtype.name) for one in new]
+    form = [(f"/{one.name}", one.physical_shape, one.dtype.name) for one in new]
     return sha256(json.dumps([content, blocks, BLOCK_BYTES, form]).encode()).hexdigest()[:16]
 
 
-def _opened(out: str, new: list[NewDataset], mark: str, record: str, *, overwrite: bool) -> tuple[PartFile, int]:
+def _opened(out: str, new: list[Output], mark: str, record: str, *, overwrite: bool) -> tuple[OutputFile, int]:
     """Open the unfinished file of this copy, or create it; return it with the number of blocks that it has."""
     attributes, part = {"conversion": mark}, out + PART_SUFFIX
     with suppress(FileNotFoundError, StorageError):  # of another copy, or damaged: begin again
         found = read_record(record)
         if found.text("mark") == mark:
-            return PartFile.reopen(out, new, attributes, part, write=True, overwrite=overwrite), found.whole("done")
+            return OutputFile.reopen(out, new, attributes, part, overwrite=overwrite), found.whole("done")
     with suppress(FileNotFoundError):  # before there is a new file, to which it would seem to belong
         os.remove(record)
         sync_directory(os.path.dirname(record))
-    return PartFile.create(out, new, attributes=attributes, overwrite=overwrite), 0
+    return OutputFile.create(out, new, attributes=attributes, overwrite=overwrite), 0
 
 
-def _blocks(sources: Iterable[TokenSource], new: Sequence[NewDataset], part: PartFile) -> Iterator[Block]:
-    """Yield all blocks, in an order that depends on the arrays alone.
+def _blocks(source: TokenSource) -> Iterator[tuple[Range, ...]]:
+    """Return the batch entries, heads and tokens that are copied at once, in an order that depends on the array alone.
 
     Heads that are stored together are read together, and whole chunks of tokens.
     """
-    for source, one, offset in zip(sources, new, part.offsets, strict=True):
-        batch, heads, tokens, dim = source.shape
-        rows = Rows(source.shape, one.dtype, offset, token_major=False)
-        together = heads if source.token_major else min(heads, source.cell[1])
-        chunk_bytes = together * source.cell[2] * dim * source.dtype.itemsize
-        at_once = max(1, BLOCK_BYTES // chunk_bytes) * source.cell[2]
-        axes = Range(0, batch).split(1), Range(0, heads).split(together), Range(0, tokens).split(at_once)
-        for place in product(*axes):
-            yield source, rows, place
+    batch, heads, tokens, dim = source.shape
+    together = heads if source.token_major else min(heads, source.cell[1])
+    chunk_bytes = together * source.cell[2] * dim * source.dtype.itemsize
+    at_once = max(1, BLOCK_BYTES // chunk_bytes) * source.cell[2]
+    return product(Range(0, batch).split(1), Range(0, heads).split(together), Range(0, tokens).split(at_once))

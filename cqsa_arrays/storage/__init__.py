@@ -19,14 +19,14 @@ from .libraries.results import check_like, dlpack_importer, like
 from .libraries.sliced import LazyArray, is_sliced, masked_slice
 from .matching import match_arrays, match_parameters
 from .opened import OpenedFile, open_file, open_raw
-from .output import ArraySink, Output, OutputFile, Sink, write_rows
+from .output import ArraySink, OutputFile, Sink, write_rows
 from .parameters import as_floats, as_integers, as_whole, read_whole
-from .partfile import JOB_SUFFIX, PART_SUFFIX, PartFile, check_name, check_target, remove_leftover, target_of
+from .partfile import JOB_SUFFIX, PART_SUFFIX, check_name, check_target, remove_leftover, target_of
 from .rawfile import RawFile
 from .reserve import reserve
 from .rows import Rows
 from .source import TokenSource
-from .stored_array import WHOLE_FILE, NewDataset, place_of
+from .stored_array import WHOLE_FILE, Output, place_of
 from .synthetic import InputSpec, make_inputs
 from .zarr import output as zarr_output
 from .zarr.store import is_cheaper_to_sample, part_statuses

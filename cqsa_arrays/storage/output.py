@@ -2,64 +2,24 @@
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from copy import copy
 from dataclasses import dataclass
-from itertools import product
 from typing import Any, Protocol, Self
 
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.disks import mark_in_use
 from ..system.errors import ArgumentError
-from ..system.lazy import lazy_attribute
+from .creation import contiguous_offsets, create_contiguous, extension_of
 from .dtypes import NAMES, SUPPORTED, copy_elements
-from .layout import Layout, Shape4
-from .partfile import PartFile, check_target
-from .rawfile import RawFile
+from .partfile import PART_SUFFIX, UnfinishedFile, check_target, remove_leftover
 from .rows import Rows, paged_pieces
-from .source import TokenSource
-from .stored_array import NewDataset
-
-
-@dataclass(frozen=True)
-class Output:
-    """An array of a result, of logical ``shape``. HDF5 and Zarr keep the names of its ``dimensions``.
-
-    One with a ``source`` is not computed: it is copied from there when its file is created.
-    """
-
-    name: str
-    shape: Shape4
-    dtype: np.dtype
-    layout: Layout
-    dimensions: tuple[str, ...] = ()
-    source: TokenSource | None = None
-
-    @lazy_attribute
-    def physical_shape(self) -> tuple[int, ...]:
-        return self.layout.physical_shape(self.shape)
-
-    @property
-    def size_bytes(self) -> int:
-        return math.prod(self.shape) * self.dtype.itemsize
-
-    @property
-    def dataset(self) -> NewDataset:
-        attributes = {"layout": self.layout.name.replace("bnd", "hnd")}  # which users name, and computes alike
-        return NewDataset(f"/{self.name}", self.physical_shape, self.dtype, attributes, self.dimensions)
-
-    @property
-    def staging_bytes(self) -> int:
-        """Maximum bytes that one write to a file allocates besides its block."""
-        rows = self.rows(0)
-        return rows.slice_tokens * rows.row_bytes
-
-    def rows(self, offset: int) -> Rows:
-        """Return where its rows are, if it begins at that ``offset`` of a file."""
-        return Rows(self.shape, self.dtype, offset, self.layout.tokens_outside_heads and self.shape[1] > 1)
+from .stored_array import Output
+from .zarr import output as zarr_output
 
 
 class Sink(Protocol):
@@ -93,7 +53,7 @@ class ArraySink:
         copy_elements(self.arrays[name][batch.slice, heads.slice, tokens.slice], block)
 
 
-class OutputFile:
+class OutputFile(UnfinishedFile):
     """A Sink over an HDF5, .npy or safetensors file with a contiguous array for each output.
 
     The whole file is allocated as ``path + ".part"``. Blocks are then written by position, without changes to the
@@ -101,10 +61,14 @@ class OutputFile:
     manager it discards the file unless it was finished. A Zarr store is copied from such a file at the end.
     """
 
-    def __init__(self, part: PartFile, outputs: Sequence[Output], writer: Writer | None = None) -> None:
-        self._part, self._outputs = part, outputs
-        self._rows = {one.name: one.rows(offset) for one, offset in zip(outputs, part.offsets, strict=True)}
-        self._writer: Writer = part.file if writer is None else writer
+    def __init__(
+        self, path: str, part: str, outputs: Sequence[Output], offsets: list[int], *, overwrite: bool, write: bool
+    ) -> None:
+        super().__init__(path, part, overwrite=overwrite, write=write)
+        self.offsets = offsets
+        self._rows = {one.name: one.rows(offset) for one, offset in zip(outputs, offsets, strict=True)}
+        self.data_sets = tuple(self._rows[one.name] for one in outputs if one.source is None)  # the computed rows
+        self._writer: Writer = self.file
 
     @classmethod
     def create(
@@ -113,6 +77,7 @@ class OutputFile:
         outputs: Sequence[Output],
         *,
         attributes: Mapping[str, object],
+        links: Mapping[str, str] = {},
         overwrite: bool = False,
         inputs: Sequence[str] = (),
         part: str | None = None,
@@ -120,21 +85,27 @@ class OutputFile:
     ) -> Self:
         """Allocate the file for ``outputs``, and copy those that have a source.
 
-        ``attributes`` are stored in the file's root, nested ones as JSON text. ``inputs`` are paths that must not be
-        overwritten. An existing file is refused without ``overwrite``, and is not changed before ``finish``. ``part``
-        is the name of the unfinished file of a job that can be resumed. Raises ArgumentError for a path that cannot be
-        an output, or that has an unfinished job if ``part`` is not given; StorageError if the disk is full, leaving no
-        file.
+        ``attributes`` are stored in the file's root, nested ones as JSON text, and ``links`` are further names in HDF5.
+        ``inputs`` are paths that must not be overwritten. An existing file is refused without ``overwrite``, and is not
+        changed before ``finish``. ``part`` is the name of the unfinished file of a job that can be resumed. Without
+        ``sync`` the file is never flushed. Raises ArgumentError for a path that cannot be an output, or that has an
+        unfinished job if ``part`` is not given; StorageError if the disk is full, leaving no file.
         """
         check_target(path := os.fspath(path), inputs, overwrite=overwrite, of_job=part is not None)
         for one in outputs:
             if one.dtype not in SUPPORTED.values() and not (one.dtype.kind in "biu" and one.dtype.isnative):
                 raise ArgumentError("dtype", one.dtype, NAMES, "Leave it out for that of the inputs.")
-        new = [one.dataset for one in outputs]
-        file = PartFile.create(path, new, attributes=attributes, overwrite=overwrite, part=part, sync=sync)
-        made = cls(file, outputs)
+        is_of_job, part = part is not None, part or path + PART_SUFFIX
+        remove_leftover(part)
+        if zarr_output.is_zarr_name(path):
+            zarr_output.require_space(part, sum(one.size_bytes for one in outputs))
+            attributes = {**attributes, zarr_output.DIMENSIONS: [one.dimensions for one in outputs]}
+        offsets = create_contiguous(part, extension_of(path), outputs, attributes, links, sync=sync)
         with ExitStack() as undo:
-            undo.enter_context(made)
+            made = undo.enter_context(cls(path, part, outputs, offsets, overwrite=overwrite, write=True))
+            made.file.is_temporary = not sync
+            if not is_of_job:
+                mark_in_use(made.file.descriptor, part)
             if copied := [one for one in outputs if one.source is not None]:
                 for one in copied:
                     copy_output(one, made)
@@ -144,26 +115,21 @@ class OutputFile:
 
     @classmethod
     def reopen(
-        cls, path: str, outputs: Sequence[Output], *, marks: Mapping[str, object], part: str, write: bool = True
-    ) -> Self:
-        """Open the unfinished file ``part``, which ``create`` made elsewhere with the same arguments.
+        cls, path: str, outputs: Sequence[Output], marks: Mapping[str, object], part: str, *, write: bool = True,
+        overwrite: bool = False,
+    ) -> Self:  # fmt: skip
+        """Open the unfinished file ``part``, which ``create`` made elsewhere with these outputs.
 
-        ``marks`` are the attributes that identify it.
+        ``marks`` are the attributes that identify it. Raises StorageError if it is missing or is a different file.
         """
-        return cls(PartFile.reopen(path, [one.dataset for one in outputs], marks, part, write=write), outputs)
+        offsets = contiguous_offsets(part, extension_of(path), outputs, marks)
+        return cls(path, part, outputs, offsets, overwrite=overwrite, write=write)
 
     def through(self, writer: Writer) -> Self:
         """The same file, written through ``writer``."""
-        return type(self)(self._part, self._outputs, writer)
-
-    @property
-    def file(self) -> RawFile:
-        return self._part.file
-
-    @property
-    def data_sets(self) -> tuple[Rows, ...]:
-        """The rows of each output that is computed."""
-        return tuple(self._rows[one.name] for one in self._outputs if one.source is None)
+        twin = copy(self)
+        twin._writer = writer
+        return twin
 
     @property
     def place(self) -> Range:
@@ -175,36 +141,13 @@ class OutputFile:
         vectors = block if block.ndim == 4 else block[..., None]
         write_rows(self._writer, self._rows[name], (batch, heads, tokens), vectors)
 
-    def keep(self) -> None:
-        """Close the unfinished file, so that another run can continue it. Does nothing after ``finish``."""
-        self._part.keep()
-
-    def sync(self) -> None:
-        """Return once everything written so far would survive a power failure."""
-        self._part.file.sync()
-
-    def finish(self) -> None:
-        """Flush the file to disk and rename it to its final name. Raises as PartFile.finish does."""
-        self._part.finish()
-
-    def abandon(self) -> None:
-        """Close and remove the unfinished file. Does nothing after ``finish``."""
-        self._part.abandon()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.abandon()
-
 
 def copy_output(output: Output, sink: Sink) -> None:
     """Write the source of ``output`` to ``sink``, a slice at a time."""
     assert output.source is not None
-    rows, (batch, heads, tokens, dim) = output.rows(0), output.shape
-    steps = zip((batch, heads, tokens), (1, rows.row_shape[0], rows.slice_tokens), strict=True)
-    for b, h, n in product(*(Range(0, length).split(step) for length, step in steps)):
-        block = np.empty((1, len(h), len(n), dim), output.source.dtype)
+    rows = output.rows(0)
+    for b, h, n in rows.blocks(rows.slice_tokens):
+        block = np.empty((1, len(h), len(n), output.shape[3]), output.source.dtype)
         output.source.read(b, h, n, block)
         sink.write(output.name, b, h, n, block)
 

@@ -7,16 +7,14 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Self
 
-from ..system.disks import is_in_use, mark_in_use, sync_directory
+from ..system.disks import is_in_use, sync_directory
 from ..system.errors import ArgumentError, StorageError, as_storage_error
-from ..system.forks import preload
 from ..system.wording import Call, Choice, Phrase
-from .flat import creation
+from .creation import FLAT_FORMATS, extension_of
 from .rawfile import RawFile
-from .stored_array import NewDataset
 from .zarr import output as zarr_output
 from .zarr.output import is_zarr_name
 from .zarr.store import enclosing_store
@@ -28,79 +26,21 @@ JOB_SUFFIX = ".job"
 PASSES_SUFFIX = ".passes"
 
 
-class PartFile:
-    """An unfinished file. Its structure and disk space are allocated; its elements are still to be written.
+class UnfinishedFile:
+    """The open ``file`` at ``part`` that is to become ``path``. As a context manager it is removed unless finished."""
 
-    ``file`` writes to it by position, and ``offsets`` are the byte offsets of the data sets. As a context manager it
-    removes the file unless ``finish`` has renamed it.
-    """
-
-    def __init__(self, path: str, part: str, offsets: list[int], *, overwrite: bool, write: bool = True) -> None:
-        self.path, self.part, self.offsets = path, part, offsets
-        self.file = RawFile(self.part, os.path.basename(path), write=write)
+    def __init__(self, path: str, part: str, *, overwrite: bool, write: bool) -> None:
+        self.path, self.part, self._overwrite = path, part, overwrite
+        self.file = RawFile(part, os.path.basename(path), write=write)
         self.file.flushes_early = True
-        self._overwrite = overwrite
-        self._open = True
-
-    @classmethod
-    def create(
-        cls,
-        path: str,
-        datasets: list[NewDataset],
-        *,
-        attributes: Mapping[str, object],
-        links: Mapping[str, str] = {},
-        overwrite: bool,
-        part: str | None = None,
-        sync: bool = True,
-    ) -> Self:
-        """Allocate the file, replacing one that an earlier run left unfinished. Raises as create_contiguous does.
-
-        ``part`` is the name of the unfinished file, if it is not the usual one. Without ``sync`` it is never flushed.
-        """
-        preload("cqsa_arrays.storage.h5.create")
-        is_of_job, part = part is not None, part or path + PART_SUFFIX
-        remove_leftover(part)
-        if is_zarr_name(path):
-            zarr_output.require_space(part, sum(new.nbytes for new in datasets))
-            attributes = {**attributes, zarr_output.DIMENSIONS: [new.dimensions for new in datasets]}
-        if (extension := flat_extension(path)) is None:
-            from .h5.create import create_contiguous
-
-            offsets = create_contiguous(part, datasets, attributes, links, sync=sync)
-        else:
-            offsets = creation.create_contiguous(part, extension, datasets, attributes, sync=sync)
-        made = cls(path, part, offsets, overwrite=overwrite)
-        made.file.is_temporary = not sync
-        if not is_of_job:
-            mark_in_use(made.file.descriptor, part)
-        return made
-
-    @classmethod
-    def reopen(
-        cls,
-        path: str,
-        datasets: list[NewDataset],
-        marks: Mapping[str, object],
-        part: str,
-        *,
-        write: bool,
-        overwrite: bool = False,
-    ) -> Self:
-        """Open the file ``part``, which ``create`` made in another run with these data sets and attributes ``marks``.
-
-        Raises StorageError if it is missing or is a different file.
-        """
-        if flat_extension(path) is None:
-            from .h5.create import contiguous_offsets
-        else:
-            from .flat.creation import contiguous_offsets
-        return cls(path, part, contiguous_offsets(part, datasets, marks), overwrite=overwrite, write=write)
 
     def keep(self) -> None:
         """Close the unfinished file, so that another run can continue it. Does nothing if it is finished."""
-        if self._open:
-            self._close()
+        self.file.close()
+
+    def sync(self) -> None:
+        """Return once everything written so far would survive a power failure."""
+        self.file.sync()
 
     def finish(self) -> None:
         """Flush the file to disk and rename it to ``path``, or copy it there if that names a Zarr store.
@@ -114,11 +54,11 @@ class PartFile:
             self._finish_store()
             return
         if os.path.exists(self.path) and not self._overwrite:
-            self._close()
+            self.file.close()
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
         with as_storage_error(f"{self.part} cannot be renamed to {self.path}"):
             os.replace(self.part, self.path)
-        self._close()
+        self.file.close()
         if not self.file.is_temporary:
             sync_directory(os.path.dirname(self.path))
 
@@ -138,7 +78,7 @@ class PartFile:
             sync_directory(os.path.dirname(self.path))
         except OSError as error:
             self._require_own_part()
-            self._close()
+            self.file.close()
             remedy = f"The result is {self.part}, an .npy file: rename it."
             raise StorageError(f"{self.path} cannot be written: {error.strerror or error}. {remedy}") from error
         finally:
@@ -147,17 +87,13 @@ class PartFile:
 
     def abandon(self) -> None:
         """Close and remove the unfinished file. Does nothing if it is finished or abandoned already."""
-        if self._open:
+        if not self.file.closed:
             mine = self.file.is_at(self.part)
             try:
-                self._close()
+                self.file.close()
             finally:  # the wait for a flush may be interrupted
                 if mine:
                     os.remove(self.part)
-
-    def _close(self) -> None:
-        self._open = False
-        self.file.close()
 
     def __enter__(self) -> Self:
         return self
@@ -179,18 +115,12 @@ _OTHER_FORMATS = {
     ".tgz": "tar",
 }  # fmt: skip
 """File name extensions of formats in which outputs cannot be written."""
-_FLAT_EXTENSIONS = {".npy": ".npy", ".safetensors": ".safetensors", ".zarr": ".npy"}
 _HDF5_EXTENSIONS = (".h5", ".hdf5", ".hdf", ".he5")
-
-
-def flat_extension(path: str) -> str | None:
-    """The format of the unfinished file of the output ``path``: ".npy", ".safetensors", or None for HDF5."""
-    return _FLAT_EXTENSIONS.get(os.path.splitext(path)[1].lower())
 
 
 def names_other_format(path: str) -> bool:
     """Whether the extension of ``path`` is that of a format other than HDF5."""
-    return os.path.splitext(path)[1].lower() in (*_FLAT_EXTENSIONS, *_OTHER_FORMATS)
+    return extension_of(path) in (*FLAT_FORMATS, *_OTHER_FORMATS)
 
 
 def target_of(path: str) -> str:
@@ -216,8 +146,7 @@ def check_name(path: str) -> None:
         unusable = True
     if unusable:
         raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
-    extension = os.path.splitext(path.rstrip(os.sep))[1].lower()
-    if extension in (PART_SUFFIX, JOB_SUFFIX):
+    if (extension := extension_of(path)) in (PART_SUFFIX, JOB_SUFFIX):
         found = f"{path}, which has the extension of unfinished outputs"
         raise ArgumentError("out", found, expected, "Choose another extension.")
     if extension in _OTHER_FORMATS:

@@ -48,7 +48,7 @@ class RawFile:
         return made
 
     def _attach(self, descriptor: int, label: str) -> None:
-        self.descriptor, self._closed, self.label = descriptor, False, label
+        self.descriptor, self.closed, self.label = descriptor, False, label
         self._flusher = Flusher(descriptor)
         # One counter per thread, without a lock: one held by another thread would stay locked in a forked child.
         self._bytes_by_thread: dict[int, int] = {}
@@ -163,9 +163,9 @@ class RawFile:
 
     def close(self) -> None:
         """Close the file; closing again does nothing."""
-        if not self._closed:
+        if not self.closed:
             self._flusher.close()
-            self._closed = True
+            self.closed = True
             os.close(self.descriptor)
 
     def _read_some(self, target: memoryview, position: int) -> int:

@@ -5,37 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 
-from ..system.disks import sync_directory
 from ..system.errors import StorageError
 from ..system.units import format_bytes
 from .dtypes import SLICE_BYTES
 
 _NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS)
-
-
-@contextmanager
-def new_file(path: str, needed_bytes: int, *, sync: bool) -> Iterator[int]:
-    """Create the file ``path`` and yield its descriptor; then ``sync`` it and its name.
-
-    After an error or an interrupt, the file is removed. Errors of the disk are raised as ``no_room``.
-    """
-    try:
-        with ExitStack() as undo:
-            descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
-            undo.callback(os.remove, path)  # O_EXCL ensures that the file is ours
-            try:
-                yield descriptor
-                if sync:
-                    os.fsync(descriptor)
-                    sync_directory(os.path.dirname(path))
-            finally:
-                os.close(descriptor)
-            undo.pop_all()
-    except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
-        raise no_room(path, needed_bytes, error) from error
 
 
 def no_room(path: str, needed_bytes: int, error: Exception) -> StorageError:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import product
 
 import numpy as np
 
@@ -66,8 +68,7 @@ class Rows:
     @property
     def place(self) -> Range:
         """The byte range of the array in the file."""
-        count = self.shape[0] * self.shape[1] * self.shape[2] * self.shape[3]
-        return Range(self.offset, self.offset + count * self.dtype.itemsize)
+        return Range(self.offset, self.offset + math.prod(self.shape) * self.dtype.itemsize)
 
     def runs(self, batch: Range, heads: Range, tokens: Range) -> Iterator[Run]:
         """Yield the runs that hold these tokens, in the order of the file."""
@@ -82,6 +83,13 @@ class Rows:
                 row = (b * all_heads + h) * all_tokens + tokens.start
                 into = slice(h - heads.start, h - heads.start + 1)
                 yield Run(self.offset + row * self.row_bytes, b - batch.start, into, slice(0, 1))
+
+    def blocks(self, max_tokens: int) -> Iterator[tuple[Range, Range, Range]]:
+        """Yield the batch entry, heads and tokens of each run of ``max_tokens`` rows, in the file's order."""
+        batch, heads, tokens, _ = self.shape
+        for entry, group in product(Range(0, batch).split(1), Range(0, heads).split(self.row_shape[0])):
+            for start in range(0, tokens, max_tokens):  # a list of these would grow with the file
+                yield entry, group, Range(start, min(start + max_tokens, tokens))
 
     def spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, int]]:
         """First and past-the-last byte of each run."""

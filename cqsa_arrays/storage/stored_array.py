@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from ..compat.pickles import defaults_for_new_fields, without_stored_bytes
 from ..system.errors import StorageError
+from ..system.lazy import lazy_attribute
 from .layout import Layout, Shape4
 from .rows import Rows
+from .source import TokenSource
 
 WHOLE_FILE = "/"
 """The name of the only array of a file that has no names, such as an .npy file."""
@@ -151,19 +152,39 @@ class StoredArray:
         return {"path": self.path, "size": self.file_size, "mtime_ns": self.file_mtime_ns, **facts}
 
 
-@dataclass(frozen=True, slots=True)
-class NewDataset:
-    """A data set to create: its physical ``shape``, the ``dtype`` of its elements and its attributes.
+@dataclass(frozen=True)
+class Output:
+    """An array of a result, of logical ``shape``. HDF5 and Zarr keep the names of its ``dimensions``.
 
-    HDF5 files also store the names of its ``dimensions``, if any.
+    One with a ``source`` is not computed: it is copied from there when its file is created.
     """
 
     name: str
-    shape: tuple[int, ...]
+    shape: Shape4
     dtype: np.dtype
-    attributes: Mapping[str, object] = field(default_factory=dict)
+    layout: Layout
     dimensions: tuple[str, ...] = ()
+    source: TokenSource | None = None
+
+    @lazy_attribute
+    def physical_shape(self) -> tuple[int, ...]:
+        return self.layout.physical_shape(self.shape)
 
     @property
-    def nbytes(self) -> int:
-        return int(np.prod(self.shape)) * self.dtype.itemsize
+    def size_bytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    @property
+    def layout_name(self) -> str:
+        """The layout that files record. For "bnd" it is "hnd", which users name, and which computes alike."""
+        return self.layout.name.replace("bnd", "hnd")
+
+    @property
+    def staging_bytes(self) -> int:
+        """Maximum bytes that one write to a file allocates besides its block."""
+        rows = self.rows(0)
+        return rows.slice_tokens * rows.row_bytes
+
+    def rows(self, offset: int) -> Rows:
+        """Return where its rows are, if it begins at that ``offset`` of a file."""
+        return Rows(self.shape, self.dtype, offset, self.layout.tokens_outside_heads and self.shape[1] > 1)

@@ -8,10 +8,9 @@ from __future__ import annotations
 import math
 import os
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
-from itertools import product
 from typing import Any
 
 import ml_dtypes
@@ -22,11 +21,13 @@ from ..system.errors import ArgumentError, as_storage_error
 from ..system.ordered import in_order, threads_for
 from ..system.units import format_bytes
 from ..system.wording import Choice, Phrase
+from .creation import FLAT_FORMATS, extension_of
 from .dtypes import SUPPORTED, block_rows, copy_elements
 from .layout import LAYOUTS, Layout, Shape4
-from .output import Output, write_rows
-from .partfile import PartFile, check_target, flat_extension, target_of
+from .output import OutputFile
+from .partfile import target_of
 from .rows import Rows
+from .stored_array import Output
 
 BLOCK_TOKENS = 256
 """Tokens generated from one state of the random generator. Never change this: it would change the numbers of every
@@ -73,9 +74,8 @@ class InputSpec:
         for name in numbers:
             if (value := getattr(self, name)) is not None and value < 1:
                 raise ArgumentError(name, value, "at least 1", "Leave optional lengths out for their defaults.")
-        for name in ("head_dim", "value_dim"):
-            if (getattr(self, name) or 1) > MAX_DIM:
-                raise ArgumentError(name, getattr(self, name), f"at most {MAX_DIM}", "Split the vectors into heads.")
+            if name.endswith("_dim") and (value or 1) > MAX_DIM:
+                raise ArgumentError(name, value, f"at most {MAX_DIM}", "Split the vectors into heads.")
         if self.key_heads is not None and self.heads % self.key_heads:
             expected = f"a number that divides the {self.heads} query heads"
             raise ArgumentError("key_heads", self.key_heads, expected, "Key heads serve equal numbers of query heads.")
@@ -98,25 +98,23 @@ class InputSpec:
         if self.compression is not None and self.chunk_tokens is None:
             remedy = Phrase.of("Pass ", Choice("chunk_tokens", ...), ", too.")
             raise ArgumentError("compression", self.compression, "chunked data", remedy)
-        self._check_sizes()
-
-    def _check_sizes(self) -> None:
-        """Raise ArgumentError for sizes that HDF5 cannot store."""
-        itemsize = SUPPORTED[self.dtype].itemsize
         if self.size_bytes > MAX_BYTES:
             found = f"{self.tokens}, which makes {format_bytes(self.size_bytes)} of inputs"
             raise ArgumentError("tokens", found, f"less than {format_bytes(MAX_BYTES)}", "Make fewer or shorter ones.")
-        for _, heads, tokens, dim in self.shapes.values() if self.chunk_tokens is not None else ():
-            at_once = (heads if _token_major(self) else 1) * min(self.chunk_tokens or 1, tokens)
-            if at_once * dim * itemsize > MAX_CHUNK_BYTES:
-                found = f"{self.chunk_tokens}, which makes chunks of {format_bytes(at_once * dim * itemsize)}"
+        for array in self._arrays if self.chunk_tokens is not None else ():
+            if (chunk_bytes := math.prod(_chunk_of(array, self)) * array.dtype.itemsize) > MAX_CHUNK_BYTES:
+                found = f"{self.chunk_tokens}, which makes chunks of {format_bytes(chunk_bytes)}"
                 raise ArgumentError("chunk_tokens", found, "less than 4 GiB a chunk", "Make chunks of fewer tokens.")
+
+    @property
+    def _arrays(self) -> list[Output]:
+        names = "q" if self.shared else "qkv"
+        return [Output(name, self.shapes[name], SUPPORTED[self.dtype], Layout(self.layout)) for name in names]
 
     @property
     def size_bytes(self) -> int:
         """Bytes of all data sets, before compression."""
-        lengths = [math.prod(shape) for shape in self.shapes.values()]
-        return (lengths[0] if self.shared else sum(lengths)) * SUPPORTED[self.dtype].itemsize
+        return sum(array.size_bytes for array in self._arrays)
 
     @property
     def shapes(self) -> dict[str, Shape4]:
@@ -140,13 +138,11 @@ def make_inputs(
 
     >>> make_inputs("qkv.h5", InputSpec(tokens=1 << 20, heads=8, dtype="float16"))    # doctest: +SKIP
     """
-    check_target(path := target_of(os.fspath(path)), (), overwrite=overwrite)
-    if flat_extension(path) is not None:
+    if extension_of(path := target_of(os.fspath(path))) in FLAT_FORMATS:
         found = f"{path}, which has the extension of another format"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
-    names, links = ("q", {"/k": "/q", "/v": "/q"}) if spec.shared else ("qkv", {})
-    arrays = [Output(name, spec.shapes[name], SUPPORTED[spec.dtype], Layout(spec.layout)) for name in names]
-    create = partial(PartFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
+    links = {"/k": "/q", "/v": "/q"} if spec.shared else {}
+    create = partial(OutputFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
     written_bytes, total_bytes = 0, spec.size_bytes
 
     def report(size_bytes: int) -> None:
@@ -155,13 +151,13 @@ def make_inputs(
         if progress is not None:
             progress(written_bytes, total_bytes)
 
-    with create([]) if spec.chunk_tokens else create([one.dataset for one in arrays], links=links) as part:
+    with create([]) if spec.chunk_tokens else create(spec._arrays, links=links) as file:
         if spec.chunk_tokens:
-            _write_chunked(part, arrays, links, spec, report)
+            _write_chunked(file.part, links, spec, report)
         else:
-            for array, offset in zip(arrays, part.offsets, strict=True):
-                _write_contiguous(part, array.rows(offset), spec, array.name, report)
-        part.finish()
+            for array in spec._arrays:
+                _write_contiguous(file, array, spec, report)
+        file.finish()
 
 
 def normal_block(spec: InputSpec, name: str, batch: int, heads: Range, tokens: Range) -> np.ndarray:
@@ -188,45 +184,37 @@ def _fill(out: np.ndarray, seed: int, counter: tuple[int, int, int]) -> None:
         generator.standard_normal(dtype=out.dtype, out=row)
 
 
-def _token_major(spec: InputSpec) -> bool:
-    return Layout(spec.layout).tokens_outside_heads and spec.heads > 1
+def _chunk_of(array: Output, spec: InputSpec) -> Shape4:
+    """A chunk holds tokens of one head; in token-major layouts, of all heads."""
+    heads, dim = array.rows(0).row_shape
+    return 1, heads, min(spec.chunk_tokens or 1, array.shape[2]), dim
 
 
-def _blocks(spec: InputSpec, name: str, tokens_at_once: int) -> Iterator[tuple[Range, Range, Range]]:
-    """Yield the blocks to generate, in the order of the file."""
-    batch, heads, tokens, _ = spec.shapes[name]
-    heads_at_once = heads if _token_major(spec) else 1
-    for entry, group in product(Range(0, batch).split(1), Range(0, heads).split(heads_at_once)):
-        for start in range(0, tokens, tokens_at_once):  # a list of these would grow with the file
-            yield entry, group, Range(start, min(start + tokens_at_once, tokens))
+def _threads(rows: Rows, tokens_at_once: int) -> int:
+    elements = (min(rows.shape[2], tokens_at_once) + BLOCK_TOKENS) * math.prod(rows.row_shape)
+    return threads_for(elements * 3 * max(4, rows.dtype.itemsize))
 
 
-def _threads(spec: InputSpec, name: str, tokens_at_once: int) -> int:
-    _, heads, tokens, dim = spec.shapes[name]
-    elements = (heads if _token_major(spec) else 1) * (min(tokens, tokens_at_once) + BLOCK_TOKENS) * dim
-    return threads_for(elements * 3 * max(4, SUPPORTED[spec.dtype].itemsize))
+def _write_contiguous(file: OutputFile, array: Output, spec: InputSpec, report: _Report) -> None:
+    def write(where: tuple[Range, Range, Range]) -> None:
+        file.write(array.name, *where, normal_block(spec, array.name, where[0].start, *where[1:]))
 
-
-def _write_contiguous(part: PartFile, rows: Rows, spec: InputSpec, name: str, report: _Report) -> None:
-    def write(where: tuple[Range, Range, Range]) -> int:
-        block = normal_block(spec, name, where[0].start, *where[1:])
-        write_rows(part.file, rows, where, block)
-        return block.size * rows.dtype.itemsize
-
+    rows = array.rows(0)
     at_once = max(1, block_rows(rows.row_bytes) // BLOCK_TOKENS) * BLOCK_TOKENS
-    in_order(_blocks(spec, name, at_once), write, lambda _, size: report(size), _threads(spec, name, at_once))
+    threads = _threads(rows, at_once)
+    in_order(rows.blocks(at_once), write, lambda where, _: report(len(where[2]) * rows.row_bytes), threads)
 
 
-def _write_chunks(dataset: Any, spec: InputSpec, name: str, report: _Report) -> None:
+def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report) -> None:
     """Fill an h5py data set. The threads also compress gzip chunks, which HDF5 would do on one core."""
-    layout, dtype, (_, _, tokens, dim) = Layout(spec.layout), SUPPORTED[spec.dtype], spec.shapes[name]
-    chunk_tokens, level = min(spec.chunk_tokens or 1, tokens), dataset.compression_opts
+    layout, rows, level = array.layout, array.rows(0), dataset.compression_opts
+    _, heads, chunk_tokens, dim = _chunk_of(array, spec)
 
     def encode(where: tuple[Range, Range, Range]) -> tuple[np.ndarray, list[bytes]]:
         b, h, t = where
         count = -(-len(t) // chunk_tokens)
-        padded = np.zeros((1, len(h), count * chunk_tokens, dim), dtype)
-        copy_elements(block := padded[:, :, : len(t)], normal_block(spec, name, b.start, h, t))
+        padded = np.zeros((1, heads, count * chunk_tokens, dim), array.dtype)
+        copy_elements(block := padded[:, :, : len(t)], normal_block(spec, array.name, b.start, h, t))
         chunks = np.split(padded, count, axis=2) if spec.compression == "gzip" else []
         return block, [zlib.compress(layout.physical(chunk).tobytes(), level) for chunk in chunks]
 
@@ -239,25 +227,22 @@ def _write_chunks(dataset: Any, spec: InputSpec, name: str, report: _Report) -> 
         report(block.nbytes)
 
     # HDF5 allocates kilobytes for each chunk of a write.
-    at_once = chunk_tokens * min(256, block_rows(4 * math.prod(dataset.chunks) * dtype.itemsize))
-    in_order(_blocks(spec, name, at_once), encode, write, _threads(spec, name, at_once))
+    at_once = chunk_tokens * min(256, block_rows(4 * chunk_tokens * rows.row_bytes))
+    in_order(rows.blocks(at_once), encode, write, _threads(rows, at_once))
 
 
-def _write_chunked(
-    part: PartFile, arrays: list[Output], links: dict[str, str], spec: InputSpec, report: _Report
-) -> None:
-    """Write through h5py, chunk by chunk. A chunk holds tokens of one head; in token-major layouts, of all heads."""
+def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _Report) -> None:
+    """Add the data sets to the file through h5py, chunk by chunk."""
     import h5py
 
     from .h5.create import stored_form, write_attributes
 
-    errors = as_storage_error(f"{part.part}: cannot be written", kinds=(OSError, RuntimeError))
-    with errors, h5py.File(part.part, "r+", locking=False) as file:  # no other process uses it yet
-        for one in arrays:
-            (stored, marks), (_, heads, tokens, dim) = stored_form(one.dtype), one.shape
-            chunk = one.layout.order((1, heads if _token_major(spec) else 1, min(spec.chunk_tokens or 1, tokens), dim))
+    errors = as_storage_error(f"{path}: cannot be written", kinds=(OSError, RuntimeError))
+    with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet
+        for one in spec._arrays:
+            (stored, attributes), chunk = stored_form(one), one.layout.order(_chunk_of(one, spec))
             made = file.create_dataset(one.name, one.physical_shape, stored, chunks=chunk, compression=spec.compression)
-            write_attributes(made, {**marks, **one.dataset.attributes})
-            _write_chunks(made, spec, one.name, report)
+            write_attributes(made, attributes)
+            _write_chunks(made, one, spec, report)
         for name, target in links.items():
             file[name] = file[target]

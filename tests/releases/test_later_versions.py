@@ -12,10 +12,9 @@ from store_release import INPUTS, attend
 from support.cases.durable_cases import Fault, run
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage import InputSpec, describe, make_inputs
+from cqsa_arrays.storage import InputSpec, Layout, Output, describe, make_inputs
 from cqsa_arrays.storage.amend import attribute_patch
-from cqsa_arrays.storage.flat.creation import create_contiguous
-from cqsa_arrays.storage.stored_array import NewDataset
+from cqsa_arrays.storage.creation import create_contiguous
 
 OPTIONS = {"cover": "rectangular", "lanes": 3}
 
@@ -68,10 +67,10 @@ def test_a_header_that_a_kill_left_half_written_is_repaired(install, out):
 
 
 def test_a_safetensors_header_of_any_length_has_room(install):
-    plan, array = cqsa.plan(*INPUTS).to_dict(), NewDataset("/out", (2, 2), np.dtype("f4"), {"layout": "nd"})
+    plan, array = cqsa.plan(*INPUTS).to_dict(), Output("out", (1, 1, 2, 2), np.dtype("f4"), Layout("nd"))
     for length in range(0, 4096, 32):  # the note is longer than this step
         path = f"{length}.safetensors"
-        create_contiguous(path, ".safetensors", [array], {"plan": plan, "inputs": "x" * length})
+        create_contiguous(path, ".safetensors", [array], {"plan": plan, "inputs": "x" * length}, {}, sync=False)
         [(_, header)] = attribute_patch(path, {"versions": ["0.1.0", "0.2.0", "0.3.0"]})
         assert b"0.3.0" in header
         assert safetensors.numpy.load(header + Path(path).read_bytes()[len(header) :])["out"].shape == (2, 2)

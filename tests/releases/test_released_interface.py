@@ -147,6 +147,17 @@ def test_retired_functions_still_compute():
     assert np.array_equal(out[0, 0], np.tri(4)[1:3])
 
 
+def test_part_files_are_created_and_reopened_as_released(tmp_path):
+    from cqsa_arrays.storage import NewDataset, PartFile
+
+    path, datasets = str(tmp_path / "x.h5"), [NewDataset("/x", (3, 2), np.dtype("f4"), {"layout": "nd"})]
+    PartFile.create(path, datasets, attributes={"mark": "a"}, links={"/y": "/x"}, overwrite=False).keep()
+    with PartFile.reopen(path, datasets, {"mark": "a"}, f"{path}.part", write=True) as part:
+        part.file.write_from(np.ones(6, "f4"), part.offsets[0])
+        part.finish()
+    assert np.array_equal(cqsa.open(path).y, np.ones((3, 2)))
+
+
 def test_properties_of_covers_and_layouts():
     x = np.ones((2, 70, 4), "float32")
     cover = cqsa.plan(x, x, x, options=cqsa.Options(cover="cqs", chunks=7)).build_cover()

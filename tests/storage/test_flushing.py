@@ -10,9 +10,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage import flushing
-from cqsa_arrays.storage.h5.create import NewDataset
-from cqsa_arrays.storage.partfile import PartFile
+from cqsa_arrays.storage import Layout, Output, OutputFile, flushing
 
 X = np.random.default_rng(0).standard_normal((3000, 8), "f4")
 
@@ -66,8 +64,8 @@ def test_without_a_thread_the_last_flush_does_all(monkeypatch):
 
 
 def test_an_interrupted_wait_for_the_flush_leaves_no_file(monkeypatch, tmp_path):
-    datasets = [NewDataset("out", (4,), np.dtype("f4"))]
-    file = PartFile.create(str(tmp_path / "out.h5"), datasets, attributes={}, links={}, overwrite=False)
+    outputs = [Output("out", (1, 1, 4, 1), np.dtype("f4"), Layout("n"))]
+    file = OutputFile.create(tmp_path / "out.h5", outputs, attributes={})
     with closing(file.file), monkeypatch.context() as patch:
         patch.setattr(flushing.Flusher, "close", Mock(side_effect=KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt):

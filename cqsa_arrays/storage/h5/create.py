@@ -1,77 +1,50 @@
-"""Create HDF5 files with all disk space allocated, so that elements can be written in place afterwards."""
+"""Write the structure of HDF5 files whose elements are written in place afterwards, and read it back."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import h5py
 import numpy as np
 from h5py import h5d, h5f, h5p, h5s, h5t
 
-from ...system.errors import START_OVER, StorageError
+from ...system.errors import as_storage_error
 from ..dtypes import BFLOAT16
-from ..reserve import new_file, reserve
-from ..stored_array import NewDataset
+from ..flat import FlatArray, FlatFile
+from ..stored_array import Output
+from .links import H5PY_ERRORS
+from .stored import stored_dtype
 
 DATA_ALIGNMENT = 4096
 # Name of a scale that has no numbers.
 DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
 
 
-def create_contiguous(
-    path: str,
-    datasets: list[NewDataset],
-    attributes: Mapping[str, object],
-    links: Mapping[str, str],
-    *,
-    sync: bool = True,
+def write_structure(
+    path: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str]
 ) -> list[int]:
-    """Create the file ``path`` with contiguous ``datasets``, allocate its disk space, and return their byte offsets.
-
-    ``links`` are additional names for the data sets. On return, the structure, the attributes and the allocation are on
-    disk if ``sync``, and the elements are undefined. If the disk is full, raises StorageError with the size needed, and
-    leaves no file.
-    """
-    with new_file(path, sum(new.nbytes for new in datasets), sync=sync) as descriptor:
-        with _open_empty(path) as file:
-            offsets = [_create_dataset(file, new) for new in datasets]
-            for new in datasets:
-                _name_dimensions(file, new)
-            for name, target in links.items():
-                file[name] = file[target]
-            write_attributes(file, attributes)
-        for new, offset in zip(datasets, offsets, strict=True):
-            reserve(descriptor, offset, offset + new.nbytes)
+    """Give the empty file ``path`` a contiguous data set for each output, and return their byte offsets."""
+    with _open_empty(path) as file:
+        offsets = [_create_dataset(file, one) for one in outputs]
+        for one in outputs:
+            _name_dimensions(file, one)
+        for name, target in links.items():
+            file[name] = file[target]
+        write_attributes(file, attributes)
     return offsets
 
 
-def contiguous_offsets(path: str, datasets: list[NewDataset], marks: Mapping[str, object]) -> list[int]:
-    """Return the byte offset of each of ``datasets`` in a file that create_contiguous made for them.
-
-    Raises StorageError if the file is missing, has other data sets, or lacks an attribute in ``marks``.
-    """
-    try:
-        with h5py.File(path, "r", locking=False) as file:  # the job has its own lock
-            for name, value in marks.items():
-                if file.attrs.get(name) != value:
-                    raise StorageError(f"{path}: found {name} = {file.attrs.get(name)}, expected {value}.")
-            offsets = []
-            for new in datasets:
-                found = file[new.name]
-                offset = found.id.get_offset()
-                if found.shape != new.shape or found.dtype != stored_form(new.dtype)[0] or offset is None:
-                    raise StorageError(f"{path}: {new.name} is {found.dtype} {found.shape}, not what was allocated.")
-                offsets.append(offset)
-        ends = max(offset + new.nbytes for offset, new in zip(offsets, datasets, strict=True))
-        if os.path.getsize(path) < ends:
-            raise StorageError(f"{path} is truncated.")
-    except StorageError as error:
-        raise StorageError(f"{error} It is not the file of this job. ", START_OVER) from None
-    except (OSError, RuntimeError, KeyError) as error:
-        raise StorageError(f"{path}: the unfinished output cannot be read: {error}. ", START_OVER) from error
-    return offsets
+def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterable[str]) -> FlatFile:
+    """Return these attributes of the file, and the contiguous data sets of ``outputs``. Raises StorageError."""
+    errors = as_storage_error(f"{path}: the unfinished output cannot be read", kinds=H5PY_ERRORS)
+    with errors, h5py.File(path, "r", locking=False) as file:  # the job has its own lock
+        arrays = {}
+        for one in outputs:
+            if (offset := (dataset := file[one.name]).id.get_offset()) is not None:
+                arrays[one.name] = FlatArray(dataset.shape, stored_dtype(dataset, "out"), offset)
+        return FlatFile("HDF5", arrays, {name: file.attrs.get(name) for name in attribute_names})
 
 
 def write_attributes(target: h5py.HLObject, attributes: Mapping[str, object]) -> None:
@@ -80,15 +53,14 @@ def write_attributes(target: h5py.HLObject, attributes: Mapping[str, object]) ->
         target.attrs[name] = value if isinstance(value, (str, int, float, bool)) else json.dumps(value)
 
 
-def stored_form(dtype: np.dtype) -> tuple[np.dtype, dict[str, object]]:
-    """The type in which HDF5 stores elements of ``dtype``, and the attributes that tell the original type.
+def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
+    """Return the type in which HDF5 stores ``output``, and the attributes that tell its layout and original type.
 
     bfloat16 is stored as uint16 bits, which every version of HDF5 can read.
-
-    >>> stored_form(np.dtype("f4"))
-    (dtype('float32'), {})
     """
-    return (np.dtype("u2"), {"dtype": "bfloat16"}) if dtype == BFLOAT16 else (dtype, {})
+    if output.dtype == BFLOAT16:
+        return np.dtype("u2"), {"dtype": "bfloat16", "layout": output.layout_name}
+    return output.dtype, {"layout": output.layout_name}
 
 
 def _open_empty(path: str) -> h5py.File:
@@ -102,27 +74,27 @@ def _open_empty(path: str) -> h5py.File:
     return h5py.File(h5f.create(os.fsencode(path), h5f.ACC_TRUNC, fcpl=creation, fapl=access))
 
 
-def _create_dataset(file: h5py.File, new: NewDataset) -> int:
+def _create_dataset(file: h5py.File, new: Output) -> int:
     """Create a contiguous data set without writing elements; return its byte offset in the file."""
-    stored, marks = stored_form(new.dtype)
+    stored, attributes = stored_form(new)
     properties = h5p.create(h5p.DATASET_CREATE)
     properties.set_layout(h5d.CONTIGUOUS)
     properties.set_alloc_time(h5d.ALLOC_TIME_EARLY)
     properties.set_fill_time(h5d.FILL_TIME_NEVER)
     properties.set_obj_track_times(False)
-    space = h5s.create_simple(new.shape)
-    made = h5d.create(file.id, new.name.encode(), h5t.py_create(stored, logical=True), space, properties)
-    write_attributes(h5py.Dataset(made), {**marks, **new.attributes})
+    space = h5s.create_simple(new.physical_shape)
+    made = h5d.create(file.id, f"/{new.name}".encode(), h5t.py_create(stored, logical=True), space, properties)
+    write_attributes(h5py.Dataset(made), attributes)
     return made.get_offset()
 
 
-def _name_dimensions(file: h5py.File, new: NewDataset) -> None:
+def _name_dimensions(file: h5py.File, new: Output) -> None:
     """Name the dimensions of a data set as netCDF-4 does, so that xarray and netCDF's library show them.
 
     A dimension is a data set without elements, marked as a scale: Appendix C of the NetCDF users' guide.
     """
     made = file[new.name]
-    for axis, (name, length) in enumerate(zip(new.dimensions, new.shape, strict=bool(new.dimensions))):
+    for axis, (name, length) in enumerate(zip(new.dimensions, new.physical_shape, strict=bool(new.dimensions))):
         if (place := f"/{name}") not in file:
             properties = h5p.create(h5p.DATASET_CREATE)
             properties.set_obj_track_times(False)

@@ -1,0 +1,90 @@
+"""Create files with all disk space allocated, so that their arrays can be written in place afterwards."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+
+from ..system.disks import sync_directory
+from ..system.errors import START_OVER, CqsaError, StorageError
+from ..system.forks import preload
+from .flat import flat_file, npy, safetensors
+from .flat.array import check_end, record_text
+from .reserve import no_room, reserve
+from .stored_array import Output
+
+# The format of the unfinished file, by the extension of an output. All others are HDF5.
+FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
+_HDF5 = "cqsa_arrays.storage.h5.create"
+
+
+def extension_of(path: str) -> str:
+    """Return the extension of a file or folder in lower case."""
+    return os.path.splitext(path.rstrip(os.sep))[1].lower()
+
+
+def create_contiguous(
+    part: str, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
+    *, sync: bool,
+) -> list[int]:  # fmt: skip
+    """Create the file ``part`` in the format of ``extension``, and return the byte offsets of its ``outputs``.
+
+    ``links`` are further names of data sets in HDF5. On return, the structure, the attributes and the allocation are on
+    disk if ``sync``, and the elements are undefined. If the disk is full, raises StorageError with the size needed.
+    After an error or an interrupt, no file is left.
+    """
+    try:
+        with ExitStack() as undo:
+            descriptor = os.open(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
+            undo.callback(os.remove, part)  # O_EXCL ensures that the file is ours
+            with open(descriptor, "wb", buffering=0):
+                if extension in FLAT_FORMATS:
+                    offsets = _write_headers(descriptor, extension, outputs, attributes)
+                else:
+                    offsets = preload(_HDF5).write_structure(part, outputs, attributes, links)
+                for one, offset in zip(outputs, offsets, strict=True):
+                    reserve(descriptor, offset, offset + one.size_bytes)
+                if sync:
+                    os.fsync(descriptor)
+                    sync_directory(os.path.dirname(part))
+            undo.pop_all()
+    except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
+        raise no_room(part, sum(one.size_bytes for one in outputs), error) from error
+    return offsets
+
+
+def _write_headers(
+    descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object]
+) -> list[int]:
+    record = record_text(attributes, {one.name: one.layout_name for one in outputs})
+    content = FLAT_FORMATS[extension].new_file([(one.name, one.physical_shape, one.dtype) for one in outputs], record)
+    for position, piece in content.pieces:
+        os.lseek(descriptor, position, os.SEEK_SET)
+        while piece:
+            piece = piece[os.write(descriptor, piece) :]
+    return content.offsets
+
+
+def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], marks: Mapping[str, object]) -> list[int]:
+    """Return the byte offsets of ``outputs`` in a file that ``create_contiguous`` made for them.
+
+    Raises StorageError if the file is missing, has other arrays, or lacks an attribute in ``marks``.
+    """
+    try:
+        if extension not in FLAT_FORMATS:
+            header = preload(_HDF5).read_structure(part, outputs, marks)
+        elif (header := flat_file(part)) is None:
+            raise StorageError(f"{part} is missing, or has another format.")
+        for name, value in marks.items():
+            if header.attributes.get(name) != value:
+                raise StorageError(f"{part}: found {name} = {header.attributes.get(name)}, expected {value}.")
+        for one in outputs:
+            array = header.arrays.get(one.name)
+            if array is None or (array.shape, array.dtype) != (one.physical_shape, one.dtype):
+                raise StorageError(f"{part} has no {one.name} of {one.dtype} {one.physical_shape}.")
+            check_end(array, part, os.path.getsize(part))
+    except CqsaError as error:
+        cause = str(error).removesuffix(" Copy or write it again.")  # only the job can write it
+        raise StorageError(f"{cause} It is not the file of this job. ", START_OVER) from error
+    return [header.arrays[one.name].offset for one in outputs]
