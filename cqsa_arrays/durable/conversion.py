@@ -118,7 +118,7 @@ def _opened(out: str, new: list[Output], mark: str, record: str, *, overwrite: b
     return OutputFile.create(out, new, attributes=attributes, overwrite=overwrite), 0
 
 
-def _blocks(source: TokenSource) -> Iterator[tuple[Range, ...]]:
+def _blocks(source: TokenSource) -> Iterator[tuple[Range, Range, Range]]:
     """Return the batch entries, heads and tokens that are copied at once, in an order that depends on the array alone.
 
     Heads that are stored together are read together, and whole chunks of tokens.

@@ -71,7 +71,7 @@ def run(
     with ExitStack() as stack:
         in_place = plan.states_in_result and results.accumulator is not None
         first = next(schedule.works(checkpoint.start), None)
-        maps = {name: mapped(inputs[name], stack) for name, method in plan.read_methods.items() if method.mapped}
+        maps = {name: mapped(inputs[name]) for name, method in plan.read_methods.items() if method.mapped}
         resident = allocate(plan, inputs.updated(**maps), results, checkpoint.states, first, stack)
         works = schedule.works(checkpoint.start)
         ahead = stack.enter_context(closing(ReadAhead(works, resident.operands, resident.read_ahead_bytes)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing
 from copy import copy
 
 import numpy as np
@@ -13,7 +12,7 @@ from ..system.maps import allocate, heap_bytes
 from .archives import UnpackedFile
 from .converted import ConvertedSource, unconverted
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
-from .mapped import MappedReader, can_map, suits_maps
+from .mapped import can_map, read_mapped, suits_maps
 from .rawfile import RawFile, coalesce
 from .rows import Run
 from .source import PlainRuns, TokenSource
@@ -44,7 +43,7 @@ class ContiguousSource(TokenSource):
     def __init__(self, stored: StoredArray) -> None:
         member = stored.compressed_member
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
-        self._reader: RawFile | MappedReader = self._file
+        self._window_bytes = 0  # of a map; 0 for positioned reads
         self._rows = stored.rows
         self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
         self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
@@ -76,7 +75,7 @@ class ContiguousSource(TokenSource):
         for run in self._rows.runs(batch, heads, tokens):
             target = run.of(out)
             if self.dtype == out.dtype and self._rows.is_whole_row(run) and target.flags.c_contiguous:
-                self._reader.read_into(target, run.position)
+                self._read_into(target, run.position)
                 continue
             if stage is None:
                 stage = self._stage(len(tokens))
@@ -85,7 +84,7 @@ class ContiguousSource(TokenSource):
     def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
         """See ``PlainRuns``."""
         runs = list(self._rows.runs(batch, heads, tokens))
-        is_plain = type(self) is ContiguousSource and type(self._reader) is RawFile
+        is_plain = type(self) is ContiguousSource and type(self._file) is RawFile and not self._window_bytes
         if not (is_plain and self._rows.is_whole_row(runs[0])):
             return None
         return PlainRuns(self._file.descriptor, [(run.position, run.of(out)) for run in runs], self._file.count_read)
@@ -97,6 +96,12 @@ class ContiguousSource(TokenSource):
         self._file.read_into(out, self._rows.offset + row * row_bytes)
         return out
 
+    def _read_into(self, array: np.ndarray, position: int) -> None:
+        if self._window_bytes:
+            read_mapped(self._file, array, position, self._window_bytes)
+        else:
+            self._file.read_into(array, position)
+
     def _stage(self, tokens: int) -> np.ndarray:
         """Return a buffer of rows."""
         tokens = max(1, min(tokens, STAGE_BYTES // max(1, self._rows.row_bytes)))
@@ -105,7 +110,7 @@ class ContiguousSource(TokenSource):
     def _read_through(self, run: Run, stage: np.ndarray, target: np.ndarray) -> None:
         for tokens in Range(0, len(target)).split(len(stage)):
             rows = stage[: len(tokens)]
-            self._reader.read_into(rows, run.position + tokens.start * self._rows.row_bytes)
+            self._read_into(rows, run.position + tokens.start * self._rows.row_bytes)
             copy_elements(target[tokens.slice], rows[:, run.pick])
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
@@ -160,13 +165,13 @@ def mapping_of(source: TokenSource) -> tuple[int, str]:
     return stored.mapping() if isinstance(stored, ContiguousSource) else (0, "")
 
 
-def mapped(source: TokenSource, stack: ExitStack) -> TokenSource:
-    """Return a copy of ``source`` that reads the same open file through a map, if it can. ``stack`` unmaps it."""
+def mapped(source: TokenSource) -> TokenSource:
+    """Return a copy of ``source`` that reads the same open file through a map, if it can."""
     if not (window_bytes := mapping_of(source)[0]):
         return source
     twin = copy(source)
     if isinstance(twin, ConvertedSource):
-        twin.original = mapped(twin.original, stack)
+        twin.original = mapped(twin.original)
     elif isinstance(twin, ContiguousSource):
-        twin._reader = stack.enter_context(closing(MappedReader(twin._file, window_bytes)))
+        twin._window_bytes = window_bytes
     return twin

@@ -183,11 +183,14 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
 
     Call this only if the caller has not given the layout of the stored axes.
     """
-    mark, shape = _reversed_by(dataset), dataset.shape or ()
-    usual = default_layout(len(shape))
-    if mark is None or usual is None:  # ``parse_layout`` reports that no layout fits
+    if "MATLAB_class" in dataset.attrs:
+        program, attribute = "MATLAB", "MATLAB_class"
+    elif dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
+        program, attribute = "Octave", "OCTAVE_NEW_FORMAT"
+    else:
         return
-    program, attribute = mark
+    if (usual := default_layout(len(shape := dataset.shape or ()))) is None:  # ``parse_layout`` reports that
+        return
     stored, seen = (" x ".join(map(str, axes)) for axes in (shape, shape[::-1]))
     found = f"{location} with the attribute {attribute}: stored as {stored}, shown by {program} as {seen}"
     expected = "a layout that names the axes in their stored order"
@@ -237,12 +240,3 @@ def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
     high = numbers.min(initial=np.inf) if name == "validmax" else high
     largest = float(np.finfo(dataset.dtype).max) if dataset.dtype.kind == "f" else np.inf
     return not (low > -largest or high < largest)
-
-
-def _reversed_by(dataset: h5py.Dataset) -> tuple[str, str] | None:
-    """The program that shows the axes of ``dataset`` in reverse order, and the attribute that tells so; or None."""
-    if "MATLAB_class" in dataset.attrs:
-        return "MATLAB", "MATLAB_class"
-    if dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
-        return "Octave", "OCTAVE_NEW_FORMAT"
-    return None

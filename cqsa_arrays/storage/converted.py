@@ -32,7 +32,7 @@ class ConvertedSource(TokenSource):
         order = "" if original.dtype.isnative else "byte-swapped "
         how = original.description.replace("used in place", "copied block by block")
         self.description = f"{how}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
-        self._grid = ChunkGrid.of(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
+        self._grid = ChunkGrid(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
 
     @property
     def content_key(self) -> tuple[object, ...] | None:

@@ -8,7 +8,6 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -86,8 +85,7 @@ class DiskArray:
     def __getitem__(self, key: Any) -> np.ndarray:
         if self.stored.offset is not None:
             return self._mapped().view(np.ndarray)[key]
-        self.stored.check_readable()
-        self._check_unchanged()
+        self._check_readable()
         if self.stored.kind in zarr_store.KINDS:
             array = zarr_store.open_array(self.stored.path, self.stored.name, self.stored.label)
             return read_slice(array, key, self.stored.label)
@@ -132,8 +130,7 @@ class DiskArray:
 
     def source(self) -> TokenSource:
         """Open a token source for this array; the caller closes it. Raises StorageError if the file has changed."""
-        self.stored.check_readable()
-        self._check_unchanged()
+        self._check_readable()
         return with_missing(self._open_source(), self.stored.missing_marks, self.stored.label)
 
     def _open_source(self) -> TokenSource:
@@ -149,7 +146,7 @@ class DiskArray:
     def _mapped(self) -> np.memmap:
         """A memory map of the whole data set, created on first use."""
         if self._map is None:
-            self._check_unchanged()
+            self._check_readable()
             assert self.stored.offset is not None
             order: Literal["C", "F"] = "F" if self.stored.fortran else "C"
             path, member = self.stored.path, self.stored.compressed_member
@@ -157,8 +154,9 @@ class DiskArray:
                 self._map = np.memmap(file, self.dtype, "r", self.stored.offset, self.shape, order)
         return self._map
 
-    def _check_unchanged(self) -> None:
-        """Raise StorageError if the file has changed since it was inspected: offsets may be out of date."""
+    def _check_readable(self) -> None:
+        """Raise StorageError if a filter is missing, or if the file has changed: offsets may be out of date."""
+        self.stored.check_readable()
         with as_storage_error(self.stored.label, "The file is no longer accessible."):
             status = os.stat(self.stored.path)
         if (status.st_size, status.st_mtime_ns) != (self.stored.file_size, self.stored.file_mtime_ns):
@@ -235,43 +233,31 @@ def dataset_in(
 
     The sources of an ``undecoded`` array give the stored values, and ignore scales, offsets and fill values.
     """
-    open_array = partial(
-        _open_array, path, layout=layout, locking=locking, argument=argument, follow_links=follow_links,
-        undecoded=undecoded,
-    )  # fmt: skip
+
+    def inspect_array(path: str, name: str) -> StoredArray:
+        visited: list[str] = []
+        if (shard := flat.shard_of(path, name, argument)) != path:
+            path, visited = shard, [os.path.abspath(path)]
+        stored = flat.stored(path, name, argument, layout) or zarr_store.stored(path, name, argument, layout, undecoded)
+        while stored is None:
+            with opened(path, locking) as file:
+                from .h5.links import External, find, follow
+                from .h5.stored import inspect
+
+                if isinstance(target := find(file, name, argument), External):
+                    visited.append(os.path.abspath(path))
+                    path, name = follow(target, path, visited, anywhere=follow_links), target.name
+                else:
+                    stored = inspect(target, argument, layout, undecoded)
+        return replace(stored, linked_from=tuple(visited))
+
     try:
-        return open_array(name)
+        return DiskArray(inspect_array(path, name), locking)
     except ArgumentError:
         usual = name.lstrip("/")
         if usual not in ("q", "k", "v") or (spelled := input_names(path, locking).get(usual, usual)) == usual:
             raise
-    return open_array(f"/{spelled}")
-
-
-def _open_array(
-    path: str, name: str, *, layout: str | Layout | None, locking: Locking, argument: str, follow_links: bool,
-    undecoded: bool,
-) -> DiskArray:  # fmt: skip
-    visited: list[str] = []
-    if (shard := flat.shard_of(path, name, argument)) != path:
-        path, visited = shard, [os.path.abspath(path)]
-    for find_stored in (flat.stored, partial(zarr_store.stored, undecoded=undecoded)):
-        if (known := find_stored(path, name, argument, layout)) is not None:
-            return DiskArray(replace(known, linked_from=tuple(visited)), locking)
-    while True:
-        with opened(path, locking) as file:
-            from .h5.links import MAX_LINKS, External, check_external, find
-            from .h5.stored import inspect
-
-            found = find(file, name, argument)
-            if not isinstance(found, External):
-                stored = inspect(found, argument, layout, undecoded)
-                return DiskArray(replace(stored, linked_from=tuple(visited)), locking)
-        visited.append(os.path.abspath(path))
-        if len(visited) > MAX_LINKS:
-            raise StorageError(f"{visited[0]} leads through more than {MAX_LINKS} external links, probably in a cycle.")
-        home = os.path.dirname(os.path.realpath(visited[0]))
-        path, name = check_external(found, path, home, follow_links=follow_links), found.name
+    return DiskArray(inspect_array(path, f"/{spelled}"), locking)
 
 
 def split_reference(reference: str) -> tuple[str, str | None]:

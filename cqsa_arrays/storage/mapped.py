@@ -10,10 +10,12 @@ import ctypes
 import mmap
 import os
 import sys
+from contextlib import suppress
 from ctypes import c_int, c_int64, c_size_t, c_ssize_t, c_ulong, c_void_p
 
 import numpy as np
 
+from ..scoring.ranges import Range
 from ..system.disks import file_system
 from ..system.forks import once
 from .rawfile import RawFile
@@ -22,7 +24,7 @@ from .rawfile import RawFile
 MAP_FILE_SYSTEMS = frozenset((
     "bcachefs", "btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "squashfs", "tmpfs", "xfs",
 ))  # fmt: skip
-_MAP_FIXED, _MAP_FAILED = 0x10, c_void_p(-1).value
+_MAP_FAILED = c_void_p(-1).value
 
 
 @once
@@ -33,7 +35,7 @@ def _c_library() -> ctypes.CDLL | None:
     if not hasattr(libc := ctypes.CDLL(None), "process_vm_readv"):
         return None
     libc.mmap.argtypes, libc.mmap.restype = (c_void_p, c_size_t, c_int, c_int, c_int, c_int64), c_void_p
-    libc.munmap.argtypes, libc.madvise.argtypes = (c_void_p, c_size_t), (c_void_p, c_size_t, c_int)
+    libc.munmap.argtypes = c_void_p, c_size_t
     libc.process_vm_readv.argtypes = c_int, c_void_p, c_ulong, c_void_p, c_ulong, c_ulong
     libc.process_vm_readv.restype = c_ssize_t
     probe = np.arange(2, dtype=np.uint8)
@@ -59,64 +61,31 @@ def suits_maps(descriptor: int) -> bool:
     return file_system(f"/proc/self/fd/{descriptor}") in MAP_FILE_SYSTEMS
 
 
-class MappedReader:
-    """Reads ``file`` through a window of at most ``window_bytes`` for each thread that is reading. Needs ``can_map``.
+def read_mapped(file: RawFile, array: np.ndarray, position: int, window_bytes: int) -> None:
+    """Do what ``file.read_into`` does, mapping at most ``window_bytes`` at a time. Needs ``can_map``.
 
-    A window slides over the file: mapping the next range in its place releases the pages of the last. In a map of the
-    whole file, one fault could make 2 MiB resident, and page tables would grow with the file.
+    In a map of the whole file, one fault could make 2 MiB resident, and page tables would grow with the file.
     """
-
-    def __init__(self, file: RawFile, window_bytes: int) -> None:
-        libc = _c_library()
-        assert libc is not None, "this system cannot copy from a map"
-        self._libc, self._file = libc, file
-        self._window_bytes = max(1, window_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
-        self._idle: list[int] = []  # addresses of windows without resident pages
-
-    def read_into(self, array: np.ndarray, position: int) -> None:
-        """Do what ``RawFile.read_into`` does. After any failure that one repeats the read, and names the error."""
-        end = position + array.nbytes
+    address, end = array.ctypes.data, position + array.nbytes
+    pages = Range(position - position % mmap.PAGESIZE, end).split(max(1, window_bytes // mmap.PAGESIZE) * mmap.PAGESIZE)
+    windows = (part & Range(position, end) for part in pages)
+    is_copied = all(_copy_window(file.descriptor, window, address + window.start - position) for window in windows)
+    with suppress(OSError):
         # The rest of the last page of a file reads as zeros. Its size changes before its pages do.
-        if self._copied(array.ctypes.data, position, end) and self._reaches(end):
-            self._file.count_read(array.nbytes)
-        else:
-            self._file.read_into(array, position)
+        if is_copied and os.fstat(file.descriptor).st_size >= end:
+            return file.count_read(array.nbytes)
+    file.read_into(array, position)  # it names the error
 
-    def _reaches(self, end: int) -> bool:
-        try:
-            return os.fstat(self._file.descriptor).st_size >= end
-        except OSError:
-            return False
 
-    def _copied(self, target: int, position: int, end: int) -> bool:
-        """Copy the bytes from ``position`` to ``end`` to the address ``target``. Return whether that worked."""
-        try:
-            window: int | None = self._idle.pop()
-        except IndexError:
-            window = None
-        try:
-            for start in range(position - position % mmap.PAGESIZE, end, self._window_bytes):
-                if (window := self._slide(window, start)) is None:
-                    return False
-                first, stop = max(start, position), min(start + self._window_bytes, end)
-                if not _copy(self._libc, target + first - position, window + first - start, stop - first):
-                    return False
-            return True
-        finally:
-            if window is not None:
-                self._libc.madvise(window, self._window_bytes, mmap.MADV_DONTNEED)
-                self._idle.append(window)
-
-    def _slide(self, window: int | None, start: int) -> int | None:
-        """Map the file from ``start`` on in place of ``window``, or anywhere, and return the address.
-
-        After a failure, return None. The old addresses are then given up, because they may belong to others.
-        """
-        flags = mmap.MAP_SHARED | (0 if window is None else _MAP_FIXED)
-        address = self._libc.mmap(window, self._window_bytes, mmap.PROT_READ, flags, self._file.descriptor, start)
-        return None if address == _MAP_FAILED else address
-
-    def close(self) -> None:
-        """Unmap the windows, once all reads have ended. The file stays open."""
-        while self._idle:
-            self._libc.munmap(self._idle.pop(), self._window_bytes)
+def _copy_window(descriptor: int, window: Range, target: int) -> bool:
+    """Copy these bytes of a file to the address ``target``. Return whether that worked."""
+    libc, skipped = _c_library(), window.start % mmap.PAGESIZE
+    assert libc is not None, "this system cannot copy from a map"
+    size_bytes = skipped + len(window)
+    address = libc.mmap(None, size_bytes, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, window.start - skipped)
+    if address == _MAP_FAILED:
+        return False
+    try:
+        return _copy(libc, target, address + skipped, len(window))
+    finally:
+        libc.munmap(address, size_bytes)

@@ -101,8 +101,9 @@ class OutputFile(UnfinishedFile):
             zarr_output.require_space(part, sum(one.size_bytes for one in outputs))
             attributes = {**attributes, zarr_output.DIMENSIONS: [one.dimensions for one in outputs]}
         offsets = create_contiguous(part, extension_of(path), outputs, attributes, links, sync=sync)
+        made = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
         with ExitStack() as undo:
-            made = undo.enter_context(cls(path, part, outputs, offsets, overwrite=overwrite, write=True))
+            undo.enter_context(made)
             made.file.is_temporary = not sync
             if not is_of_job:
                 mark_in_use(made.file.descriptor, part)

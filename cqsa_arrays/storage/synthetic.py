@@ -86,8 +86,8 @@ class InputSpec:
         if self.layout not in LAYOUTS:
             raise ArgumentError("layout", self.layout, f"one of {', '.join(LAYOUTS)}", "bhnd is the default.")
         if self.shared and not self.shapes["q"] == self.shapes["k"] == self.shapes["v"]:
-            found = Phrase.of(Choice("key_tokens"), ", ", Choice("key_heads"), " or ", Choice("value_dim"))
-            raise ArgumentError("shared", found, "one shape for q, k and v", "Leave them out.")
+            given = Phrase.of(Choice("key_tokens"), ", ", Choice("key_heads"), " or ", Choice("value_dim"))
+            raise ArgumentError("shared", given, "one shape for q, k and v", "Leave them out.")
         if not math.isfinite(self.scale):
             raise ArgumentError("scale", self.scale, "a finite number", "It is the standard deviation of the numbers.")
         if MAX_DEVIATIONS * abs(self.scale) > float(ml_dtypes.finfo(SUPPORTED[self.dtype]).max):

@@ -54,17 +54,17 @@ def test_single_arrays_and_other_types(arrays, capsys) -> None:
 def test_an_interrupted_copy_goes_on(arrays, monkeypatch) -> None:
     monkeypatch.setattr(conversion, "BLOCK_BYTES", 64 * 3 * 16 * 4)
     monkeypatch.setattr(conversion, "COMMIT_S", 0.0)
-    copied, usual = [], conversion.write_rows
+    copied, usual = [], conversion.OutputFile.write
 
-    def noted(file, rows, place, elements) -> None:
-        copied.append(place)
-        usual(file, rows, place, elements)
+    def noted(file, name, *block) -> None:
+        copied.append(block[:3])
+        usual(file, name, *block)
 
     def stop(done: int, total: int) -> None:
         if done > 0.7 * total:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(conversion, "write_rows", noted)
+    monkeypatch.setattr(conversion.OutputFile, "write", noted)
     sources = {name: dataset(f"in.h5:/{name}").source() for name in "qkv"}
     with pytest.raises(KeyboardInterrupt):
         convert(sources, "out.h5", progress=stop)

@@ -60,7 +60,7 @@ def test_chunks_are_fetched_under_the_lock_of_h5py():
         return 0, zlib.compress(X.tobytes())
 
     dataset, out = mock.Mock(id=mock.Mock(read_direct_chunk=fetch), chunks=X.shape), np.empty_like(X)
-    assert ChunkInflater(dataset, X.dtype, shuffled=False).copy((0, 0), np.s_[:, :], out)
+    assert ChunkInflater(dataset, X.dtype, shuffled=False).copy((0, 0), (Range(0, 2048), Range(0, 16)), out)
     assert np.array_equal(out, X)
 
 

@@ -2,8 +2,9 @@
 
 import json
 import os
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import h5py
@@ -17,7 +18,6 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import RawFile, contiguous, mapped, open_file
-from cqsa_arrays.storage.mapped import MappedReader
 
 pytestmark = pytest.mark.skipif(not mapped.can_map(), reason="this system cannot copy from a map")
 INPUTS = tuple(f"in.h5:/{name}" for name in "qkv")
@@ -33,8 +33,8 @@ def local_folder(tmp_path, monkeypatch):
 @pytest.fixture
 def reader():
     DATA.tofile("data")
-    with closing(RawFile("data", "data")) as file, closing(MappedReader(file, 2 * PAGE)) as made:
-        yield made
+    with closing(RawFile("data", "data")) as file:
+        yield partial(mapped.read_mapped, file, window_bytes=2 * PAGE)
 
 
 @pytest.fixture
@@ -68,11 +68,10 @@ def methods(*, threads=2, reads="auto", **call):
 @pytest.mark.parametrize(("start", "stop"), [(0, len(DATA)), (1, 2), (PAGE - 1, 3 * PAGE + 1), (9 * PAGE, len(DATA))])
 def test_any_range_comes_through_one_window(reader, mapped_bytes, start, stop):
     out = np.zeros(stop - start + 2, np.uint8)
-    reader.read_into(out[1:-1], start)
+    reader(out[1:-1], start)
     assert np.array_equal(out, [0, *DATA[start:stop], 0])
     assert sum(mapped_bytes) == stop - start
-    assert maps_of("data") == 1
-    reader.close()
+    assert max(mapped_bytes) <= 2 * PAGE
     assert maps_of("data") == 0
 
 
@@ -89,12 +88,12 @@ def test_a_file_that_is_truncated_under_a_window_is_an_error(reader, monkeypatch
 
     monkeypatch.setattr(mapped, "_copy", truncating)
     with pytest.raises(cqsa.StorageError, match=f"data: the file ends at byte {size},"):
-        reader.read_into(np.empty_like(DATA), 0)
+        reader(np.empty_like(DATA), 0)
 
 
 def test_a_map_that_the_system_refuses_gives_way_to_a_positioned_read(reader, monkeypatch):
     monkeypatch.setattr(mapped._c_library(), "mmap", lambda *arguments: mapped._MAP_FAILED)
-    reader.read_into(out := np.empty_like(DATA), 0)
+    reader(out := np.empty_like(DATA), 0)
     assert np.array_equal(out, DATA)
 
 
@@ -182,16 +181,13 @@ def test_the_file_system_of_an_open_file_is_recognized():
 
 
 def _memory_of_reading(path):
-    with ExitStack() as stack:
-        source = contiguous.mapped(stack.enter_context(closing(open_file(path).q.source())), stack)
+    with closing(contiguous.mapped(open_file(path).q.source())) as source:
         out = np.ones((1, 1, 120_000, 64), "f4")
         read(source, where=(Range(0, 1), Range(0, 1), Range(0, 1000)))
         reset_peak()
         before = resident_bytes()
         source.read(Range(0, 1), Range(0, 1), Range(0, 120_000), out)
-        peak = peak_bytes() - before
-        resident = Path("/proc/self/smaps").read_text().partition(str(path))[2].partition("Rss:")[2].split()[0]
-        return peak, source.staging_bytes(out.dtype), int(resident)
+        return peak_bytes() - before, source.staging_bytes(out.dtype), maps_of(path)
 
 
 @pytest.mark.slow

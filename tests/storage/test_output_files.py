@@ -325,7 +325,8 @@ def test_writing_holds_no_more_than_its_staging(tmp_path):
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
-        assert peak <= sink._outputs[0].staging_bytes + MIB // 2  # room for Python's objects, not for a second slice
+        staging_bytes = Output("out", out.shape, np.dtype("f2"), Layout("bhnd")).staging_bytes
+        assert peak <= staging_bytes + MIB // 2  # room for Python's objects, not for a second slice
 
 
 @pytest.mark.parametrize("dtype", [">i4", ">f4", "c8"])
@@ -333,3 +334,18 @@ def test_outputs_are_native_floats_or_integers(tmp_path, dtype):
     with pytest.raises(ArgumentError, match=r"^dtype"):
         _create(tmp_path / "out.h5", dtype=dtype)
     assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize("name", ["out.h5", "out.npy", "out.safetensors"])
+def test_only_the_file_of_the_same_job_is_reopened(tmp_path, name):
+    path, part = str(tmp_path / name), str(tmp_path / "part")
+    outputs = [Output(one, (1, 1, 4, 2), np.dtype("u1"), Layout("nd")) for one in ("out", "lse")]
+    with pytest.raises(StorageError, match="not the file of this job"):
+        OutputFile.reopen(path, outputs, {"job": "a"}, part)
+    (made := OutputFile.create(path, outputs, attributes={"job": "a"}, part=part)).keep()
+    (again := OutputFile.reopen(path, outputs, {"job": "a"}, part)).keep()
+    assert again.offsets == made.offsets
+    wider = [Output("out", (1, 1, 4, 3), np.dtype("u1"), Layout("nd"))]
+    for others, mark in ((outputs, "b"), (wider, "a")):
+        with pytest.raises(StorageError, match="not the file of this job"):
+            OutputFile.reopen(path, others, {"job": mark}, part)

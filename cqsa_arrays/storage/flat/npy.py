@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import IO, BinaryIO
+from typing import IO
 
 import numpy as np
 
@@ -49,32 +49,19 @@ def read(path: str) -> FlatFile:
         first = read_header(file, path)
         if first.unusable is None:
             check_end(first, path, size)
-        following = list(_following(file, first, path, size))
-        if not following:
-            return FlatFile(KIND, {WHOLE_FILE: first})
-        record = following.pop()
-        with suppress(ValueError, RecursionError):
-            file.seek(record.offset)
-            attributes, layouts = read_record(file.read(record.nbytes))
-            named = zip(layouts, (first, *following), strict=True)
-            arrays = {name: replace(one, layout=layouts[name]) for name, one in named}
-            return FlatFile(KIND, arrays, attributes)
+        arrays = [first]
+        with suppress(StorageError):  # no further array follows
+            while arrays[-1].unusable is None and len(arrays) <= _MOST_ARRAYS:
+                file.seek(arrays[-1].offset + arrays[-1].nbytes)
+                check_end(array := read_header(file, path), path, size)
+                if array.dtype == np.uint8 and array.nbytes <= _MOST_RECORD_BYTES:
+                    with suppress(ValueError, RecursionError):  # bytes of another kind
+                        attributes, layouts = read_record(file.read(array.nbytes))
+                        pairs = zip(layouts, arrays, strict=True)
+                        named = {name: replace(one, layout=layouts[name]) for name, one in pairs}
+                        return FlatFile(KIND, named, attributes)
+                arrays.append(array)
     return FlatFile(KIND, {WHOLE_FILE: first})
-
-
-def _following(file: BinaryIO, first: FlatArray, path: str, size: int) -> Iterator[FlatArray]:
-    """Yield the arrays behind the first one if the last is the record of an output, else none."""
-    found = [first]
-    with suppress(StorageError):
-        while found[-1].unusable is None and found[-1].offset + found[-1].nbytes < size:
-            file.seek(found[-1].offset + found[-1].nbytes)
-            found.append(read_header(file, path))
-            check_end(found[-1], path, size)
-            if found[-1].dtype == np.uint8 and found[-1].nbytes <= _MOST_RECORD_BYTES:
-                yield from found[1:]
-                return
-            if len(found) > _MOST_ARRAYS:
-                return
 
 
 def read_header(file: IO[bytes], path: str) -> FlatArray:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator
-from functools import partial
 
 import h5py
 import numpy as np
@@ -20,7 +19,7 @@ from ..rawfile import RawFile, coalesce
 from ..source import TokenSource
 from ..stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
-from .deflate import chunk_inflater
+from .deflate import ChunkInflater, chunk_inflater
 from .links import encoded, storage_errors
 from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, open_for_reading, read_slab
 
@@ -40,7 +39,7 @@ class ChunkedSource(TokenSource):
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
         self._dataset, self._stored, self._owns_file = dataset, stored, owns_file
         chunk = stored.layout.logical_shape(stored.chunks) if stored.chunks else None
-        self._grid = ChunkGrid.of(stored.logical_shape, chunk, stored.dtype.itemsize, token_major=stored.token_major)
+        self._grid = ChunkGrid(stored.logical_shape, chunk, stored.dtype.itemsize, token_major=stored.token_major)
         self._file = RawFile(stored.path, stored.label) if stored.on_disk else None
         self._map: ChunkMap | None = None
         self._inflater, self._threads = chunk_inflater(dataset, stored.dtype), 1
@@ -71,18 +70,23 @@ class ChunkedSource(TokenSource):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._stored.label)
-        if self._inflater is not None and self._inflate((batch, heads, tokens), out):
+        if self._inflater is not None and self._inflate(self._inflater, (batch, heads, tokens), out):
             return
         most = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
         stage = allocate(most // self.dtype.itemsize, self.dtype)
         for box, target in self._grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._read_box(*box, stage))
 
-    def _inflate(self, block: tuple[Range, Range, Range], out: np.ndarray) -> bool:
+    def _inflate(self, inflater: ChunkInflater, block: tuple[Range, Range, Range], out: np.ndarray) -> bool:
         """Decode the chunks of ``block`` into ``out``. Return False if one needs HDF5: to fill it, or for its error."""
+        wanted, stored = self.layout.order((*block, Range(0, self.shape[3]))), self.layout.physical(out)
         failed: list[tuple[int, ...]] = []
+
+        def copy_chunk(index: tuple[int, ...]) -> None:
+            if failed or not inflater.copy(index, wanted, stored):
+                failed.append(index)
+
         indices = self._chunk_indices(*block)
-        copy_chunk = partial(self._copy_chunk, block, self.layout.physical(out), failed)
         while not failed and (chunks := list(itertools.islice(indices, CHUNKS_PER_BATCH))):
             if self._threads == 1:
                 for index in chunks:
@@ -92,21 +96,6 @@ class ChunkedSource(TokenSource):
                     workers.run(chunks, copy_chunk)
         self.bytes_read += 0 if failed else out.size * self.dtype.itemsize
         return not failed
-
-    def _copy_chunk(
-        self, block: tuple[Range, Range, Range], out: np.ndarray, failed: list[tuple[int, ...]], index: tuple[int, ...]
-    ) -> None:
-        assert self._inflater is not None
-        sizes = self.layout.order(self._grid.chunk)
-        start = tuple(i * size for i, size in zip(index, sizes, strict=True))
-        in_chunk, in_block = [], []
-        wanted = self.layout.order((*block, Range(0, self.shape[3])))
-        for axis, first, size in zip(wanted, start, sizes, strict=True):
-            low, high = max(axis.start, first), min(axis.stop, first + size)
-            in_chunk.append(slice(low - first, high - first))
-            in_block.append(slice(low - axis.start, high - axis.start))
-        if failed or not self._inflater.copy(start, tuple(in_chunk), out[tuple(in_block)]):
-            failed.append(index)
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""

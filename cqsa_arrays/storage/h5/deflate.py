@@ -10,6 +10,7 @@ import h5py
 import numpy as np
 from h5py._objects import phil as h5py_lock
 
+from ...scoring.ranges import Range
 from ..dtypes import copy_elements
 from ..strides import compact_slices
 
@@ -31,14 +32,17 @@ class ChunkInflater:
         self.thread_bytes = 2 * self._chunk_bytes + _THREAD_BYTES  # a chunk as stored, and inflated
         self.thread_bytes += min(self._chunk_bytes, _UNSHUFFLE_BYTES) if shuffled else 0
 
-    def copy(self, start: tuple[int, ...], where: tuple[slice, ...], out: np.ndarray) -> bool:
-        """Copy the part ``where`` of the chunk that begins at ``start`` to ``out``.
+    def copy(self, index: tuple[int, ...], wanted: tuple[Range, ...], block: np.ndarray) -> bool:
+        """Copy the chunk ``index`` to its place in ``block``, which holds the ``wanted`` range of each axis.
 
         Return False if the chunk is unwritten, damaged, or has skipped a filter.
         """
+        extent = [Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True)]
+        common = [own & axis for own, axis in zip(extent, wanted, strict=True)]
+        where, out = tuple(map(Range.within, common, extent)), block[tuple(map(Range.within, common, wanted))]
         try:
             with h5py_lock:  # older releases of h5py do not take it here, and HDF5 is not thread-safe
-                skipped_filters, data = self._id.read_direct_chunk(start)
+                skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in extent))
             data = b"" if skipped_filters else deflate.zlib_decompress(data, self._chunk_bytes)
         except (OSError, RuntimeError, ValueError, MemoryError, deflate.DeflateError):
             return False

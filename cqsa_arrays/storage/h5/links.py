@@ -89,15 +89,18 @@ def _parts(path: bytes) -> list[bytes]:
     return [part for part in path.split(b"/") if part not in (b"", b".")]
 
 
-def check_external(link: External, origin: str, home: str, *, follow_links: bool) -> str:
-    """Return the path of the file to which ``link``, in the file ``origin``, leads.
+def follow(link: External, origin: str, visited: list[str], *, anywhere: bool) -> str:
+    """Return the path of the file to which ``link`` leads from ``origin``, the last of the ``visited`` files.
 
     Relative names start from the folder of ``origin``, as in HDF5. Raises StorageError if the file is missing or,
-    unless ``follow_links``, outside the folder ``home``.
+    unless links may lead ``anywhere``, outside the folder of the first file.
     """
+    if len(visited) > MAX_LINKS:
+        raise StorageError(f"{visited[0]} leads through more than {MAX_LINKS} external links, probably in a cycle.")
+    home = os.path.dirname(os.path.realpath(visited[0]))
     path = os.path.join(os.path.dirname(os.path.realpath(origin)), link.file)
     location = f"{origin} has an external link to {link.file}:{link.name}"
-    if not (follow_links or os.path.realpath(path).startswith(os.path.join(home, ""))):
+    if not (anywhere or os.path.realpath(path).startswith(os.path.join(home, ""))):
         raise StorageError(
             f"{location}, which is outside {home} and not followed. Name that file and data set directly, or pass ",
             Choice("follow_links", True), " if you trust this file.",

@@ -10,8 +10,9 @@ import numpy as np
 from h5py import h5s
 
 from ...system.errors import StorageError
+from ...system.wording import Choice, Phrase
+from ..flat import raw
 from ..signatures import refuse_other_format
-from .errors import why_not_opened
 
 METADATA_CACHE_BYTES = 96 << 10
 """Maximum size of HDF5's cache for the structure of a file, counted as stored; the default is up to 32 MiB. In memory
@@ -41,12 +42,35 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
         if locking is False and "flag values don't match" in str(error):
             return open_for_reading(path, None)  # this process has it open with a lock, which HDF5 shares
         refuse_other_format(path)
-        raise StorageError(why_not_opened(path, str(error))) from error
+        raise StorageError(_why_not_opened(path, str(error))) from error
     config = file.id.get_mdc_config()
     config.set_initial_size = True
     config.initial_size = config.min_size = config.max_size = METADATA_CACHE_BYTES
     file.id.set_mdc_config(config)
     return file
+
+
+def _why_not_opened(path: str, said: str) -> str | Phrase:
+    """Explain why HDF5 could not open a file, from its message ``said``, and what to do."""
+    if "truncated file" in said:
+        return f"{path} is truncated: copy or write it again ({said})"
+    if "signature not found" in said:
+        return (
+            f"{path} is not an HDF5 file; expected one with the data sets /q, /k and /v ({said}). If it has nothing but"
+            f" elements, say which: {raw.EXAMPLE}"
+        )
+    if "unable to lock" in said or "file locking" in said:
+        return Phrase.of(
+            f"{path} cannot be locked ({said}). Another program may be writing it: wait until it has finished. If no"
+            " program is, or the disk has no locks, open the file without locking: ",
+            Choice("locking", False, rare=True), ", or the variable HDF5_USE_FILE_LOCKING=FALSE",
+        )  # fmt: skip
+    if "already open for write" in said:
+        return (
+            f"{path} is marked as being written. Wait for the program that writes it. If that program was killed,"
+            f" clear the mark with HDF5's own tool: h5clear -s {path} ({said})"
+        )
+    return f"{path} cannot be opened: {said}"
 
 
 def read_slab(

@@ -37,7 +37,7 @@ class DeviceSource(MemorySource):
 
     @property
     def _grid(self) -> ChunkGrid:
-        return ChunkGrid.of(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
+        return ChunkGrid(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
 
     def synchronize(self) -> None:
         """Wait for the caller's stream, which computes the array, so that other threads can ``read`` it."""

@@ -84,13 +84,16 @@ class MemmapSource(TokenSource):
         self.layout, self.shape, self.dtype = layout, layout.logical_shape(array.shape), array.dtype
         self._array = layout.logical(array)
         self._label = label
-        self._pages = _Pages(owner)
+        assert isinstance(owner.base, mmap.mmap)
+        self._map: mmap.mmap = owner.base
+        self._is_shared: bool = owner.mode != "c"
+        self._address: int = np.frombuffer(self._map, np.uint8).ctypes.data
         _, head_stride, token_stride, _ = map(abs, self._array.strides)
         heads_together = self.shape[1] if head_stride < token_stride else 1
         self.cell = 1, heads_together, 1, self.shape[3]
         # Bytes from one token to the next, but at least the size of the vectors read together for one token.
         self._row_bytes: int = max(token_stride, heads_together * self.shape[3] * self.dtype.itemsize)
-        kept = "" if self._pages.shared else ", copy-on-write: its pages stay in memory"
+        kept = "" if self._is_shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
         self.identity, self.is_writable = _map_identity(array, owner), owner.mode in ("r+", "w+")
 
@@ -102,12 +105,15 @@ class MemmapSource(TokenSource):
         check_widening(self.dtype, out.dtype, self._label)
         for where, elements in self._slices(batch, heads, tokens):
             copy_elements(out[where], elements)
-            self._pages.release(elements)
+            if self._is_shared:  # the page cache keeps the contents, including changes made through the map
+                pages = self._pages_of(elements, WINDOW_BYTES)
+                self._map.madvise(mmap.MADV_DONTNEED, pages.start, len(pages))
             self.bytes_read += elements.nbytes
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         for _, elements in self._slices(batch, heads, tokens):
-            self._pages.read_ahead(elements)
+            for pages in self._pages_of(elements, mmap.PAGESIZE).split(ADVICE_BYTES):
+                self._map.madvise(mmap.MADV_WILLNEED, pages.start, len(pages))
             yield
 
     def overlaps(self, array: np.ndarray) -> bool:
@@ -119,38 +125,11 @@ class MemmapSource(TokenSource):
         for where in compact_slices(block.shape, block.strides, block.itemsize):
             yield where, block[where]
 
-
-class _Pages:
-    """The pages of one np.memmap, to be released or read ahead."""
-
-    def __init__(self, owner: np.memmap) -> None:
-        assert isinstance(owner.base, mmap.mmap)
-        self._map: mmap.mmap = owner.base
-        self._start: int = np.frombuffer(self._map, np.uint8).__array_interface__["data"][0]
-        self.shared: bool = owner.mode != "c"
-
-    def release(self, array: np.ndarray) -> None:
-        """Unmap the pages that hold ``array``, and those around them.
-
-        The page cache keeps their contents, including changes made through the map. Other users of the pages around
-        them have at most one more page fault.
-        """
-        if self.shared:
-            start, stop = self._span(array, WINDOW_BYTES)
-            self._map.madvise(mmap.MADV_DONTNEED, start, stop - start)
-
-    def read_ahead(self, array: np.ndarray) -> None:
-        """Ask the system to read the pages that hold ``array`` into the page cache, without mapping them."""
-        start, stop = self._span(array, mmap.PAGESIZE)
-        for position in range(start, stop, ADVICE_BYTES):
-            self._map.madvise(mmap.MADV_WILLNEED, position, min(ADVICE_BYTES, stop - position))
-
-    def _span(self, array: np.ndarray, unit: int) -> tuple[int, int]:
-        """First and past-the-last byte of ``array`` in the map, rounded outward to multiples of ``unit`` bytes."""
+    def _pages_of(self, array: np.ndarray, unit: int) -> Range:
+        """The bytes of the map that hold ``array``, with addresses rounded outward to multiples of ``unit``."""
         low, high = np.lib.array_utils.byte_bounds(array)
-        first = low // unit * unit
-        past = -(-high // unit) * unit
-        return max(0, first - self._start), min(len(self._map), past - self._start)
+        first, past = low // unit * unit, -(-high // unit) * unit
+        return Range(first - self._address, past - self._address) & Range(0, len(self._map))
 
 
 def base_memmap(array: np.ndarray) -> np.memmap | None:
@@ -175,11 +154,10 @@ def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:
         found = os.stat(owner.filename)
     except OSError:  # the file was removed after it was mapped, as temporary files are
         return identity
-    skipped = array.__array_interface__["data"][0] - owner.__array_interface__["data"][0]
     return identity | {
         "path": os.path.abspath(owner.filename),
         "size": found.st_size,
         "mtime_ns": found.st_mtime_ns,
-        "offset": owner.offset + skipped,
+        "offset": owner.offset + array.ctypes.data - owner.ctypes.data,
         "strides": list(array.strides),
     }

@@ -161,7 +161,7 @@ class SlicedSource(TokenSource):
         self._lock = NETCDF_LOCK if library_of(array) == "netCDF4" else nullcontext()
         chunks = chunks_of(self._array)
         chunk = None if chunks is None else layout.logical_shape(chunks)
-        self._grid = ChunkGrid.of(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
+        self._grid = ChunkGrid(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
         self.cell = self._grid.cell
         how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
         self.description = f"{label}, {library_of(array)}.{type(array).__name__}{how}, sliced block by block"

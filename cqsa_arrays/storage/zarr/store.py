@@ -11,6 +11,7 @@ import os
 import posixpath
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
@@ -67,12 +68,8 @@ def root_attributes(path: str) -> dict[str, object]:
 
 def enclosing_store(folder: str) -> str | None:
     """Return the outermost Zarr array or group that has ``folder`` in it or is it; None if there is none."""
-    found, folder = None, os.path.abspath(folder)
-    while True:
-        found = folder if is_store(folder) else found
-        if (parent := os.path.dirname(folder)) == folder:
-            return found
-        folder = parent
+    inner = Path(os.path.abspath(folder))
+    return next(filter(is_store, map(str, (*reversed(inner.parents), inner))), None)
 
 
 def elements(path: str, name: str, argument: str) -> np.ndarray | None:
