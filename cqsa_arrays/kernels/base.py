@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -12,8 +12,7 @@ from ..scoring.masking.base import IntervalMask, Mask
 from ..scoring.ranges import Range
 
 
-@dataclass(frozen=True, slots=True)
-class KeyBlock:
+class KeyBlock(NamedTuple):
     """Keys (batch, key heads, tokens, D) and values (batch, key heads, tokens, Dv), from token ``start`` on."""
 
     start: int

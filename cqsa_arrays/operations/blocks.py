@@ -116,13 +116,13 @@ class HostTasks:
             return
         for task in self._tasks(part, state):  # without the caller's np.errstate, as in a thread of their own
             Context().run(self._compute, task)
-        _report(part)
+        part.report(part.rows.tokens)
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
         def wait() -> None:
             batch.wait()
             self._batches.remove(batch)
-            _report(part)
+            part.report(part.rows.tokens)
 
         self._batches.append(batch := self._workers.start(self._tasks(part, state), self._compute))
         return wait
@@ -139,8 +139,3 @@ class HostTasks:
         with self._stack:
             for batch in self._batches:
                 batch.waiting.clear()
-
-
-def _report(part: Part) -> None:
-    for _ in range(len(part.group.batch) * len(part.group.query_heads)):
-        part.done(part.rows.tokens)

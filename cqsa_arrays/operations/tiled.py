@@ -20,7 +20,6 @@ from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed
 from ..system.devices import Gpu, describe_gpu
-from ..system.errors import KernelError
 from ..system.forks import preload
 from ..system.lazy import plan_cache
 
@@ -41,8 +40,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
 
     def require_vector_kernel(self, problem: Problem) -> None:
         """Test the kernel of attention, from whose parts those of these reductions are built."""
-        if failure := preload("cqsa_arrays.kernels.cpu.self_test").failure_of(problem.compute_dtype):
-            raise KernelError(failure)
+        preload("cqsa_arrays.kernels.cpu.self_test").require_sound(problem.compute_dtype)
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         attention, rows = _attention(problem), sizes.query_chunk

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any, Protocol, runtime_checkable
 
-from ..kernels.base import StoredBlock
+from ..kernels.base import KeyBlock, StoredBlock
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State
@@ -34,6 +34,11 @@ class Block:
     def masks(self) -> list[Any]:
         """The boolean arrays of the mask, if the queries lie along this axis."""
         return [array for name, array in self.arrays.items() if name in PAIRS[1:]]
+
+    @property
+    def key_block(self) -> KeyBlock:
+        """Its keys and values. Without values, their vectors have no elements."""
+        return KeyBlock(self.tokens.start, self["k"], self.arrays.get("v", self["k"][..., :0]))
 
     def part(self, tokens: Range, tokens_per_row: Callable[[str], int | Fraction] = lambda name: 1) -> Block:
         """Return the block of some of its ``tokens``. An axis of length 1 is broadcast, and stays."""
@@ -65,6 +70,11 @@ class Part:
     whole: Mapping[str, Any]
     attention: Attention
     done: Callable[[Range], None]
+
+    def report(self, rows: Range) -> None:
+        """Say that all heads have finished some ``rows``."""
+        for _ in range(len(self.group.batch) * len(self.group.query_heads)):
+            self.done(rows)
 
 
 class HostKernel(Protocol):

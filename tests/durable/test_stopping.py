@@ -18,7 +18,7 @@ from cqsa_arrays import Options
 from cqsa_arrays.durable import Stop, checkpoint, stopped_by
 from cqsa_arrays.durable import stop as stopping
 from cqsa_arrays.engine import OutputResults
-from cqsa_arrays.kernels.cpu.kernel import CpuKernel
+from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.storage import RawFile
 
 CASE = CASES[0]
@@ -70,7 +70,7 @@ def test_parts_and_the_commit_are_within_the_time(here, monkeypatch, limit_s, pa
     clock = Clock()
     for module in (stopping, checkpoint):
         monkeypatch.setattr(module, "time", clock)
-    usual, committed, computed = CpuKernel.accumulate, checkpoint.LaneCheckpoint._commit, []
+    usual, committed, computed = HostAttention.accumulate, checkpoint.LaneCheckpoint._commit, []
 
     def accumulate(*arguments, **named) -> None:
         usual(*arguments, **named)
@@ -81,7 +81,7 @@ def test_parts_and_the_commit_are_within_the_time(here, monkeypatch, limit_s, pa
         clock.now += 1.5
         committed(*arguments)
 
-    monkeypatch.setattr(CpuKernel, "accumulate", accumulate)
+    monkeypatch.setattr(HostAttention, "accumulate", accumulate)
     monkeypatch.setattr(checkpoint.LaneCheckpoint, "_commit", commit)
     monkeypatch.setattr(checkpoint, "Rates", lambda: SimpleNamespace(saved_bytes=700 * 10 * 4 / 1.5))
     q = np.ones((1, 700, 8), "float32")
@@ -187,13 +187,13 @@ def interrupted_in_python() -> int:
 
 def _interrupt_when_computing() -> None:
     """Ctrl-C, once there is something to commit."""
-    usual = CpuKernel.accumulate
+    usual = HostAttention.accumulate
 
     def accumulate(*arguments, **named) -> None:
         usual(*arguments, **named)
         signal.raise_signal(signal.SIGINT)
 
-    CpuKernel.accumulate = accumulate
+    HostAttention.accumulate = accumulate
 
 
 def test_ctrl_c_in_python_commits_what_is_done(here) -> None:
@@ -228,7 +228,7 @@ def test_ctrl_c_is_left_to_those_who_handle_it(here) -> None:
     def own(number, frame) -> None:
         calls.append(number)
 
-    usual = CpuKernel.accumulate
+    usual = HostAttention.accumulate
 
     def accumulate(*arguments, **named) -> None:
         usual(*arguments, **named)
@@ -237,7 +237,7 @@ def test_ctrl_c_is_left_to_those_who_handle_it(here) -> None:
     signal.signal(signal.SIGINT, own)
     try:
         with pytest.MonkeyPatch.context() as patched:
-            patched.setattr(CpuKernel, "accumulate", accumulate)
+            patched.setattr(HostAttention, "accumulate", accumulate)
             cqsa.attention(q, q, q, out="out.h5", device="cpu", options=Options(durable=True))
         assert calls
     finally:

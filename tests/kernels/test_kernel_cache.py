@@ -10,11 +10,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.cases.kernel_cases import attend
 
 import cqsa_arrays
 from cqsa_arrays.kernels.cpu import code
 from cqsa_arrays.kernels.cpu.emitter import Emitter
-from cqsa_arrays.kernels.cpu.in_memory import attend
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.expressions.tree import Table
 from cqsa_arrays.scoring.masking.intervals import Full
@@ -33,7 +33,7 @@ messages = []
 logging.getLogger("cqsa_arrays").addHandler(Keep())
 logging.getLogger("cqsa_arrays").setLevel(logging.INFO)
 
-import numpy as np, cqsa_arrays, cqsa_arrays.kernels.cpu.kernel
+import numpy as np, cqsa_arrays, cqsa_arrays.operations.attention.cpu
 
 for dtype in sys.argv[1:]:
     x = np.ones((100, 8), dtype)

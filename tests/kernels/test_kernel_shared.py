@@ -10,9 +10,10 @@ import time
 
 import numpy as np
 import pytest
+from support.cases.kernel_cases import attend
 
-from cqsa_arrays.kernels.cpu import thread_pool, work_queue
-from cqsa_arrays.kernels.cpu.in_memory import attend
+from cqsa_arrays.kernels.cpu import driver, thread_pool, work_queue
+from cqsa_arrays.kernels.cpu.descriptor import Descriptor
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal
 from cqsa_arrays.scoring.scores.score import DotProduct
@@ -31,6 +32,11 @@ def result(threads: int, inputs: list[np.ndarray]) -> np.ndarray:
     out = np.full_like(inputs[0], np.nan)
     attend(*inputs, ATTENTION, out, threads=threads)
     return out
+
+
+def with_progress(threads: int, inputs: list[np.ndarray], out: np.ndarray, done) -> None:
+    q, k, v = inputs
+    driver.compute(Descriptor(q, 0, [(0, k, v)], ATTENTION), (out, None, None), threads, (ROWS, KEYS), done)
 
 
 # Threads that divide the heads take whole heads, others take groups of rows; 20 are more than the parts of a queue.
@@ -88,13 +94,7 @@ def test_a_call_of_one_thread_leaves_the_helpers_to_others(own_pool, monkeypatch
     """Many threads finalize rows behind the kernel, which would otherwise start its helpers in each pool."""
     monkeypatch.setattr(thread_pool, "SLICE_NS", 0)
     inputs, is_idle = inputs_of(4, 1), []
-    attend(
-        *inputs,
-        ATTENTION,
-        np.empty_like(inputs[0]),
-        threads=1,
-        done=lambda _: is_idle.append(own_pool in thread_pool._IDLE),
-    )
+    with_progress(1, inputs, np.empty_like(inputs[0]), lambda _: is_idle.append(own_pool in thread_pool._IDLE))
     assert set(is_idle) == {True}
 
 
@@ -121,7 +121,7 @@ def test_after_an_interrupt_nothing_is_written(own_pool, threads, monkeypatch) -
     inputs = inputs_of(24, 1)
     expected, out = result(threads, inputs), np.full_like(inputs[0], np.nan)
     with pytest.raises(KeyboardInterrupt):
-        attend(*inputs, ATTENTION, out, threads=threads, done=interrupt)
+        with_progress(threads, inputs, out, interrupt)
     assert threads > 1 or np.isnan(out).any()
     out[:] = 0
     assert np.array_equal(result(threads, inputs), expected)

@@ -4,11 +4,10 @@ import inspect
 
 import numpy as np
 import pytest
-from support.cases.kernel_cases import GuardedState, attention_of, blocks_of, normal, nothing
+from support.cases.kernel_cases import GuardedState, accumulate, attention_of, blocks_of, normal, nothing
 
 from cqsa_arrays.kernels.cpu.attend import Layout
 from cqsa_arrays.kernels.cpu.code import host_tile
-from cqsa_arrays.kernels.cpu.kernel import CpuKernel
 from cqsa_arrays.kernels.cpu.tiles import (
     ALIGNMENT,
     BLOCK_KEYS,
@@ -21,6 +20,7 @@ from cqsa_arrays.kernels.cpu.tiles import (
     room_panels,
     tile_for,
 )
+from cqsa_arrays.operations.attention.cpu import HostAttention
 
 DTYPES = ("float32", "float64")
 SETS = ("avx512", "avx2", "neon", "sse2")
@@ -66,11 +66,12 @@ def test_a_run_stays_within_its_scratch(dtype, shape, threads):
     )
     count = host_tile(dtype).scratch_bytes(rows, head_dim, value_dim) // np.dtype(dtype).itemsize
     scratch = [guarded(count) for _ in range(threads)]
-    kernel = CpuKernel(dtype, rows=rows, head_dim=head_dim, value_dim=value_dim, scratch=scratch)
+    kernel = HostAttention(dtype, shape, scratch, 0, False)
     for diagonal in (1 << 40, 250 - rows, 0):
         shown = np.arange(250).reshape(1, 1, 1, -1) != 7  # the values of masked blocks are copied
         state = GuardedState((1, 2, rows), value_dim, dtype)
-        kernel.accumulate(
+        accumulate(
+            kernel,
             queries,
             0,
             blocks_of(keys, values, (101,)),

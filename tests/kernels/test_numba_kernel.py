@@ -215,7 +215,7 @@ out = cqsa.attention(q, k, v, causal=True)
 assert "numba" not in sys.modules
 from cqsa_arrays.kernels.cpu import self_test
 compute, self_test.compute = self_test.compute, None  # the verdict is on the disk
-assert not self_test.failure_of.__wrapped__("float64", False, "product", False, False, False, False)
+assert not self_test.failure_of.__wrapped__(self_test.probe, "float64", False, self_test.Variant())
 self_test.compute = compute
 plain = cqsa.attention(q, k, v, causal=True, options=cqsa.Options(kernel="numba"))
 np.testing.assert_allclose(plain, out, rtol=0, atol=1e-14)

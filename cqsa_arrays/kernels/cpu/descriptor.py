@@ -19,8 +19,7 @@ from .addresses import NO_ARRAY, array_fields, bytes_address, strided
 from .code import address_of
 from .formula import program_of
 from .records import Keys, Layer
-from .scores import score_block
-from .tiles import CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
+from .scores import score_block, variant_of
 
 DTYPE_NAMES = {np.dtype(name): name for name in ("float32", "float64")}
 _PIECE, _NO_DISTANCES = struct.Struct("5q"), (*NO_ARRAY, 0, 0)
@@ -44,7 +43,7 @@ class Descriptor:
     at ``first_key``. ``by_rows`` leaves out the code of scores, which the row kernel does not call.
     """
 
-    __slots__ = ("_owners", "biased", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape")
+    __slots__ = ("_owners", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape", "start", "variant")
 
     def __init__(
         self,
@@ -67,12 +66,12 @@ class Descriptor:
         self._owners: list[Any] = [queries, blocks, attention, bias, booleans, key_records]
         mask = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
         self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, mask[1], by_rows, key_tokens
-        self.biased = bias is not None or booleans is not None or attention.bias is not None
-        self.shape = batches, heads, rows, head_dim, value_dim
+        self.variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
+        self.start, self.shape = query_start, (batches, heads, rows, head_dim, value_dim)
         added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
         if first_key:
             shown = shown[0] - first_key * shown[4], *shown[1:]
-        code = 0 if by_rows else load_scores(dtype, attention, head_dim, bias is not None, booleans is not None)
+        code = 0 if by_rows else address_of(score_block, dtype, self.variant)
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
             bytes_address(key_records), len(blocks), *mask,
@@ -118,15 +117,3 @@ class Descriptor:
             parameters = bytes_address(program.parameters)
         distances = _NO_DISTANCES if bias is None else (*strided(bias.numbers), bias.first, bias.last)
         return scale, factors, parameters, score.first_head, *distances
-
-
-def load_scores(dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool) -> int:
-    """Compile or load ``scores.score_block`` for a call, and return its address. Raises MemoryError."""
-    if isinstance(score := attention.score, DotProduct):
-        form = PRODUCTS if score.softcap is None else CAPPED
-    else:
-        assert isinstance(score, Distance)
-        form = DISTANCES if score.kind == "laplacian" else SQUARES
-    steps = () if score.formula is None else program_of(score.node, dtype).steps
-    variant = form, steps, head_dim > SEGMENT_DIM, attention.bias is not None, has_bias, has_booleans
-    return address_of(score_block, dtype, variant)

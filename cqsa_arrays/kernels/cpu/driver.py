@@ -29,6 +29,8 @@ ITEMS_PER_THREAD, MANY_ITEMS = 16, 64
 EXP_FLOPS, READING_ROWS = 32, 4
 # acc, m and l of a state; or the output, any log-sum-exp, and None.
 Targets = tuple[np.ndarray, np.ndarray | None, np.ndarray | None]
+# Gets the tokens of rows that one head has finished.
+Done = Callable[[Range], None] | None
 
 
 @lru_cache
@@ -54,12 +56,12 @@ def compute(
     targets: Targets,
     threads: int,
     whole: tuple[int, int],
-    done: Callable[[Range], None] | None = None,
+    done: Done = None,
     max_panels: int = 0,
     scratches: np.ndarray | None = None,
     stream: KeyStream | None = None,
 ) -> None:
-    """Compute the attention of ``inputs``, and call ``done`` with rows, from 0, that one head has finished.
+    """Compute the attention of ``inputs``. ``acc`` is not read for rows that have seen no key yet.
 
     ``whole`` is the number of rows of a whole step and of keys of the problem, by which keys are divided into segments.
     ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; by default the pool's is used.
@@ -82,9 +84,9 @@ def compute(
         item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer),
         *(stream.fields(layer_bytes, items) if stream else NO_STREAM),
     )  # fmt: skip
-    progress = None if done is None else ItemProgress(done, batches * heads, rows, item_rows)
+    progress = done and ItemProgress(done, inputs, item_rows)
     run_items(
-        load_item_code(inputs.dtype, inputs.by_rows, inputs.biased), call, items, threads,
+        load_item_code(inputs.dtype, inputs.by_rows, inputs.variant.is_biased), call, items, threads,
         all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS),
         layer_bytes + (stream.size_bytes if stream else 0), scratch_bytes if scratches is None else scratches,
         not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads),
@@ -99,19 +101,21 @@ def compute(
 class ItemProgress:
     """Tells ``done`` of each row of each head once, in ranges that are as long as possible."""
 
-    def __init__(self, done: Callable[[Range], None], heads: int, rows: int, item_rows: int) -> None:
-        self._done, self._heads, self._rows, self._item_rows = done, heads, rows, item_rows
+    def __init__(self, done: Callable[[Range], None], inputs: Descriptor, item_rows: int) -> None:
+        self._done, self._heads, self._item_rows = done, inputs.shape[0] * inputs.shape[1], item_rows
+        self._rows = Range(inputs.start, inputs.start + inputs.shape[2])
         self._reported: np.ndarray | None = None
 
     def report(self, finished: np.ndarray) -> None:
+        """Take a boolean for each item, (heads, groups of rows)."""
         new, self._reported = finished if self._reported is None else finished & ~self._reported, finished
         edges = np.diff(new.reshape(self._heads, -1), prepend=False, append=False).nonzero()[1]
-        for start, stop in sorted((edges.reshape(-1, 2) * self._item_rows).tolist()):
-            self._done(Range(start, min(stop, self._rows)))
+        for start, stop in sorted((self._rows.start + edges.reshape(-1, 2) * self._item_rows).tolist()):
+            self._done(Range(start, stop) & self._rows)
 
     def finish(self) -> None:
         if self._reported is not None:
             self.report(np.ones_like(self._reported))
             return
-        for rows in [Range(0, self._rows)] * self._heads:
-            self._done(rows)
+        for _ in range(self._heads):
+            self._done(self._rows)

@@ -33,14 +33,8 @@ def finalize(
 ) -> None:
     """Write the output to ``out`` and the log-sum-exp to ``lse``, without the GIL. Either may be None.
 
-    They have the dtype and shape of ``state.acc`` (at most four axes) and ``state.m``, and may be these arrays. Raises
-    ValueError if they do not, or are read-only.
+    They have the dtype and shape of ``state.acc`` (at most four axes) and ``state.m``, and may be these arrays.
     """
-    for array, like in ((out, state.acc), (lse, state.m)):
-        if array is not None and not (
-            array.shape == like.shape and array.dtype == like.dtype and array.flags.writeable
-        ):
-            raise ValueError(f"expected a writable array of {like.dtype} {like.shape}: {array.dtype} {array.shape}")
     batches, heads, rows, value_dim = (1, 1, *state.acc.shape)[-4:]
     groups = -(-rows // ITEM_ROWS)
     call = FinalizeCall.layout.pack(

@@ -5,15 +5,17 @@ This function is compiled apart from the reductions that call it, and only with 
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 
+from ...scoring.attention import Attention
+from ...scoring.scores.score import Distance, DotProduct
 from ...system.ir_builder import F64, I32, Value
 from .emitter import Emitter
-from .formula import Steps, formula
+from .formula import Steps, formula, program_of
 from .records import Block, Call, Item, Layer, Panel, Reach
-from .tiles import BLOCK_KEYS, CAPPED, DISTANCES, SEGMENT_DIM, SQUARES
+from .tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .transpose_ir import to_lanes
 from .vector_ir import products
 from .visible import find_visible, hide
@@ -22,29 +24,33 @@ from .visible import find_visible, hide
 class Variant(NamedTuple):
     """What the machine code of scores depends on. ``is_long``: vectors have more than ``SEGMENT_DIM`` coordinates."""
 
-    form: int
-    steps: Steps
-    is_long: bool
-    has_distance_bias: bool
-    has_bias: bool
-    has_booleans: bool
+    form: int = PRODUCTS
+    steps: Steps = ()
+    is_long: bool = False
+    has_distance_bias: bool = False
+    has_bias: bool = False
+    has_booleans: bool = False
+
+    @property
+    def is_biased(self) -> bool:
+        """Whether the row kernel reads biases or booleans."""
+        return self.has_distance_bias or self.has_bias or self.has_booleans
+
+
+def variant_of(dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool) -> Variant:
+    """Return the variant of a call."""
+    if isinstance(score := attention.score, DotProduct):
+        form = PRODUCTS if score.softcap is None else CAPPED
+    else:
+        form = DISTANCES if cast("Distance", score).kind == "laplacian" else SQUARES
+    steps = () if score.formula is None else program_of(score.node, dtype).steps
+    return Variant(form, steps, head_dim > SEGMENT_DIM, attention.bias is not None, has_bias, has_booleans)
 
 
 def score_block(
-    e: Emitter,
-    call: Call,
-    item: Item,
-    panel: Panel,
-    layer: Layer,
-    reach: Reach,
-    block: Block,
-    features: tuple[Any, ...],
+    e: Emitter, call: Call, item: Item, panel: Panel, layer: Layer, reach: Reach, block: Block, variant: Variant
 ) -> None:
-    """Find the keys of a block that a panel sees in a layer, and set their scores and the maximum of each row.
-
-    Hidden pairs get -inf. ``features`` are the fields of a ``Variant``.
-    """
-    variant = Variant(*features)
+    """Find the keys of a block that a panel sees in a layer, and set their scores (-inf if hidden) and row maxima."""
     find_visible(
         e, call, item, panel, layer, reach, block, has_booleans=variant.has_booleans, has_bias=variant.has_bias
     )

@@ -5,10 +5,6 @@ How keys are divided depends on shapes alone, not on the number of threads: so d
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from ...scoring.ranges import Range
-from ..base import KeyBlock
 from .tiles import Tile
 
 # A problem has at most one segment for every ``LEAST_KEYS`` keys. With ``MOST_ITEMS`` work items, there is no need to
@@ -29,15 +25,3 @@ def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: 
     segments = min(key_tokens // LEAST_KEYS, step_keys // MIN_SEGMENT_KEYS)
     segments = min(segments, MOST_ITEMS // items, MOST_BYTES // state_bytes)
     return -(-step_keys // segments // 512) * 512 if segments > 1 else max(step_keys, 1)
-
-
-def divided(blocks: Sequence[KeyBlock], keys: int) -> list[list[KeyBlock]]:
-    """Return the blocks of each segment of ``keys`` keys, as ``records.key_blocks`` finds them in compiled code."""
-    segments: dict[int, list[KeyBlock]] = {}
-    before = 0
-    for block in blocks:
-        for number in range(before // keys, -(-(before + len(block.tokens)) // keys)):
-            start = block.start + number * keys - before
-            segments.setdefault(number, []).append(block.part(block.tokens & Range(start, start + keys)))
-        before += len(block.tokens)
-    return list(segments.values())

@@ -1,145 +1,218 @@
-"""Attention by the CPU kernels."""
+"""Attention by the vector kernel: of the parts of a plan, and of a whole problem in memory.
+
+The arithmetic of a row depends on the key blocks alone, not on its work item, so the result is the same for any number
+of threads.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextvars import Context
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from ...kernels.base import KeyBlock, StoredBlock
-from ...kernels.cpu.segments import LEAST_KEYS
+from ...kernels.cpu import driver, join, self_test, symmetric
+from ...kernels.cpu.code import address_of, host_tile
+from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
+from ...kernels.cpu.finalize import finalize_rows
+from ...kernels.cpu.rows import suits
+from ...kernels.cpu.scores import score_block
+from ...kernels.cpu.segments import LEAST_KEYS, segment_keys
+from ...kernels.cpu.stream import KeyStream
+from ...kernels.cpu.thread_pool import load_queue
+from ...kernels.cpu.tiles import GROUP_PANELS, group_panels, room_panels
 from ...planner import Problem
-from ...planner.kernel import Part, Slots
-from ...planner.sizes import Residency
+from ...planner.kernel import Block, Part, Slots
 from ...planner.symmetry import may_be_symmetric
+from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.masking.condition import Condition
+from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
-from ...system.forks import preload
+from ...storage import copy_elements
+from ..panels import PanelKernel, launches, score_variant
+
+# An interrupt waits for the work items that have begun. One of this many multiply-adds takes about half a second.
+MAX_ITEM_PRODUCTS = 1 << 34
 
 
-def key_blocks(part: Part) -> list[KeyBlock]:
-    """Return the keys and values of ``part``. Without values, their vectors have no elements."""
-    return [KeyBlock(one.tokens.start, one["k"], one.arrays.get("v", one["k"][..., :0])) for one in part.columns]
+def by_rows(problem: Problem, needs_panels: bool) -> bool:
+    """Whether single rows are computed, not panels of them."""
+    shape = problem.query_tokens, problem.head_dim, problem.value_dim, problem.key_tokens
+    is_possible = not needs_panels and problem.attention.score.is_product
+    return is_possible and suits(problem.compute_dtype, *shape, score_variant(problem).is_biased)
 
 
 def load_kernel(problem: Problem, needs_panels: bool) -> None:
-    """Compile or load the code that ``problem`` needs."""
-    by_rows = not needs_panels and _by_rows(problem)
-    preload("cqsa_arrays.kernels.cpu.kernel").load(problem.compute_dtype, by_rows, _is_biased(problem))
-    if not by_rows:
-        load_scores(problem)
+    """Compile or load the code that ``problem`` needs. Raises MemoryError."""
+    dtype, variant, single_rows = problem.compute_dtype, score_variant(problem), by_rows(problem, needs_panels)
+    load_queue()
+    driver.load_item_code(dtype, single_rows, variant.is_biased)
+    address_of(finalize_rows, dtype)
+    if not single_rows:
+        address_of(score_block, dtype, variant)
     if problem.key_tokens >= 2 * LEAST_KEYS:
-        preload("cqsa_arrays.kernels.cpu.join").load(problem.compute_dtype)
+        join.load(dtype)
+
+
+def load_symmetric(problem: Problem) -> None:
+    """Compile or load the code of symmetric mode. Raises KernelError unless it passes its self-test."""
+    variant: Any = problem.compute_dtype, problem.attention.score, problem.value_dim
+    self_test.require_sound_symmetry(*variant)
+    symmetric.load(*variant)
 
 
 def require_vector_kernel(problem: Problem, needs_panels: bool) -> None:
     """Raise KernelError unless the code for ``problem`` passes its self-test and compiles."""
-    arrays = problem.bias is not None, isinstance(problem.definition.mask, Condition)
-    variant = problem.compute_dtype, not needs_panels and _by_rows(problem), problem.definition, problem.head_dim
-    preload("cqsa_arrays.kernels.cpu.self_test").require_sound(*variant, *arrays)
+    self_test.require_sound(problem.compute_dtype, by_rows(problem, needs_panels), score_variant(problem))
     load_kernel(problem, needs_panels)
     if may_be_symmetric(problem):
         load_symmetric(problem)
 
 
-def load_symmetric(problem: Problem) -> None:
-    """Compile or load the code of symmetric mode. Raises KernelError unless it passes its self-test."""
-    variant = problem.compute_dtype, problem.attention.score, problem.value_dim
-    preload("cqsa_arrays.kernels.cpu.self_test").require_sound_symmetry(*variant)
-    preload("cqsa_arrays.kernels.cpu.symmetric").load(*variant)
+class HostAttention(PanelKernel):
+    """The HostKernel of attention, which is also a ``StreamingKernel``.
 
+    ``shape`` is that of the longest chunk: (rows, D, Dv). ``key_tokens`` is the number of keys of the whole problem,
+    by which ``segments`` divides them between threads.
+    """
 
-def load_scores(problem: Problem) -> None:
-    """Compile or load the code that computes the scores of ``problem`` in panels."""
-    arrays = problem.bias is not None, isinstance(problem.definition.mask, Condition)
-    descriptor = preload("cqsa_arrays.kernels.cpu.descriptor")
-    descriptor.load_scores(problem.compute_dtype, problem.definition, problem.head_dim, *arrays)
+    def __init__(
+        self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool
+    ) -> None:
+        super().__init__(scratch, shape[0])
+        self._tile, self._key_tokens, self._by_rows = host_tile(dtype), key_tokens, by_rows
+        is_lean = scratch[0].nbytes < self._tile.scratch_bytes(*shape)
+        self._max_panels = (group_panels if is_lean else room_panels)(self._tile, *shape)
 
+    def compute(
+        self, part: Part, state: State, addresses: np.ndarray, done: driver.Done, stream: KeyStream | None = None
+    ) -> None:
+        whole = (0, 0) if is_computed(part.attention.mask) else (self.chunk_rows, self._key_tokens)
+        targets, blocks = (state["acc"], state["m"], state["l"]), [block.key_block for block in part.columns]
+        for inputs in launches(part.rows, blocks, part.attention, self.chunk_rows, self._by_rows):
+            driver.compute(inputs, targets, len(addresses), whole, done, self._max_panels, addresses, stream)
 
-def finalized(state: BlockStatistics, name: str, in_place: bool) -> np.ndarray:
-    """Return the output "out" or "lse" of a state. NumPy would be slow for short rows."""
-    like = state.m if name == "lse" else state.acc
-    result = like if in_place else np.empty(like.shape, like.dtype)
-    preload("cqsa_arrays.kernels.cpu.finalize").finalize(state, **{name: result})
-    return result
-
-
-def _by_rows(problem: Problem) -> bool:
-    """Whether single rows are computed, not panels of them."""
-    from ...kernels.cpu.rows import suits
-
-    attention, shape = problem.attention, (problem.query_tokens, problem.head_dim, problem.value_dim)
-    return attention.score.is_product and suits(problem.compute_dtype, *shape, problem.key_tokens, _is_biased(problem))
-
-
-def _is_biased(problem: Problem) -> bool:
-    """Whether the kernel gets biases or booleans."""
-    attention = problem.attention
-    return attention.bias is not None or problem.bias is not None or isinstance(attention.mask, Condition)
-
-
-class _Attention:
-    _kernel: Any
-
-    def accumulate(self, part: Part, state: State) -> None:
-        self._kernel.accumulate(
-            part.rows["q"], part.rows.tokens.start, key_blocks(part), BlockStatistics(**state),
-            attention=part.attention, done=part.done, bias=part.rows.arrays.get("bias"), masks=part.rows.masks,
-        )  # fmt: skip
-
-    def close(self) -> None:
-        self._kernel.close()
-
-
-class NumbaAttention(_Attention):
-    """The HostKernel of attention by the plain loops."""
-
-    def __init__(self, threads: int) -> None:
-        self._kernel = preload("cqsa_arrays.kernels.plain.kernel").NumbaKernel(threads)
-
-
-class SymmetricAttention(_Attention):
-    """The HostKernel of attention in symmetric mode."""
-
-    def __init__(self, problem: Problem, slots_of: Slots) -> None:
-        load_symmetric(problem)
-        symmetric = preload("cqsa_arrays.kernels.cpu.symmetric")
-        self._kernel = symmetric.SymmetricKernel(slots_of("scratch"), slots_of("totals")[0], problem.key_tokens)
-
-    def accumulate(self, part: Part, state: State) -> None:
-        self._kernel.accumulate(part.rows.tokens, key_blocks(part), BlockStatistics(**state), part.attention, part.done)
-
-
-class HostAttention(_Attention):
-    """The HostKernel of attention, which is also a ``StreamingKernel``."""
-
-    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots, needs_panels: bool) -> None:
-        from ...kernels.cpu.kernel import CpuKernel
-
-        self._kernel = CpuKernel(
-            problem.compute_dtype, rows=sizes.query_chunk, head_dim=problem.head_dim, value_dim=problem.value_dim,
-            scratch=slots_of("scratch"), key_tokens=problem.key_tokens, by_rows=not needs_panels and _by_rows(problem),
-        )  # fmt: skip
+    def accumulate_tiles(self, part: Part, state: State) -> None:
+        (batches, heads, rows, value_dim), tile = state["acc"].shape, self._tile
+        step_keys = sum(len(block.tokens) for block in part.columns)
+        keys = segment_keys(tile, batches * heads, self.chunk_rows, value_dim, self._key_tokens, step_keys)
+        max_rows = tile.rows * min(self._max_panels, -(-rows // (tile.rows * len(self.scratch))))
+        if keys >= step_keys:
+            self.share([(part, state)], max_rows)
+            return
+        segments = [replace(part, columns=blocks, done=lambda _: None) for blocks in _divided(part.columns, keys)]
+        sums = BlockStatistics.empty((len(segments), batches, heads, rows), value_dim, tile.dtype)
+        states = ({"acc": sums.acc[i], "m": sums.m[i], "l": sums.l[i]} for i in range(len(segments)))
+        self.share(list(zip(segments, states, strict=True)), max_rows)
+        join.join(sums, state["acc"], state["m"], state["l"])
+        part.report(part.rows.tokens)
 
     def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
-        from ...kernels.cpu.stream import KeyStream
-
-        rows, q, finished = part.rows, part.rows["q"], list[Range]()
+        q = part.rows["q"]
         stream = KeyStream(stored["k"], stored.get("v", stored["k"]), q.shape[3], state["acc"].shape[3], q.itemsize)
         if not stream.is_possible or isinstance(part.attention.mask, Condition):
             return False
         updated = {name: array.copy() for name, array in state.items()}
-        self._kernel.accumulate(
-            q, rows.tokens.start, key_blocks(part), BlockStatistics(**updated), attention=part.attention,
-            done=finished.append, bias=rows.arrays.get("bias"), stream=stream,
-        )  # fmt: skip
+        self.compute(part, updated, self.addresses, None, stream)
         if stream.failed[0]:
             return False
         for name, array in updated.items():
             state[name][...] = array
-        for tokens in finished:
-            part.done(tokens)
+        part.report(part.rows.tokens)
         return True
+
+
+def _divided(blocks: Sequence[Block], keys: int) -> list[list[Block]]:
+    """Return the blocks of each segment of ``keys`` keys, as ``records.key_blocks`` finds them in compiled code."""
+    segments: dict[int, list[Block]] = {}
+    before = 0
+    for block in blocks:
+        for number in range(before // keys, -(-(before + len(block.tokens)) // keys)):
+            start = block.tokens.start + number * keys - before
+            segments.setdefault(number, []).append(block.part(block.tokens & Range(start, start + keys)))
+        before += len(block.tokens)
+    return list(segments.values())
+
+
+class SymmetricAttention:
+    """The HostKernel of attention in symmetric mode."""
+
+    def __init__(self, problem: Problem, slots_of: Slots) -> None:
+        load_symmetric(problem)
+        self._kernel = symmetric.SymmetricKernel(slots_of("scratch"), slots_of("totals")[0], problem.key_tokens)
+        self.close = self._kernel.close
+
+    def accumulate(self, part: Part, state: State) -> None:
+        blocks = [block.key_block for block in part.columns]
+        self._kernel.accumulate(part.rows.tokens, blocks, BlockStatistics(**state), part.attention, part.done)
+
+
+@dataclass(slots=True)
+class HostWhole:
+    """The ``WholeKernel`` of attention on the CPU: one launch in the thread pool's scratch, and without a state.
+
+    ``run`` raises KernelError if the kernel does not compile or fails its self-test.
+    """
+
+    attention: Attention
+    threads: int
+    needs_panels: bool
+    size_bytes: int
+
+    def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        q, mask, result = inputs["q"], self.attention.mask, outputs.get("out", outputs.get("lse"))
+        if 0 in q.shape[:3]:
+            return
+        if (mask.by_batch or mask.by_head) and (inputs["k"].shape[2] >= LEAST_KEYS or type(mask) is Condition):
+            self._run_each_mask(inputs, outputs)
+        elif result is None:  # the state itself
+            for name, array in outputs.items():
+                array.fill(-np.inf if name == "m" else 0)
+            self._launch(inputs, outputs.get("acc"), outputs["m"], outputs["l"])
+        elif result.dtype == q.dtype and result.flags.aligned:
+            self._launch(inputs, outputs.get("out"), outputs.get("lse"), None)
+        else:
+            self.run(inputs, computed := {name: np.empty(result.shape, q.dtype) for name in outputs})
+            Context().run(copy_elements, result, *computed.values())  # as in the engine, without np.errstate
+
+    def _run_each_mask(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        """Launch each group of heads of a plan: segments of keys, and so the bits, depend on the heads of a launch."""
+        (batches, heads), by_head = inputs["q"].shape[:2], self.attention.mask.by_head
+
+        def part(array: np.ndarray, b: int, h: int) -> np.ndarray:
+            b, h = b * array.shape[0] // batches, h * array.shape[1] // heads
+            return array[b : b + 1, h : h + 1 if by_head else None]
+
+        for b, h in np.ndindex(batches, heads if by_head else 1):
+            own = replace(self, attention=self.attention.of(b, Range(h, h + 1 if by_head else heads)))
+            own.run(*({name: part(array, b, h) for name, array in arrays.items()} for arrays in (inputs, outputs)))
+
+    def _launch(self, inputs: Mapping[str, Any], out: Any, m: np.ndarray | None, normalizer: np.ndarray | None) -> None:
+        """Write the ``driver.Targets``. Arrays whose last axis is not contiguous are copied."""
+        q, k, attention = inputs["q"], inputs["k"], self.attention
+        v, out = (k[..., :0], q[..., :0]) if out is None else (inputs["v"], out)
+        (_, _, rows, head_dim), (_, _, keys, value_dim), acc = q.shape, v.shape, out
+        if not q.strides[3] == k.strides[3] == v.strides[3] == out.strides[3] == q.itemsize:
+            q, k, v, acc = (x if x.shape[3] < 2 or x.strides[3] == x.itemsize else x.copy() for x in (q, k, v, out))
+        dtype, max_panels, bias, booleans = DTYPE_NAMES[q.dtype], 0, inputs.get("bias"), inputs.get("mask1")
+        is_biased = bias is not None or booleans is not None or attention.bias is not None
+        is_possible = not self.needs_panels and attention.score.is_product
+        single_rows = is_possible and suits(dtype, rows, head_dim, value_dim, keys, is_biased)
+        launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows)
+        self_test.require_sound(dtype, single_rows, launch.variant)
+        if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
+            tile, row_keys = host_tile(dtype), 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
+            max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * row_keys * (head_dim + value_dim))
+            max_panels = min(max_panels, room_panels(tile, rows, head_dim, value_dim))
+        driver.compute(launch, (acc, m, normalizer), self.threads, (rows, keys), None, max_panels)
+        if acc is not out:
+            out[...] = acc
+
+
+def key_blocks(part: Part) -> list[KeyBlock]:
+    """Return the keys and values of ``part``."""
+    return [block.key_block for block in part.columns]

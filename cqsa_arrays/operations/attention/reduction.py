@@ -14,6 +14,7 @@ from ...kernels.plain.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import NUMBA, VECTOR, HostKernel, Slots
+from ...planner.problem import visible_pairs
 from ...planner.reduction import Compiled, Input, OnGpu, Reduction, Scored, StateOutputs, Verified
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
@@ -21,16 +22,23 @@ from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is
 from ...planner.whole import Stateless, WholeKernel, overhead_bytes
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
+from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import intervals_of, is_computed
+from ...scoring.masking.head_masks import HeadMasks
+from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.forks import preload
 from ..exact import exact_lse
-from . import cpu, workspace
-from .whole import MAX_DIM, TABULATED_MASKS, HostWhole, shows_pairs
+from . import workspace
 
+# In a whole call, the kernel's threads keep their scratch afterwards. For longer vectors it has many megabytes.
+MAX_DIM = 1024
+# Other masks take memory for the bounds of each row.
+TABULATED_MASKS = frozenset((Full, Causal, Window, Pieces, Layers, HeadMasks))
+_CPU, _NUMBA_KERNEL = f"{__package__}.cpu", f"{__package__}.numba_kernel"
 _INPUTS = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
 
 
@@ -55,7 +63,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         return replace(self, uses_numba=True)
 
     def require_vector_kernel(self, problem: Problem) -> None:
-        cpu.require_vector_kernel(problem, self.needs_panels)
+        preload(_CPU).require_vector_kernel(problem, self.needs_panels)
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -99,18 +107,20 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
 
             check_ahead(problem, sizes)
         elif self.uses_numba:
-            preload("cqsa_arrays.kernels.plain.kernel").loops.load()
+            preload(_NUMBA_KERNEL).loops.load()
         elif is_symmetric(problem, sizes):
-            cpu.load_symmetric(problem)
+            preload(_CPU).load_symmetric(problem)
         else:
-            cpu.load_kernel(problem, self.needs_panels)
+            preload(_CPU).load_kernel(problem, self.needs_panels)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         if self.uses_numba:
-            return cpu.NumbaAttention(sizes.threads)
+            return preload(_NUMBA_KERNEL).NumbaKernel(sizes.threads)
         if is_symmetric(problem, sizes):
-            return cpu.SymmetricAttention(problem, slots_of)
-        return cpu.HostAttention(problem, sizes, slots_of, self.needs_panels)
+            return preload(_CPU).SymmetricAttention(problem, slots_of)
+        cpu, shape = preload(_CPU), (sizes.query_chunk, problem.head_dim, problem.value_dim)
+        by_rows = cpu.by_rows(problem, self.needs_panels)
+        return cpu.HostAttention(problem.compute_dtype, shape, slots_of("scratch"), problem.key_tokens, by_rows)
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         (batch, heads, rows, dim), value_dim = inputs.q.shape, inputs.v.shape[3] if "v" in inputs.named else 0
@@ -120,7 +130,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         q, mask = inputs.q, attention.mask
         if is_computed(mask) or type(intervals_of(mask)) not in TABULATED_MASKS:
             return None
-        if self.needs_pairs and not shows_pairs(mask, q.shape, inputs.k.shape[2]):
+        if self.needs_pairs and not _shows_pairs(mask, q.shape, inputs.k.shape[2]):
             return None
         if gpu:
             kernel = preload(f"{__package__}.cuda_whole").DeviceWhole
@@ -130,7 +140,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         if is_symmetric or max(q.shape[3], value_dim) > MAX_DIM:
             return None
         size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
-        return HostWhole(attention, threads, self.needs_panels, size_bytes)
+        return preload(_CPU).HostWhole(attention, threads, self.needs_panels, size_bytes)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim
@@ -154,8 +164,11 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
 
     def finalize(self, state: State, name: str, *, in_place: bool = False) -> Any:
         statistics = BlockStatistics(**state)
-        if isinstance(statistics.m, np.ndarray) and not self.uses_numba:
-            return cpu.finalized(statistics, name, in_place)
+        if isinstance(statistics.m, np.ndarray) and not self.uses_numba:  # NumPy would be slow for short rows
+            like = statistics.m if name == "lse" else statistics.acc
+            result = like if in_place else np.empty(like.shape, like.dtype)
+            preload("cqsa_arrays.kernels.cpu.finalize").finalize(statistics, **{name: result})
+            return result
         return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
@@ -198,3 +211,15 @@ class LogSumExp(SoftmaxAttention):
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
         return {"lse": exact_lse(sample)}
+
+
+def _shows_pairs(mask: Mask, shape: tuple[int, ...], keys: int) -> bool:
+    """Whether queries of ``shape`` see any key. Usually the very first does, which saves counting the pairs."""
+    if type(mask) is Full:
+        return True
+    layer: Any = intervals_of(mask).of(0, 0).layers[0]
+    if type(layer) is Pieces:
+        _, low, _, high, _ = layer.table[:, layer.table[0].searchsorted(0, "right") - 1].tolist()
+    else:
+        low, high = layer.low.at, layer.high.at
+    return max(low, 0) < min(high, keys) or visible_pairs(mask, *shape[:3], keys) > 0

@@ -15,8 +15,7 @@ from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
 from ...system.forks import preload
-from ..attention.reduction import statistics_fields
-from ..attention.whole import MAX_DIM
+from ..attention.reduction import MAX_DIM, statistics_fields
 from .cuda import ColumnSumsVariant
 from .reduction import SavedStatistics, WeightedSums
 from .workspace import PADDED_KEYS, item_rows

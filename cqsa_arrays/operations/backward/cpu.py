@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextvars import Context
 from dataclasses import replace
 from functools import lru_cache
@@ -10,39 +10,35 @@ from itertools import product
 
 import numpy as np
 
-from ...kernels.base import KeyBlock
 from ...kernels.cpu.addresses import NO_ARRAY, array_fields, bytes_address, strided
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.descriptor import Descriptor
-from ...kernels.cpu.driver import EXP_FLOPS
+from ...kernels.cpu.driver import EXP_FLOPS, Done, ItemProgress
 from ...kernels.cpu.formula import program_of
 from ...kernels.cpu.key_sums import KeySumsCall, sum_weights
 from ...kernels.cpu.panels import LAYER_BYTES
 from ...kernels.cpu.records import Keys
+from ...kernels.cpu.scores import score_block
 from ...kernels.cpu.self_test import require_sound
 from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS
-from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
+from ...kernels.selection import HOST_TILE_ROWS
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.kernel import Block, Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative
-from ...scoring.masking.base import joined
-from ...scoring.masking.condition import Condition, is_computed
-from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.masking.condition import is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, StateLayout
-from ..attention.cpu import load_scores
+from ..panels import has_tables, launches, score_variant
 from .vector_ir import GradientCall, apply_slopes, gradient_panels
 from .workspace import ITEM_ROWS, host_workspace, item_rows, slice_keys
 
 # The queries of a launch, in whole work items. Under a mask without a table, their bounds take 40 bytes each.
 LAUNCH_ROWS, UNTABULATED_ROWS = 256 * ITEM_ROWS[-1], 16 * ITEM_ROWS[-1]
-# Gets the number of heads that have finished some queries, and these.
-Report = Callable[[int, Range], None]
 
 
 class Code:
@@ -69,7 +65,7 @@ class Code:
 
 def load_kernel(problem: Problem) -> None:
     """Compile or load the code that ``problem`` needs."""
-    load_scores(problem)
+    address_of(score_block, problem.compute_dtype, score_variant(problem))
     Code(problem)
 
 
@@ -84,22 +80,18 @@ class HostSums:
         self._totals = () if problem.axes["q"] == ROWS else slots_of("totals")
 
     def accumulate(self, part: Part, state: State) -> None:
-        def report(heads: int, rows: Range) -> None:
-            for _ in range(heads):
-                part.done(rows)
-
         if not self._totals:
-            self._compute(_with(part.rows, state), part.columns, part.attention, report)
+            self._compute(_with(part.rows, state), part.columns, part.attention, part.done)
             return
         layout = _wide_layout(self._problem.state)
         for tokens in part.rows.tokens.split(slice_keys(self._problem, self._sizes)):
-            layout.clear(totals := layout.view(self._totals[0], shape := part.group.rows_shape(tokens)))
+            layout.clear(totals := layout.view(self._totals[0], part.group.rows_shape(tokens)))
             for queries, keys, attention in self._seeing(part, _with(part.rows.part(tokens), totals)):
-                self._compute(queries, [keys], attention, lambda *_: None)
+                self._compute(queries, [keys], attention, None)
             with np.errstate(all="ignore"):
                 for name, total in totals.items():
                     state[name][:, :, tokens.within(part.rows.tokens)] += total
-            report(shape[0] * shape[1], tokens)
+            part.report(tokens)
 
     def _seeing(self, part: Part, keys: Block) -> Iterator[tuple[Block, Block, Attention]]:
         """Yield the queries that see ``keys``, for heads that share a mask, with their keys and attention."""
@@ -118,60 +110,43 @@ class HostSums:
                 own_keys = keys.of_heads(b, slice(h.start // sharing, -(-h.stop // sharing)))
                 yield block.part(tokens).of_heads(b, h), own_keys, problem.definition.of(batch.start, heads)
 
-    def _compute(self, queries: Block, keys: Sequence[Block], attention: Attention, report: Report) -> None:
+    def _compute(self, queries: Block, keys: Sequence[Block], attention: Attention, done: Done) -> None:
         """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
-        mask, tokens = attention.mask, queries.tokens
-        if not (isinstance(mask, Condition) and is_computed(mask)):
-            has_tables = all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
-            for rows in map(queries.part, reversed(tokens.split(LAUNCH_ROWS if has_tables else UNTABULATED_ROWS))):
-                self._launch(rows, keys, attention, next(iter(rows.masks), None), 0, report)
-            return
-        for rows in map(queries.part, reversed(tokens.split(HOST_TILE_ROWS))):
-            for block in keys:
-                whole, arrays = [KeyBlock(block.tokens.start, block["k"], block["k"])], [a[0, 0] for a in rows.masks]
-                for tile, shown in computed_tiles(mask, rows.tokens, whole, arrays, chunk_rows=self._sizes.query_chunk):
-                    self._launch(rows, [block.part(tile.tokens)], attention, shown, tile.start, lambda *_: None)
-            report(rows["q"].shape[0] * rows["q"].shape[1], rows.tokens)
+        by_tiles, chunk_rows = is_computed(attention.mask), self._sizes.query_chunk
+        launch_rows = HOST_TILE_ROWS if by_tiles else LAUNCH_ROWS if has_tables(attention.mask) else UNTABULATED_ROWS
+        for rows in map(queries.part, reversed(queries.tokens.split(launch_rows))):
+            for blocks in [[block] for block in keys] if by_tiles else [keys]:
+                for inputs in launches(rows, [block.key_block for block in blocks], attention, chunk_rows):
+                    self._launch(inputs, rows, blocks, None if by_tiles else done)
+            if by_tiles and done:
+                for _ in np.ndindex(rows["q"].shape[:2]):
+                    done(rows.tokens)
 
-    def _launch(
-        self, queries: Block, keys: Sequence[Block], attention: Attention, booleans: np.ndarray | None, first_key: int,
-        report: Report,
-    ) -> None:  # fmt: skip
+    def _launch(self, inputs: Descriptor, queries: Block, keys: Sequence[Block], done: Done) -> None:
         def arrays(*names: str) -> list[int]:
             return [n for name in names for n in (strided(queries[name]) if name in queries.arrays else NO_ARRAY)]
 
-        blocks = [(block.tokens.start, block["k"], block.arrays.get("v", block["k"][..., :0])) for block in keys]
-        bias = queries.arrays.get("bias")
-        inputs = Descriptor(queries["q"], queries.tokens.start, blocks, attention, bias, booleans, first_key)
-        (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, queries.tokens.split(self._item_rows)
+        (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, -(-len(queries.tokens) // self._item_rows)
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
         sums = b"".join(
             Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
             for block in keys
             if first in block.arrays
         )
-        passed, reported = np.zeros((len(groups), batches * heads), np.int64), np.zeros(len(groups), bool)
+        passed = np.zeros((groups, batches * heads), np.int64)
         fields = self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *arrays("m", "l")
         fields += (bytes_address(sums), keys[0][first].itemsize == 8) if sums else (0, 0)
         fields += passed.size, array_fields(passed)[0]
         if value_dim:
             fields += *arrays("grad_output", "acc", "delta", "dq"), *self._code.fields
-
-        def progress(finished: np.ndarray) -> None:
-            new = finished.reshape(len(groups), -1).all(axis=1) & ~reported
-            reported[new] = True
-            for run in joined(groups[number] for number in np.flatnonzero(new)):
-                report(batches * heads, run)
-
+        progress = ItemProgress(done or (lambda _: None), inputs, self._item_rows)
         run_items(
             self._code.function, (GradientCall if value_dim else KeySumsCall).layout.pack(*fields), passed.size,
             self._sizes.threads, batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
-            LAYER_BYTES * inputs.layer_count, self._addresses, in_parts=False, report=progress,
+            LAYER_BYTES * inputs.layer_count, self._addresses, in_parts=False,
+            report=lambda finished: progress.report(finished.reshape(groups, -1).T),
         )  # fmt: skip
-        if np.count_nonzero(reported):
-            progress(np.ones_like(reported))
-        else:
-            report(batches * heads, queries.tokens)
+        progress.finish()
 
     def close(self) -> None:
         self._scratch = self._totals = ()
@@ -186,14 +161,13 @@ class WholeSums(HostSums):
         super().__init__(problem, sizes, lambda _: (), keeps_scores=True)
         self._tokens = Range(0, problem.key_tokens), Range(0, problem.query_tokens)
         self._addresses = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
-        self.size_bytes = plan_bytes + sizes.threads * kept_bytes
+        self.size_bytes, self._variant = plan_bytes + sizes.threads * kept_bytes, score_variant(problem)
 
     def run(self, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> None:
-        dtype, attention = self._problem.compute_dtype, self._problem.definition
-        require_sound(dtype, False, attention, self._problem.head_dim, "bias" in inputs, "mask1" in inputs)
+        require_sound(self._problem.compute_dtype, False, self._variant)
         totals = np.zeros((*outputs["sums"].shape, 1))
         keys = Block(self._tokens[1], {"k": inputs["k"], "sums": totals})
-        self._compute(Block(self._tokens[0], inputs), [keys], attention, lambda *_: None)
+        self._compute(Block(self._tokens[0], inputs), [keys], self._problem.definition, None)
         Context().run(outputs["sums"].__setitem__, ..., totals[..., 0])  # without the caller's np.errstate
 
 

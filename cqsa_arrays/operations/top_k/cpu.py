@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple, cast
 
 import numpy as np
 
-from ...kernels.base import KeyBlock
 from ...kernels.cpu.addresses import NO_ARRAY, strided
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.descriptor import Descriptor
-from ...kernels.cpu.driver import ITEMS_PER_THREAD, ItemProgress, work_items
-from ...kernels.cpu.kernel import UNTABULATED_ROWS
+from ...kernels.cpu.driver import ITEMS_PER_THREAD, Done, ItemProgress, work_items
 from ...kernels.cpu.panels import LAYER_BYTES
+from ...kernels.cpu.scores import score_block
 from ...kernels.cpu.segments import MIN_SEGMENT_KEYS
 from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS
-from ...kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ...planner import Problem
-from ...planner.kernel import Block, Part
+from ...planner.kernel import Part
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
-from ...scoring.masking.base import Mask
-from ...scoring.masking.condition import Condition, is_computed
-from ...scoring.masking.intervals import Layers, PiecewiseMask
-from ...scoring.ranges import Range
+from ...scoring.masking.condition import Condition
+from ...scoring.masking.intervals import Layers
 from ...scoring.scores.score import Distance, DotProduct
-from ...scoring.state_layout import State, rows_of_state
-from ...system.workers import Workers
-from ..attention.cpu import key_blocks, load_scores
+from ...scoring.state_layout import State
+from ..panels import PanelKernel, launches, score_variant
 from .pairs import score_rows
 from .records import SearchCall
 from .search import search
@@ -69,7 +63,8 @@ def load_kernel(problem: Problem, scratch: Scratch) -> Code:
     screened = distance if is_plain and not by_rows else ""
     load_queue()
     if not by_rows:
-        load_scores(replace(problem, definition=_by_products(attention)) if screened else problem)
+        scored = replace(problem, definition=_by_products(attention)) if screened else problem
+        address_of(score_block, dtype, score_variant(scored))
     rows_code = address_of(score_rows, dtype, distance or "product") if by_rows else 0
     return Code(address_of(search, dtype, scratch.entry_bits, screened), rows_code, bool(screened))
 
@@ -79,65 +74,31 @@ def _power_of_2(limit: int) -> int:
     return 1 << max(0, limit.bit_length() - 1)
 
 
-class HostTopK:
+class HostTopK(PanelKernel):
     """The HostKernel of ``TopK``, with a thread for each array of ``memory``."""
 
     def __init__(self, problem: Problem, sizes: Residency, scratch: Scratch, memory: Sequence[np.ndarray]) -> None:
-        self._scratch, self._chunk_rows, self._code = scratch, sizes.query_chunk, load_kernel(problem, scratch)
-        self._memory, self._workers, self._order = list(memory), Workers(len(memory), "condition"), problem.order
+        super().__init__(memory, sizes.query_chunk)
+        self._scratch, self._code, self._order = scratch, load_kernel(problem, scratch), problem.order
         self._tile, score = host_tile(problem.compute_dtype), problem.attention.score
         factors = score.factors(problem.head_dim) if isinstance(score, Distance) else cast(DotProduct, score).scale
         self._factors = np.full(problem.head_dim, factors, problem.compute_dtype)
 
-    def accumulate(self, part: Part, state: State) -> None:
+    def compute(self, part: Part, state: State, addresses: np.ndarray, done: Done) -> None:
         attention = _by_products(part.attention) if self._code.screens else part.attention
-        mask, blocks, all_rows, free = attention.mask, key_blocks(part), part.rows.tokens, deque(self._memory)
-
-        group, order = part.group, self._order
+        group, order, masks = part.group, self._order, [attention.mask]
         indices = NO_ARRAY if order is None else strided(order.keys[group.batch.slice, group.key_heads.slice, :, None])
-
-        def describe(
-            rows: Block, keys: Sequence[KeyBlock], shown: np.ndarray | None, first_key: int, mask: Mask = mask
-        ) -> Descriptor:
-            arrays, bias = [(one.start, one.keys, one.values) for one in keys], rows.arrays.get("bias")
-            start, by_rows = rows.tokens.start, bool(self._code.score_rows)
-            return Descriptor(rows["q"], start, arrays, replace(attention, mask=mask), bias, shown, first_key, by_rows)
-
-        def by_tiles(tokens: Range) -> None:
-            rows, own, memory = part.rows.part(tokens), rows_of_state(state, tokens.within(all_rows)), free.popleft()
-            if blocks and isinstance(mask, Condition):
-                arrays = [array[0, 0] for array in rows.masks]
-                for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=self._chunk_rows):
-                    self._search(describe(rows, [block], shown, block.start), own, indices, [memory], lambda rows: None)
-            free.append(memory)
-            for _ in np.ndindex(rows["q"].shape[:2]):
-                part.done(tokens)
-
-        def at_once(tokens: Range) -> None:
-            rows, start = part.rows.part(tokens), tokens.start
-            own, layers = rows_of_state(state, tokens.within(all_rows)), mask
-            if order is not None and isinstance(mask, Layers):  # the first has the nearest keys, which raise the floors
-                self._search(
-                    describe(rows, blocks, None, 0, mask.layers[0]), own, indices, self._memory, lambda _: None
-                )
-                layers = Layers(mask.layers[1:])
-            inputs = describe(rows, blocks, next(iter(rows.masks), None), 0, layers)
-            self._search(
-                inputs, own, indices, self._memory, lambda some: part.done(Range(start + some.start, start + some.stop))
-            )
-
-        if is_computed(mask) or not blocks:  # NumPy computes the booleans, so Python's threads share the work
-            self._workers.run(all_rows.split(min(HOST_TILE_ROWS, -(-len(all_rows) // len(free)))), by_tiles)
-            return
-        has_tables = all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
-        for tokens in all_rows.split(len(all_rows) if has_tables else UNTABULATED_ROWS):
-            at_once(tokens)
+        if order is not None and isinstance(mask := attention.mask, Layers):
+            masks = [mask.layers[0], Layers(mask.layers[1:])]  # the first has the nearest keys, which raise the floors
+        blocks, by_rows = [block.key_block for block in part.columns], bool(self._code.score_rows)
+        for own in masks:
+            for inputs in launches(part.rows, blocks, replace(attention, mask=own), self.chunk_rows, by_rows):
+                self._search(inputs, state, indices, addresses, done if own is masks[-1] else None)
 
     def _search(
-        self, inputs: Descriptor, state: State, key_indices: tuple[int, ...], memory: list[np.ndarray],
-        done: Callable[[Range], None],
-    ) -> None:  # fmt: skip
-        (batches, heads, rows, count), keys, threads = state["scores"].shape, inputs.key_tokens, len(memory)
+        self, inputs: Descriptor, state: State, key_indices: tuple[int, ...], addresses: np.ndarray, done: Done
+    ) -> None:
+        (batches, heads, rows, count), keys, threads = state["scores"].shape, inputs.key_tokens, len(addresses)
         panels = min(GROUP_PANELS, -(-self._scratch.rows // self._tile.rows))
         item_rows = min(self._scratch.rows, work_items(inputs.dtype, inputs.shape, threads, panels)[0])
         items, segments = batches * heads * -(-rows // item_rows), _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
@@ -155,14 +116,10 @@ class HostTopK:
             segments, int(segments * SEGMENT_STEP) | 1, segments // shares, mutex.ctypes.data if shares > 1 else 0,
             self._factors.ctypes.data, *key_indices,
         )  # fmt: skip
-        progress = ItemProgress(done, batches * heads, rows, item_rows)
+        progress = ItemProgress(done or (lambda _: None), inputs, item_rows)
         run_items(
             self._code.search, call, shares * items, threads, items * item_rows * keys * 2 * inputs.shape[3],
-            LAYER_BYTES * inputs.layer_count, np.array([array.ctypes.data for array in memory]), in_parts=False,
+            LAYER_BYTES * inputs.layer_count, addresses, in_parts=False,
             report=lambda finished: progress.report(np.logical_and.reduce(finished.reshape(shares, items))),
         )  # fmt: skip
         progress.finish()
-
-    def close(self) -> None:
-        self._workers.close()
-        self._memory.clear()

@@ -9,15 +9,18 @@ from itertools import pairwise
 
 import numpy as np
 
-from cqsa_arrays.kernels.base import KeyBlock
+from cqsa_arrays.kernels.base import KeyBlock, in_token_order
 from cqsa_arrays.kernels.cpu.code import host_tile
-from cqsa_arrays.kernels.cpu.kernel import CpuKernel
 from cqsa_arrays.kernels.cpu.scores import Variant
 from cqsa_arrays.kernels.cpu.tiles import PRODUCTS
-from cqsa_arrays.kernels.plain.kernel import NumbaKernel
+from cqsa_arrays.operations.attention.cpu import HostAttention, HostWhole
+from cqsa_arrays.operations.attention.numba_kernel import NumbaKernel
+from cqsa_arrays.planner import Group
+from cqsa_arrays.planner.kernel import Block, Part
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.intervals import Causal
+from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.system.maps import allocate
 
@@ -89,25 +92,45 @@ class GuardedState:
 
 
 def scratch_for(dtype, rows, head_dim, value_dim, threads=1):
-    """What ``CpuKernel`` takes of these."""
+    """What ``HostAttention`` takes of these."""
     count = host_tile(dtype).scratch_bytes(rows, head_dim, value_dim) // np.dtype(dtype).itemsize
     return [allocate(count, dtype) for _ in range(threads)]
 
 
-class PoisonedKernel(CpuKernel):
-    """A ``CpuKernel`` with scratch of its own, which is NaN before every call."""
+def accumulate(kernel, queries, query_start, blocks, state, *, attention, done, masks=()):
+    """Give a kernel these arrays as the engine would."""
+    batches, heads, rows, _ = queries.shape
+    arrays = {"q": queries, **{f"mask{number}": mask for number, mask in enumerate(masks, 1)}}
+    columns = [Block(block.tokens, {"k": block.keys, "v": block.values}) for block in in_token_order(blocks)]
+    group = Group(Range(0, batches), Range(0, heads), Range(0, heads))
+    part = Part(group, Block(Range(query_start, query_start + rows), arrays), columns, {}, attention, done)
+    kernel.accumulate(part, {name: getattr(state, name) for name in FIELDS})
 
-    def __init__(self, dtype, *, threads, by_rows=False, **shape):
-        super().__init__(dtype, **shape, scratch=scratch_for(dtype, **shape, threads=threads), by_rows=by_rows)
+
+def attend(q, k, v, attention, out, lse=None, *, threads, bias=None, booleans=None):
+    """Compute a whole problem in memory."""
+    arrays = {"q": q, "k": k, "v": v, "bias": bias, "mask1": booleans}
+    inputs = {name: array[(None,) * (4 - array.ndim)] for name, array in arrays.items() if array is not None}
+    outputs = {name: array for name, array in (("out", out), ("lse", lse)) if array is not None}
+    HostWhole(attention, threads, False, 0).run(inputs, outputs)
+
+
+class PoisonedKernel:
+    """A ``HostAttention`` with scratch of its own, which is NaN before every call."""
+
+    def __init__(self, dtype, *, threads, rows, head_dim, value_dim, by_rows=False):
+        shape = rows, head_dim, value_dim
+        self.kernel = HostAttention(dtype, shape, scratch_for(dtype, *shape, threads), 0, by_rows)
+        self.close = self.kernel.close
 
     def accumulate(self, *arguments, **keywords):
-        for scratch in self._scratch:
+        for scratch in self.kernel.scratch:
             scratch[:] = np.nan
-        super().accumulate(*arguments, **keywords)
+        accumulate(self.kernel, *arguments, **keywords)
 
 
 def run_fast(queries, query_start, blocks, *, diagonal, scale, state=None, threads=2, done=nothing, by_rows=False):
-    """The state of ``CpuKernel``; ``state``, empty by default, is continued and not changed."""
+    """The state of ``HostAttention``; ``state``, empty by default, is continued and not changed."""
     batches, heads, rows, head_dim = queries.shape
     value_dim = blocks[0].values.shape[3]
     guarded = GuardedState((batches, heads, rows), value_dim, queries.dtype)
@@ -142,7 +165,7 @@ def run_simply(queries, query_start, blocks, *, diagonal, scale, state=None):
     if state is None:
         state = BlockStatistics.empty(queries.shape[:3], blocks[0].values.shape[3], queries.dtype)
     state, kernel = BlockStatistics(state.acc.copy(), state.m.copy(), state.l.copy()), NumbaKernel(1)
-    kernel.accumulate(queries, query_start, blocks, state, attention=attention_of(diagonal, scale), done=lambda _: None)
+    accumulate(kernel, queries, query_start, blocks, state, attention=attention_of(diagonal, scale), done=nothing)
     kernel.close()
     return state
 

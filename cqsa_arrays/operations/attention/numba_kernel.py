@@ -5,11 +5,15 @@ Tiles begin at fixed keys of a block, so the bits of a row do not depend on the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import product
 
 import numpy as np
 
+from ...kernels.plain import loops
+from ...kernels.plain.tiles import tile_shape
+from ...kernels.selection import live_tiles, part_of
+from ...planner.kernel import Part
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.expressions.integers import values as condition_values
@@ -18,36 +22,20 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
+from ...scoring.state_layout import State, part_of_state
 from ...system.workers import Workers
-from ..base import KeyBlock, in_token_order
-from ..selection import live_tiles, part_of
-from . import loops
-from .tiles import tile_shape
 
 
 class NumbaKernel:
-    """Like ``CpuKernel``. It computes in float64, and rounds to the type of the state once in each call."""
+    """The HostKernel of attention by the plain loops. It computes in float64, and rounds once for each part."""
 
     def __init__(self, threads: int) -> None:
         loops.load()
         self._workers = Workers(threads, "numba")
 
-    def accumulate(
-        self,
-        queries: np.ndarray,
-        query_start: int,
-        blocks: Sequence[KeyBlock],
-        state: BlockStatistics,
-        *,
-        attention: Attention,
-        done: Callable[[Range], None],
-        bias: np.ndarray | None = None,
-        masks: Sequence[np.ndarray] = (),
-    ) -> None:
-        """See ``CpuKernel.accumulate``."""
-        batches, heads, count, head_dim = queries.shape
-        all_rows, (height, width) = Range(query_start, query_start + count), tile_shape(head_dim, state.acc.shape[3])
-        blocks = in_token_order(blocks)
+    def accumulate(self, part: Part, state: State) -> None:
+        (batches, heads, _, head_dim), all_rows = part.rows["q"].shape, part.rows.tokens
+        (height, width), bias = tile_shape(head_dim, state["acc"].shape[3]), part.rows.arrays.get("bias")
 
         @np.errstate(all="ignore")  # NaN and infinities follow the formula
         def work(item: tuple[Range, int, int]) -> None:
@@ -56,14 +44,14 @@ class NumbaKernel:
             def of_head(array: np.ndarray) -> np.ndarray:
                 return array[b * len(array) // batches, h * array.shape[1] // heads]
 
-            at, own = rows.within(all_rows), attention.of(b, Range(h, h + 1))
-            rows_state = BlockStatistics(state.acc[b, h, at], state.m[b, h, at], state.l[b, h, at])
-            totals, vectors, runs = _Totals(rows_state), _float64(queries[b, h, at]), own.mask.runs(rows)
+            at, own = rows.within(all_rows), part.attention.of(b, Range(h, h + 1))
+            rows_state = BlockStatistics(**part_of_state(state, b, h, at))
+            totals, vectors, runs = _Totals(rows_state), _float64(part.rows["q"][b, h, at]), own.mask.runs(rows)
             bounds = np.stack([layer.bounds(rows) for layer in own.mask.layers], axis=1)
-            for block in blocks:
+            for block in part.columns:
                 for keys, _ in live_tiles(block.tokens, runs, width):
-                    arrays = [part_of(of_head(array), at, keys.slice) for array in masks]
-                    visible, tile = _visible(own.mask, bounds, rows, keys, arrays), block.part(keys)
+                    arrays = [part_of(of_head(array), at, keys.slice) for array in part.rows.masks]
+                    visible, tile = _visible(own.mask, bounds, rows, keys, arrays), block.key_block.part(keys)
                     scores = _scores(own, rows, keys, vectors, _float64(of_head(tile.keys)))
                     if bias is not None:
                         scores += (added := part_of(of_head(bias), at, keys.slice))
@@ -71,7 +59,7 @@ class NumbaKernel:
                     scores[~visible] = -np.inf
                     totals.add(scores, visible, _float64(of_head(tile.values)))
             totals.store(rows_state)
-            done(rows)
+            part.done(rows)
 
         # Last rows first: under a causal mask they take longest.
         self._workers.run(product(all_rows.split(height)[::-1], range(batches), range(heads)), work)

@@ -1,0 +1,104 @@
+"""What the kernels that are built on ``kernels/cpu/panels.py`` share: how a part becomes launches of compiled code."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import product
+
+import numpy as np
+
+from ..kernels.base import KeyBlock
+from ..kernels.cpu.descriptor import Descriptor
+from ..kernels.cpu.driver import Done
+from ..kernels.cpu.scores import Variant, variant_of
+from ..kernels.selection import HOST_TILE_ROWS, computed_tiles
+from ..planner import Problem
+from ..planner.kernel import Block, Part
+from ..scoring.attention import Attention
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import Condition, is_computed
+from ..scoring.masking.intervals import PiecewiseMask
+from ..scoring.ranges import Range
+from ..scoring.state_layout import State, rows_of_state
+from ..system.workers import Workers
+
+# Rows that are computed at once under a mask without a table: their bounds take 40 bytes each.
+UNTABULATED_ROWS = 1 << 13
+
+
+def score_variant(problem: Problem) -> Variant:
+    """Return what the code of the scores of ``problem`` depends on."""
+    arrays = problem.bias is not None, isinstance(problem.definition.mask, Condition)
+    return variant_of(problem.compute_dtype, problem.definition, problem.head_dim, *arrays)
+
+
+def has_tables(mask: Mask) -> bool:
+    """Whether compiled code finds the bounds of each row itself."""
+    return all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
+
+
+def launches(
+    queries: Block, blocks: Sequence[KeyBlock], attention: Attention, chunk_rows: int, by_rows: bool = False
+) -> Iterator[Descriptor]:
+    """Describe the pairs in one launch or, if the mask is computed, in one for each tile, which all heads use."""
+    mask, tokens, q, bias = attention.mask, queries.tokens, queries["q"], queries.arrays.get("bias")
+    if not (isinstance(mask, Condition) and is_computed(mask)):
+        yield Descriptor(q, tokens.start, blocks, attention, bias, next(iter(queries.masks), None), 0, by_rows)
+        return
+    arrays = [array[0, 0] for array in queries.masks]
+    for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=chunk_rows):
+        yield Descriptor(q, tokens.start, [block], attention, bias, shown, block.start, by_rows)
+
+
+class PanelKernel(ABC):
+    """A HostKernel whose rows are queries, at most ``chunk_rows``, with a thread for each array of ``scratch``."""
+
+    def __init__(self, scratch: Sequence[np.ndarray], chunk_rows: int) -> None:
+        self.scratch, self.chunk_rows, self._workers = list(scratch), chunk_rows, Workers(len(scratch), "condition")
+        self.addresses = np.array([array.ctypes.data for array in self.scratch])
+
+    @abstractmethod
+    def compute(self, part: Part, state: State, addresses: np.ndarray, done: Done) -> None:
+        """Merge the ``launches`` of a part into its state, with a thread for the scratch at each of ``addresses``."""
+
+    def accumulate(self, part: Part, state: State) -> None:
+        rows, mask = part.rows.tokens, part.attention.mask
+        if not (part.columns and len(rows)):
+            part.report(rows)
+        elif is_computed(mask):
+            self.accumulate_tiles(part, state)
+        else:
+            for tokens in rows.split(len(rows) if has_tables(mask) else UNTABULATED_ROWS):
+                self.compute(*_of_rows(part, state, tokens), self.addresses, part.done)
+
+    def accumulate_tiles(self, part: Part, state: State) -> None:
+        """Do that for a computed mask."""
+        self.share([(part, state)], -(-len(part.rows.tokens) // len(self.scratch)))
+
+    def share(self, parts: Sequence[tuple[Part, State]], max_rows: int) -> None:
+        """Compute parts with the same rows on Python's threads, because NumPy computes their booleans."""
+        free = deque(self.addresses[:, None])
+
+        def work(item: tuple[Range, tuple[Part, State]]) -> None:
+            (tokens, (part, state)), address = item, free.popleft()
+            self.compute(*_of_rows(part, state, tokens), address, None)
+            free.append(address)
+            part.report(tokens)
+
+        # Last rows first: under a causal mask they take longest, and a long item at the end would leave threads idle.
+        groups = parts[0][0].rows.tokens.split(min(HOST_TILE_ROWS, max_rows))
+        self._workers.run(product(reversed(groups), parts), work)
+
+    def close(self) -> None:
+        """Stop the threads and release the scratch."""
+        self._workers.close()
+        self.scratch.clear()
+
+
+def _of_rows(part: Part, state: State, tokens: Range) -> tuple[Part, State]:
+    if tokens == part.rows.tokens:
+        return part, state
+    return replace(part, rows=part.rows.part(tokens)), rows_of_state(state, tokens.within(part.rows.tokens))
