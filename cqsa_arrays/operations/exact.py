@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
 from typing import Any
@@ -109,24 +109,34 @@ def max_queries(sample: Sample) -> int:
     return max(1, min(max_tokens(sample), MAX_READ_ELEMENTS // max(1, row_elements)))
 
 
-def key_runs(mask: Mask, batch: int, head: int, row: int, key_tokens: int) -> tuple[Range, ...]:
-    """Return sorted, disjoint ranges that hold all keys that ``row`` sees."""
-    intervals = key_intervals(mask, batch, head, np.array([row]))[..., 0].clip(0, key_tokens)
-    return joined(Range(*run) for run in intervals.T.tolist())
+class VisibleKeys:
+    """The ``runs`` of ``keys`` that lie in the intervals of some ``rows`` of one head, and how many ``pairs`` do."""
+
+    def __init__(self, mask: Mask, batch: int, head: int, rows: np.ndarray, keys: Sequence[Range]) -> None:
+        self.rows, self.intervals = rows, key_intervals(mask, batch, head, rows)
+        runs = joined(Range(*run) for run in self.intervals[:, self.intervals[0] < self.intervals[1]].T.tolist())
+        self.runs = joined(run & some for run in runs for some in keys)
+        self.pairs = sum(int(self._counts(some).sum()) for some in keys)
+
+    def blocks(self, block_tokens: int) -> Iterator[tuple[Range, np.ndarray]]:
+        """Yield the runs in blocks, each with the number of its keys in the intervals of each row."""
+        for run in self.runs:
+            for start in range(run.start, run.stop, block_tokens):
+                yield (tokens := Range(start, start + block_tokens) & run), self._counts(tokens)
+
+    def _counts(self, keys: Range) -> np.ndarray:
+        low, high = self.intervals.clip(keys.start, keys.stop)
+        return np.maximum(high - low, 0).sum(axis=0)
 
 
 def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
     """Yield tiles with all keys that some ``queries`` see, each with the indices of its own among them."""
-    mask, tokens = sample.attention.mask, sample.inputs.k.shape[2]
+    all_keys = Range(0, sample.inputs.k.shape[2])
     for part in Range(0, len(queries)).split(min(256, max_queries(sample))):
-        seen = [key_runs(mask, batch, head, row, tokens) for row in queries[part.slice].tolist()]
-        runs = np.array([(i, run.start, run.stop) for i, own in enumerate(seen, part.start) for run in own]).reshape(
-            -1, 3
-        )
-        for run in joined(run for own in seen for run in own):
-            for keys in run.split(min(max_tokens(sample), TILE_PAIRS // max(16, len(part)))):
-                at = np.unique(runs[(runs[:, 1] < keys.stop) & (runs[:, 2] > keys.start), 0])
-                yield at, score_tile(sample, batch, head, queries[at], np.arange(keys.start, keys.stop))
+        seen = VisibleKeys(sample.attention.mask, batch, head, queries[part.slice], [all_keys])
+        for keys, counts in seen.blocks(min(max_tokens(sample), TILE_PAIRS // max(16, len(part)))):
+            at = part.start + np.flatnonzero(counts)
+            yield at, score_tile(sample, batch, head, queries[at], np.arange(keys.start, keys.stop))
 
 
 @np.errstate(all="ignore")

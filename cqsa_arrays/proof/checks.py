@@ -13,8 +13,7 @@ import numpy as np
 from ..calls.arguments import compute_dtype
 from ..engine import Inputs
 from ..engine.progress import ShareBar
-from ..operations.attention.reference.exact_rows import ExpectedAttention
-from ..operations.attention.reference.rows import TokenBlocks, sample_rows
+from ..operations.attention.reference.rows import ExpectedAttention, TokenBlocks, sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Scored, Verified

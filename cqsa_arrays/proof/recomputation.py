@@ -17,7 +17,7 @@ from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import run_job
 from ..engine import Inputs
-from ..operations.attention.reference.exact_rows import ExpectedAttention
+from ..operations.attention.reference.rows import ExpectedAttention
 from ..planner.reduction import Compiled, Verified
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Locking, as_source

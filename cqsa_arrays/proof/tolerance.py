@@ -24,8 +24,8 @@ import ml_dtypes
 import numpy as np
 
 from ..compat.pickles import defaults_for_new_fields
-from ..operations.attention.reference.exact_rows import ReferenceRows
 from ..operations.attention.reference.rounding import DEVIATIONS
+from ..operations.attention.reference.rows import ReferenceRows
 from ..operations.exact import finite, norms
 from ..system.errors import ArgumentError
 from ..system.tables import html_of_text

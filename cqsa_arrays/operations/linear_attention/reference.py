@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import closing
 from functools import cache
-from itertools import chain, product
 from threading import Lock, local
 
 import numpy as np
 from numpy.typing import DTypeLike
 
 from ...planner.sample import Expected, Sample
+from ...scoring.definitions import key_intervals
 from ...scoring.ranges import Range
-from ...storage import TokenSource
 from ...system.blas import single_threaded_blas
 from ...system.limits import processors
-from ...system.workers import Pool
-from ..exact import key_runs, read_tokens, unit_roundoff
+from ...system.ordered import in_order
+from ..exact import read_tokens, unit_roundoff
 
 SPAN_ELEMENTS, MAX_THREADS = 1 << 17, 8
 # The error of a sum, in unit roundoffs of the sum of its absolute terms, besides one for every four features.
@@ -54,19 +51,17 @@ class _KeyHead:
         self._buffers, self._has_squares = local(), _has_16_bits(sample)
         self._exponents = np.array([1, 1, 2])[: 2 + self._has_squares, None, None]
 
-    def sums(self, bounds: list[Range], pool: Pool) -> Iterator[tuple[Range, np.ndarray]]:
-        """Yield growing ranges of keys with their sums. The sorted ``bounds`` are among them."""
-        pending: deque[tuple[int, Range, Future[np.ndarray]]] = deque()
-        total = np.zeros(())
-        for following in chain(self._spans(bounds), [None]):
-            if following is not None:
-                pending.append((*following, pool.submit(self._sum, following[1])))
-            while len(pending) > (0 if following is None else 2 * MAX_THREADS):
-                low, keys, future = pending.popleft()
-                total = future.result() + (
-                    total * self._decay ** (self._exponents * len(keys)) if keys.start > low else 0
-                )
-                yield Range(low, keys.stop), total
+    def sums(self, bounds: list[Range], take: Callable[[Range, np.ndarray], None]) -> None:
+        """Pass growing ranges of keys to ``take``, with their sums. The sorted ``bounds`` are among them."""
+        total, threads = np.zeros(()), min(MAX_THREADS, processors()) if self._k.shape[2] > self._span else 1
+
+        def add(span: tuple[int, Range], sums: np.ndarray) -> None:
+            nonlocal total
+            low, keys = span
+            total = sums + (total * self._decay ** (self._exponents * len(keys)) if keys.start > low else 0)
+            take(Range(low, keys.stop), total)
+
+        in_order(self._spans(bounds), lambda span: self._sum(span[1]), add, threads)
 
     def _spans(self, bounds: list[Range]) -> Iterator[tuple[int, Range]]:
         reached = 0
@@ -80,18 +75,13 @@ class _KeyHead:
             buffers[name] = np.empty((self._span, shape[1]), dtype)
         return buffers[name][: shape[0]]
 
-    def _read(self, source: TokenSource, keys: Range) -> np.ndarray:
-        block = self._buffer(f"stored {source.shape[3]}", (len(keys), source.shape[3]), source.dtype)
-        with self._lock:
-            source.read(*self._place, keys, block[None, None])
-        return block
-
     @np.errstate(all="ignore")
     def _sum(self, keys: Range) -> np.ndarray:
         values = self._buffer("values", (len(keys), self._v.shape[3]), np.float64)
+        k = self._buffer("keys", (len(keys), self._k.shape[3]), self._k.dtype)
         with self._lock:
             self._v.read(*self._place, keys, values[None, None])
-        k = self._read(self._k, keys)
+            self._k.read(*self._place, keys, k[None, None])
         features = self._buffer("features", k.shape, np.float64)
         if k.itemsize == 2:
             np.copyto(bits := self._buffer("bits", k.shape, np.intp), k.view(np.uint16))
@@ -124,22 +114,28 @@ def exact_rows(
     (batch, heads, queries, dim), (_, _, tokens, width) = sample.inputs.q.shape, sample.inputs.v.shape
     rows, mask, together = sample.rows(queries), sample.attention.mask, heads // decays.size
     sums = np.zeros((2 + _has_16_bits(sample), batch, heads, len(rows), width + 1))
-    with single_threaded_blas(), closing(Pool(min(MAX_THREADS, processors()), "verify")) as pool:
-        for done, (b, (number, decay)) in enumerate(product(range(batch), enumerate(decays.ravel().tolist()))):
-            own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
-            for at, row in enumerate(rows.tolist()):
-                for keys in key_runs(mask, b, 0, row, tokens):
-                    seeing[keys].append(at)
-            q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[own.slice]])
-            features = np.array([q := FEATURE_MAPS[feature_map](q), np.abs(q), np.abs(q)][: len(sums)])
-            head = _KeyHead(sample, b, number // decays.shape[1], feature_map, decay)
-            for keys, total in head.sums(sorted(seeing), pool):
-                if places := seeing.get(keys):
-                    if _has_16_bits(sample):
-                        total = np.array([*total[:2], SUM_ROUNDINGS * abs(total[0]) + TERM_ROUNDINGS * total[2] ** 0.5])
-                    gaps = 0 if normalize else rows[places, None] + offsets[b % len(offsets)] + 1 - keys.stop
-                    sums[:, b][:, own.slice, places] = features[:, :, places] @ total[:, None] * decay**gaps
-                sample.progress((done + keys.stop / tokens) / (batch * decays.size))
+
+    def add_head(b: int, number: int, decay: float) -> None:
+        own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
+        intervals = key_intervals(mask, b, 0, rows).clip(0, tokens)
+        for layer, at in np.argwhere(intervals[0] < intervals[1]).tolist():
+            seeing[Range(*intervals[:, layer, at].tolist())].append(at)
+        q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[own.slice]])
+        features = np.array([q := FEATURE_MAPS[feature_map](q), np.abs(q), np.abs(q)][: len(sums)])
+
+        def take(keys: Range, total: np.ndarray) -> None:
+            if places := seeing.get(keys):
+                if _has_16_bits(sample):
+                    total = np.array([*total[:2], SUM_ROUNDINGS * abs(total[0]) + TERM_ROUNDINGS * total[2] ** 0.5])
+                gaps = 0 if normalize else rows[places, None] + offsets[b % len(offsets)] + 1 - keys.stop
+                sums[:, b][:, own.slice, places] = features[:, :, places] @ total[:, None] * decay**gaps
+            sample.progress((b * decays.size + number + keys.stop / tokens) / (batch * decays.size))
+
+        _KeyHead(sample, b, number // decays.shape[1], feature_map, decay).sums(sorted(seeing), take)
+
+    with single_threaded_blas():
+        for b, number in np.ndindex(batch, decays.size):
+            add_head(b, number, decays.item(number))
     arithmetic = "float64" if sample.arithmetic == "float64" else "float32"
     errors = (ROUNDINGS + dim / 4) * unit_roundoff(arithmetic) * sums[1]
     errors += np.sqrt(tokens) * unit_roundoff("float64") * sums[1] / 16  # of this reference

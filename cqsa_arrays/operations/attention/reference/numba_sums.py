@@ -1,15 +1,26 @@
-"""``BlockSums`` by the Numba loops."""
+"""``BlockSums`` by Numba loops. ``rounding.py`` has the formulas of the error bounds in NumPy, and explains them."""
 
 from __future__ import annotations
 
+import math
+import sys
+
 import numpy as np
+from numba import njit
 
 from ....kernels.plain import loops
+from ....kernels.plain.loops import FUSED, REORDERED, SPAN, transposed
 from ....scoring.definitions import bandwidths
 from ....scoring.scores.score import DotProduct, Score
-from . import bound_loops
-from .block_sums import MEASURE_TOKENS, BlockSums, Scores
-from .rounding import GROUPS, ScoreRounding, hash_factors
+from ....system.compiled import cached_on_disk, compile_by_calling
+from .block_sums import MEASURE_TOKENS, REPEAT_TOKENS, BlockSums, Scores
+from .rounding import GROUPS, HASH_MULTIPLIER, PARTIAL_SUMS, ROUNDING, ScoreRounding, hash_factors
+
+_LARGEST, _TINY = sys.float_info.max, sys.float_info.min
+# Below this exponent, weights are 0.
+_MIN_EXPONENT = -746.0
+# The hash table has four slots for each key that it may hold.
+_TABLE_BITS = (8 * REPEAT_TOKENS - 1).bit_length()
 
 
 class NumbaSums(BlockSums):
@@ -21,7 +32,7 @@ class NumbaSums(BlockSums):
     def load() -> None:
         """Compile the loops, or load them from disk. Raises MemoryError."""
         loops.load()
-        bound_loops.load()
+        compile_by_calling(_call_all, "loops of the error bounds")
 
     def base(self, score: Score, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
         rows = _matrix(queries)
@@ -37,7 +48,7 @@ class NumbaSums(BlockSums):
             return super().sizes(score, queries, keys, base)
         rows = score.scale * _matrix(queries)
         out = self.buffer("sizes", len(rows), len(keys))
-        bound_loops.product_sizes(rows, keys, out)
+        product_sizes(rows, keys, out)
         return out.reshape(base.shape)
 
     def largest(self, scores: np.ndarray) -> np.ndarray:
@@ -49,11 +60,11 @@ class NumbaSums(BlockSums):
         weights, visible = self.buffer("weights", shift.size, len(values)), np.ones(pairs.scores.shape, bool)
         if pairs.visible is not None:
             visible[...] = pairs.visible
-        spans = -(-len(values) // loops.SPAN)
+        spans = -(-len(values) // SPAN)
         weight_sum, acc = np.zeros(shift.shape), np.empty((spans, shift.size, values.shape[1]))
         loops.exponentials(_matrix(pairs.scores), shift.flatten(), weights, weight_sum.ravel())
         loops.weighted_sums(weights, visible.reshape(weights.shape), values, acc)
-        value_sums = np.add.reduceat(acc, np.arange(0, spans, MEASURE_TOKENS // loops.SPAN))
+        value_sums = np.add.reduceat(acc, np.arange(0, spans, MEASURE_TOKENS // SPAN))
         return weights.reshape(visible.shape), weight_sum, value_sums.reshape(len(value_sums), *shift.shape, -1)
 
     def add_rounding(
@@ -65,7 +76,7 @@ class NumbaSums(BlockSums):
         lse, sums = np.zeros(shift.shape), np.zeros((2, *shift.shape, dim + 2))
         groups = np.zeros((2 * GROUPS * rounding.repeats, dim + 1, *shift.shape))
         buckets = (self.hashes(keys) >> np.uint64(59)).astype(np.int64) if rounding.repeats else np.empty(0, np.int64)
-        is_done = (unit == 0 or 1e-100 < unit < 1e100) and bound_loops.rounding_sums(
+        is_done = (unit == 0 or 1e-100 < unit < 1e100) and rounding_sums(
             _matrix(pairs.scores), _matrix(sizes), _matrix(weights), shift.flatten(), values, buckets,
             rounding.score_error, lse.ravel(), sums.reshape(2, shift.size, -1),
             groups.reshape(len(groups), dim + 1, shift.size),
@@ -76,13 +87,164 @@ class NumbaSums(BlockSums):
             super().add_rounding(rounding, pairs, shift, weights, keys, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
-        bound_loops.key_hashes(keys.view(np.uint64), hash_factors(keys.shape[1]), out := np.empty(len(keys), np.uint64))
+        key_hashes(keys.view(np.uint64), hash_factors(keys.shape[1]), out := np.empty(len(keys), np.uint64))
         return out
 
     def has_repeats(self, hashes: np.ndarray, first: np.ndarray) -> bool:
-        return bound_loops.has_repeats(hashes, first)
+        return has_repeats(hashes, first)
 
 
 def _matrix(array: np.ndarray) -> np.ndarray:
     """Return ``array`` (g, R, n) as the loops take it: (g * R, n), contiguous and writable."""
     return np.require(array, np.float64, ["C", "W"]).reshape(-1, array.shape[2])
+
+
+@njit(nogil=True)
+def _normalized(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return ``vectors`` as float32 (D, n) in units of their largest elements, and these units (n,)."""
+    out, units = np.empty((vectors.shape[1], len(vectors)), np.float32), np.empty(len(vectors))
+    factors = np.empty(len(vectors))
+    for j in range(len(vectors)):
+        unit = _TINY
+        for d in range(len(out)):
+            unit = max(unit, abs(vectors[j, d]))
+        units[j], factors[j] = unit, 1 / unit
+    for d in range(len(out)):
+        for j in range(len(vectors)):
+            out[d, j] = vectors[j, d] * factors[j]
+    return out, units
+
+
+@cached_on_disk
+@njit(nogil=True, fastmath=FUSED)
+def product_sizes(queries: np.ndarray, keys: np.ndarray, out: np.ndarray) -> None:
+    """Write the sizes of what is rounded on the way to each product to ``out`` (R, n). A bound needs few digits."""
+    dim, (rows, row_units) = keys.shape[1], _normalized(queries)
+    sums, squares, squared_sums = np.empty(SPAN, np.float32), np.empty(SPAN, np.float32), np.empty(SPAN, np.float32)
+    factor = np.float32(ROUNDING * math.sqrt(dim / PARTIAL_SUMS))
+    for start in range(0, len(keys), SPAN):
+        span, units = _normalized(keys[start : start + SPAN])
+        for i in range(len(queries)):
+            row, row_unit, first = out[i, start : start + SPAN], row_units[i], 0
+            for j in range(SPAN):
+                sums[j] = squares[j] = squared_sums[j] = 0
+            for part in range(PARTIAL_SUMS):
+                stop = first + (dim + PARTIAL_SUMS - 1 - part) // PARTIAL_SUMS
+                for d in range(first, stop):
+                    query = rows[d, i]
+                    for j in range(len(row)):
+                        term = query * span[d, j]
+                        sums[j] += term
+                        squares[j] += term * term
+                for j in range(len(row)):
+                    squared_sums[j] += sums[j] * sums[j]
+                first = stop
+            for j in range(len(row)):
+                row[j] = row_unit * units[j] * (np.sqrt(squares[j]) + factor * np.sqrt(squared_sums[j]))
+
+
+@cached_on_disk
+@njit(nogil=True, fastmath=REORDERED)
+def rounding_sums(
+    scores: np.ndarray, sizes: np.ndarray, weights: np.ndarray, largest: np.ndarray, values: np.ndarray,
+    buckets: np.ndarray, score_error: float, lse: np.ndarray, sums: np.ndarray, groups: np.ndarray,
+) -> bool:  # fmt: skip
+    """Add the terms of ``ScoreRounding.add`` to first order. Return False if an error is too large for that.
+
+    ``lse`` is (R,) and ``sums`` (2, R, Dv + 2). If keys repeat, each has one of the ``buckets`` of ``groups``
+    (buckets, Dv + 1, R).
+    """
+    changes, large_errors = np.empty((len(scores), SPAN)), 0
+    squared_changes, squared_weights = np.empty(SPAN), np.empty(SPAN)
+    for start in range(0, len(values), SPAN):
+        columns = _columns(values[start : start + SPAN])
+        count = columns.shape[1]
+        for i in range(len(scores)):
+            score, size, weight = scores[i, start:], sizes[i, start:], weights[i, start:]
+            total, base = 0.0, largest[i]
+            for j in range(count):
+                error = score_error * min(size[j] + abs(score[j]) + abs(base), _LARGEST)
+                large_errors += (error >= 0.5) & (score[j] + error >= base + _MIN_EXPONENT)
+                changes[i, j] = weight[j] * (1 + error) * error if weight[j] > 0 else 0.0
+                total += changes[i, j]
+            for j in range(count):
+                squared_changes[j], squared_weights[j] = changes[i, j] * changes[i, j], weight[j] * weight[j]
+            lse[i] += total
+            for d in range(len(columns)):
+                of_changes = of_weights = 0.0
+                for j in range(count):
+                    of_changes += squared_changes[j] * columns[d, j]
+                    of_weights += squared_weights[j] * columns[d, j]
+                sums[0, i, d] += of_changes
+                sums[1, i, d] += of_weights
+        if len(buckets):
+            by_key = transposed(changes)
+            for j in range(count):
+                for d in range(len(columns) - 1):
+                    group, factor = groups[buckets[start + j], d], columns[d, j]
+                    for i in range(len(group)):
+                        group[i] += by_key[j, i] * factor
+    return large_errors == 0
+
+
+@njit(nogil=True)
+def _columns(values: np.ndarray) -> np.ndarray:
+    """Return the ``values``, 1, and their squared norms, (Dv + 2, n)."""
+    dim = values.shape[1]
+    out = np.empty((dim + 2, len(values)))
+    for j in range(len(values)):
+        out[dim, j], out[dim + 1, j] = 1.0, 0.0
+    for d in range(dim):
+        for j in range(len(values)):
+            out[d, j] = values[j, d]
+        for j in range(len(values)):
+            out[dim + 1, j] += out[d, j] * out[d, j]
+    return out
+
+
+@cached_on_disk
+@njit(nogil=True)
+def key_hashes(bits: np.ndarray, factors: np.ndarray, out: np.ndarray) -> None:
+    """Write the hash of each key to ``out`` (n,). ``bits`` (n, D) are those of its float64 elements."""
+    half, minus_zero = np.uint64(32), np.uint64(1 << 63)
+    for j in range(len(bits)):
+        mixed = np.uint64(0)
+        for d in range(bits.shape[1]):
+            if bits[j, d] != minus_zero:
+                mixed += (bits[j, d] ^ (bits[j, d] >> half)) * factors[d]
+        out[j] = (mixed ^ (mixed >> half)) * np.uint64(HASH_MULTIPLIER)
+
+
+@cached_on_disk
+@njit(nogil=True)
+def has_repeats(hashes: np.ndarray, first: np.ndarray) -> bool:
+    """Do what ``BlockSums.has_repeats`` does, with a hash table."""
+    table = np.zeros(1 << _TABLE_BITS, np.uint64)
+    if _inserted_twice(first, table):
+        return True
+    for start in range(0, len(hashes), REPEAT_TOKENS):
+        if _inserted_twice(hashes[start : start + REPEAT_TOKENS], table.copy()):
+            return True
+    return False
+
+
+@njit(nogil=True)
+def _inserted_twice(hashes: np.ndarray, table: np.ndarray) -> bool:
+    for j in range(len(hashes)):
+        entry = hashes[j] | np.uint64(1)  # 0 marks a free slot
+        slot = np.int64(entry >> np.uint64(64 - _TABLE_BITS))
+        while table[slot] != 0:
+            if table[slot] == entry:
+                return True
+            slot = (slot + 1) & (len(table) - 1)
+        table[slot] = entry
+    return False
+
+
+def _call_all() -> None:
+    matrix, vector, bits = np.zeros((1, 1)), np.zeros(1), np.zeros((1, 1), np.uint64)
+    product_sizes(matrix, matrix, matrix)
+    sums, buckets = np.zeros((2, 1, 3)), np.zeros(0, np.int64)
+    rounding_sums(matrix, matrix, matrix, vector, matrix, buckets, 0.0, vector, sums, sums)
+    key_hashes(bits, bits[0], bits[0])
+    has_repeats(bits[0], bits[0])

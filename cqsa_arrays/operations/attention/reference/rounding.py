@@ -5,7 +5,6 @@ This is a part of the float64 reference; docs/design/exactness.md derives the fo
 
 from __future__ import annotations
 
-import itertools
 import math
 from functools import cache
 
@@ -13,7 +12,6 @@ import numpy as np
 
 from ....scoring.scores.score import DotProduct, Score
 from ...exact import finite, norms
-from .exact_rows import Rounding
 
 # Number of standard deviations that the rounding error of a score may have.
 DEVIATIONS = 4
@@ -127,22 +125,19 @@ class ScoreRounding:
         """Add to the sums with random signs, whose squares are on average the sum of squares over distinct keys."""
         hashes = key_hashes(keys)
         group, sign = (hashes >> np.uint64(60)).astype(np.int64), 1.0 - 2.0 * ((hashes >> np.uint64(59)) & np.uint64(1))
-        order = np.argsort(group, kind="stable")
-        changes, columns = changes[..., order], (sign[:, None] * columns)[order]
-        ends = np.searchsorted(group[order], np.arange(GROUPS + 1))
-        for number, (start, stop) in enumerate(itertools.pairwise(ends)):
-            self._groups[number] += changes[..., start:stop] @ columns[start:stop]
+        for number, sums in enumerate(self._groups):
+            own = group == number
+            sums += changes[..., own] @ (sign[own, None] * columns[own])
 
-    def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> Rounding:
-        """Return the errors that rounding can cause in these results, (g, R) each."""
+    def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
+        """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
         unit = self._value_unit or 1.0
         changed, whole = (_distance(sums, out / unit) for sums in self._sums)
         if len(self._groups):
             groups = norms(self._groups[..., :-1] - self._groups[..., -1:] * (out / unit))
             changed = np.maximum(changed, norms(np.moveaxis(groups, 0, -1)))
-        known = np.isfinite(lse) & np.isfinite(out).all(axis=2)
-        found = (unit * changed, self._lse, unit * whole, self._running)
-        return Rounding(*(np.where(known, one / weight_sum, 0.0) for one in found))
+        is_finite = np.isfinite(lse) & np.isfinite(out).all(axis=2)
+        return np.where(is_finite, np.array([unit * changed, self._lse, unit * whole, self._running]) / weight_sum, 0.0)
 
 
 @cache

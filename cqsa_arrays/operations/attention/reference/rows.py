@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import fields
+from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from typing import Any, Protocol, cast
@@ -20,7 +20,7 @@ from typing import Any, Protocol, cast
 import numpy as np
 
 from ....planner import Group
-from ....planner.sample import Sample
+from ....planner.sample import Expected, Sample
 from ....scoring.attention import Attention
 from ....scoring.masking.base import joined
 from ....scoring.ranges import Range
@@ -30,12 +30,9 @@ from ....system.errors import ArgumentError
 from ....system.forks import preload
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
-from ...exact import read_rows
+from ...exact import VisibleKeys, read_rows
 from .block_sums import BlockSums
-from .exact_rows import ExpectedAttention, Rounding
-from .exact_rows import ReferenceRows as ReferenceRows
-from .sweeps import HeadReference, Vectors
-from .visible_keys import VisibleKeys
+from .sweeps import HeadReference
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -67,6 +64,43 @@ class TokenBlocks(Protocol):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Fill ``out``, float64, C-contiguous, (len(batch), len(heads), len(tokens), dim)."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Rounding:
+    """The errors that rounding can cause in each row: (batch, heads, R) float64, 0 for rows that are not finite.
+
+    ``out`` and ``lse`` bound how far rounded scores move the row's output (as a norm) and its log-sum-exp. ``spread``,
+    sqrt(sum_j (p_j |v_j - out|)^2), is how far the output moves if each weight p_j has an independent relative error of
+    1. ``running`` is the largest norm of the running sum of weighted values.
+    """
+
+    out: np.ndarray
+    lse: np.ndarray
+    spread: np.ndarray
+    running: np.ndarray
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ReferenceRows:
+    """Exact results of R chosen query rows, the same for every batch and head.
+
+    ``rows`` (R,) int64 are token numbers, ``out`` (batch, heads, R, Dv) and ``lse`` (batch, heads, R) are float64.
+    ``rounding``, for ``arithmetic``, is None unless it was requested.
+    """
+
+    rows: np.ndarray
+    out: np.ndarray
+    lse: np.ndarray
+    rounding: Rounding | None = None
+    arithmetic: str | None = None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ExpectedAttention(Expected):
+    """The output of attention, with the log-sum-exp and the further bounds that an ``ErrorReport`` needs."""
+
+    exact: ReferenceRows
 
 
 def sample_rows(tokens: int, count: int, seed: int) -> np.ndarray:
@@ -141,41 +175,41 @@ def reference_rows(
     lse, keys = np.empty(out.shape[:3]), joined(some & Range(0, k.shape[2]) for some in keys)
     dims, at_once = k.shape[3] + v.shape[3], _BIASES_AT_ONCE // max(1, sum(array.shape[3] for array in arrays))
     at_once = max(1, min(at_once, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // max(k.shape[3], v.shape[3])) // shared)
-    rounding = None if arithmetic is None else Rounding(*(np.empty(lse.shape) for _ in fields(Rounding)))
     together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
     batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
     tasks = list(product(batches, group.query_heads.split(together), parts))
     steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()
-    reached = 0.0
+    reached, errors = 0.0, np.empty((4, *lse.shape))
 
     def advance(share: float) -> None:
         nonlocal reached
         progress((reached := reached + share) / len(tasks))
 
+    def read(b: int, head: int, name: str, tokens: Range) -> np.ndarray:
+        source = k if name == "k" else v
+        vectors = steps.buffer(name, len(tokens), source.shape[3])
+        with lock:
+            source.read(Range(b, b + 1), Range(head, head + 1), tokens, vectors[None, None])
+        return vectors
+
     for done, (b, heads, part) in enumerate(tasks, 1):
-        seen = VisibleKeys(attention.mask, (b, heads.start), rows[part.slice], keys)
-        head = Range(b, b + 1), Range(heads.start // shared, heads.start // shared + 1)
+        seen = VisibleKeys(attention.mask, b, heads.start, rows[part.slice], keys)
         queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
         tokens, threads = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims), 1  # NumPy's products have threads of their own
         if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
-        k_of_head, v_of_head = (Vectors(partial(x.read, *head), x.shape[3], lock) for x in (k, v))
         target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
-        out[target], lse[target], own_rounding = HeadReference(
-            queries=queries, keys=k_of_head, values=v_of_head, seen=seen,
+        out[target], lse[target], errors[:, *target] = HeadReference(
+            queries=queries, batch=b, heads=heads, read=partial(read, b, heads.start // shared), value_dim=v.shape[3],
             masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
             bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
-            attention=attention, heads=heads, arithmetic=arithmetic, steps=steps,
-            block_tokens=block_tokens or tokens, threads=threads,
-            advance=advance,
+            seen=seen, attention=attention, arithmetic=arithmetic, steps=steps,
+            block_tokens=block_tokens or tokens, threads=threads, advance=advance,
         ).results()  # fmt: skip
         advance(done - reached)
-        if rounding is not None:
-            for field in fields(Rounding):
-                getattr(rounding, field.name)[target] = getattr(own_rounding, field.name)
-    return ReferenceRows(rows, out, lse, rounding, arithmetic)
+    return ReferenceRows(rows, out, lse, None if arithmetic is None else Rounding(*errors), arithmetic)
 
 
 def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
@@ -207,7 +241,7 @@ def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
     """Return the keys in a block and the number of threads. A key and its value have ``dims`` elements."""
     tokens = min(_LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS // dims, _BLOCK_PAIRS // (heads * len(seen.rows)))
     tokens = min(max(1, tokens // _BLOCK_TOKENS) * _BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
-    if seen.longest_run < _BLOCK_TOKENS // 4:  # such blocks spend their time in Python
+    if max(map(len, seen.runs), default=0) < _BLOCK_TOKENS // 4:  # such blocks spend their time in Python
         return tokens, 1
     # Two blocks in flight share the buffers of a thread.
     return tokens, threads_for(tokens * (4 * (dims + 3 * max(16, heads)) + len(seen.rows)))

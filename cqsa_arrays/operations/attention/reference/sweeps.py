@@ -6,7 +6,6 @@ The caller's thread adds up the sums of the blocks in order, so results do not d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
@@ -14,37 +13,41 @@ from typing import NamedTuple
 import numpy as np
 
 from ....scoring.attention import Attention
-from ....scoring.definitions import scores_of
+from ....scoring.definitions import in_intervals, meets_condition, scores_of
+from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....system.ordered import in_order
+from ...exact import VisibleKeys
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
-from .exact_rows import Rounding
 from .rounding import SCORE_ERROR, ScoreRounding
-from .visible_keys import KeyBlock, VisibleKeys
 
+# Pairs for which a condition is evaluated at once, in 64-bit integers.
+_CONDITION_PAIRS = 1 << 16
 # Indices of rows, their sums of weights and of values, and their rounding.
 _Sums = tuple[np.ndarray, np.ndarray, np.ndarray, ScoreRounding | None]
 
 
-class Vectors(NamedTuple):
-    """The keys or values of one head. ``read(tokens, out)`` fills ``out`` (1, 1, tokens, dim)."""
+class KeyBlock(NamedTuple):
+    """Keys, and the indices of the ``rows`` that see any. ``visible`` is (rows, tokens), or None if they see all."""
 
-    read: Callable[[Range, np.ndarray], None]
-    dim: int
-    lock: AbstractContextManager[object]
+    tokens: Range
+    rows: np.ndarray
+    visible: np.ndarray | None
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class HeadReference:
-    """The attention of ``queries`` (g, R, D) of g ``heads``.
+    """The attention of ``queries`` (g, R, D) of g ``heads``, which see the same keys.
 
-    ``masks`` and ``bias`` hold these rows; ``advance`` gets shares of 1.
+    ``read("k", tokens)`` returns their keys, and "v" their values. ``masks`` and ``bias`` hold these rows. ``advance``
+    gets shares of 1.
     """
 
     queries: np.ndarray
+    batch: int
     heads: Range
-    keys: Vectors
-    values: Vectors
+    read: Callable[[str, Range], np.ndarray]
+    value_dim: int
     seen: VisibleKeys
     attention: Attention
     masks: Sequence[np.ndarray]
@@ -55,16 +58,16 @@ class HeadReference:
     threads: int
     advance: Callable[[float], None]
 
-    def results(self) -> tuple[np.ndarray, np.ndarray, Rounding | None]:
-        """Return the output (g, R, Dv), the log-sum-exp (g, R), and the rounding in ``arithmetic``."""
+    def results(self) -> tuple[np.ndarray, np.ndarray, np.ndarray | float]:
+        """Return the output (g, R, Dv), the log-sum-exp (g, R), and any ``Rounding`` in ``arithmetic``, (4, g, R)."""
         largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)
-        weight_sum, value_sum = np.zeros(shift.shape), np.zeros((*shift.shape, self.values.dim))
+        weight_sum, value_sum = np.zeros(shift.shape), np.zeros((*shift.shape, self.value_dim))
         rounding = self._rounding(shift, repeats)
 
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> list[_Sums]:
-            keys, values = self._read(self.keys, "keys", block), self._read(self.values, "values", block)
+            keys, values = self.read("k", block.tokens), self.read("v", block.tokens)
             sums: list[_Sums] = []
             for rows, pairs in self._scores(block, keys, SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0):
                 weights, of_weights, of_values = self.steps.sums(pairs, shift[:, rows], values)
@@ -84,7 +87,7 @@ class HeadReference:
         in_order(self._blocks(first_sweep=False), compute, take, self.threads)
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
-        return out, lse, None if rounding is None else rounding.result(out, lse, weight_sum)
+        return out, lse, 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
 
     def _first_sweep(self) -> tuple[np.ndarray, bool]:
         """Return each row's largest score, and whether keys repeat: near each other, or one of the first keys."""
@@ -94,7 +97,7 @@ class HeadReference:
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> np.ndarray:
             nonlocal repeats, first_hashes
-            keys = self._read(self.keys, "keys", block)
+            keys = self.read("k", block.tokens)
             if self.arithmetic is not None and not repeats:
                 hashes = self.steps.hashes(keys)
                 if first_hashes is None:
@@ -113,16 +116,23 @@ class HeadReference:
 
     def _blocks(self, *, first_sweep: bool) -> Iterator[KeyBlock]:
         """Yield the blocks that any row sees, and count the progress. The first sweep takes a quarter of the time."""
-        for block in self.seen.blocks(self.block_tokens, self.masks):
-            if len(block.rows):
-                yield block
-            self.advance((0.25 if first_sweep else 0.75) * block.pairs / self.seen.pairs)
+        for tokens, counts in self.seen.blocks(self.block_tokens):
+            rows = np.flatnonzero(counts)
+            if counts.sum() == len(rows) * len(tokens) and not isinstance(self.attention.mask, Condition):
+                yield KeyBlock(tokens, rows, None)
+            elif (sees := (visible := self._visible(rows, tokens)).any(axis=1)).any():
+                yield KeyBlock(tokens, rows[sees], visible[sees])
+            self.advance((0.25 if first_sweep else 0.75) * int(counts.sum()) / self.seen.pairs)
 
-    def _read(self, source: Vectors, name: str, block: KeyBlock) -> np.ndarray:
-        out = self.steps.buffer(name, len(block.tokens), source.dim)
-        with source.lock:
-            source.read(block.tokens, out[None, None])
-        return out
+    def _visible(self, rows: np.ndarray, tokens: Range) -> np.ndarray:
+        mask, keys = self.attention.mask, np.arange(tokens.start, tokens.stop)
+        visible = in_intervals(self.seen.intervals[..., rows], keys)
+        if isinstance(mask, Condition):
+            for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(tokens))):
+                some, head = rows[part.slice], self.heads.start
+                arrays = [_pairs_of(array, some, tokens) for array in self.masks]
+                visible[part.slice] &= meets_condition(mask, self.batch, head, self.seen.rows[some], keys, arrays)
+        return visible
 
     def _scores(self, block: KeyBlock, keys: np.ndarray, unit: float) -> Iterator[tuple[np.ndarray, Scores]]:
         """Yield the indices of a few rows at a time, and their scores. Without a ``unit``, sizes are not computed."""
@@ -134,13 +144,18 @@ class HeadReference:
             sizes = self.steps.sizes(score, queries, keys, base) if unit else np.zeros(1)
             scores, sizes = scores_of(self.attention, self.heads, base, sizes, self.seen.rows[rows], tokens, unit)
             visible = None if block.visible is None or block.visible[part.slice].all() else block.visible[part.slice]
-            if (added := self.bias) is not None:
-                added = added[..., block.tokens.slice] if added.shape[2] > 1 else added
-                added = added[:, rows] if added.shape[1] > 1 else added
+            if self.bias is not None:
+                added = _pairs_of(self.bias, rows, block.tokens)
                 scores, sizes = scores + added, sizes + np.abs(added)
                 if not (shown := added != -np.inf).all():
                     visible = shown if visible is None else visible & shown
             yield rows, Scores(scores if visible is None else np.where(visible, scores, -np.inf), sizes, visible)
 
     def _rounding(self, shift: np.ndarray, repeats: bool) -> ScoreRounding | None:
-        return ScoreRounding(shift, self.values.dim, self.arithmetic, repeats=repeats) if self.arithmetic else None
+        return ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats) if self.arithmetic else None
+
+
+def _pairs_of(array: np.ndarray, rows: np.ndarray, tokens: Range) -> np.ndarray:
+    """Return a part of an array (..., R, keys). An axis of length 1 is broadcast, and stays."""
+    array = array[..., tokens.slice] if array.shape[-1] > 1 else array
+    return array[..., rows, :] if array.shape[-2] > 1 else array
