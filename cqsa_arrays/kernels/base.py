@@ -44,7 +44,7 @@ class StoredBlock:
 
     @property
     def fields(self) -> tuple[int, ...]:
-        """Those of ``cpu.stream.Source``."""
+        """Those of ``cpu.reader.Source``."""
         return self.descriptor, self.itemsize, self.widen, self.positions.ctypes.data
 
 

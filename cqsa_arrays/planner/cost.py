@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from ..kernels.cpu.segments import LEAST_KEYS, MOST_ITEMS
-from ..kernels.cpu.tiles import SYMMETRIC_TILE_TOKENS
+from ..kernels.cpu.tiles import LEAST_KEYS, MOST_ITEMS, SYMMETRIC_TILE_TOKENS
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE

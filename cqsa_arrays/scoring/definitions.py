@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from .attention import Attention
-from .expressions.formula import evaluate
+from .expressions.formula import PARTIALS, evaluate
 from .expressions.tree import FUNCTIONS, Array, Node
 from .masking.base import FAR, Mask
 from .masking.condition import Condition
@@ -157,32 +157,11 @@ def slopes_of(score: Score, head: int, base: Array, rows: Array, keys: Array) ->
 
 
 def _with_slope(node: Node, variables: Mapping[str, Any], variable: str) -> tuple[Array, Array]:
-    """Return the value of a formula and its derivative. A step has slope 0, and a tie the mean of both slopes."""
+    """Return the value of a formula and its derivative. A step has slope 0."""
     if not isinstance(node, tuple) or node[0] == "table":
         return evaluate(node, variables, {})[0], np.float64(node == variable)
     values, slopes = zip(*[_with_slope(argument, variables, variable) for argument in node[1:]], strict=True)
-    value, a, b = np.asarray(FUNCTIONS[node[0]](*values), float), values[0], values[-1]
-    partials: list[Array]
-    match node[0]:
-        case "add" | "subtract":
-            partials = [1, 1 if node[0] == "add" else -1]
-        case "multiply":
-            partials = [b, a]
-        case "divide":
-            partials = [1 / b, -value / b]
-        case "minimum" | "maximum":
-            partials = [np.where(a == b, 0.5, one == value) for one in values]
-        case "where":
-            partials = [0, a != 0, a == 0]
-        case "negative" | "absolute":
-            partials = [-1 if node[0] == "negative" else np.sign(a)]
-        case "exp" | "log":
-            partials = [value if node[0] == "exp" else 1 / a]
-        case "sqrt":
-            partials = [np.where(a == 0, 0, 0.5 / value)]
-        case "tanh":
-            partials = [1 - value * value]
-        case _:
-            partials = [0] * len(values)
+    value = np.asarray(FUNCTIONS[node[0]](*values), float)
+    partials = PARTIALS[node[0]](value, *values) if node[0] in PARTIALS else [0] * len(values)
     terms = zip(partials, slopes, strict=True)
     return value, sum(np.where((partial == 0) | (slope == 0), 0.0, partial * slope) for partial, slope in terms)

@@ -172,7 +172,7 @@ def test_keys_that_the_kernel_reads_give_the_same_bits(streamed, tmp_path, rows,
 
 def test_a_step_that_the_kernel_cannot_read_is_added_once(streamed, monkeypatch) -> None:
     """As after a signalling NaN, which the conversion with F16C flags."""
-    from cqsa_arrays.kernels.cpu.stream import KeyStream
+    from cqsa_arrays.kernels.cpu.reader import KeyStream
 
     def flagged(self, *arguments, fields=KeyStream.fields):
         self.failed[0] = flags.pop()

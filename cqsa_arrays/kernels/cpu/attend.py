@@ -7,9 +7,6 @@ once.
 
 from __future__ import annotations
 
-from itertools import accumulate
-from typing import Any
-
 import numpy as np
 
 from ...system.ir_builder import F64, I64, Value, Variable, subroutine
@@ -17,7 +14,7 @@ from . import wide
 from .emitter import Emitter
 from .panels import groups, scored_blocks
 from .records import AttentionCall, Block, Item, Panel, attention_item
-from .tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Tile
+from .tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Layout
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights
@@ -26,21 +23,6 @@ from .work_queue import Work
 # Values whose rows are farther apart are copied to rows with a cache line of padding: at a stride that is a multiple
 # of 1024 bytes, a column maps to too few cache sets for the keys of a part.
 MAX_VALUE_STRIDE = 512
-
-
-class Layout:
-    """The offsets of the panel arrays within the scratch of one panel, for integers or for values of compiled code.
-
-    The queries come first. ``sums`` are l and then acc of the current span. ``high`` and ``low`` are their totals,
-    which are relative to ``top`` and multiplied by ``unit``, a power of 2.
-    """
-
-    def __init__(self, tile: Tile, head_dim: Any, value_dim: Any) -> None:
-        self.columns = (value_dim + (tile.keys - 1)) & -tile.keys
-        row, wide_row, sums = tile.rows * tile.itemsize, tile.rows * 8, self.columns + 1
-        low_bytes = sums * wide_row if tile.itemsize == 8 else 0
-        sizes: Any = head_dim * row, row, row, sums * row, wide_row, wide_row, sums * wide_row, low_bytes
-        self.margins, self.m, self.sums, self.top, self.unit, self.high, self.low, self.size = accumulate(sizes)
 
 
 def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:

@@ -15,12 +15,11 @@ from .code import address_of, host_tile
 from .descriptor import Descriptor
 from .join import join
 from .panels import LAYER_BYTES
+from .reader import NO_STREAM, KeyStream
 from .records import AttentionCall
 from .rows import attend_rows
-from .segments import LEAST_KEYS, segment_keys
-from .stream import NO_STREAM, KeyStream
 from .thread_pool import run_items
-from .tiles import SHARING_PANELS, room_panels
+from .tiles import LEAST_KEYS, SHARING_PANELS, room_panels, segment_keys
 
 # With fewer items for each thread, some would wait for others at the end. With ``MANY_ITEMS``, their order no longer
 # matters, and each thread takes neighbouring ones, which share keys and pages of the output.

@@ -10,8 +10,7 @@ from typing import NamedTuple
 from ...scoring.masking.base import FAR
 from ...system.ir_builder import F64, Value, subroutine
 from .emitter import Emitter
-from .prefetch import Prefetch
-from .records import Block, Call, Item, Layer, Panel, Reach, key_blocks
+from .records import Block, Call, Item, Layer, Panel, Prefetch, Reach, key_blocks
 from .tiles import BLOCK_KEYS, GROUP_PANELS, PART_KEYS, SPAN_KEYS
 from .transpose_ir import to_lanes
 from .visible import cut_panel

@@ -1,4 +1,8 @@
-"""Reads runs of elements from a file or from memory, and widens them while they are in a core's cache."""
+"""Reads runs of elements from a file or from memory, and widens them while they are in a core's cache.
+
+Threads read a whole block, or a work item reads its own keys and values as a stream of pieces. Few rows use a key so
+briefly that writing a widened block to memory and fetching it again would take as long.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ...system.ir_builder import POINTER, Field, Record
+from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
 from ..base import StoredBlock
 from .code import address_of
 from .emitter import Emitter
-from .stream import Source, read_elements
 from .thread_pool import load_queue, run_items
+from .tiles import BLOCK_KEYS
 from .work_queue import Work
 
 # Stored bytes of a work item. They fit in the memory that plans count for each thread.
@@ -20,6 +24,46 @@ ITEM_BYTES = 128 << 10
 MIN_ELEMENTS = 64
 # Reading an element takes as long as this many operations of a product.
 ELEMENT_FLOPS = 32
+# The widened keys and values of a piece. With their stored form, they fit in the memory that plans count for a thread.
+PIECE_BYTES = 192 << 10
+# Conversions need a whole vector, and a piece may have a single key.
+MIN_DIM = 8
+
+
+class Source(Record):
+    """A ``StoredBlock``."""
+
+    descriptor, itemsize, widen, positions = Field(), Field(), Field(POINTER), Field(POINTER)
+
+
+class Stream(Record):
+    """The sources of the only key block of a call. Without ``piece_keys``, the keys are in memory as usual.
+
+    Offsets count from the workspace. Values at the offset of the keys are the same elements, or there are none.
+    """
+
+    piece_keys, keys_offset, values_offset, stage_offset, items = (Field() for _ in range(5))
+    failed, keys, values = Field(POINTER), Field(Source), Field(Source)
+
+
+NO_STREAM = (0,) * (Stream.layout.size // 8)
+
+
+class KeyStream:
+    """Describes a ``Stream``. After a call, ``failed[0]`` says whether a read was short or a conversion was flagged."""
+
+    def __init__(self, keys: StoredBlock, values: StoredBlock, head_dim: int, value_dim: int, itemsize: int) -> None:
+        self._blocks, self.failed = (keys, values), np.zeros(1, np.int64)
+        dims = (head_dim,) if values is keys else (head_dim, value_dim)
+        self._piece_keys = PIECE_BYTES // (sum(dims) * itemsize) // BLOCK_KEYS * BLOCK_KEYS
+        self._values_offset = 0 if values is keys else self._piece_keys * head_dim * itemsize
+        self.is_possible = self._piece_keys > 0 and min(dims) >= MIN_DIM
+        self.size_bytes = PIECE_BYTES + PIECE_BYTES // 2
+
+    def fields(self, offset: int, items: int) -> tuple[int, ...]:
+        """The fields for ``size_bytes`` of the workspace from ``offset`` on."""
+        offsets, (keys, values) = (offset, offset + self._values_offset, offset + PIECE_BYTES), self._blocks
+        return self._piece_keys, *offsets, items, self.failed.ctypes.data, *keys.fields, *values.fields
 
 
 class ReadCall(Record):
@@ -55,3 +99,21 @@ def read_piece(e: Emitter, call: ReadCall, work: Work) -> None:
     count = e.where(piece == call.pieces - 1, call.length - piece * step, step)
     target = (call.targets + run * 8).load(POINTER) + piece * step * call.out_itemsize
     read_elements(e, call.source, run, piece * step, count, target, work.scratch, call.failed)
+
+
+@subroutine
+def read_elements(
+    e: Builder, source: Source, run: Value, first: Value, count: Value, target: Value, stage: Value, failed: Value
+) -> None:
+    """Read ``count`` elements of a run, from ``first`` on. Those of a file are widened from the ``stage``."""
+    position = e.variable((source.positions + run * 8).load(I64) + first * source.itemsize)
+    with e.when(source.descriptor >= 0):
+        buffer, size = e.where(source.widen.is_set, stage, target), count * source.itemsize
+        with e.when(e.call("pread", source.descriptor.astype(I32), buffer, size, position.value, returns=I64) != size):
+            failed.store(e.value(1))
+        position.value = buffer.astype(I64)
+    with (
+        e.when(source.widen.is_set),
+        e.when(e.call(source.widen, position.value, target, 1, count, 0, 0, returns=I8) != 0),
+    ):
+        failed.store(e.value(1))

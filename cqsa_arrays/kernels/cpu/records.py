@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ...system.ir_builder import F64, I64, POINTER, Builder, Field, Record, Value
-from .prefetch import Prefetch
-from .stream import Stream, read_elements
-from .work_queue import Work
+from .emitter import Emitter
+from .reader import Stream, read_elements
+from .work_queue import LINE_BYTES, Work
+
+MAX_PREFETCHED_BYTES = 1024
 
 
 class Strided(Record):
@@ -67,6 +69,13 @@ class AttentionCall(Call):
     acc, m, normalizer, stream = Field(Strided), Field(Strided), Field(Strided), Field(Stream)
 
 
+class JoinCall(Record):
+    """Each head has ``groups`` work items, of one vector of rows. Segments follow each other along the batch axis."""
+
+    groups, segments, batches, heads, rows, value_dim = (Field() for _ in range(6))
+    part_acc, part_m, part_normalizer, acc, m, normalizer = (Field(Strided) for _ in range(6))
+
+
 class Item(Record):
     """A work item: some rows of one head against one segment of the keys."""
 
@@ -91,6 +100,28 @@ class Reach(Record):
     """The keys that any row of a panel sees in a layer, those that all of them see, and the piece of its first row."""
 
     any_low, any_high, all_low, all_high, piece = Field(), Field(), Field(), Field(), Field()
+
+
+class Prefetch(Record):
+    """Rows that will be needed soon, and need not exist. They are read a few at a time, between register tiles.
+
+    With narrow masks, short sequences or few queries, a row is used so briefly that waiting for it takes a large share.
+    """
+
+    first, stride, rows, row_bytes = Field(POINTER), Field(), Field(), Field()
+
+    def request(self, e: Emitter, first: Value, stride: Value, rows: Value | int, columns: Value) -> None:
+        """Replace the rows. Processors themselves keep up with very short or long ones."""
+        self.first, self.stride, self.row_bytes = first, stride, columns * e.itemsize
+        self.rows = e.where((self.row_bytes < LINE_BYTES) | (self.row_bytes > MAX_PREFETCHED_BYTES), 0, rows)
+
+    def advance(self, e: Emitter, rows: int) -> None:
+        """Prefetch the next ``rows`` rows, if any are left."""
+        with e.when(self.rows > 0):
+            first, stride, row_bytes = self.first, self.stride, self.row_bytes
+            with e.loop(rows) as row, e.loop(row_bytes, LINE_BYTES) as at:
+                e.prefetch(first + row * stride + at, level=2)
+            self.first, self.rows = first + stride * rows, self.rows - rows
 
 
 class Block(Record):

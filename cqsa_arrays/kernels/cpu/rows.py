@@ -14,8 +14,7 @@ from . import wide
 from .code import host_tile
 from .emitter import Emitter
 from .records import AttentionCall, Block, Item, attention_item, key_blocks
-from .row_biases import read_biases
-from .row_ir import STEP_KEYS, Step, add_step, sum_bytes
+from .row_ir import STEP_KEYS, Step, add_step, read_biases, sum_bytes
 from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
 from .work_queue import Work

@@ -17,7 +17,7 @@ from .formula import Steps, formula, program_of
 from .records import Block, Call, Item, Layer, Panel, Reach
 from .tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .transpose_ir import to_lanes
-from .vector_ir import products
+from .vector_ir import all_products
 from .visible import find_visible, hide
 
 
@@ -57,17 +57,9 @@ def score_block(
     with e.when(block.count <= 0):
         e.leave()
     keys, squares = block.keys + block.offset * block.key_stride, variant.form in (SQUARES, DISTANCES)
-
-    def multiply(first: Value | int, add: bool) -> None:
-        queries, dim, at = e.at(panel.queries, first), e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
-        for width in e.widths(panel.vectors):
-            arrays = queries, keys + at, dim, call.factors + at
-            products(e, block, *arrays, width=width, squares=squares, add=add, prefetches=True)
-
-    multiply(0, False)
-    if variant.is_long:
-        with e.range(SEGMENT_DIM, call.head_dim, SEGMENT_DIM) as first:
-            multiply(first, True)
+    all_products(
+        e, call, block, panel.queries, keys, panel.vectors, squares=squares, is_long=variant.is_long, prefetches=True
+    )
     if variant.form in (CAPPED, DISTANCES) or variant.steps or variant.has_distance_bias:
         _transform(e, call, item, panel, block, variant)
     if variant.has_bias:

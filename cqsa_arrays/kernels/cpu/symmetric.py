@@ -16,7 +16,7 @@ from .addresses import state_fields
 from .code import address_of
 from .descriptor import Descriptor
 from .driver import EXP_FLOPS
-from .stream import NO_STREAM
+from .reader import NO_STREAM
 from .symmetric_ir import SymmetricCall, sum_tiles, write_rows
 from .thread_pool import load_queue, run_items
 from .tiles import SYMMETRIC_TILE_TOKENS

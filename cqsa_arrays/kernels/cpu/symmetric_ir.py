@@ -19,10 +19,10 @@ from . import wide
 from .emitter import Emitter
 from .key_sums import clear, wait_turn
 from .records import AttentionCall, Block, Keys, Strided, item_of
-from .tiles import SEGMENT_DIM, SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
+from .tiles import SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
-from .vector_ir import EXP_KEYS, multiply_tile, products
+from .vector_ir import EXP_KEYS, all_products, multiply_tile
 from .work_queue import Work, update_atomic
 
 
@@ -103,15 +103,7 @@ def _set_weights(
     e: Emitter, call: SymmetricCall, block: Block, queries: Value, keys: Value, *, roots: bool, scales: bool
 ) -> None:
     """Set ``block.scores`` to the weights of a panel, followed by zeros up to a square."""
-
-    def multiply(first: Value | int, is_later: bool) -> None:
-        dim, at = e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
-        arrays = e.at(queries, first), keys + at, dim, call.factors + at
-        products(e, block, *arrays, width=e.tile.vectors, squares=True, add=is_later)
-
-    multiply(0, False)
-    with e.range(SEGMENT_DIM, call.head_dim, SEGMENT_DIM) as first:
-        multiply(first, True)
+    all_products(e, call, block, queries, keys, e.tile.vectors, squares=True)
     scores, size, unit = block.scores, e.lanes * e.itemsize, call.unit.astype(e.scalar)
     with e.loop(block.count * (e.tile.vectors * size), EXP_KEYS * size) as offset:
         exponents = [e.load(scores + offset, 0, j) for j in range(EXP_KEYS)]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
+from typing import Any
 
 # Keys in a cache block, a multiple of every ``keys`` below. With head dimension 64, 96 keys or values stay in a 48 KiB
 # first-level cache beside one panel of queries.
@@ -18,8 +20,6 @@ SPAN_KEYS = 1536
 MARGIN = 8.0
 # Longest dot product that is summed in one go: the error grows with the square root of the length.
 SEGMENT_DIM = 256
-# Gradients and top-k sum this many coordinates in one go, and only the further ones in segments.
-FIRST_SEGMENT_DIM = 1024
 # Upper bounds of a group: the query panels that stay in the second-level cache while all keys stream past them.
 GROUP_BYTES = 768 << 10
 GROUP_PANELS = 32
@@ -28,6 +28,11 @@ GROUP_PANELS = 32
 SHARING_PANELS = 4
 # Symmetric mode transposes squares of weights, and sums tiles of several squares from zero. A square is whole panels.
 SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS = 48, 192
+# A problem has at most one segment for every ``LEAST_KEYS`` keys. With ``MOST_ITEMS`` work items, there is no need to
+# divide the keys. The statistics of all segments take at most ``MOST_BYTES``.
+LEAST_KEYS, MOST_ITEMS, MOST_BYTES = 1 << 15, 64, 1 << 20
+# Segments are shorter if a step has only some of the keys.
+MIN_SEGMENT_KEYS = 1 << 12
 ALIGNMENT = 64
 # What scores are: products, products with a softcap, minus squared distances, or minus distances.
 PRODUCTS, CAPPED, SQUARES, DISTANCES = range(4)
@@ -52,9 +57,9 @@ class Tile:
     def itemsize(self) -> int:
         return 4 if self.dtype == "float32" else 8
 
-    def columns(self, value_dim: int) -> int:
+    def columns(self, value_dim: Any) -> Any:
         """Value columns of the transposed accumulator, padded to whole register tiles."""
-        return -(-value_dim // self.keys) * self.keys
+        return (value_dim + (self.keys - 1)) & -self.keys
 
     def scratch_bytes(self, rows: int, head_dim: int, value_dim: int, lean: bool = False) -> int:
         """Scratch of one thread in bytes: the panels of a work item, one block of scores, one block of values.
@@ -66,31 +71,29 @@ class Tile:
 
     def panel_bytes(self, panels: int, head_dim: int, value_dim: int) -> int:
         """The same for a work item of so many panels."""
-        columns = self.columns(value_dim)
-        elements = self.rows * (panels * (head_dim + columns + 3) + 4 + BLOCK_KEYS) + BLOCK_KEYS * columns
-        totals = 8 * self.rows * (panels * total_rows(self.itemsize, columns) + 2)
-        return elements * self.itemsize + totals + (BLOCK_KEYS + 2) * ALIGNMENT
+        layout = Layout(self, head_dim, value_dim)
+        elements = self.rows * (4 + BLOCK_KEYS) + BLOCK_KEYS * layout.columns
+        return panels * layout.size + elements * self.itemsize + 2 * 8 * self.rows + (BLOCK_KEYS + 2) * ALIGNMENT
 
 
-def total_rows(itemsize: int, columns: int) -> int:
-    """Number of float64 rows in the totals of a panel: acc, l, m and the unit of the sums.
+class Layout:
+    """The offsets of the panel arrays within the scratch of one panel, for integers or for values of compiled code.
 
-    If the arithmetic is float64 too, there are also the low-order parts of acc and l.
+    The queries come first. ``sums`` are l and then acc of the current span. ``high`` and ``low`` are their totals,
+    which are relative to ``top`` and multiplied by ``unit``, a power of 2.
     """
-    return columns + 3 if itemsize < 8 else 2 * columns + 4
+
+    def __init__(self, tile: Tile, head_dim: Any, value_dim: Any) -> None:
+        self.columns = tile.columns(value_dim)
+        row, wide_row, sums = tile.rows * tile.itemsize, tile.rows * 8, self.columns + 1
+        low_bytes = sums * wide_row if tile.itemsize == 8 else 0
+        sizes: Any = head_dim * row, row, row, sums * row, wide_row, wide_row, sums * wide_row, low_bytes
+        self.margins, self.m, self.sums, self.top, self.unit, self.high, self.low, self.size = accumulate(sizes)
 
 
-# Accumulators + query vectors + one broadcast fill the register file: 32 zmm, 16 ymm, 32 Neon registers.
-_TILES = {
-    ("avx512", "float32"): Tile("avx512", "float32", lanes=16, vectors=3, keys=8),
-    ("avx512", "float64"): Tile("avx512", "float64", lanes=8, vectors=3, keys=8),
-    ("avx2", "float32"): Tile("avx2", "float32", lanes=8, vectors=3, keys=4),
-    ("avx2", "float64"): Tile("avx2", "float64", lanes=4, vectors=3, keys=4),
-    ("neon", "float32"): Tile("neon", "float32", lanes=4, vectors=3, keys=8),
-    ("neon", "float64"): Tile("neon", "float64", lanes=2, vectors=3, keys=8),
-    ("sse2", "float32"): Tile("sse2", "float32", lanes=4, vectors=2, keys=4),
-    ("sse2", "float64"): Tile("sse2", "float64", lanes=2, vectors=2, keys=4),
-}
+# The bytes of a vector, and the vectors and keys of a tile. Accumulators, query vectors and one broadcast fill the
+# register file: 32 zmm, 16 ymm, 32 Neon registers.
+_FAMILIES = {"avx512": (64, 3, 8), "avx2": (32, 3, 4), "neon": (16, 3, 8), "sse2": (16, 2, 4)}
 
 
 @lru_cache
@@ -106,7 +109,8 @@ def instruction_set(triple: str, features: str) -> str:
 
 def tile_for(instruction_set: str, dtype: str) -> Tile:
     """The tile of a family ("avx512", "avx2", "neon", "sse2") for "float32" or "float64" arithmetic."""
-    return _TILES[instruction_set, dtype]
+    vector_bytes, vectors, keys = _FAMILIES[instruction_set]
+    return Tile(instruction_set, dtype, vector_bytes // (4 if dtype == "float32" else 8), vectors, keys)
 
 
 def group_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
@@ -129,7 +133,22 @@ def most_panels(tile: Tile, head_dim: int, value_dim: int) -> int:
 @lru_cache(maxsize=256)  # the planner needs it for every memory table
 def largest_scratch_bytes(dtype: str, rows: int, head_dim: int, value_dim: int, lean: bool = False) -> int:
     """Upper bound on the scratch of one thread over all instruction sets: a plan does not depend on the processor."""
-    return max(t.scratch_bytes(rows, head_dim, value_dim, lean) for (_, name), t in _TILES.items() if name == dtype)
+    return max(tile_for(family, dtype).scratch_bytes(rows, head_dim, value_dim, lean) for family in _FAMILIES)
+
+
+def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: int, step_keys: int) -> int:
+    """Return the number of keys of a segment, for a step with ``step_keys`` of the problem's ``key_tokens`` keys.
+
+    Threads share the keys of few rows in segments. These depend on shapes alone, and so do the bits of the result.
+
+    >>> tile = Tile("avx2", "float32", lanes=8, vectors=3, keys=4)
+    >>> [segment_keys(tile, heads, 1, 64, 10**7, keys) for heads, keys in ((1, 10**7), (1, 10**5), (64, 10**5))]
+    [156672, 4608, 100000]
+    """
+    items, state_bytes = heads * -(-rows // tile.rows), heads * rows * (value_dim + 2) * tile.itemsize
+    segments = min(key_tokens // LEAST_KEYS, step_keys // MIN_SEGMENT_KEYS)
+    segments = min(segments, MOST_ITEMS // items, MOST_BYTES // state_bytes)
+    return -(-step_keys // segments // 512) * 512 if segments > 1 else max(step_keys, 1)
 
 
 def symmetric_sizes(

@@ -9,8 +9,10 @@ import numpy as np
 from ...system.ir_builder import F64, Value
 from . import wide
 from .emitter import Emitter
-from .records import AttentionCall, Item
+from .records import AttentionCall, Item, JoinCall
 from .transpose_ir import gather, scatter
+
+TargetCall = AttentionCall | JoinCall
 
 
 class Factors(NamedTuple):
@@ -25,7 +27,7 @@ class Factors(NamedTuple):
 
 
 def merge_weights(
-    e: Emitter, call: AttentionCall, item: Item, row: Value, count: Value, base: Value, weights: Value, unit: Value
+    e: Emitter, call: TargetCall, item: Item, row: Value, count: Value, base: Value, weights: Value, unit: Value
 ) -> Factors:
     """Merge the sums of weights, ``weights / unit`` relative to ``base``, into m and l of ``count`` rows from ``row``.
 

@@ -24,7 +24,8 @@ import numpy as np
 
 from ...system.ir_builder import I64, Value, subroutine
 from .emitter import Emitter
-from .records import Block
+from .records import Block, Call
+from .tiles import SEGMENT_DIM
 from .visible import parts, sees
 
 # Exponentials that are computed side by side.
@@ -90,6 +91,24 @@ def products(
                 e.store(score := e.load(out, j, v) + sums[v] if add else sums[v], out, j, v)
                 best = e.maximum(score, best)
             e.store(best, maxima, 0, v)
+
+
+def all_products(
+    e: Emitter, call: Call, block: Block, queries: Value, keys: Value, vectors: Value | int,
+    *, squares: bool, is_long: bool = True, prefetches: bool = False,
+) -> None:  # fmt: skip
+    """``products`` for a panel of so many ``vectors``. Coordinates are summed in segments, if there may be several."""
+
+    def multiply(first: Value | int, add: bool) -> None:
+        dim, at = e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
+        for width in [vectors] if isinstance(vectors, int) else e.widths(vectors):
+            arrays = e.at(queries, first), keys + at, dim, call.factors + at
+            products(e, block, *arrays, width=width, squares=squares, add=add, prefetches=prefetches)
+
+    multiply(0, False)
+    if is_long:
+        with e.range(SEGMENT_DIM, call.head_dim, SEGMENT_DIM) as first:
+            multiply(first, True)
 
 
 @subroutine

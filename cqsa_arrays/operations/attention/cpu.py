@@ -18,12 +18,11 @@ from ...kernels.cpu import driver, join, self_test, symmetric
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
 from ...kernels.cpu.finalize import finalize_rows
+from ...kernels.cpu.reader import KeyStream
 from ...kernels.cpu.rows import suits
 from ...kernels.cpu.scores import score_block
-from ...kernels.cpu.segments import LEAST_KEYS, segment_keys
-from ...kernels.cpu.stream import KeyStream
 from ...kernels.cpu.thread_pool import load_queue
-from ...kernels.cpu.tiles import GROUP_PANELS, group_panels, room_panels
+from ...kernels.cpu.tiles import GROUP_PANELS, LEAST_KEYS, group_panels, room_panels, segment_keys
 from ...planner import Problem
 from ...planner.kernel import Block, Part, Slots
 from ...planner.symmetry import may_be_symmetric
@@ -77,7 +76,7 @@ class HostAttention(PanelKernel):
     """The HostKernel of attention, which is also a ``StreamingKernel``.
 
     ``shape`` is that of the longest chunk: (rows, D, Dv). ``key_tokens`` is the number of keys of the whole problem,
-    by which ``segments`` divides them between threads.
+    by which ``segment_keys`` divides them between threads.
     """
 
     def __init__(

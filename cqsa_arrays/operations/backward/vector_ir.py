@@ -15,7 +15,6 @@ NaN and infinities are 0, so that hidden pairs add exactly 0; visible ones have 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 
 import numpy as np
 from llvmlite import ir
@@ -24,9 +23,9 @@ from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.formula import Steps, formula
 from ...kernels.cpu.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
 from ...kernels.cpu.records import Block, Item, Keys, Panel, Strided
-from ...kernels.cpu.tiles import FIRST_SEGMENT_DIM, SEGMENT_DIM
+from ...kernels.cpu.tiles import SEGMENT_DIM
 from ...kernels.cpu.transpose_ir import gather, scatter, to_lanes, to_rows
-from ...kernels.cpu.vector_ir import multiply_tile, products, tile_scalars
+from ...kernels.cpu.vector_ir import all_products, multiply_tile, tile_scalars
 from ...kernels.cpu.work_queue import Work
 from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
 from .workspace import Scratch
@@ -45,16 +44,6 @@ class GradientCall(KeySumsCall):
 
 def _layout(e: Emitter, call: GradientCall) -> Scratch:
     return Scratch(e.tile.rows, e.itemsize, call.head_dim, call.value_dim)
-
-
-@contextmanager
-def _segments(e: Emitter, dim: Value) -> Iterator[tuple[Value, Value]]:
-    """Loop over the segments of a vector: yield the first coordinate and the length. Their rows stay in the cache."""
-    first = e.variable(0)
-    with e.repeat(lambda: first.value < dim):
-        length = e.minimum(dim - first.value, e.where(first.value == 0, FIRST_SEGMENT_DIM, SEGMENT_DIM))
-        yield first.value, length
-        first.value += length
 
 
 def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -> None:
@@ -107,12 +96,7 @@ def apply_slopes(
     """Multiply dS by the derivative ``steps`` of the score, at products or distances that are computed again."""
     layout, scratch, keys = _layout(e, call), block.scores, block.keys + block.offset * block.key_stride
     block.scores = bases = scratch + layout.slopes
-    with _segments(e, call.head_dim) as (first, dim):
-        arrays = e.at(panel.queries, first), keys + first * e.itemsize, dim, call.factors + first * e.itemsize
-        for add in (False, True):
-            with e.when(first > 0 if add else first == 0):
-                for width in e.widths(panel.vectors):
-                    products(e, block, *arrays, width=width, squares=squares, add=add)
+    all_products(e, call, block, panel.queries, keys, panel.vectors, squares=squares)
     block.scores, query, first_key = scratch, call.query_start + panel.first_row, block.start + block.offset
     with e.loop(panel.vectors) as v:
         slope = formula(e, steps, call.slope_parameters, call.first_head + item.head, query + v * e.lanes)
@@ -189,7 +173,8 @@ def _finish(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> None:
 def _value_products(e: Emitter, block: Block, grad: Value, out: Value, dim: Value, *, width: int) -> None:
     count, stride, scalars = block.count, block.value_stride, tile_scalars(e, width)
     values = block.values + block.offset * stride
-    with _segments(e, dim) as (d, length), e.loop(count, scalars) as first:
+    with e.loop(dim, SEGMENT_DIM) as d, e.loop(count, scalars) as first:  # the rows of a segment stay in the cache
+        length = e.minimum(dim - d, SEGMENT_DIM)
         pointers = e.following(values + d * e.itemsize, first, count, stride, scalars)
         tile, row = multiply_tile(e, pointers, e.itemsize, e.at(grad, d), length, width), e.at(out, first)
         with e.either(d == 0) as branches:
@@ -270,7 +255,8 @@ def _key_products(
     def factors(pair: Value, row: Value, j: int, v: int) -> tuple[Value, Value]:
         return pair, e.load(keys + at + stride * j, 0, v) - row if squares else row
 
-    with _segments(e, dim) as (first, length), e.loop(count, _tile_keys(e)) as key:
+    with e.loop(dim, SEGMENT_DIM) as first, e.loop(count, _tile_keys(e)) as key:
+        length = e.minimum(dim - first, SEGMENT_DIM)
         paired = first + ((length + (e.lanes - 1)) & -(2 * e.lanes))
         scalars = e.at(pairs, key), e.itemsize, e.tile.rows * e.itemsize
         for start, stop, width in ((first, paired, 2), (paired, first + length, 1)):

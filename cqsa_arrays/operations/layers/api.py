@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
+from numbers import Real
 from typing import Any
 
-from ...calls.arguments import shown, whole_number
+from ...calls.arguments import check_layout, checked_flag, shown, whole_number
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
+from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
 from ..entry import operation
 from .activations import ACTIVATIONS
-from .arguments import checked_number, layer_request, one_of, rotary_keywords, rotary_layer, with_norm
-from .dense import FeedForward, Linear, RotatedLinear
+from .dense import Dense, FeedForward, Linear, RotatedLinear
 from .function import function_request
+from .layer import Layer
 from .norm import Norm
+from .rotation import Rotary
+
+# Positions up to here are exact in float64, with room for the tokens.
+MAX_OFFSET = 1 << 52
+# What configurations of models call the same functions.
+OTHER_NAMES = {
+    "gelu_new": "gelu_tanh", "gelu_pytorch_tanh": "gelu_tanh", "gelu_fast": "gelu_tanh", "gelu_python": "gelu",
+    "swish": "silu", "layernorm": "layer", "layer_norm": "layer", "rmsnorm": "rms", "rms_norm": "rms",
+}  # fmt: skip
 
 
 @operation
@@ -89,9 +101,9 @@ def linear(
     """
     arrays = {"x": x, "weight": weight, "bias": bias, "residual": residual}
     arrays |= {"norm_weight": norm_weight, "norm_bias": norm_bias}
-    product = Linear() if rotary is None else _rotated(rotary_keywords(rotary, split_heads))
-    layer = with_norm(replace(product, given=("weight",)), norm, eps, arrays)
-    return layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    product = Linear() if rotary is None else _rotated(rotary, split_heads)
+    layer = _with_norm(replace(product, given=("weight",)), norm, eps, arrays)
+    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
 @operation
@@ -142,12 +154,12 @@ def feed_forward(
     """
     if gate is None and gate_bias is not None:
         raise ArgumentError("gate_bias", "a bias without a gate", "None", "Pass gate, too.")
-    products = FeedForward(given=("up", "down"), activation=one_of(activation, "activation", tuple(ACTIVATIONS)))
+    products = FeedForward(given=("up", "down"), activation=_one_of(activation, "activation", tuple(ACTIVATIONS)))
     arrays = {"x": x, "up": up, "down": down, "gate": gate, "residual": residual}
     arrays |= {"up_bias": up_bias, "down_bias": down_bias, "gate_bias": gate_bias}
     arrays |= {"norm_weight": norm_weight, "norm_bias": norm_bias}
-    layer = with_norm(products, norm, eps, arrays)
-    return layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    layer = _with_norm(products, norm, eps, arrays)
+    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
 @operation
@@ -186,9 +198,9 @@ def layer_norm(
     >>> cqsa.layer_norm(np.array([[1.0, 2.0, 3.0]])).round(3)
     array([[-1.225,  0.   ,  1.225]])
     """
-    layer = Norm(centered=True, eps=checked_number(eps, "eps", 0))
+    layer = Norm(centered=True, eps=_checked_number(eps, "eps", 0))
     arrays = {"x": x, "weight": weight, "bias": bias, "residual": residual}
-    return layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
 @operation
@@ -225,9 +237,9 @@ def rms_norm(
     >>> cqsa.rms_norm(np.array([[1.0, 7.0]])).round(3)
     array([[0.2, 1.4]])
     """
-    layer = Norm(centered=False, eps=checked_number(eps, "eps", 0))
+    layer = Norm(centered=False, eps=_checked_number(eps, "eps", 0))
     arrays = {"x": x, "weight": weight, "bias": bias, "residual": residual}
-    return layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
 @operation
@@ -275,8 +287,18 @@ def rotary(
     array([[1.   , 0.   ],
            [0.54 , 0.841]])
     """
-    layer, arrays = rotary_layer(base, frequencies, offset, interleaved, angle_dtype), {"x": x, "residual": residual}
-    return layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    if frequencies is not None:
+        if (values := read_whole(frequencies, "frequencies")).ndim != 1 or not values.size:
+            raise ArgumentError("frequencies", f"shape {values.shape}", "a vector", "Pass one number for each pair.")
+        frequencies = tuple(_checked_number(value, "frequencies") for value in values.tolist())
+    layer = Rotary(
+        base=_checked_number(base, "base", 1), frequencies=frequencies,
+        interleaved=checked_flag(interleaved, "interleaved"),
+        offset=whole_number(offset, "offset", -MAX_OFFSET, "It is the position of the first token.", MAX_OFFSET),
+        angle_dtype=_one_of(angle_dtype, "angle_dtype", ("float64", "float32")),
+    )  # fmt: skip
+    arrays = {"x": x, "residual": residual}
+    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
 
 
 @operation
@@ -339,5 +361,58 @@ def map_rows(
     )
 
 
-def _rotated(keywords: Mapping[str, Any]) -> Linear:
+def _rotated(keywords: Any, split_heads: int | None) -> Linear:
+    """Return the layer for the argument ``rotary`` of ``linear``."""
+    names = "base", "frequencies", "offset", "interleaved", "angle_dtype"
+    if not isinstance(keywords, Mapping) or keywords.keys() - names:
+        expected, remedy = f"a dict with any of {', '.join(names)}", "Pass {} for the defaults."
+        if isinstance(keywords, Mapping | Real) and not isinstance(keywords, bool):
+            remedy = "Pass rope_theta as {'base': value}, and a scaled or partial embedding as its 'frequencies'."
+        raise ArgumentError("rotary", f"{keywords!a:.80}", expected, remedy)
+    if split_heads is None:
+        raise ArgumentError("split_heads", "None", "the number of heads that rotary turns", "Pass it, too.")
     return RotatedLinear(**asdict(rotary.request(None, **keywords).reduction))
+
+
+def _with_norm(layer: Dense, norm: str | None, eps: float, arrays: Mapping[str, Any]) -> Dense:
+    """Return ``layer`` with the norm of its input, if the call asks for one."""
+    if norm is None and arrays["norm_weight"] is None and arrays["norm_bias"] is None:
+        return layer
+    return replace(layer, norm=_one_of(norm, "norm", ("layer", "rms")), eps=_checked_number(eps, "eps", 0))
+
+
+def _layer_request(
+    layer: Layer, arrays: Mapping[str, Any], split_heads: int | None, join_heads: bool, layout: str | None,
+    memory: int | str | None, device: str | Sequence[str], dtype: Any, out: Any, options: Options,
+) -> Request:  # fmt: skip
+    """Return the request of ``layer``, with the arguments that all layers have."""
+    check_layout(layout)
+    if split_heads is not None:
+        split_heads = whole_number(split_heads, "split_heads", 1, "Pass the number of heads.")
+    given = tuple(name for name, array in arrays.items() if name in layer.given or (array is not None and name != "x"))
+    layer = replace(
+        layer, given=given, split_heads=split_heads, join_heads=checked_flag(join_heads, "join_heads"),
+        tokens_first=split_heads is not None and "nh" in (layout or ""),
+    )  # fmt: skip
+    layout = None if split_heads and not join_heads else layout  # then it is that of the result alone
+    return Request(
+        reduction=layer, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options
+    ).with_arrays(arrays)
+
+
+def _checked_number(value: Any, argument: str, least: float = -math.inf) -> float:
+    """Return a finite number of at least ``least``."""
+    if isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value) and float(value) >= least:
+        return float(value)
+    expected = "a finite number" + f", at least {least}" * math.isfinite(least)
+    raise ArgumentError(argument, shown(value), expected, "Take it from the configuration of the model.")
+
+
+def _one_of(value: Any, argument: str, names: tuple[str, ...]) -> str:
+    """Return one of ``names``."""
+    if not isinstance(value, str) or value not in names:
+        remedy = "Choose one of these." if value is None or isinstance(value, str) else "Pass its name as text."
+        if (ours := OTHER_NAMES.get(str(value).lower(), str(value).lower())) in names:
+            remedy = f"Pass {ours!r}."
+        raise ArgumentError(argument, shown(value), f"one of {', '.join(map(repr, names))}", remedy)
+    return value

@@ -14,9 +14,8 @@ from ...kernels.cpu.descriptor import Descriptor
 from ...kernels.cpu.driver import ITEMS_PER_THREAD, Done, ItemProgress, work_items
 from ...kernels.cpu.panels import LAYER_BYTES
 from ...kernels.cpu.scores import score_block
-from ...kernels.cpu.segments import MIN_SEGMENT_KEYS
 from ...kernels.cpu.thread_pool import load_queue, run_items
-from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS
+from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS, MIN_SEGMENT_KEYS
 from ...planner import Problem
 from ...planner.kernel import Part
 from ...planner.sizes import Residency
@@ -26,8 +25,8 @@ from ...scoring.masking.intervals import Layers
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State
 from ..panels import PanelKernel, launches, score_variant
+from .candidates import SearchCall
 from .pairs import score_rows
-from .records import SearchCall
 from .search import search
 from .sizes import Scratch
 

@@ -6,7 +6,7 @@ from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.records import Block, Item, Layer, Panel, Reach
 from ...kernels.cpu.visible import find_visible, hide
 from ...system.ir_builder import I32, Value
-from .records import SearchCall
+from .candidates import SearchCall
 
 # Lanes sum so many coordinates from zero, which bounds the rounding error of long vectors.
 LANE_SEGMENT_DIM = 1024

@@ -21,9 +21,8 @@ from ...system.forks import preload
 from ..tiled import TiledReduction
 from .cuda import TopKVariant
 from .magnitudes import needs_float64
-from .ranking import best_of
-from .reference import expected_keys
-from .sizes import scratch_of
+from .reference import best_of, expected_keys
+from .sizes import Scratch
 
 MAX_COUNT = 1 << 40
 # Places of a state that are merged at once, which bounds NumPy's temporary arrays.
@@ -32,7 +31,7 @@ MERGED_PLACES = 1 << 11
 
 @dataclass(frozen=True)
 class TopK(TiledReduction):
-    """The ``count`` best keys of each query, in the order of ``ranking``. States are sorted between kernel calls."""
+    """The ``count`` best keys of each query, in the order of ``best_of``. States are sorted between kernel calls."""
 
     kind = "top_k"
     cuda_family = TopKVariant
@@ -64,19 +63,19 @@ class TopK(TiledReduction):
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         if gpu:
             return super().workspace(problem, sizes, gpu=gpu)
-        shape = sizes.threads, scratch_of(problem, sizes, self.count).size_bytes
+        shape = sizes.threads, Scratch(problem, sizes, self.count).size_bytes
         return (Buffer("scratch", "kernel scratch", MEMORY, shape, "uint8"),)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu:
             super().load(problem, sizes, gpu=gpu)
         else:
-            preload(f"{__package__}.cpu").load_kernel(problem, scratch_of(problem, sizes, self.count))
+            preload(f"{__package__}.cpu").load_kernel(problem, Scratch(problem, sizes, self.count))
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         from .cpu import HostTopK
 
-        return HostTopK(problem, sizes, scratch_of(problem, sizes, self.count), slots_of("scratch"))
+        return HostTopK(problem, sizes, Scratch(problem, sizes, self.count), slots_of("scratch"))
 
     def merge(self, state: State, other: State) -> State:
         *heads, rows, _ = state["scores"].shape

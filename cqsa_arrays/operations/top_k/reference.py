@@ -8,7 +8,19 @@ import numpy as np
 
 from ...planner.sample import Expected, Sample
 from ..exact import read_tokens, tiles_of_queries
-from .ranking import best_of
+
+
+def best_of(scores: np.ndarray, indices: np.ndarray, count: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the first ``count`` scores and indices along the last axis: NaN, then by falling score, then by index.
+
+    A score of -inf gets the index -1.
+
+    >>> best_of(np.array([1, -np.inf, 2, np.nan, 2]), np.arange(5), 5)[1]
+    array([ 3,  2,  4,  0, -1])
+    """
+    indices = np.where(scores == -np.inf, -1, indices)
+    order = np.lexsort((indices, -scores, ~np.isnan(scores)))[..., :count]
+    return np.take_along_axis(scores, order, -1), np.take_along_axis(indices, order, -1)
 
 
 def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:

@@ -16,8 +16,8 @@ from ...kernels.cpu.records import Block, Call, Item, Panel
 from ...kernels.cpu.tiles import SEGMENT_DIM
 from ...kernels.cpu.transpose_ir import to_lanes
 from ...system.ir_builder import Value
+from .candidates import Rows, SearchCall
 from .pairs import LANE_SEGMENT_DIM, key_scores
-from .records import Rows, SearchCall
 
 
 def relative_error(e: Emitter, call: Call) -> Value:

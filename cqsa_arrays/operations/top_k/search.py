@@ -17,9 +17,8 @@ from ...kernels.cpu.work_queue import Work
 from ...scoring.masking.base import FAR
 from ...system.ir_builder import I1, I32, I64, Value, subroutine
 from . import screen
-from .candidates import decode, encode, merge_into, partial_sort, state_entry
+from .candidates import Rows, SearchCall, decode, encode, merge_into, partial_sort, state_entry
 from .pairs import pair_score
-from .records import Rows, SearchCall
 from .sizes import ROW_BYTES
 
 # Rows take their last distances from one window of keys after the other, which stays in the third-level cache. Each

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
@@ -16,13 +16,20 @@ OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder", "power"}
 MAX_ENTRIES = 1 << 16
 # What an operation costs, in additions; others cost one.
 _COSTS = {"exp": 25, "log": 35, "tanh": 40, "sqrt": 10, "divide": 6}
-# The derivatives by each argument, from the value and the arguments; others are at most 1.
-_SLOPES: Mapping[str, Callable[..., tuple[Array, ...]]] = {
+# The derivatives by each argument, from the value and the arguments. A tie has the mean of both slopes.
+PARTIALS: Mapping[str, Callable[..., Sequence[Array]]] = {
+    "add": lambda *_: (1, 1),
+    "subtract": lambda *_: (1, -1),
+    "negative": lambda *_: (-1,),
     "multiply": lambda _value, a, b: (b, a),
-    "divide": lambda value, _a, b: (1 / b, value / b),
+    "divide": lambda value, _a, b: (1 / b, -value / b),
     "exp": lambda value, _a: (value,),
     "log": lambda _value, a: (1 / a,),
     "tanh": lambda value, _a: (1 - value * value,),
+    "sqrt": lambda value, a: (np.where(a == 0, 0, 0.5 / value),),
+    "absolute": lambda _value, a: (np.sign(a),),
+    **dict.fromkeys(("minimum", "maximum"), lambda value, a, b: [np.where(a == b, 0.5, x == value) for x in (a, b)]),
+    "where": lambda _value, condition, _a, _b: (0, condition != 0, condition == 0),
 }
 # Errors count as four standard deviations of random roundings, but a step is taken whole.
 _STEP = 4
@@ -87,7 +94,7 @@ def _inherited(name: str, value: Array, parts: tuple[Array, ...], sizes: tuple[A
             )
         case "sqrt":  # its slope at 0 is infinite
             return np.fmin(0.5 * sizes[0] / np.abs(value), np.sqrt(sizes[0] / unit))
-    slopes = _SLOPES[name](value, *parts) if name in _SLOPES else (1.0,) * len(parts)
+    slopes = PARTIALS[name](value, *parts) if name in PARTIALS and name != "absolute" else (1.0,) * len(parts)
     return sum(np.where(size == 0, 0, np.abs(slope) * size) for slope, size in zip(slopes, sizes, strict=True))
 
 

@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import math
 import threading
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
 
 from ....scoring.definitions import base_of
 from ....scoring.ranges import Range
-from ....scoring.scores.score import Score
+from ....scoring.scores.score import DotProduct, Score
 from ....system.maps import allocate
-from .rounding import ScoreRounding, key_hashes, score_sizes
+from ...exact import finite
+from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding
 
 MEASURE_TOKENS = 1024
 """Number of keys after which the running sum of values is measured."""
 
 REPEAT_TOKENS = 4096
 """Number of consecutive keys among which equal ones are searched."""
+
+# What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
+_ROUNDED_OF_DISTANCE = 4.0
+
+HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 
 
 class Scores(NamedTuple):
@@ -47,8 +55,24 @@ class BlockSums(threading.local):
         return base_of(score, queries, keys)
 
     def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
-        """Return the sizes of what is rounded on the way to ``base``."""
-        return score_sizes(score, queries, keys, base)
+        """Return the size of the numbers that are rounded on the way to ``base``, (g, R, n).
+
+        Of a dot product, these are its products and, D times, their running sum, which is measured after a quarter of
+        its terms, after half of them, and so on.
+        """
+        if not isinstance(score, DotProduct):
+            factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
+            return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
+        queries = score.scale * queries
+        query_unit, key_unit = (np.abs(finite(x)).max() or 1.0 for x in (queries, keys))  # squares stay in range
+        queries, keys = queries / query_unit, keys / key_unit
+        products = np.square(queries) @ np.square(keys).T
+        dim, partial, squares = keys.shape[1], np.zeros(products.shape), np.square(base / key_unit / query_unit)
+        for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
+            partial += queries[..., part] @ keys[:, part].T
+            squares += np.square(partial)
+        sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
+        return key_unit * query_unit * (np.sqrt(products) + sums)
 
     def largest(self, scores: np.ndarray) -> np.ndarray:
         """Return the largest score of each row."""
@@ -62,15 +86,17 @@ class BlockSums(threading.local):
         return weights, weights.sum(axis=2), value_sums
 
     def add_rounding(
-        self, rounding: ScoreRounding, pairs: Scores, shift: np.ndarray, weights: np.ndarray, keys: np.ndarray,
-        values: np.ndarray,
-    ) -> None:  # fmt: skip
+        self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
+    ) -> None:
         """Add the keys to the empty ``rounding``."""
-        rounding.add(pairs.scores, pairs.sizes, weights, keys, values)
+        rounding.add(pairs.scores, pairs.sizes, weights, buckets, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
-        """Return ``key_hashes``."""
-        return key_hashes(keys)
+        """Return a 64-bit hash of each of (n, D) keys, the same for equal keys."""
+        bits = np.ascontiguousarray(keys + 0.0).view(np.uint64)  # + 0.0 turns -0 into 0
+        bits ^= bits >> np.uint64(32)  # the lower half of a widened float16 is 0
+        mixed = bits @ hash_factors(keys.shape[1])
+        return (mixed ^ (mixed >> np.uint64(32))) * np.uint64(HASH_MULTIPLIER)
 
     def has_repeats(self, hashes: np.ndarray, first: np.ndarray) -> bool:
         """Whether a run of ``REPEAT_TOKENS`` hashes and the ``first`` ones, at most as many, hold a hash twice."""
@@ -85,3 +111,9 @@ def _weighted_sum(weights: np.ndarray, values: np.ndarray, visible: np.ndarray |
     # The weight 0 of a hidden key times its NaN or inf would be NaN: leave hidden keys out row by row.
     heads = zip(weights[..., part], np.broadcast_to(visible, weights.shape)[..., part], strict=True)
     return np.array([[row[keys] @ values[part][keys] for row, keys in zip(*head, strict=True)] for head in heads])
+
+
+@cache
+def hash_factors(dim: int) -> np.ndarray:
+    """Return an odd random number for each coordinate."""
+    return np.random.default_rng(0).integers(0, 1 << 63, dim, dtype=np.uint64) * np.uint64(2) + np.uint64(1)

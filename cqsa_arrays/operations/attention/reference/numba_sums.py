@@ -13,8 +13,8 @@ from ....kernels.plain.loops import FUSED, REORDERED, SPAN, transposed
 from ....scoring.definitions import bandwidths
 from ....scoring.scores.score import DotProduct, Score
 from ....system.compiled import cached_on_disk, compile_by_calling
-from .block_sums import MEASURE_TOKENS, REPEAT_TOKENS, BlockSums, Scores
-from .rounding import GROUPS, HASH_MULTIPLIER, PARTIAL_SUMS, ROUNDING, ScoreRounding, hash_factors
+from .block_sums import HASH_MULTIPLIER, MEASURE_TOKENS, REPEAT_TOKENS, BlockSums, Scores, hash_factors
+from .rounding import GROUPS, PARTIAL_SUMS, ROUNDING, ScoreRounding
 
 _LARGEST, _TINY = sys.float_info.max, sys.float_info.min
 # Below this exponent, weights are 0.
@@ -68,14 +68,13 @@ class NumbaSums(BlockSums):
         return weights.reshape(visible.shape), weight_sum, value_sums.reshape(len(value_sums), *shift.shape, -1)
 
     def add_rounding(
-        self, rounding: ScoreRounding, pairs: Scores, shift: np.ndarray, weights: np.ndarray, keys: np.ndarray,
-        values: np.ndarray,
-    ) -> None:  # fmt: skip
+        self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
+    ) -> None:
+        shift = rounding.largest[..., 0]
         sizes = pairs.sizes if np.shape(pairs.sizes) == weights.shape else np.broadcast_to(pairs.sizes, weights.shape)
         dim, unit = values.shape[1], float(np.max([values.max(initial=0), -values.min(initial=0)]))
         lse, sums = np.zeros(shift.shape), np.zeros((2, *shift.shape, dim + 2))
         groups = np.zeros((2 * GROUPS * rounding.repeats, dim + 1, *shift.shape))
-        buckets = (self.hashes(keys) >> np.uint64(59)).astype(np.int64) if rounding.repeats else np.empty(0, np.int64)
         is_done = (unit == 0 or 1e-100 < unit < 1e100) and rounding_sums(
             _matrix(pairs.scores), _matrix(sizes), _matrix(weights), shift.flatten(), values, buckets,
             rounding.score_error, lse.ravel(), sums.reshape(2, shift.size, -1),
@@ -84,7 +83,7 @@ class NumbaSums(BlockSums):
         if is_done:
             rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), float(unit > 0))
         else:  # the squares of the values need a unit, or errors are beyond first order
-            super().add_rounding(rounding, pairs, shift, weights, keys, values)
+            super().add_rounding(rounding, pairs, weights, buckets, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
         key_hashes(keys.view(np.uint64), hash_factors(keys.shape[1]), out := np.empty(len(keys), np.uint64))

@@ -5,12 +5,8 @@ This is a part of the float64 reference; docs/design/exactness.md derives the fo
 
 from __future__ import annotations
 
-import math
-from functools import cache
-
 import numpy as np
 
-from ....scoring.scores.score import DotProduct, Score
 from ...exact import finite, norms
 
 # Number of standard deviations that the rounding error of a score may have.
@@ -31,32 +27,7 @@ GROUPS = 16
 # Relative error of a sum of squared distances computed as sum |v|^2 - 2 o . sum v + |o|^2.
 _SQUARES = 1e-14
 
-HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _ALL = slice(None)
-
-# What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
-_ROUNDED_OF_DISTANCE = 4.0
-
-
-def score_sizes(score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
-    """Return the size of the numbers that are rounded on the way to ``base``, (g, R, n), the ``base_of`` the vectors.
-
-    Of a dot product, these are its products and, D times, their running sum, which is measured after a quarter of its
-    terms, after half of them, and so on.
-    """
-    if not isinstance(score, DotProduct):
-        factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
-        return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
-    queries = score.scale * queries
-    query_unit, key_unit = (np.abs(finite(x)).max() or 1.0 for x in (queries, keys))  # squares stay in range
-    queries, keys = queries / query_unit, keys / key_unit
-    products = np.square(queries) @ np.square(keys).T
-    dim, partial, squares = keys.shape[1], np.zeros(products.shape), np.square(base / key_unit / query_unit)
-    for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
-        partial += queries[..., part] @ keys[:, part].T
-        squares += np.square(partial)
-    sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
-    return key_unit * query_unit * (np.sqrt(products) + sums)
 
 
 class ScoreRounding:
@@ -68,7 +39,7 @@ class ScoreRounding:
     """
 
     def __init__(self, largest: np.ndarray, value_dim: int, arithmetic: str, *, repeats: bool) -> None:
-        self._largest, self.score_error = largest[..., None], SCORE_ERROR[arithmetic]
+        self.largest, self.score_error = largest[..., None], SCORE_ERROR[arithmetic]
         self._value_unit = 0.0  # the first value that is not 0 sets it
         self.repeats, shape = repeats, largest.shape
         self._running, self._lse = np.zeros(shape), np.zeros(shape)
@@ -97,19 +68,20 @@ class ScoreRounding:
             self._groups[:, :, rows] += groups
 
     def add(
-        self, scores: np.ndarray, sizes: np.ndarray, weights: np.ndarray, keys: np.ndarray, values: np.ndarray
+        self, scores: np.ndarray, sizes: np.ndarray, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
     ) -> None:
-        """Add ``keys`` (n, D) and ``values`` (n, Dv), with their scores and exp(score - largest), (g, R, n).
+        """Add ``values`` (n, Dv), with their scores and exp(score - largest), (g, R, n).
 
-        ``sizes`` are those of the numbers that were rounded on the way to the scores.
+        ``sizes`` are those of the numbers that were rounded on the way to the scores. If keys repeat, ``buckets`` has a
+        random number below ``2 * GROUPS`` for each, the same for equal keys.
         """
         seen = scores > -np.inf
         # A bias of finfo(float64).min hides a key: an overflow here would make it count.
-        sizes = np.minimum(sizes + np.abs(scores) + np.abs(self._largest), np.finfo(np.float64).max)
+        sizes = np.minimum(sizes + np.abs(scores) + np.abs(self.largest), np.finfo(np.float64).max)
         error = np.where(seen, self.score_error * sizes, 0.0)
         grown = weights * (1 + error)
         if not error.max() < 0.5:  # also where it is NaN
-            grown = np.where(error < 0.5, grown, np.exp(np.minimum(scores - self._largest + error, 0.0)))
+            grown = np.where(error < 0.5, grown, np.exp(np.minimum(scores - self.largest + error, 0.0)))
         self._lse += (grown * error).sum(axis=2)
         values = finite(values)
         self._value_unit = self._value_unit or float(np.abs(values).max())
@@ -117,17 +89,11 @@ class ScoreRounding:
         columns = np.column_stack([values, np.ones(len(values)), np.square(values).sum(axis=1)])
         changes = grown * np.minimum(error, 1.0)
         both = np.square(np.stack([changes, weights]))
-        self._sums += (both.reshape(-1, len(keys)) @ columns).reshape(self._sums.shape)
-        if len(self._groups):
-            self._add_groups(changes, keys, columns[:, :-1])
-
-    def _add_groups(self, changes: np.ndarray, keys: np.ndarray, columns: np.ndarray) -> None:
-        """Add to the sums with random signs, whose squares are on average the sum of squares over distinct keys."""
-        hashes = key_hashes(keys)
-        group, sign = (hashes >> np.uint64(60)).astype(np.int64), 1.0 - 2.0 * ((hashes >> np.uint64(59)) & np.uint64(1))
+        self._sums += (both.reshape(-1, len(values)) @ columns).reshape(self._sums.shape)
+        # With random signs, the squares of these sums are on average the sum of squares over distinct keys.
         for number, sums in enumerate(self._groups):
-            own = group == number
-            sums += changes[..., own] @ (sign[own, None] * columns[own])
+            own = buckets // 2 == number
+            sums += (changes[..., own] * (1 - 2 * (buckets[own] % 2))) @ columns[own, :-1]
 
     def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
         """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
@@ -138,20 +104,6 @@ class ScoreRounding:
             changed = np.maximum(changed, norms(np.moveaxis(groups, 0, -1)))
         is_finite = np.isfinite(lse) & np.isfinite(out).all(axis=2)
         return np.where(is_finite, np.array([unit * changed, self._lse, unit * whole, self._running]) / weight_sum, 0.0)
-
-
-@cache
-def hash_factors(dim: int) -> np.ndarray:
-    """Return an odd random number for each coordinate."""
-    return np.random.default_rng(0).integers(0, 1 << 63, dim, dtype=np.uint64) * np.uint64(2) + np.uint64(1)
-
-
-def key_hashes(keys: np.ndarray) -> np.ndarray:
-    """Return a 64-bit hash of each of (n, D) keys, the same for equal keys."""
-    bits = np.ascontiguousarray(keys + 0.0).view(np.uint64)  # + 0.0 turns -0 into 0
-    bits ^= bits >> np.uint64(32)  # the lower half of a widened float16 is 0
-    mixed = bits @ hash_factors(keys.shape[1])
-    return (mixed ^ (mixed >> np.uint64(32))) * np.uint64(HASH_MULTIPLIER)
 
 
 def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:

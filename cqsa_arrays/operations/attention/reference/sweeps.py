@@ -68,11 +68,12 @@ class HeadReference:
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> list[_Sums]:
             keys, values = self.read("k", block.tokens), self.read("v", block.tokens)
+            buckets = (self.steps.hashes(keys) >> np.uint64(59) if repeats else np.empty(0)).astype(np.int64)
             sums: list[_Sums] = []
             for rows, pairs in self._scores(block, keys, SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0):
                 weights, of_weights, of_values = self.steps.sums(pairs, shift[:, rows], values)
                 if (own := self._rounding(shift[:, rows], repeats)) is not None:
-                    self.steps.add_rounding(own, pairs, shift[:, rows], weights, keys, values)
+                    self.steps.add_rounding(own, pairs, weights, buckets, values)
                 sums.append((rows, of_weights, of_values, own))
             return sums
 
