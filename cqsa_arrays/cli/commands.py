@@ -1,15 +1,17 @@
-"""The subcommands of ``cqsa``. Each takes the parsed arguments, prints its result, and returns True for success.
+"""The subcommands of ``cqsa``. Each takes the parsed arguments and prints its result.
 
-Those that check a result return the verdict instead: "passed", "undetermined" or "failed".
+One that has no plain success returns its outcome, a key of ``main.EXIT_CODES``.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
+import sys
+import time
 from argparse import Namespace
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, fields
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -33,6 +35,7 @@ from ..durable.conversion import convert as copy_arrays
 from ..durable.setup import BEGIN
 from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
+from ..plotting.figures import use_agg_backend
 from ..proof.comparison import Verdict
 from ..proof.device_check import check_devices
 from ..proof.partial import verify_partial
@@ -44,52 +47,50 @@ from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
 from .completion import script
 from .parser import build_parser
+from .process import REASONS
 from .requests import request_of
-from .signals import REASONS
-from .watching import watch
+
+WATCH_EVERY_S = 3.0
 
 
 def _text(arguments: Namespace, report: Any) -> str:
     return report.to_json() if arguments.json else str(report)
 
 
-def attend(arguments: Namespace) -> bool:
-    """Start or continue the job that writes the output file, and print a summary."""
+def attend(arguments: Namespace) -> None:
+    """Start or continue the job that writes the output file, or only begin it, and print a summary."""
     if arguments.prepare:
-        return _prepare(arguments)
-    _run(request_of(arguments, progress=not arguments.quiet), arguments)
-    return True
+        _prepare(arguments)
+    else:
+        _run(request_of(arguments, progress=not arguments.quiet), arguments)
 
 
-def operation(arguments: Namespace) -> bool:
+def operation(arguments: Namespace) -> None:
     """Run the job of another operation as ``attend`` does, or print its plans."""
     if not arguments.dry_run:
         return attend(arguments)
-    plans = plan_call(request_of(arguments, progress=False))
+    plans = plan_call(request_of(arguments))
     if arguments.json:
         print(json.dumps({"passes": [json.loads(one.to_json()) for one in plans]}, indent=1))
     else:
         print(*plans, sep="\n\n")
-    return True
 
 
-def resume(arguments: Namespace) -> bool:
+def resume(arguments: Namespace) -> None:
     """Continue an unfinished job. If it is finished, print its status."""
     if (found := finished(arguments.out)) is None:
         try:
-            _run(resumed(arguments.out, **_changes(arguments)), arguments)
-            return True
+            return _run(resumed(arguments.out, **_changes(arguments)), arguments)
         except (ArgumentError, StorageError):
             if (found := finished(arguments.out)) is None:  # otherwise another process has finished it
                 raise
     if arguments.json or not arguments.quiet:
         print(_text(arguments, found))
-    return True
 
 
-def _prepare(arguments: Namespace) -> bool:
+def _prepare(arguments: Namespace) -> None:
     """Begin the job, and compute nothing."""
-    ended, first = work_on(request_of(arguments, progress=False), BEGIN, _stop(arguments), REASONS)
+    ended, first = work_on(request_of(arguments), BEGIN, _stop(arguments), REASONS)
     if arguments.json:
         print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first.to_dict()}))
     elif not arguments.quiet:
@@ -97,20 +98,18 @@ def _prepare(arguments: Namespace) -> bool:
         to_do = f"{counted(ended.left, 'lane')} to compute" if ended.left else "all lanes are done"
         hint = "" if finished(arguments.out) else f"; each worker runs: cqsa resume {out}"
         print(f"{out}: {to_do}{hint}")
-    return True
 
 
-def lane(arguments: Namespace) -> bool | str:
+def lane(arguments: Namespace) -> str | None:
     """Run a lane of a job, and print how many are left."""
-    ended = take_lane(
-        arguments.out, Share(1, arguments.lane), **_changes(arguments), stop=_stop(arguments), signals=REASONS
-    )
+    share = Share(1, arguments.lane)
+    ended = take_lane(arguments.out, share, **_changes(arguments), stop=_stop(arguments), signals=REASONS)
     done = lane_of(ended, arguments.lane)
     if arguments.json:
         print(json.dumps({"out": arguments.out, "lane": done, "left": ended.left, **asdict(ended.report)}))
     elif not arguments.quiet:
         print(f"{_lane_summary(ended, done)}; {_what_is_left(ended, one_line(arguments.out))}")
-    return "no lane" if done is None else True
+    return "no lane" if done is None else None
 
 
 def _lane_summary(ended: Ended, done: int | None) -> str:
@@ -170,7 +169,7 @@ def _summary(report: RunReport, plan: Plan) -> str:
     ) + (f"\nskipped {plan.problem.skipping}: {plan.problem.pairs:.3g} pairs are left" if plan.problem.skipping else "")
 
 
-def submit(arguments: Namespace) -> bool:
+def submit(arguments: Namespace) -> None:
     """Write a script for SLURM, and submit it if asked."""
     array = task_array(
         arguments.out, tasks=arguments.tasks, cpus=arguments.cpus, time_s=arguments.time_s,
@@ -179,29 +178,41 @@ def submit(arguments: Namespace) -> bool:
     script, tasks = write_script(array), counted(array.tasks, "task")
     done = submit_script(script) if arguments.go else f"{one_line(script)}: submit it with sbatch"
     print(f"{done}, {tasks}")
-    return True
 
 
-def status(arguments: Namespace) -> bool:
-    """Print the status of a job."""
-
+def status(arguments: Namespace) -> None:
+    """Print the status of a job, once or again and again."""
     if arguments.watch:
-        watch(partial(job_status, arguments.out), partial(_text, arguments))
+        with suppress(KeyboardInterrupt):
+            _watch(arguments)
     else:
         print(_text(arguments, job_status(arguments.out)))
-    return True
 
 
-def plan(arguments: Namespace) -> bool:
+def _watch(arguments: Namespace) -> None:
+    """Print the status until the job is finished, in place if standard output is a terminal."""
+    height = 0
+    while True:
+        text = _text(arguments, now := job_status(arguments.out))
+        # Move the cursor to the first line of the last text, and clear from there on.
+        print(f"\x1b[{height}F\x1b[J{text}" if height else text, flush=True)
+        if now.finished:
+            return
+        if sys.stdout.isatty():
+            columns = shutil.get_terminal_size().columns
+            height = sum(max(1, -(-len(line) // columns)) for line in text.splitlines())
+        time.sleep(WATCH_EVERY_S)
+
+
+def plan(arguments: Namespace) -> None:
     """Print the plan."""
-    [chosen] = plan_call(request_of(arguments, progress=False))
+    [chosen] = plan_call(request_of(arguments))
     expected = None if arguments.workers is None else forecast(chosen, arguments.workers)
     if arguments.json:
         more = {} if expected is None else {"workers": asdict(expected)}
         print(json.dumps({**json.loads(chosen.to_json()), **more}, indent=1))
     else:
         print(chosen, *([] if expected is None else ["", expected]), sep="\n")
-    return True
 
 
 def verify(arguments: Namespace) -> Verdict:
@@ -235,15 +246,15 @@ def compare(arguments: Namespace) -> Verdict:
     return report.verdict
 
 
-def make(arguments: Namespace) -> bool:
+def make(arguments: Namespace) -> None:
     """Write synthetic inputs, and print what the file holds."""
     spec = InputSpec(**{field.name: getattr(arguments, field.name) for field in fields(InputSpec)})
     with closing(ProgressBar(spec.size_bytes, spec.size_bytes, what="make", unit="B")) as bar:
         make_inputs(arguments.path, spec, overwrite=arguments.overwrite, progress=lambda done, _: bar.reach(done))
-    return _list_new_file(arguments, arguments.path)
+    print(_text(arguments, describe(arguments.path, locking=arguments.locking)))
 
 
-def convert(arguments: Namespace) -> bool:
+def convert(arguments: Namespace) -> None:
     """Copy arrays to a new file, and print what it holds."""
     arrays = _to_convert(arguments)
     with ExitStack() as stack:
@@ -256,7 +267,7 @@ def convert(arguments: Namespace) -> bool:
             sources, arguments.out, inputs=inputs, dtype=dtype, overwrite=arguments.overwrite,
             progress=lambda done, _: bar.reach(done),
         )  # fmt: skip
-    return _list_new_file(arguments, arguments.out)
+    print(_text(arguments, describe(arguments.out, locking=arguments.locking)))
 
 
 def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
@@ -277,7 +288,7 @@ def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
     return arrays
 
 
-def info(arguments: Namespace) -> bool:
+def info(arguments: Namespace) -> None:
     """Print the data sets of a file, and what it costs to read them."""
     found = describe(arguments.path, locking=arguments.locking)
     cost = reading_cost(found, arguments.locking)
@@ -285,19 +296,11 @@ def info(arguments: Namespace) -> bool:
         print(json.dumps({**asdict(found), "reading": cost and asdict(cost)}, indent=2))
     else:
         print(found, *([] if cost is None else [cost]), sep="\n")
-    return True
-
-
-def _list_new_file(arguments: Namespace, path: str) -> bool:
-    """Print the data sets of a file that was written."""
-    print(_text(arguments, describe(path, locking=arguments.locking)))
-    return True
 
 
 def demo(arguments: Namespace) -> Verdict:
     """Run the demonstration on real data."""
     from ..demo import run_demo
-    from ..plotting.figures import use_agg_backend
 
     use_agg_backend()
     report = run_demo(
@@ -307,32 +310,26 @@ def demo(arguments: Namespace) -> Verdict:
     return report.verdict
 
 
-def completion(arguments: Namespace) -> bool:
+def completion(arguments: Namespace) -> None:
     """Print a shell completion script."""
     print(script(build_parser(), arguments.shell), end="")
-    return True
 
 
-def plot(arguments: Namespace) -> bool:
+def plot(arguments: Namespace) -> None:
     """Draw what another command has written as JSON."""
-    from ..plotting.figures import use_agg_backend
     from ..plotting.timeline import plot_file
 
     use_agg_backend()
     plot_file(arguments.path, arguments.out)
-    return True
 
 
-def doctor(arguments: Namespace) -> bool:
+def doctor(arguments: Namespace) -> str | None:
     """Print what this machine offers, or check its devices."""
-    if arguments.check:
-        print(_text(arguments, checks := check_devices(measure=not arguments.quick)))
-        return checks.passed
-    print(_text(arguments, examine(measure=not arguments.quick)))
-    return True
+    report: Any = (check_devices if arguments.check else examine)(measure=not arguments.quick)
+    print(_text(arguments, report))
+    return "failed" if arguments.check and not report.passed else None
 
 
-def tune(arguments: Namespace) -> bool:
+def tune(arguments: Namespace) -> None:
     """Try some plans, and print how long each has taken."""
-    print(_text(arguments, try_plans(request_of(arguments, progress=False))))
-    return True
+    print(_text(arguments, try_plans(request_of(arguments))))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .suggesting import Parser
-from .values import DTYPE, LAYOUT, NUMBER, PLACE, WHOLE, Kind, floats, numbers, window
+from .values import DTYPE, FLOATS, LAYOUT, NUMBER, NUMBERS, PLACE, WHOLE, WINDOW
 
 LAYOUT_DEFAULT = "the data sets' attribute, or by number of dimensions"
 
@@ -44,17 +44,17 @@ def _add_scores(parser: Parser) -> None:
         "--offset", WHOLE, "shift the queries by N tokens, for --causal, --window, --alibi and --relative-bias; without"
         " these, query i sees only the keys j <= i + N", "0",
     )  # fmt: skip
-    add("--window", Kind("LEFT,RIGHT", window), "query i sees only LEFT keys before it and RIGHT after it", "all keys")
+    add("--window", WINDOW, "query i sees only LEFT keys before it and RIGHT after it", "all keys")
     text = "number of keys before the padding, one or one per batch entry, or FILE.h5:/PATH"
-    add("--lengths", Kind("N,...", numbers), text, "all keys", dest="keys")
+    add("--lengths", NUMBERS, text, "all keys", dest="keys")
     add("--mask", PLACE, "booleans or 0/1 (batch, heads, queries, keys), true where a key is seen", "all keys")
     add("--scale", NUMBER, "factor of the scores q.k", "1/sqrt(head dim)")
     add("--softcap", NUMBER, "limit scores to X: a score s becomes X tanh(s / X)", "no limit")
     for name, weight in (("gaussian", "exp(-(distance / H)^2 / 2)"), ("laplacian", "exp(-distance / H)")):
         text = f"weight points by {weight} instead of products: one bandwidth, or one for each coordinate"
-        add(f"--{name}", Kind("H,...", floats), text, "products")
+        add(f"--{name}", FLOATS._replace(metavar="H,..."), text, "products")
     add(
-        "--alibi", Kind("X,...", floats), "subtract X times the distance of query and key from their score: a number,"
+        "--alibi", FLOATS, "subtract X times the distance of query and key from their score: a number,"
         " one for each head, or FILE.h5:/PATH", "0", dest="slopes",
     )  # fmt: skip
     add(

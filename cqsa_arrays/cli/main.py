@@ -15,33 +15,32 @@ import shlex
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, one_line
 from ..system.limits import own_limits
+from . import process
 from .options import OPERATIONS
 from .parser import build_parser, check_not_empty, parsed
-from .process import limit_reservations, memory_was_refused, refusal_message
-from .signals import INTERRUPTED_BY, TERMINATED_BY, Termination
 from .spelling import message_for
-from .standard_streams import flush_streams, print_error, replace_closed_streams
 
 RUNS_JOBS = ("attend", "resume", "lane", *OPERATIONS)
-DONE, FAILED, ERROR, UNFINISHED, UNDETERMINED, NO_LANE, INTERRUPTED, OUTPUT_CLOSED, TERMINATED = (
-    0, 1, 2, 3, 4, 5, 130, 141, 143
-)  # fmt: skip
+DONE, ERROR, UNFINISHED, NO_LANE, INTERRUPTED, OUTPUT_CLOSED, TERMINATED = 0, 2, 3, 5, 130, 141, 143
+# By the outcome of a subcommand, or the reason for which its job has stopped.
 EXIT_CODES = {
-    True: DONE, False: FAILED, "passed": DONE, "failed": FAILED, "undetermined": UNDETERMINED, "no lane": NO_LANE,
+    None: DONE, "passed": DONE, "failed": 1, "undetermined": 4, "no lane": NO_LANE,
+    process.INTERRUPTED_BY: INTERRUPTED, process.TERMINATED_BY: TERMINATED,
 }  # fmt: skip
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run ``cqsa`` with ``argv``, by default the arguments of the process, and return the exit code."""
     began = time.monotonic()
-    replace_closed_streams()
+    process.replace_closed_streams()
     try:
         return _main(argv, began)
     finally:
-        flush_streams()
+        process.flush_streams()
 
 
 def _main(argv: Sequence[str] | None, began: float) -> int:
@@ -51,10 +50,10 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
     _log_to_stderr()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # for names in files that this terminal cannot encode
-    arguments.termination = Termination(TERMINATED)
+    arguments.termination = process.Termination(TERMINATED)
     try:
         if arguments.command in RUNS_JOBS or own_limits():  # OpenBLAS ends the process if it cannot reserve memory
-            limit_reservations()
+            process.limit_reservations()
         check_not_empty(parser, arguments)
         from . import commands
         from .trial import try_inputs
@@ -68,7 +67,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         return DONE
     except JobStopped as error:
         _print_error(arguments, f"{error}{_resume_hint(arguments)}")
-        return {INTERRUPTED_BY: INTERRUPTED, TERMINATED_BY: TERMINATED}.get(str(error), UNFINISHED)
+        return EXIT_CODES.get(str(error), UNFINISHED)
     except CqsaError as error:
         message = message_for(error, parser, arguments)
         hint = "" if str(START_OVER) in str(error) else _resume_hint(arguments)
@@ -81,8 +80,8 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
     except BrokenPipeError:
         return OUTPUT_CLOSED  # the reader has ended, as in `cqsa info x.h5 | head`
     except Exception as error:
-        if memory_was_refused(error):
-            message = refusal_message(error)
+        if process.memory_was_refused(error):
+            message = process.refusal_message(error)
         elif isinstance(error, OSError):  # from a disk or directory, with no message of ours
             where = "" if error.filename is None else f"{error.filename}: "
             message = f"{where}{error.strerror or error}"
@@ -93,24 +92,20 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
 
 
 def _print_error(arguments: argparse.Namespace, message: str) -> None:
-    """Print ``message`` on one line of standard error."""
-    print_error(f"cqsa {arguments.command}: {one_line(message)}")
+    """Print ``message`` on one line of standard error. If that fails, the exit code stays."""
+    with suppress(OSError):
+        print(f"cqsa {arguments.command}: {one_line(message)}", file=sys.stderr)
 
 
 def _resume_hint(arguments: argparse.Namespace) -> str:
     """Return how to resume the job that the command has left unfinished; "" if there is none."""
-    out = getattr(arguments, "out", None)
-    if arguments.command not in RUNS_JOBS or out is None:
-        return ""
-    try:
-        from ..durable.call_record import is_unfinished  # slow to import, as the commands are
+    if arguments.command in RUNS_JOBS:
+        with suppress(MemoryError):  # possibly the error that is being reported
+            from ..durable.call_record import is_unfinished  # slow to import, as the commands are
 
-        unfinished = is_unfinished(os.path.realpath(out))
-    except MemoryError:  # possibly the error that is being reported
-        return ""
-    if not unfinished:
-        return ""
-    return f"; committed work is kept, continue with: cqsa resume {one_line(shlex.quote(out))}"
+            if is_unfinished(os.path.realpath(arguments.out)):
+                return f"; committed work is kept, continue with: cqsa resume {one_line(shlex.quote(arguments.out))}"
+    return ""
 
 
 class _OneLine(logging.Formatter):

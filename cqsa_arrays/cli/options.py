@@ -26,7 +26,7 @@ def _attend(parser: Parser) -> None:
 
 def _operation(parser: Parser, command: Command) -> None:
     for flag, settings in command.options.items():
-        converter = {"type": getattr(values, settings["type"])} if "type" in settings else {}
+        converter = {"type": getattr(values, settings["type"].upper()).convert} if "type" in settings else {}
         parser.add_argument(flag, **{**settings, **converter})
     add_inputs(parser, command.arrays, command.lacks)
     parser.add_flag("--plan", "only show the plan of each pass", dest="dry_run")

@@ -1,19 +1,44 @@
-"""Memory limits of the command's process: reserve little besides the budget, and report refused memory in one line."""
+"""The command's process: its signals, its memory limits, and standard streams that are closed or full."""
 
 from __future__ import annotations
 
 import errno
 import mmap
 import os
+import signal
 import sys
 import threading
+from contextlib import suppress
+from types import FrameType
 
+# Reasons to stop a job. They are printed, and decide the exit code. A second signal ends it at once.
+INTERRUPTED_BY, TERMINATED_BY = "interrupted", "terminated"
+REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, signal.SIGTERM: TERMINATED_BY, signal.SIGHUP: TERMINATED_BY}
 # ulimit -d counts the whole stack that a thread reserves, by default 8 MiB. Our threads use 0.1 MiB of it.
 STACK_BYTES = 1 << 20
 # Memory that Python and the libraries of a job reserve. With less, each would fail to load with its own message.
 LIBRARIES_BYTES = 96 << 20
 # Messages of errors that mean refused memory but are not MemoryError: from loading libraries and starting threads.
 REFUSALS = ("failed to map segment", "cannot allocate memory", "can't start new thread")
+
+
+class Termination:
+    """Makes SIGTERM and SIGHUP raise SystemExit with ``code``, so that unfinished files are removed.
+
+    A library may swallow the exception, in a callback or while it is imported. ``reason`` stays set, so that a job can
+    check it before it starts.
+    """
+
+    def __init__(self, code: int) -> None:
+        self._code = code
+        self.reason: str | None = None
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
+                signal.signal(number, self._handle)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        self.reason = REASONS[number]
+        raise SystemExit(self._code)
 
 
 def limit_reservations() -> None:
@@ -47,3 +72,28 @@ def refusal_message(error: BaseException) -> str:
     """Return a message about refused memory: what was asked for, if that is known, and what to do."""
     details = " ".join(str(error).split()) if isinstance(error, MemoryError) else ""
     return f"{details or 'the system refused memory'}. Raise the memory limit of this process, or lower --memory."
+
+
+def replace_closed_streams() -> None:
+    """Open the null device for each standard stream that is closed, as daemons and some schedulers leave them.
+
+    Otherwise the next file that is opened would get the descriptor of that stream, and libraries would print into it.
+    """
+    for name in ("stdin", "stdout", "stderr"):  # in this order: open() takes the lowest free descriptor
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, "r" if name == "stdin" else "w"))  # noqa: SIM115 - never closed
+
+
+def flush_streams() -> None:
+    """Flush standard output and error, and discard what cannot be written.
+
+    Otherwise Python would try again when it exits, and replace our exit code.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:
+            with suppress(OSError):  # a stream without a file descriptor
+                null = os.open(os.devnull, os.O_WRONLY)
+                os.dup2(null, stream.fileno())
+                os.close(null)

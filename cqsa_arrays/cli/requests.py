@@ -22,7 +22,7 @@ from .options import OPERATIONS
 from .parser import input_references
 
 
-def request_of(arguments: Namespace, *, progress: bool) -> Request:
+def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
     """Return the request of ``attend``, ``plan`` or the command of another operation."""
     settings = {name: getattr(arguments, name) for name in vars(arguments).keys() & signature(Options).parameters}
     settings.pop("max_time_s", None)  # the command counts it from its own start

@@ -43,7 +43,8 @@ class Parser(argparse.ArgumentParser):
     def add_option(self, names: str, kind: Kind, text: str, default_text: str = "", **settings: Any) -> None:
         """Add an option with a value. Its help ends with its default, or ``default_text``, unless it is required."""
         note = "required" if settings.get("required") else f"default: {default_text or settings['default']}"
-        self.add_argument(*names.split(), help=f"{text} ({note})", **kind._asdict(), **settings)
+        settings.update(metavar=kind.metavar, type=kind.convert, words=kind.words)
+        self.add_argument(*names.split(), help=f"{text} ({note})", **settings)
 
     def add_flag(self, name: str, text: str, **settings: Any) -> None:
         """Add an option without a value."""

@@ -6,13 +6,17 @@ must not fork its caller.
 
 from __future__ import annotations
 
+import faulthandler
 import os
+import resource
 import signal
 from argparse import Namespace
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 
 from ..planner import INPUTS
+from ..proof.verification import opened_inputs
+from ..storage import dataset, describe, split_reference
 from ..system.errors import StorageError
 from .parser import input_references
 
@@ -25,41 +29,22 @@ CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.
 
 def try_inputs(arguments: Namespace) -> None:
     """Raise StorageError, naming the file, if reading an input of the command would crash or hang this process."""
-    for place, read in _first_reads(arguments):
-        run_in_child(place, read)
-
-
-def _first_reads(arguments: Namespace) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yield the name of each input file, and the function by which the command reads it first."""
-    from ..proof.verification import opened_inputs
-    from ..storage import dataset, describe, split_reference
-
-    named = {name: getattr(arguments, name, None) for name in INPUTS} | dict(getattr(arguments, "inputs", None) or ())
-
-    def first_read(reference: str) -> tuple[str, Callable[[], object]]:
-        follow_links = getattr(arguments, "follow_links", False)
-        return reference, lambda: dataset(reference, locking=arguments.locking, follow_links=follow_links)
-
-    if arguments.command == "info":
-        yield arguments.path, lambda: describe(arguments.path, locking=arguments.locking)
-    elif arguments.command == "verify":
+    given = vars(arguments)
+    named = {name: given.get(name) for name in INPUTS} | dict(given.get("inputs") or ())
+    locking, follow_links = given.get("locking"), given.get("follow_links", False)
+    if arguments.command == "verify":  # its inputs are found through the output
         named["mask"] = arguments.mask
-        yield arguments.path, lambda: opened_inputs(arguments.path, arguments.locking, named, "structure")
-    elif arguments.command in ("resume", "lane"):
-        yield from (first_read(one) for one in (*named.values(), *(arguments.mask or ())) if one is not None)
-    elif arguments.command == "compare" and arguments.device is not None:
-        yield arguments.result, lambda: opened_inputs(arguments.result, arguments.locking, depth="structure")
-    elif arguments.command == "compare":
-        yield from (first_read(one) for one in (arguments.result, arguments.reference) if one is not None)
-        for one in filter(None, (arguments.result, arguments.reference)):  # an output names further files
-            yield one, partial(opened_inputs, one, arguments.locking, depth="structure")
-    elif arguments.command == "convert":
-        yield from (first_read(one) for one in (arguments.source, *named.values()) if one is not None)
-    elif hasattr(arguments, "arrays"):
-        yield from map(first_read, input_references(arguments).values())
-        yield from (first_read(one) for one in (arguments.mask, arguments.bias) if one is not None)
-        if forward := getattr(arguments, "forward", None):
-            yield forward, lambda: describe(split_reference(forward)[0], locking=arguments.locking)
+        return run_in_child(arguments.path, partial(opened_inputs, arguments.path, locking, named, "structure"))
+    if described := (arguments.path if arguments.command == "info" else given.get("forward")):
+        run_in_child(described, lambda: describe(split_reference(described)[0], locking=locking))
+    if "arrays" in given:
+        named |= input_references(arguments)
+    masks = arguments.mask if isinstance(given.get("mask"), list) else [given.get("mask")]
+    compared = [given[name] for name in ("result", "reference") if given.get(name)]
+    for reference in filter(None, (*named.values(), *masks, given.get("source"), *compared)):
+        run_in_child(reference, partial(dataset, reference, locking=locking, follow_links=follow_links))
+    for output in compared:  # it names further files
+        run_in_child(output, partial(opened_inputs, output, locking, depth="structure"))
 
 
 def run_in_child(place: str, read: Callable[[], object]) -> None:
@@ -91,9 +76,6 @@ def run_in_child(place: str, read: Callable[[], object]) -> None:
 
 def _prepare_child() -> None:
     """Let signals end this process at once, silence its output, and limit its processor time to CPU_SECONDS."""
-    import faulthandler
-    import resource
-
     faulthandler.disable()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)

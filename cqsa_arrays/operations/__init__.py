@@ -15,8 +15,8 @@ class Command:
     """A subcommand of ``cqsa`` that runs the public ``function`` on the data sets ``arrays``, as a durable job.
 
     ``options`` has the keywords of ``add_argument`` for each flag of its own, which sets the argument of that name. A
-    "type" names a function of ``cli/values.py``. The parser is built before NumPy may be imported, so ``command.py``
-    and ``__init__.py`` of an operation import nothing but this class.
+    "type" names a ``Kind`` of ``cli/values.py`` in lower case. The parser is built before NumPy may be imported, so
+    ``command.py`` and ``__init__.py`` of an operation import nothing but this class.
     """
 
     name: str

@@ -686,7 +686,7 @@ def test_the_command_refuses_in_one_line(line, says, folder, capsys):
         ("verify out.h5 --rows some", "--rows: 'some': expected a whole number or \"all\""),
         ("verify out.h5 --tolerance nan", "--tolerance: 'nan': expected a number, at least 0"),
         ("compare a:/q b:/q --tolerance -1", "--tolerance: '-1': expected a number, at least 0"),
-        ("plan in.h5 --chunks many", "--chunks: invalid int value: 'many'"),
+        ("plan in.h5 --chunks many", "--chunks: 'many': expected a whole number"),
         ("plan in.h5 --window 3", "--window: '3': expected two numbers or \"all\", such as 4095,0"),
         ("attend in.h5", "required: -o/--out"),
         ("plan", "required: QKV.h5"),

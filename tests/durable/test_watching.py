@@ -22,7 +22,7 @@ from support.cases.durable_cases import (
 from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.cli import watching
+from cqsa_arrays.cli import commands
 from cqsa_arrays.durable.status import JobStatus, LaneStatus
 
 CASE = CASES[4]
@@ -63,7 +63,7 @@ def test_watching_ends_with_the_job(here, more) -> None:
     assert run(command(CASE, "--prepare")) == 0
 
     def between_looks(hold) -> None:
-        watching.time = SimpleNamespace(sleep=lambda _: hold())
+        commands.time = SimpleNamespace(sleep=lambda _: hold())
 
     with held(["status", "out.h5", "--watch", *more], between_looks, "watch.log") as watcher:
         assert run(command(CASE)) == 0
