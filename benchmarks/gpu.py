@@ -26,7 +26,7 @@ from report import machine, store, table
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import kernel
-from cqsa_arrays.kernels.cuda.variants import choose_variant
+from cqsa_arrays.kernels.cuda.forward import forward_variant
 
 HEADS = 8
 # dtype, D, the peer's name and its backend in PyTorch, what is asked of ours: a ratio to the peer, or TFLOP/s
@@ -92,7 +92,7 @@ def kernel_rows(max_tokens: int, repeats: int) -> Iterator[dict[str, object]]:
 def plain_float32() -> Iterator[None]:
     """float32 without tensor cores meanwhile, which no argument asks for."""
     usual = kernel.variant_for
-    kernel.variant_for = lambda *problem, **_: choose_variant(*problem[:4], split=False)
+    kernel.variant_for = lambda *problem, **_: forward_variant(*problem[:4])
     try:
         yield
     finally:

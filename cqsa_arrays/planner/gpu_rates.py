@@ -22,17 +22,18 @@ from .reduction import OnGpu
 
 REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of
-# benchmarks/results/gpu_kernels.json; the others were measured apart from it, split_wide.cu on an H100.
+# benchmarks/results/gpu_kernels.json; the others were measured apart from it, split_wide.cu on an H100. fma.cuh stands
+# for all plain arithmetic; its tiles were timed in another kernel.
 MEASURED = {
     "hopper.cu": ("wgmma", 505.0),
     "split.cu": ("mma", 83.0),
-    "single.cu": ("plain", 36.3),
+    "fma.cuh": ("plain", 36.3),
     "double.cu": ("float64 mma", 38.5),
     "half.cu": ("mma", 358.0),
     "split_wide.cu": ("mma", 37.5),
 }
 # Kernels that were never timed count as one with the same arithmetic.
-UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "single.cu", ROWS: "single.cu"}
+UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "fma.cuh", ROWS: "fma.cuh"}
 # Assumed shares of a peak: of the memory bandwidth, and of tensor cores, by major compute capability, where their full
 # rate takes newer instructions than ``mma.sync``.
 BANDWIDTH_SHARE, MMA_SHARE = 0.8, {9: 0.62, 10: 0.31}

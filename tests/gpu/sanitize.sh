@@ -20,7 +20,7 @@ export logs
 
 tests="(test_dimensions or test_short_spans or test_any_interval or test_any_strides or end_of_an_allocation or test_what_is_not_finite)"
 for tool in ${2:-memcheck synccheck racecheck}; do
-  for family in {half,hopper}" and "{"not ",}bfloat16 "few and not float" "few and "float{32,64} single split double \
+  for family in {half,hopper}" and "{"not ",}bfloat16 "few and not float" "few and "float{32,64} split double \
     "forward and "{float32,"float16 and not bfloat16"}; do
     echo "check $tool 'kernels special_values' '$tests and $family'"
   done

@@ -97,7 +97,7 @@ def test_padded_vectors_at_the_end_of_an_allocation(family):
         close(family, one, *everything(one), *launch(family, one))
 
 
-@pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "forward, float16"])
+@pytest.mark.parametrize("family", ["half", "hopper", "split", "double", "forward, float16", "forward, float32"])
 @pytest.mark.parametrize("dim", PADDED)
 @pytest.mark.parametrize("value_dim", PADDED)
 def test_every_pair_of_widths_that_kernels_are_compiled_for(family, dim, value_dim):
@@ -106,7 +106,7 @@ def test_every_pair_of_widths_that_kernels_are_compiled_for(family, dim, value_d
     close(family, one, low, high, *launch(family, one, low=low, high=high))
 
 
-@pytest.mark.parametrize("family", ["single", "split", "double", "forward, float32"])
+@pytest.mark.parametrize("family", ["split", "double", "forward, float32"])
 @pytest.mark.parametrize("dim", [64, 192])
 @pytest.mark.parametrize("keys", [4096 + 127, sized(70_000, 8192 + 300)])
 def test_the_mean_of_values_near_the_largest_number(family, dim, keys):
@@ -176,7 +176,7 @@ def test_the_fast_kernel_and_the_general_one_agree_on_fresh_inputs(family):
     for seed in range(3):
         one = case(family, 64, 64, seed=100 + seed)
         low, high = intervals(one, "random", seed)
-        plain = next(name for name, (dtype, _, general) in FAMILIES.items() if general and dtype == FAMILIES[family][0])
+        plain = next(name for name, (dtype, general) in FAMILIES.items() if general and dtype == FAMILIES[family][0])
         out, lse = launch(family, one, low=low, high=high)
         plain_out, plain_lse = launch(plain, one, low=low, high=high)
         tolerance = 2 * TOLERANCE[FAMILIES[family][0]]
@@ -318,7 +318,7 @@ def test_one_head_of_keys_for_all_heads(family):
     close(family, one, *everything(one), *launch(family, one, view=view))
 
 
-@pytest.mark.parametrize("family", ["half", "hopper", "single", "split", "double", "forward, float16"])
+@pytest.mark.parametrize("family", ["half", "hopper", "split", "double", "forward, float16", "forward, float32"])
 @pytest.mark.mock_ci(cases="hopper")
 def test_offsets_beyond_2_to_the_31_elements(family, large_device):
     """Every array of the call is spread over one large piece of memory: the last token is 1.2 * 2^31 elements off."""

@@ -85,7 +85,7 @@ SCORED = [
     ("few.cu", "formula", "float16", 9, 32),
     ("split.cu", "formula", "float32", 70, 32),
     ("split_wide.cu", "mask for each pair", "float32", 70, 136),
-    ("single.cu", "distances", "float32", 70, 40),
+    ("forward.cu", "distances", "float32", 70, 40),
     ("double.cu", "mask for each pair", "float64", 70, 32),
     ("few_plain.cu", "softcap and ALiBi", "float64", 3, 32),
     ("few_plain.cu", "formula", "float64", 2, 32),

@@ -28,12 +28,11 @@ from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 
 ARCHITECTURES = ("sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120")
-# Element type, whether products are split, and whether vectors are whole words, which one kernel wants; bfloat16 is
-# float16 with other instructions of the same shape.
-HOPPER = ("float16", False, True)
-TYPES = (("float16", False, False), ("float32", True, False), ("float64", False, False))
-PLAIN = ("float32", False, False)  # of no job, only for comparison
-EVERY_TYPE = (*TYPES, PLAIN, ("bfloat16", False, False), HOPPER)
+# Element type, and whether vectors are whole words, which one kernel wants; bfloat16 is float16 with other instructions
+# of the same shape.
+HOPPER = ("float16", True)
+TYPES = (("float16", False), ("float32", False), ("float64", False))
+EVERY_TYPE = (*TYPES, TYPES[1], ("bfloat16", False), HOPPER)
 DIMS = ((64, 64), (128, 128))
 LARGER_DIMS = ((96, 96), (192, 192), (256, 256))
 ODD_DIMS = ((32, 32), (64, 256), (192, 128))
@@ -53,16 +52,15 @@ def every_kernel_on_every_architecture():
     """Variant and architecture. Each table has one column for each of ``ARCHITECTURES``."""
     # sm_80 and sm_90 have the largest tiles; sm_86, sm_89 and sm_120 have little shared memory, and so other tiles.
     tiled = (
-        ("float16", False, ((64, 64), (192, 192), (32, 32), (256, 32), (128, 128), (128, 128))),
-        ("float32", True, ((128, 128), (64, 64), (128, 128), (64, 64), (32, 32), (96, 96))),
-        ("float32", True, ((192, 32), (256, 96), (192, 32), (192, 192), (192, 32), (192, 32))),
-        ("float32", False, ((64, 64), (32, 32), (32, 32), (128, 128), (32, 32), (32, 32))),
-        ("float64", False, ((64, 64), (256, 256), (32, 32), (128, 128), (64, 64), (128, 128))),
+        ("float16", ((64, 64), (192, 192), (32, 32), (256, 32), (128, 128), (128, 128))),
+        ("float32", ((128, 128), (64, 64), (128, 128), (64, 64), (32, 32), (96, 96))),
+        ("float32", ((192, 32), (256, 96), (192, 32), (192, 192), (192, 32), (192, 32))),
+        ("float64", ((64, 64), (256, 256), (32, 32), (128, 128), (64, 64), (128, 128))),
     )
-    for dtype, split, row in tiled:
+    for dtype, row in tiled:
         for dims, arch in zip(row, ARCHITECTURES, strict=True):
-            yield choose_variant(dtype, *dims, capability(arch), split=split), arch
-    yield choose_variant("float16", 64, 64, (9, 0), split=False, aligned=True), "sm_90"
+            yield choose_variant(dtype, *dims, capability(arch)), arch
+    yield choose_variant("float16", 64, 64, (9, 0), aligned=True), "sm_90"
     # Head dimension, value dimension and rows.
     few_half = ((64, 64, 1), (40, 0, 9), (32, 32, 1), (64, 64, 32), (64, 64, 1), (128, 128, 16))
     few_plain = ((64, 64, 1), (64, 64, 1), (256, 8, 2), (64, 64, 16), (4, 0, 8), (64, 2, 8))
@@ -107,11 +105,9 @@ def sweep():
     wanted += [(kind, dims, "sm_90") for kind, dims in NARROW]
     wanted += [(kind, (256, 256), "sm_86") for kind in TYPES]
     wanted += [(HOPPER, dims, "sm_90") for dims in DIMS]
-    wanted += [(PLAIN, dims, arch) for dims, arch in zip(DIMS, ("sm_80", "sm_90"), strict=True)]
-    wanted += [(("bfloat16", False, words), dims, "sm_90") for dims, words in zip(DIMS, (True, False), strict=True)]
+    wanted += [(("bfloat16", words), dims, "sm_90") for dims, words in zip(DIMS, (True, False), strict=True)]
     chosen = (
-        (choose_variant(dtype, *dims, capability(arch), split=split, aligned=words), arch)
-        for (dtype, split, words), dims, arch in wanted
+        (choose_variant(dtype, *dims, capability(arch), aligned=words), arch) for (dtype, words), dims, arch in wanted
     )
     common = common_cases()
     return [case for case in dict.fromkeys([*chosen, *few(), *scored()]) if case not in common]
@@ -150,7 +146,7 @@ def scored():
         Attention(Full(), DotProduct(0.1, 5.0), cqsa.alibi([0.1, 0.2])),
         Attention(Full() & [True], DotProduct(0.1)),
     )
-    for number, ((dtype, _, words), dims) in enumerate(product((*TYPES, HOPPER), DIMS)):
+    for number, ((dtype, words), dims) in enumerate(product((*TYPES, HOPPER), DIMS)):
         for rows in (None, 16):
             yield variant_for(dtype, *dims, (9, 0), scores[number % 3], aligned=words, rows=rows), "sm_90"
     for arch in ("sm_80", "sm_90"):  # the kernel with the fewest registers left for a mask

@@ -43,12 +43,11 @@ def test_a_change_of_a_header_changes_the_text(name, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("capability", CAPABILITIES, ids=str)
 @pytest.mark.parametrize("dtype", TYPES)
-@pytest.mark.parametrize("split", [False, True], ids=["plain", "split"])
-def test_a_variant_exists_for_all_dimensions_and_fits(dtype, capability, split):
+def test_a_variant_exists_for_all_dimensions_and_fits(dtype, capability):
     for head_dim in (1, *PADDED, PADDED[-1] + 1, *LONG, 2000):
         for value_dim in (1, *PADDED, PADDED[-1] + 1, 1000):
             words = head_dim % 16 == 0  # so that both are met
-            variant = choose_variant(dtype, head_dim, value_dim, capability, split=split, aligned=words)
+            variant = choose_variant(dtype, head_dim, value_dim, capability, aligned=words)
             assert variant.element == dtype
             assert variant.shared_bytes < shared_limit_bytes(capability)
             assert variant.threads % 32 == 0
@@ -61,8 +60,8 @@ def test_a_variant_exists_for_all_dimensions_and_fits(dtype, capability, split):
 def test_the_longest_vectors_of_each_type():
     """Longer ones take the general kernel. Values may be of any length."""
     for dtype, longest in {"float16": 1024, "bfloat16": 1024, "float32": 512, "float64": 256}.items():
-        assert choose_variant(dtype, longest, 5000, (9, 0), split=True).source != "forward.cu"
-        assert choose_variant(dtype, longest + 1, 64, (9, 0), split=True).source == "forward.cu"
+        assert choose_variant(dtype, longest, 5000, (9, 0)).source != "forward.cu"
+        assert choose_variant(dtype, longest + 1, 64, (9, 0)).source == "forward.cu"
 
 
 @pytest.mark.parametrize("capability", CAPABILITIES, ids=str)
@@ -79,14 +78,14 @@ def test_every_problem_has_tiles(capability):
 
 
 def test_the_largest_tile_is_taken_that_fits():
-    keys = {c: choose_variant("float16", 128, 128, c, split=False).block_keys for c in CAPABILITIES}
+    keys = {c: choose_variant("float16", 128, 128, c).block_keys for c in CAPABILITIES}
     assert {c for c, n in keys.items() if n == 32} == {(8, 6), (8, 9), (12, 0), (12, 1), (13, 0)}
 
 
 @pytest.mark.parametrize("capability", CAPABILITIES[1:], ids=str)
 def test_groups_of_warps_multiply_whole_words_on_hopper_alone(capability):
     def source_of(*dims, words=True, dtype="bfloat16"):
-        return choose_variant(dtype, *dims, capability, split=True, aligned=words).source
+        return choose_variant(dtype, *dims, capability, aligned=words).source
 
     hopper = "hopper.cu" if capability == (9, 0) else "half.cu"
     assert source_of(64, 64) == source_of(8, 128, dtype="float16") == source_of(96, 24) == hopper
@@ -97,15 +96,15 @@ def test_groups_of_warps_multiply_whole_words_on_hopper_alone(capability):
 
 def test_an_older_device_is_refused():
     with pytest.raises(ArgumentError, match=r"compute capability 7\.0"):
-        choose_variant("float16", 64, 64, (7, 0), split=False)
+        choose_variant("float16", 64, 64, (7, 0))
 
 
 @pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)
 def test_options_name_the_numbers_of_the_variant(family):
     dtype = {"half.cu": "float16", "hopper.cu": "float16", "double.cu": "float64"}.get(family.source, "float32")
     dim = 180 if family.source == "split_wide.cu" else 80
-    split, words = family.source.startswith("split"), family.source == "hopper.cu"
-    variant = choose_variant(dtype, dim, 128, (9, 0), split=split, aligned=words)
+    words = family.source == "hopper.cu"
+    variant = choose_variant(dtype, dim, 128, (9, 0), aligned=words)
     assert variant.source == family.source
     head = f"-DHEAD_DIM={96 if dim == 80 else 192}"
     assert {"-std=c++17", head, "-DVALUE_DIM=128", f"-DWARPS={variant.warps}"} <= set(variant.options)

@@ -29,18 +29,17 @@ from cqsa_arrays.scoring.scores.score import DotProduct
 DIM = 8
 # The shortest vectors of each kernel, which compile and run fastest.
 KERNELS = {
-    "half": choose_variant("float16", DIM, DIM, HOPPER, split=True),
-    "half, bfloat16": choose_variant("bfloat16", DIM, DIM, HOPPER, split=True),
-    "hopper": choose_variant("float16", DIM, DIM, HOPPER, split=True, aligned=True, scored=True),
-    "hopper, bfloat16": choose_variant("bfloat16", DIM, DIM, HOPPER, split=True, aligned=True),
+    "half": choose_variant("float16", DIM, DIM, HOPPER),
+    "half, bfloat16": choose_variant("bfloat16", DIM, DIM, HOPPER),
+    "hopper": choose_variant("float16", DIM, DIM, HOPPER, aligned=True, scored=True),
+    "hopper, bfloat16": choose_variant("bfloat16", DIM, DIM, HOPPER, aligned=True),
     "few": few_variant("float16", DIM, DIM, 32),
     "few, bfloat16": few_variant("bfloat16", DIM, DIM, 16),
     "few, float32": few_variant("float32", DIM, DIM, 8),
     "few, float64": few_variant("float64", DIM, DIM, 8),
-    "split": choose_variant("float32", DIM, DIM, HOPPER, split=True),
-    "split_wide": choose_variant("float32", 192, DIM, HOPPER, split=True),
-    "single": choose_variant("float32", DIM, DIM, HOPPER, split=False),
-    "double": choose_variant("float64", DIM, DIM, HOPPER, split=True),
+    "split": choose_variant("float32", DIM, DIM, HOPPER),
+    "split_wide": choose_variant("float32", 192, DIM, HOPPER),
+    "double": choose_variant("float64", DIM, DIM, HOPPER),
     "rows": rows_variant("float32", DIM, DIM),
     "rows, float64": rows_variant("float64", DIM, DIM),
     "forward": forward_variant("float32", DIM, DIM, HOPPER),
@@ -191,7 +190,7 @@ def test_scales(name):
             check_products(variant, 5 * 2.0**exponent, 2.0**size)
 
 
-@kernels("single", "rows", "forward", among=("single", "rows", "rows, float64", "forward", "forward, float64"))
+@kernels("rows", "forward", among=("rows", "rows, float64", "forward", "forward, float64"))
 def test_distances(name):
     """Queries ever further from all keys, until the squares are infinite."""
     variant, tile = KERNELS[name], tiles_of_keys(KERNELS[name])

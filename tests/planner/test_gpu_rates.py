@@ -40,7 +40,8 @@ def tflops(plan):
 
 
 def test_every_kernel_has_a_rate():
-    assert {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "forward.cu", "merge.cu"} == {p.name for p in HERE.glob("*.cu")}
+    rated = {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "forward.cu", "merge.cu"}
+    assert rated == {"fma.cuh", *(path.name for path in HERE.glob("*.cu"))}
 
 
 def test_the_reference_has_the_rates_of_the_benchmark():
@@ -48,7 +49,7 @@ def test_the_reference_has_the_rates_of_the_benchmark():
     assert MODELS[model_key(results["gpu"])] is gpu_rates.REFERENCE
     for row in results["rows"]:
         if "plain" in row["dtype"]:  # no plan for products has this kernel
-            rate = gpu_rates.MEASURED["single.cu"][1]
+            rate = gpu_rates.MEASURED["fma.cuh"][1]
         else:
             plan = planned("h200", row["dtype"], row["D"], row["N"])
             rate = 4 * row["D"] / gpu_pair_s(plan.problem, plan.chosen, H200) / 1e12

@@ -19,7 +19,7 @@ from .few import few_variant
 from .forward import forward_variant, has_one_factor
 from .parts import value_slice
 from .score import hook_of
-from .variant import FORWARD, ONE_FACTOR, PADDED, ROWS, Variant
+from .variant import ONE_FACTOR, PADDED, ROWS, Variant
 
 # Queries and keys may also be padded to these lengths. Of longer values, a launch computes a slice.
 LONG = (384, 512, 768, 1024)
@@ -67,12 +67,6 @@ def _hopper_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
     """Shared memory for queries, a ring of key and value tiles, and the barriers of the ring."""
     head, value = (-(-dim // 64) * 64 for dim in (head_dim, value_dim))
     return 2 * (tile.rows * head + tile.stages * tile.keys * (head + value)) + 48 * tile.stages + 32
-
-
-def _single_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
-    """Shared memory for queries, keys and weights, whose rows are 16 bytes longer than the vectors, and for values."""
-    stored = (tile.rows + tile.keys) * (head_dim + 4) + tile.keys * value_dim + tile.rows * (tile.keys + 4)
-    return 4 * stored + 24
 
 
 def _split_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
@@ -132,17 +126,6 @@ FAMILIES = {
     ),
     "hopper": Family("hopper.cu", _hopper_bytes, _HOPPER_TILES),
     "scored hopper": Family("hopper.cu", _hopper_bytes, _SCORED_HOPPER_TILES),
-    "single": Family(
-        "single.cu",
-        _single_bytes,
-        {
-            64: (BlockShape(128, 64, 4), BlockShape(128, 32, 4)),
-            96: (BlockShape(128, 64, 8), BlockShape(64, 64, 4)),
-            128: (BlockShape(128, 64, 8), BlockShape(96, 64, 8), BlockShape(64, 32, 4)),
-            192: (BlockShape(128, 32, 8), BlockShape(64, 32, 4), BlockShape(32, 32, 4)),
-            256: (BlockShape(128, 32, 8), BlockShape(32, 32, 4), BlockShape(16, 32, 4)),
-        },
-    ),
     "split": Family(
         "split.cu",
         _split_bytes,
@@ -192,28 +175,18 @@ def variant_for(
     """
     score, hook = attention.score, hook_of(attention, pairs)
     can_multiply = dtype in ("float32", "float64") or has_products(dtype, capability)
-    if isinstance(score, Distance):
-        variant = _variant_of_distances(dtype, head_dim, value_dim, capability)
-        if variant.source == FORWARD and has_one_factor(score):
-            hook += (ONE_FACTOR,)
+    if isinstance(score, Distance) and max(head_dim, value_dim) <= LONGEST_ROW[dtype]:
+        variant = rows_variant(dtype, head_dim, value_dim)
+    elif isinstance(score, Distance):  # which tensor cores cannot compute
+        variant = forward_variant(dtype, head_dim, value_dim, capability, distances=True)
+        hook += (ONE_FACTOR,) * has_one_factor(score)
     elif not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE:
         variant = forward_variant(dtype, head_dim, value_dim, capability)
     elif aligned and can_multiply and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:
         variant = few
     else:
-        variant = choose_variant(dtype, head_dim, value_dim, capability, split=True, aligned=aligned, scored=bool(hook))
+        variant = choose_variant(dtype, head_dim, value_dim, capability, aligned=aligned, scored=bool(hook))
     return replace(variant, hook=hook) if hook else variant
-
-
-def _variant_of_distances(dtype: str, head_dim: int, value_dim: int, capability: tuple[int, int]) -> Variant:
-    """Return the kernel for scores by distance, which tensor cores cannot compute."""
-    if max(head_dim, value_dim) <= LONGEST_ROW[dtype]:
-        return rows_variant(dtype, head_dim, value_dim)
-    if dtype == "float32":
-        single = choose_variant(dtype, head_dim, value_dim, capability, split=False)
-        if single.source == "single.cu":
-            return single
-    return forward_variant(dtype, head_dim, value_dim, capability, distances=True)
 
 
 def rows_variant(dtype: str, head_dim: int, value_dim: int) -> Variant:
@@ -235,16 +208,14 @@ def choose_variant(
     value_dim: int,
     capability: tuple[int, int],
     *,
-    split: bool,
     aligned: bool = False,
     scored: bool = False,
 ) -> Variant:
-    """Return the kernel for elements of type ``dtype`` on a device of compute capability ``capability``.
+    """Return the kernel for products of many rows of type ``dtype``, on a device of compute capability ``capability``.
 
-    ``split``: compute products of float32 elements on tensor cores, from parts of the numbers, instead of in plain
-    float32 arithmetic. ``aligned``: see ``variant_for``. ``scored``: the kernel gets a hook.
+    ``aligned``: see ``variant_for``. ``scored``: the kernel gets a hook.
 
-    >>> choose_variant("float16", 80, 128, (9, 0), split=False)  # doctest: +NORMALIZE_WHITESPACE
+    >>> choose_variant("float16", 80, 128, (9, 0))  # doctest: +NORMALIZE_WHITESPACE
     Variant(source='half.cu', element='float16', head_dim=96, value_dim=128, block_rows=256, block_keys=64, warps=8,
             shared_bytes=132096, blocks=1, stages=0, hook=())
     """
@@ -254,9 +225,9 @@ def choose_variant(
     general = partial(forward_variant, dtype, head_dim, value_dim, capability)
     value_dim = min(value_dim, value_slice(dtype, head_dim))
     warp_groups = aligned and capability == HOPPER and head_dim % 8 == value_dim % 8 == 0
-    name = _family(dtype, split, max(head_dim, value_dim), warp_groups)
-    family = FAMILIES.get("scored hopper" if scored and name == "hopper" else name)
-    if family is None or head_dim > max(family.tiles) or capability < AMPERE:
+    name = _family(dtype, max(head_dim, value_dim), warp_groups)
+    family = FAMILIES["scored hopper" if scored and name == "hopper" else name]
+    if head_dim > max(family.tiles) or capability < AMPERE:
         return general()
     # Finished rows pass through the memory of the key and value tiles, whose vectors must not be much shorter.
     head, value = (_padded(dim) for dim in (max(head_dim, value_dim // 2), value_dim))
@@ -279,9 +250,9 @@ def _padded(dim: int) -> int:
     return next(width for width in (*PADDED, *LONG) if dim <= width)
 
 
-def _family(dtype: str, split: bool, dim: int, warp_groups: bool) -> str:
+def _family(dtype: str, dim: int, warp_groups: bool) -> str:
     if dtype == "float64":
         return "double"
     if dtype == "float32":
-        return "single" if not split else "split" if dim <= max(FAMILIES["split"].tiles) else "split_wide"
+        return "split" if dim <= max(FAMILIES["split"].tiles) else "split_wide"
     return "hopper" if warp_groups and dim <= max(FAMILIES["hopper"].tiles) else "half"

@@ -96,7 +96,7 @@ class RowFunction(BlockReduction):
         return heads * tokens * (row_bytes + 2 * problem.state.row_bytes) + ALIGNMENT * self.count
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
-        similar = "double.cu" if problem.compute_dtype == "float64" else "single.cu"
+        similar = "double.cu" if problem.compute_dtype == "float64" else "fma.cuh"
         return GpuCode(self.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:

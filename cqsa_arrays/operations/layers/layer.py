@@ -192,7 +192,7 @@ class Layer(BlockReduction):
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         dtype = problem.rows.dtype
         has_tensor_cores = dtype == "float16" or (dtype == "bfloat16" and gpu.capability >= (8, 0))
-        similar = "double.cu" if dtype == "float64" else "hopper.cu" if has_tensor_cores else "single.cu"
+        similar = "double.cu" if dtype == "float64" else "hopper.cu" if has_tensor_cores else "fma.cuh"
         products = f", and products of {dtype} by cuBLAS" if self.matrices else ""
         # Hidden activations are written and read twice.
         elements = self.in_width(problem.named) + 4 * sum(self.device_widths(problem.named)[1:-1])

@@ -117,7 +117,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
-        similar = "double.cu" if variant.element == "float64" else "split.cu" if variant.tensor else "single.cu"
+        similar = "double.cu" if variant.element == "float64" else "split.cu" if variant.tensor else "fma.cuh"
         method = "products on tensor cores" if variant.tensor else "plain arithmetic"
         description = "prefixes.cu, a scan in float64" if self.returns == ("prefixes",) else f"chunks.cu, {method}"
         moved_bytes = problem.output_bytes + sum(math.prod(one.shape) * one.itemsize for one in problem.operands)

@@ -16,15 +16,14 @@ from support.ptx.ptx_machine import Machine
 
 AMPERE, HOPPER = (8, 0), (9, 0)
 VARIANTS = {
-    "half": choose_variant("float16", 64, 64, AMPERE, split=True),
-    "half, long": choose_variant("bfloat16", 192, 96, AMPERE, split=True),
-    "hopper": choose_variant("float16", 64, 64, HOPPER, split=True, aligned=True),
-    "hopper, long": choose_variant("bfloat16", 128, 128, HOPPER, split=True, aligned=True),
-    "hopper, two long stages": choose_variant("float16", 256, 256, HOPPER, split=True, aligned=True),
-    "split": choose_variant("float32", 64, 64, HOPPER, split=True),
-    "split_wide": choose_variant("float32", 192, 192, HOPPER, split=True),
-    "single": choose_variant("float32", 64, 64, HOPPER, split=False),
-    "double": choose_variant("float64", 64, 64, HOPPER, split=True),
+    "half": choose_variant("float16", 64, 64, AMPERE),
+    "half, long": choose_variant("bfloat16", 192, 96, AMPERE),
+    "hopper": choose_variant("float16", 64, 64, HOPPER, aligned=True),
+    "hopper, long": choose_variant("bfloat16", 128, 128, HOPPER, aligned=True),
+    "hopper, two long stages": choose_variant("float16", 256, 256, HOPPER, aligned=True),
+    "split": choose_variant("float32", 64, 64, HOPPER),
+    "split_wide": choose_variant("float32", 192, 192, HOPPER),
+    "double": choose_variant("float64", 64, 64, HOPPER),
     "forward": forward_variant("float32", 16, 16, HOPPER),
     "rows": rows_variant("float32", 3, 5),
     "few": few_variant("float16", 64, 64, 5),

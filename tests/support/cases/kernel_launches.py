@@ -26,23 +26,22 @@ kernels = pytest.importorskip("cqsa_arrays.kernels.cuda.kernel")
 
 EVERYTHING = packing.Diagonals(-FAR, FAR)
 SPAN = 1 << 20
-# Name: element type, whether products are split, whether it is the general kernel.
+# Name: element type, and whether it is the general kernel.
 FAMILIES = {
-    "half": ("float16", False, False),
-    "half, bfloat16": ("bfloat16", False, False),
-    "hopper": ("float16", False, False),
-    "hopper, bfloat16": ("bfloat16", False, False),
-    "few": ("float16", False, False),
-    "few, bfloat16": ("bfloat16", False, False),
-    "few, float32": ("float32", True, False),
-    "few, float64": ("float64", False, False),
-    "single": ("float32", False, False),
-    "split": ("float32", True, False),
-    "double": ("float64", False, False),
-    "forward, float16": ("float16", False, True),
-    "forward, bfloat16": ("bfloat16", False, True),
-    "forward, float32": ("float32", False, True),
-    "forward, float64": ("float64", False, True),
+    "half": ("float16", False),
+    "half, bfloat16": ("bfloat16", False),
+    "hopper": ("float16", False),
+    "hopper, bfloat16": ("bfloat16", False),
+    "few": ("float16", False),
+    "few, bfloat16": ("bfloat16", False),
+    "few, float32": ("float32", False),
+    "few, float64": ("float64", False),
+    "split": ("float32", False),
+    "double": ("float64", False),
+    "forward, float16": ("float16", True),
+    "forward, bfloat16": ("bfloat16", True),
+    "forward, float32": ("float32", True),
+    "forward, float64": ("float64", True),
 }
 by_family = pytest.mark.parametrize("family", FAMILIES)
 # First token and number of tokens of each piece: gaps, a single key, less and more than a tile.
@@ -104,7 +103,7 @@ def state_dtype(family: str) -> str:
 @functools.cache
 def kernel_of(family: str, dim: int, value_dim: int):
     """A CudaKernel with the variant of ``family``, whatever it would choose by itself."""
-    dtype, split, is_general = FAMILIES[family]
+    dtype, is_general = FAMILIES[family]
     made = kernels.CudaKernel(dtype, head_dim=dim, value_dim=value_dim, attention=Attention(Full(), DotProduct(1.0)))
     version = describe_gpu(cupy.cuda.Device().id).capability
     if "hopper" in family and version != HOPPER:
@@ -116,7 +115,7 @@ def kernel_of(family: str, dim: int, value_dim: int):
         variant = (
             forward_variant(dtype, dim, value_dim, version)
             if is_general
-            else choose_variant(dtype, dim, value_dim, version, split=split, aligned="hopper" in family)
+            else choose_variant(dtype, dim, value_dim, version, aligned="hopper" in family)
         )
     made.variant = variant
     return made

@@ -96,7 +96,7 @@ class TiledVariant(Variant):
     @property
     def similar(self) -> str:
         """The measured kernel of attention from which plans estimate this one's time."""
-        return "half.cu" if self.tensor else "single.cu"
+        return "half.cu" if self.tensor else "fma.cuh"
 
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
         """Return this kernel, which has no tiles yet, or one that computes the same faster."""
