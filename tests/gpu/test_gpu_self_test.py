@@ -119,7 +119,7 @@ def test_a_failure_is_remembered_until_its_file_is_deleted(probes, monkeypatch):
 
 
 def test_the_code_for_long_rows_is_tested(probes, monkeypatch):
-    sabotage(monkeypatch, "if (!first) join_totals", "if (false) join_totals", "split.cu")
+    sabotage(monkeypatch, "span(rows, totals, first);", "span(rows, totals, true);", "split.cu")
     with pytest.raises(cqsa.DeviceError, match=r"split\.cu for float32 fails"):
         cqsa.attention(*qkv(1, 2, 70, 64))
 

@@ -38,26 +38,36 @@ __device__ __forceinline__ void copies_arrived() {}
 #endif
 
 // ROWS rows of `columns` ELEMENTs, the first at `from`, `stride` elements apart, to rows of WIDTH elements PITCH elements
-// apart in shared memory. Rows from `count` on and columns from `columns` on become zero. By THREADS threads.
-template <typename ELEMENT_TYPE, int ROWS, int WIDTH, int PITCH, int THREADS>
+// apart in shared memory. Rows from `count` on and columns from `columns` on become zero. By THREADS threads, of which
+// this is number `thread`. A rare copy is not UNROLLED, which would take registers from the loop around it.
+template <int ROWS, int WIDTH, int PITCH, int THREADS, bool UNROLLED = true, typename ELEMENT_TYPE>
 __device__ __forceinline__ void copy_rows(
-    ELEMENT_TYPE* to, const ELEMENT_TYPE* from, int64 stride, int count, int columns, bool aligned) {
+    ELEMENT_TYPE* to, const ELEMENT_TYPE* from, int64 stride, int count, int columns, bool aligned, uint32 thread = threadIdx.x) {
     constexpr int WORD = 16 / sizeof(ELEMENT_TYPE), WORDS = WIDTH / WORD;
     if (aligned) {
         static_assert(PITCH % WORD == 0, "rows begin with a word");
         constexpr int PASSES = (ROWS * WORDS + THREADS - 1) / THREADS;
-#pragma unroll
+#pragma unroll UNROLLED ? PASSES : 1
         for (int i = 0; i < PASSES; ++i) {
-            int word = threadIdx.x + i * THREADS, row = word / WORDS, column = word % WORDS * WORD;
+            int word = thread + i * THREADS, row = word / WORDS, column = word % WORDS * WORD;
             if (ROWS * WORDS % THREADS != 0 && word >= ROWS * WORDS) break;
             bool wanted = row < count && column < columns;
             copy_word(shared_address(to + row * PITCH + column), wanted ? from + row * stride + column : from, wanted);
         }
     } else {
-#pragma unroll 1  // unrolled, it would take registers from the loop around it
-        for (int i = threadIdx.x; i < ROWS * WIDTH; i += THREADS) {
+#pragma unroll 1
+        for (int i = thread; i < ROWS * WIDTH; i += THREADS) {
             int row = i / WIDTH, column = i % WIDTH;
             to[row * PITCH + column] = row < count && column < columns ? from[row * stride + column] : ELEMENT_TYPE(0);
         }
     }
+}
+
+// Start to copy the ROWS queries of a block in that way.
+template <int ROWS, int WIDTH, int PITCH, int THREADS, typename ELEMENT_TYPE>
+__device__ __forceinline__ void copy_queries(ELEMENT_TYPE* to, const Call& call, const Place& block) {
+    copy_rows<ROWS, WIDTH, PITCH, THREADS>(
+        to, static_cast<const ELEMENT_TYPE*>(call.queries) + element_of(call.query_strides, block, block.row),
+        call.query_strides.token, int(least(call.query_tokens - block.row, ROWS)), call.head_dim, call.aligned);
+    copies_issued();
 }

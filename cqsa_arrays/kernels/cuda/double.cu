@@ -1,12 +1,12 @@
 // attend, float64 on double-precision tensor cores (DMMA): mma.sync f64, double accumulation, double exponentials.
 //
 // A block of BLOCK_ROWS rows walks the tiles of BLOCK_KEYS keys, which it computes STEP_KEYS at a time. A warp owns
-// ROW_TILES x 16 rows for good. Where there are twice as many warps as 16 rows, for long value vectors, two warps
+// 16 rows for good. Where there are twice as many warps as 16 rows, for long value vectors, two warps
 // (PARTS) compute the same scores, each for one half of the value columns.
 //
 //                 keys of a step                                       rows of the warp
 //   warp 0   +----------------------+                        value    +-----------------+
-//   16 x RT  |  S = Q K^T           |  P = exp(scale S - m)  columns  |  O^T += V^T P^T |
+//   16 rows  |  S = Q K^T           |  P = exp(scale S - m)  columns  |  O^T += V^T P^T |
 //   warp 1   +----------------------+  ------------------->           +-----------------+
 //     ...    |                      |    P^T as B operand
 //
@@ -20,7 +20,7 @@
 //   values   VALUE_DIM + 2         every second of eight rows, 32 bytes apart, of each of which two lanes read 32 bytes
 //   queries  HEAD_DIM - KEPT + 1   units of 16 bytes; two rows one unit apart, four lanes read every second one
 //   SHARED_BYTES = 8 (20 + BLOCK_ROWS (HEAD_DIM - KEPT + 1) + 2 BLOCK_KEYS (HEAD_DIM + VALUE_DIM + 10)), where
-//   KEPT = ROW_TILES == 1 ? min(HEAD_DIM, (144 - VALUE_DIM / PARTS) / 16 * 16) : 0
+//   KEPT = min(HEAD_DIM, (144 - VALUE_DIM / PARTS) / 16 * 16)
 // One barrier a tile: it says that tile i has arrived and that everybody is done with tile i - 1, whose place tile
 // i + 1 takes while tile i is computed.
 //
@@ -29,34 +29,20 @@
 //
 // Sources: Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA, "Matrix fragments" of mma with
 // .f64; rescaling only when a maximum grew much: Zadouri et al., "FlashAttention-4".
-// Defines: ELEMENT (FLOAT64), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES; and, where the defaults
-// do not please, those below and of double.cuh.
+// Defines: ELEMENT (FLOAT64), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES.
 #include "double.cuh"
 #include "simple.cuh"
 
-#ifndef STEP
-#define STEP (BLOCK_KEYS % 32 == 0 && ROW_TILES == 1 && MMA_ROWS == 16 ? 32 : BLOCK_KEYS % 16 == 0 ? 16 : 8)
-#endif
-#ifndef KEEP
-#define KEEP (ROW_TILES == 1 ? (144 - COLUMNS) / 16 * 16 : 0)
-#endif
-#ifndef UNROLL
-#define UNROLL (ROW_TILES == 1 ? 2 : 1)
-#endif
-#ifndef BLOCKS
-#define BLOCKS (WARPS < 8 ? 8 / WARPS : 1)
-#endif
-
-constexpr int THREADS = 32 * WARPS;
-constexpr int PARTS = 16 * WARPS > BLOCK_ROWS ? 16 * WARPS / BLOCK_ROWS : 1, COLUMNS = VALUE_DIM / PARTS;
-constexpr int ROW_TILES = BLOCK_ROWS * PARTS / (16 * WARPS), ROWS = 2 * ROW_TILES;
-constexpr int STEP_KEYS = STEP, KEPT = KEEP < HEAD_DIM ? KEEP : HEAD_DIM, UNROLLED = UNROLL;
+constexpr int BLOCKS = WARPS < 8 ? 8 / WARPS : 1;
+constexpr int PARTS = 16 * WARPS > BLOCK_ROWS ? 16 * WARPS / BLOCK_ROWS : 1, COLUMNS = VALUE_DIM / PARTS, ROWS = 2;
+constexpr int STEP_KEYS = BLOCK_KEYS % 32 == 0 && LARGE_PRODUCTS ? 32 : BLOCK_KEYS % 16 == 0 ? 16 : 8;
+constexpr int ROOM = (144 - COLUMNS) / 16 * 16, KEPT = ROOM < HEAD_DIM ? ROOM : HEAD_DIM;
 constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 2, QUERY_PITCH = HEAD_DIM - KEPT + 1;
 constexpr int SCORE_TILES = STEP_KEYS / 8, COLUMN_TILES = COLUMNS / 16;
 // Depth of one product of values and weights, in groups of 4 keys.
 constexpr int SLOTS = STEP_KEYS % 16 == 0 ? 4 : 2;
 static_assert(ELEMENT == FLOAT64, "double inputs");
-static_assert(ROW_TILES * 16 * WARPS == BLOCK_ROWS * PARTS && WARPS % PARTS == 0, "whole warps of rows");
+static_assert(16 * WARPS == BLOCK_ROWS * PARTS && WARPS % PARTS == 0, "whole warps of rows");
 static_assert(BLOCK_KEYS % STEP_KEYS == 0 && STEP_KEYS % 8 == 0 && KEPT % 16 == 0, "whole fragments");
 static_assert(HEAD_DIM % 32 == 0 && VALUE_DIM % 32 == 0 && COLUMNS % 16 == 0, "whole fragments");
 
@@ -76,7 +62,7 @@ static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size")
 // The high word of a double, as a float, which has the same order; an infinity or NaN from 2^1017 on.
 __device__ __forceinline__ float high_word(double x) { return __int_as_float(__double2hiint(x)); }
 
-// What a thread keeps. Row i of ROWS of the softmax is row  16 ROW_TILES (warp / PARTS) + 8 i + lane / 4  of the block;
+// What a thread keeps. Row i of ROWS of the softmax is row  16 (warp / PARTS) + 8 i + lane / 4  of the block;
 // acc[n][i][2 c + e] is of column  16 n + 2 (lane / 4) + c  and row  8 i + 2 (lane % 4) + e.
 struct Rows {
     double best[ROWS];  // largest plain score when the row's base was last moved, which it is
@@ -94,10 +80,8 @@ struct Rows {
     }
 };
 
-// at[t][n][2 h + e]: row i = 2 t + h, key 8 n + 2 (lane % 4) + e.
-struct Scores {
-    double at[ROW_TILES][SCORE_TILES][4];
-};
+// Element [n][2 i + e] is of row i and key 8 n + 2 (lane % 4) + e.
+typedef double Scores[SCORE_TILES][4];
 
 // `x`, unknown to the compiler, so that what is made of it is made where it is needed instead of before the loop: what
 // is needed once a span must not occupy registers in between.
@@ -106,11 +90,9 @@ __device__ __forceinline__ int made_here(int x) {
     return x;
 }
 
-__device__ __forceinline__ int first_row() { return threadIdx.x / 32 / PARTS * 16 * ROW_TILES; }
+__device__ __forceinline__ int first_row() { return threadIdx.x / 32 / PARTS * 16; }
 // A operands of the queries, of 16 columns each; one without use where none is kept.
-struct Kept {
-    double at[KEPT > 0 ? KEPT / 16 : 1][ROW_TILES][8];
-};
+typedef double Kept[KEPT > 0 ? KEPT / 16 : 1][8];
 
 __device__ __forceinline__ int part() { return threadIdx.x / 32 % PARTS; }
 
@@ -129,7 +111,7 @@ __device__ __forceinline__ void load_queries(Kept& kept, Pair* queries, const Ca
 #pragma unroll
     for (int slot = 0; slot < KEPT / 4; ++slot)
         for (int i = 0; i < ROWS; ++i)
-            kept.at[slot / 4][i / 2][slot % 4 * 2 + i % 2] = query(call, block, row + 8 * i, column_of(slot));
+            kept[slot / 4][slot % 4 * 2 + i] = query(call, block, row + 8 * i, column_of(slot));
     for (int i = threadIdx.x; i < BLOCK_ROWS / 2 * QUERY_PITCH; i += THREADS) {
         int row = i / QUERY_PITCH / 8 * 16 + i / QUERY_PITCH % 8, column = KEPT + i % QUERY_PITCH;
         queries[i] = {query(call, block, row, column), query(call, block, row + 8, column)};
@@ -137,34 +119,30 @@ __device__ __forceinline__ void load_queries(Kept& kept, Pair* queries, const Ca
 }
 
 // Scores of all keys of a step += the products of 16 columns, those of the queries being `a`.
-__device__ __forceinline__ void add_products(Scores& scores, const double (&a)[ROW_TILES][8], const double* keys) {
+__device__ __forceinline__ void add_products(Scores& scores, const double (&a)[8], const double* keys) {
 #pragma unroll
     for (int n = 0; n < SCORE_TILES; ++n) {
         const Pair* at = reinterpret_cast<const Pair*>(keys + 8 * n * KEY_PITCH);
         Pair left = at[0], right = at[4];
         double b[4] = {left.low, left.high, right.low, right.high};
-#pragma unroll
-        for (int t = 0; t < ROW_TILES; ++t) multiply<4>(scores.at[t][n], a[t], b);
+        multiply<4>(scores[n], a, b);
     }
 }
 
 // S = Q K^T for the warp's rows; `queries` and `keys` are where this lane reads first.
 __device__ __forceinline__ void score_tile(Scores& scores, const Kept& kept, const Pair* queries, const double* keys) {
 #pragma unroll
-    for (int t = 0; t < ROW_TILES; ++t)
-        for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 4; ++e) scores.at[t][n][e] = 0;
+    for (int n = 0; n < 4 * SCORE_TILES; ++n) scores[n / 4][n % 4] = 0;
 #pragma unroll
-    for (int k = 0; k < KEPT; k += 16) add_products(scores, kept.at[k / 16], keys + k);
-#pragma unroll UNROLLED
+    for (int k = 0; k < KEPT; k += 16) add_products(scores, kept[k / 16], keys + k);
+#pragma unroll 2
     for (int k = KEPT; k < HEAD_DIM; k += 16) {
-        double a[ROW_TILES][8];
+        double a[8];
 #pragma unroll
-        for (int t = 0; t < ROW_TILES; ++t)
-            for (int slot = 0; slot < 4; ++slot) {
-                Pair rows = queries[8 * t * QUERY_PITCH + k - KEPT + slot / 2 * 8 + slot % 2];
-                a[t][2 * slot] = rows.low, a[t][2 * slot + 1] = rows.high;
-            }
+        for (int slot = 0; slot < 4; ++slot) {
+            Pair rows = queries[k - KEPT + slot / 2 * 8 + slot % 2];
+            a[2 * slot] = rows.low, a[2 * slot + 1] = rows.high;
+        }
         add_products(scores, a, keys + k);
     }
 }
@@ -175,7 +153,7 @@ __device__ __forceinline__ void score(Scores& scores, const Call& call, const Pl
         call, block, first + threadIdx.x % 4 * 2, STEP_KEYS, 1.0,
         [](int i) { return made_here(first_row() + 8 * i + threadIdx.x % 32 / 4); },
         [](int n) { return n / 2 * 8 + n % 2; },
-        [&](int i, int n) -> double& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; });
+        [&](int i, int n) -> double& { return scores[n / 2][2 * i + n % 2]; });
 }
 
 // Scores of keys that a row does not see become -inf; `first` is the token of the step's first key, `count` keys exist.
@@ -190,7 +168,7 @@ __device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 blo
         for (int n = 0; n < SCORE_TILES; ++n)
             for (int e = 0; e < 2; ++e) {
                 int key = n * 8 + threadIdx.x % 4 * 2 + e;
-                double& score = scores.at[i / 2][n][i % 2 * 2 + e];
+                double& score = scores[n][2 * i + e];
                 score = key >= low && key < high ? score : negative_infinity(0.0);
             }
     }
@@ -213,7 +191,7 @@ __device__ __forceinline__ void raise(const Scores& scores, Rows& rows, double c
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n)
             for (int e = 0; e < 2; ++e) {
-                double score = scores.at[i / 2][n][i % 2 * 2 + e];
+                double score = scores[n][2 * i + e];
                 best = score <= best ? best : score < everything ? score : everything;
             }
 #pragma unroll
@@ -238,10 +216,10 @@ __device__ __forceinline__ void soften(Scores& scores, Rows& rows, double c, con
     bool grew = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        float top = high_word(scores.at[i / 2][0][i % 2 * 2]);
+        float top = high_word(scores[0][2 * i]);
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 2; ++e) top = larger(top, scores.at[i / 2][n][i % 2 * 2 + e]);
+            for (int e = 0; e < 2; ++e) top = larger(top, scores[n][2 * i + e]);
         // Only a score whose high word is smaller is certainly smaller, and no word is smaller or larger than NaN.
         grew |= !(top < rows.limit[i]);
     }
@@ -251,7 +229,7 @@ __device__ __forceinline__ void soften(Scores& scores, Rows& rows, double c, con
         double base = rows.best[i] == negative_infinity(0.0) ? 0.0 : rows.best[i], sum = 0;
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n) {
-            double* pair = &scores.at[i / 2][n][i % 2 * 2];
+            double* pair = &scores[n][2 * i];
             pair[0] = weight_of(pair[0] - base, c, powers), pair[1] = weight_of(pair[1] - base, c, powers);
             sum += pair[0] + pair[1];
         }
@@ -267,7 +245,7 @@ __device__ __forceinline__ void add_values(Rows& rows, const Scores& scores, con
 #pragma unroll
         for (int i = 0; i < ROWS; ++i)
             for (int slot = 0; slot < SLOTS; ++slot)
-                b[i][slot] = scores.at[i / 2][k / 8 + slot / 2][i % 2 * 2 + slot % 2];
+                b[i][slot] = scores[k / 8 + slot / 2][2 * i + slot % 2];
 #pragma unroll
         for (int n = 0; n < COLUMN_TILES; ++n) {
             double a[2 * SLOTS];
@@ -389,18 +367,13 @@ __device__ __forceinline__ void fetch(
     const Piece& piece = call.pieces[walk.piece];
     const double* key = static_cast<const double*>(piece.keys) + element_of(call.key_strides, block, walk.offset);
     const double* value = static_cast<const double*>(piece.values) + element_of(call.value_strides, block, walk.offset);
-    int count = walk.count(call);
-    if (call.aligned) {
-        copy_tile<2, BLOCK_KEYS, HEAD_DIM, KEY_PITCH, THREADS>(
-            keys, key, call.key_strides.token, count, call.head_dim);
-        copy_tile<2, BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
-            values, value, call.value_strides.token, count, call.value_dim);
-    } else {
-        copy_tile<1, BLOCK_KEYS, HEAD_DIM, KEY_PITCH, THREADS>(
-            keys, key, call.key_strides.token, count, call.head_dim);
-        copy_tile<1, BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
-            values, value, call.value_strides.token, count, call.value_dim);
-    }
+    auto copy = [&](auto word) {
+        const int count = walk.count(call);
+        copy_tile<decltype(word), HEAD_DIM, KEY_PITCH>(keys, key, call.key_strides.token, count, call.head_dim);
+        copy_tile<decltype(word), VALUE_DIM, VALUE_PITCH>(values, value, call.value_strides.token, count, call.value_dim);
+    };
+    if (call.aligned) copy(Pair());
+    else copy(double());
     copies_issued();
 }
 

@@ -1,72 +1,36 @@
 // Parts of double.cu: the matrix instruction in the shapes that there are, the exponential function, copies of tiles.
 //
-// Compute capability 9.0 has instructions of 16 x 8 x 16, 16 x 8 x 8 and 16 x 8 x 4; all others have 8 x 8 x 4 only, of
-// which the assembler makes the larger ones. MMA_ROWS and MMA_DEPTH name the largest that is to be used.
-//
-// Sources: PTX ISA, "Matrix fragments" for mma.m8n8k4, m16n8k4, m16n8k8 and m16n8k16 with .f64; Tang, "Table-driven
+// Sources: PTX ISA, "Matrix fragments" for mma.m8n8k4, m16n8k8 and m16n8k16 with .f64; Tang, "Table-driven
 // implementation of the exponential function in IEEE floating-point arithmetic", ACM TOMS 15 (1989).
 #pragma once
 #include "copy.cuh"
 
-#ifndef MMA_ROWS
-#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ == 900
-#define MMA_ROWS 16
-#define MMA_DEPTH 16
-#else
-#define MMA_ROWS 8
-#define MMA_DEPTH 4
-#endif
-#endif
+constexpr int THREADS = 32 * WARPS;
+// Compute capability 9.0 has instructions of 16 x 8 x 16 and 16 x 8 x 8; all others have 8 x 8 x 4 only.
+constexpr bool LARGE_PRODUCTS = __CUDA_ARCH__ == 900;
 
-// sum (16 x 8) += a (16 x DEPTH) b (DEPTH x 8). Lane 4 g + t holds  sum[2 h + e]: row g + 8 h, column 2 t + e;
+// sum (16 x 8) += a (16 x 4 COUNT) b (4 COUNT x 8). Lane 4 g + t holds  sum[2 h + e]: row g + 8 h, column 2 t + e;
 // a[2 i + h]: row g + 8 h, b[i]: column g, both at depth 4 i + t. Which key or column stands at which depth is free, as
 // long as a and b agree.
-template <int ROWS_OF_A, int DEPTH>
-struct Instruction;
-
-template <>
-struct Instruction<16, 16> {
-    static __device__ __forceinline__ void multiply(double (&sum)[4], const double* a, const double* b) {
+template <int COUNT>
+__device__ __forceinline__ void multiply(double (&sum)[4], const double (&a)[2 * COUNT], const double (&b)[COUNT]) {
+    if constexpr (LARGE_PRODUCTS && COUNT == 4) {
         asm("mma.sync.aligned.m16n8k16.row.col.f64.f64.f64.f64 "
             "{%0,%1,%2,%3}, {%4,%5,%6,%7,%8,%9,%10,%11}, {%12,%13,%14,%15}, {%0,%1,%2,%3};"
             : "+d"(sum[0]), "+d"(sum[1]), "+d"(sum[2]), "+d"(sum[3])
             : "d"(a[0]), "d"(a[1]), "d"(a[2]), "d"(a[3]), "d"(a[4]), "d"(a[5]), "d"(a[6]), "d"(a[7]),
               "d"(b[0]), "d"(b[1]), "d"(b[2]), "d"(b[3]));
-    }
-};
-template <>
-struct Instruction<16, 8> {
-    static __device__ __forceinline__ void multiply(double (&sum)[4], const double* a, const double* b) {
+    } else if constexpr (LARGE_PRODUCTS && COUNT == 2) {
         asm("mma.sync.aligned.m16n8k8.row.col.f64.f64.f64.f64 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%0,%1,%2,%3};"
             : "+d"(sum[0]), "+d"(sum[1]), "+d"(sum[2]), "+d"(sum[3])
             : "d"(a[0]), "d"(a[1]), "d"(a[2]), "d"(a[3]), "d"(b[0]), "d"(b[1]));
-    }
-};
-template <>
-struct Instruction<16, 4> {
-    static __device__ __forceinline__ void multiply(double (&sum)[4], const double* a, const double* b) {
-        asm("mma.sync.aligned.m16n8k4.row.col.f64.f64.f64.f64 {%0,%1,%2,%3}, {%4,%5}, {%6}, {%0,%1,%2,%3};"
-            : "+d"(sum[0]), "+d"(sum[1]), "+d"(sum[2]), "+d"(sum[3])
-            : "d"(a[0]), "d"(a[1]), "d"(b[0]));
-    }
-};
-template <>
-struct Instruction<8, 4> {
-    static __device__ __forceinline__ void multiply(double (&sum)[4], const double* a, const double* b) {
-        for (int half = 0; half < 2; ++half)
-            asm("mma.sync.aligned.m8n8k4.row.col.f64.f64.f64.f64 {%0,%1}, {%2}, {%3}, {%0,%1};"
-                : "+d"(sum[2 * half]), "+d"(sum[2 * half + 1])
-                : "d"(a[half]), "d"(b[0]));
-    }
-};
-
-// The same of depth 4 COUNT, by as few instructions as there may be.
-template <int COUNT>
-__device__ __forceinline__ void multiply(double (&sum)[4], const double* a, const double* b) {
-    constexpr int DEPTH = 4 * COUNT < MMA_DEPTH ? 4 * COUNT : MMA_DEPTH;
+    } else {
 #pragma unroll
-    for (int slot = 0; slot < COUNT; slot += DEPTH / 4)
-        Instruction<MMA_ROWS, DEPTH>::multiply(sum, a + 2 * slot, b + slot);
+        for (int i = 0; i < 2 * COUNT; ++i)
+            asm("mma.sync.aligned.m8n8k4.row.col.f64.f64.f64.f64 {%0,%1}, {%2}, {%3}, {%0,%1};"
+                : "+d"(sum[i % 2 * 2]), "+d"(sum[i % 2 * 2 + 1])
+                : "d"(a[i]), "d"(b[i / 2]));
+    }
 }
 
 // The largest weight is 2^-SMALL after a new base, and may grow by 2^GROWTH before the next: the sum of 2^32 of them is at
@@ -110,25 +74,23 @@ __device__ __forceinline__ void copy_half_word(uint32 to, const void* from, bool
     asm volatile("cp.async.ca.shared.global [%0], [%1], 8, %2;" ::"r"(to), "l"(from), "r"(wanted ? 8 : 0));
 }
 
-// ROWS rows as `copy_rows` copies them, in words of WORD doubles, asynchronous in either case. 16 threads share a
+// A tile as `copy_rows` copies it, in words of one or two doubles, asynchronous in either case. 16 threads share a
 // row, so that a thread's rows and columns are equal steps apart, of which one address and few registers are made.
-template <int WORD, int ROWS, int WIDTH, int PITCH, int THREADS>
+template <typename Word, int WIDTH, int PITCH>
 __device__ __forceinline__ void copy_tile(double* to, const double* from, int64 stride, int count, int columns) {
+    constexpr int WORD = sizeof(Word) / 8;
     int column = threadIdx.x % 16 * WORD;
     const double* source = from + threadIdx.x / 16 * stride + column;
 #pragma unroll
-    for (int first = 0; first < ROWS; first += THREADS / 16) {
+    for (int first = 0; first < BLOCK_KEYS; first += THREADS / 16) {
         int row = first + threadIdx.x / 16;
-        if (ROWS % (THREADS / 16) != 0 && row >= ROWS) break;
+        if (BLOCK_KEYS % (THREADS / 16) != 0 && row >= BLOCK_KEYS) break;
 #pragma unroll
         for (int step = 0; step < WIDTH; step += 16 * WORD) {
             uint32 target = shared_address(to + row * PITCH + column + step);
             bool wanted = row < count && column + step < columns;
-            if (WORD == 2) {
-                copy_word(target, source + step, wanted);
-            } else {
-                copy_half_word(target, source + step, wanted);
-            }
+            if (WORD == 2) copy_word(target, source + step, wanted);
+            else copy_half_word(target, source + step, wanted);
         }
         source += THREADS / 16 * stride;
     }

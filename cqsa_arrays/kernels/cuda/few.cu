@@ -30,10 +30,9 @@ constexpr int KEY_WORDS = HEAD_DIM / 32, VALUE_WORDS = VALUE_DIM / 64;  // that 
 union Shared {
     uint16 queries[BLOCK_ROWS * QUERY_PITCH];
     float origins[WARPS][ROWS][32];
-    float sums[WARPS / 2][32][2 * ROWS + 4 * ROW_TILES * VALUE_TILES];
+    Totals sums[WARPS / 2][32];
 };
 static_assert(sizeof(Shared) <= SHARED_BYTES, "the host reserves as much");
-static_assert(sizeof(Totals) == sizeof(Shared::sums[0][0]), "sums are totals");
 
 // Where a warp's keys of the current tile are, and how many of them exist.
 struct Part {
@@ -95,10 +94,7 @@ struct Values {
 
 __device__ __forceinline__ void score_keys(Scores& scores, const uint16* queries, const Keys& keys) {
     const int lane = threadIdx.x % 32;
-#pragma unroll
-    for (int t = 0; t < ROW_TILES; ++t)
-        for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 4; ++e) scores.at[t][n][e] = 0;
+    scores = {};
 #pragma unroll
     for (int word = 0; word < KEY_WORDS; ++word)
 #pragma unroll
@@ -132,7 +128,7 @@ __device__ __forceinline__ void add_values(Rows& rows, const Weights& weights, c
                 uint32 near = halves(pair(at[0][word]), pair(at[1][word]), j % 2);
                 uint32 far = halves(pair(at[2][word]), pair(at[3][word]), j % 2);
 #pragma unroll
-                for (int t = 0; t < ROW_TILES; ++t) multiply(rows.acc[t][word * 8 + j], weights.at[k][t], near, far);
+                for (int t = 0; t < ROW_TILES; ++t) multiply(rows.acc.at[t][word * 8 + j], weights.at[k][t], near, far);
             }
         }
 }
@@ -160,26 +156,11 @@ __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared) {
         __syncthreads();
         if (warp >= half && warp < 2 * half)
 #pragma unroll
-            for (int i = 0; i < ROWS; ++i) keep_row(reinterpret_cast<Totals&>(shared.sums[warp - half][lane]), rows, i);
+            for (int i = 0; i < ROWS; ++i) keep_row(shared.sums[warp - half][lane], rows, i);
         __syncthreads();
         if (warp < half)
 #pragma unroll
-            for (int i = 0; i < ROWS; ++i) join_row(rows, reinterpret_cast<const Totals&>(shared.sums[warp][lane]), i);
-    }
-}
-
-__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block) {
-    const int lane = threadIdx.x % 32;
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        int64 row = block.row + row_of(lane, i);
-        bool exists = row < call.query_tokens;
-        Base base = natural_base(call, origins.at[i], rows.base[i]);
-        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && lane % 4 == 0);
-        if (!exists) continue;
-        end_elements<float, 2 * VALUE_TILES>(
-            call, block, row, end, [&](int n) { return n / 16 * 64 + (lane % 4 * 2 + n % 2) * 8 + n / 2 % 8; },
-            [&](int n) -> float& { return rows.acc[i / 2][n / 2][i % 2 * 2 + n % 2]; });
+            for (int i = 0; i < ROWS; ++i) join_row(rows, shared.sums[warp][lane], i);
     }
 }
 
@@ -193,10 +174,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Keys keys;
     Values values;
     if (walk.more(call)) keys.load(call, Part(call, block, walk)), values.load(call, Part(call, block, walk));
-    copy_rows<uint16, BLOCK_ROWS, HEAD_DIM, QUERY_PITCH, THREADS>(
-        shared.queries, static_cast<const uint16*>(call.queries) + element_of(call.query_strides, block, block.row),
-        call.query_strides.token, int(least(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim, call.aligned);
-    copies_issued();
+    copy_queries<BLOCK_ROWS, HEAD_DIM, QUERY_PITCH, THREADS>(shared.queries, call, block);
     copies_arrived();
     __syncthreads();
     int span_keys = 0;
@@ -204,7 +182,6 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Totals totals;
     Origins<ROWS> origins;
     Rows rows;
-    rows.clear();
     while (walk.more(call)) {
         Scores scores;
         Weights weights;
@@ -228,5 +205,6 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     close_span(rows, totals, first, true);
     share_origins(rows, origins, shared, c);
     join_warps(rows, shared);
-    if (threadIdx.x < 32) end_block(rows, origins, call, block);
+    auto column = [](int n) { return n / 16 * 64 + (threadIdx.x % 4 * 2 + n % 2) * 8 + n / 2 % 8; };
+    if (threadIdx.x < 32) end_block(rows, origins, call, block, column);
 }

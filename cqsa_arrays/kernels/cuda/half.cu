@@ -41,10 +41,7 @@ struct Operands {
 
 // S = Q K^T with the key tile `tile` bytes behind the first.
 __device__ __forceinline__ void score_tile(Scores& scores, const Operands& operands, uint32 tile) {
-#pragma unroll
-    for (int t = 0; t < ROW_TILES; ++t)
-        for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 4; ++e) scores.at[t][n][e] = 0;
+    scores = {};
 #pragma unroll
     for (int k = 0; k < HEAD_DIM / 16; ++k) {
         uint32 a[ROW_TILES][4];
@@ -82,37 +79,11 @@ __device__ __forceinline__ void add_values(
             load_transposed(b, operands.values + tile + 2 * (k * 16 * VALUE_PITCH + n * 8));
 #pragma unroll
             for (int t = 0; t < ROW_TILES; ++t) {
-                multiply(rows.acc[t][n], weights.at[k][t], b[0], b[1]);
-                multiply(rows.acc[t][n + 1], weights.at[k][t], b[2], b[3]);
+                multiply(rows.acc.at[t][n], weights.at[k][t], b[0], b[1]);
+                multiply(rows.acc.at[t][n + 1], weights.at[k][t], b[2], b[3]);
             }
         }
         beside(k);
-    }
-}
-
-// Merge the rows into the state, or finish them. `stage` is free memory of the block, 16 * WARPS rows of STAGE_PITCH floats.
-__device__ __forceinline__ void end_block(
-    const Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, float* stage) {
-    int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-    float* staged = stage + warp * 16 * STAGE_PITCH;
-#pragma unroll
-    for (int t = 0; t < ROW_TILES; ++t) {
-#pragma unroll
-        for (int n = 0; n < VALUE_TILES; ++n)
-            for (int e = 0; e < 4; ++e)
-                staged[(lane / 4 + e / 2 * 8) * STAGE_PITCH + n * 8 + lane % 4 * 2 + e % 2] = rows.acc[t][n][e];
-        // Row r of the tile is with the four lanes from 4 (r % 8) on: rows 0-7 as 2 t, rows 8-15 as 2 t + 1.
-        int holder = lane % 8 * 4;
-        float sums[2], bases[2], origin[2];
-        for (int half = 0; half < 2; ++half) {
-            sums[half] = __shfl_sync(~0u, rows.sum[2 * t + half], holder);
-            bases[half] = __shfl_sync(~0u, rows.base[2 * t + half], holder);
-            origin[half] = __shfl_sync(~0u, origins.at[2 * t + half], holder);
-        }
-        bool upper = lane / 8 % 2;
-        int64 first = block.row + (warp * ROW_TILES + t) * 16;
-        Base base = natural_base(call, upper ? origin[1] : origin[0], upper ? bases[1] : bases[0]);
-        end_rows(call, block, first, staged, STAGE_PITCH, base, upper ? sums[1] : sums[0]);
     }
 }
 
@@ -122,10 +93,10 @@ __device__ __forceinline__ void begin_stretch(
     const Piece& piece = call.pieces[stretch.piece];
     auto key = static_cast<const uint16*>(piece.keys) + element_of(call.key_strides, block, stretch.offset);
     auto value = static_cast<const uint16*>(piece.values) + element_of(call.value_strides, block, stretch.offset);
-    copy_slowly<BLOCK_KEYS, HEAD_DIM, KEY_PITCH>(
-        shared.keys[0], key, call.key_strides.token, stretch.count, call.head_dim, call.aligned);
-    copy_slowly<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH>(
-        shared.values[0], value, call.value_strides.token, stretch.count, call.value_dim, call.aligned);
+    copy_rows<BLOCK_KEYS, HEAD_DIM, KEY_PITCH, THREADS, false>(
+        shared.keys[0], key, call.key_strides.token, stretch.count, call.head_dim, call.aligned, thread_now());
+    copy_rows<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS, false>(
+        shared.values[0], value, call.value_strides.token, stretch.count, call.value_dim, call.aligned, thread_now());
     copies_issued();
     streams.keys.start(key + BLOCK_KEYS * call.key_strides.token, call.key_strides.token);
     streams.values.start(value + BLOCK_KEYS * call.value_strides.token, call.value_strides.token);
@@ -180,11 +151,7 @@ __device__ __forceinline__ bool attend_stretch(
 
 // Queries to shared memory; where the lane reads its fragments.
 __device__ __forceinline__ Operands begin_block(const Call& call, const Place& block, Shared& shared) {
-    auto query = static_cast<const uint16*>(call.queries) + element_of(call.query_strides, block, block.row);
-    copy_rows<uint16, BLOCK_ROWS, HEAD_DIM, KEY_PITCH, THREADS>(
-        shared.queries, query, call.query_strides.token, int(least(call.query_tokens - block.row, BLOCK_ROWS)),
-        call.head_dim, call.aligned);
-    copies_issued();
+    copy_queries<BLOCK_ROWS, HEAD_DIM, KEY_PITCH, THREADS>(shared.queries, call, block);
     copies_arrived();
     __syncthreads();
     // ldmatrix takes row addresses from the lanes. A operand: lanes 0-15 name the 16 rows, lanes 16-31 the same rows 8
@@ -222,7 +189,6 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Totals totals;
     Origins<ROWS> origins;
     Rows rows;
-    rows.clear();
     for (bool first = true; !course.last; first = false) {
         do {
             Course now = course;
@@ -236,5 +202,5 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         } while (!course.over);
         close_span(rows, totals, first, course.last);
     }
-    end_block(rows, origins, call, course.block, reinterpret_cast<float*>(shared.keys));
+    end_block(rows, origins, call, course.block);
 }

@@ -5,13 +5,11 @@
 constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / (16 * WARPS), WARP_ROWS = 16 * ROW_TILES;
 
 #include "copy.cuh"
-#include "finish.cuh"
 #include "product.cuh"
 #include "simple.cuh"
 #include "softmax.cuh"
 
 constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 8;
-constexpr int STAGE_PITCH = VALUE_DIM + 4;  // floats
 // Warps that multiply at the same time; two groups of them take turns. The first one copies.
 constexpr int GROUPS = WARPS / 4, GROUP_THREADS = THREADS / GROUPS;
 
@@ -22,7 +20,6 @@ struct Shared {
 };
 constexpr uint32 KEY_TILE = sizeof(Shared::keys) / 2, VALUE_TILE = sizeof(Shared::values) / 3;
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
-static_assert(16 * WARPS * STAGE_PITCH * 4 <= sizeof(Shared::keys) + sizeof(Shared::values), "rows are staged there");
 static_assert(GROUPS == 1 || GROUPS == 2, "two groups take turns");
 static_assert(ROW_TILES * 16 * WARPS == BLOCK_ROWS && BLOCK_KEYS % 16 == 0, "whole fragments");
 
@@ -89,22 +86,6 @@ struct Streams {
         values.copy_part(values_to, call.value_strides.token, call.value_dim, part, parts, wanted);
     }
 };
-
-// As copy_rows, one word after another.
-template <int ROWS, int WIDTH, int PITCH>
-__device__ __forceinline__ void copy_slowly(
-    uint16* to, const uint16* from, int64 stride, int count, int columns, bool aligned) {
-    const int words = aligned ? WIDTH / 8 : WIDTH, width = aligned ? 8 : 1;
-#pragma unroll 1
-    for (int i = thread_now(); i < ROWS * words; i += THREADS) {
-        int row = i / words, column = i % words * width;
-        bool wanted = row < count && column < columns;
-        const uint16* source = wanted ? from + row * stride + column : from;
-        uint16* place = to + row * PITCH + column;
-        if (aligned) copy_word(shared_address(place), source, wanted);
-        else *place = wanted ? *source : uint16(0);
-    }
-}
 
 // Turns of the groups: `enter` waits until the other group has left. With one group, a barrier of the block. What was
 // copied before has arrived then.

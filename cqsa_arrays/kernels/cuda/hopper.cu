@@ -49,7 +49,7 @@ __device__ __forceinline__ void issue_values(Rows& rows, const Weights& weights,
     products_begin();
 #pragma unroll
     for (int k = 0; k < BLOCK_KEYS / 16; ++k)
-        Product<VALUE_DIM>::add_of_registers(rows.acc[0][0], weights.at[k][0], values + k * 16 * 128);
+        Product<VALUE_DIM>::add_of_registers(rows.acc.at[0][0], weights.at[k][0], values + k * 16 * 128);
     products_issued();
 }
 
@@ -92,7 +92,7 @@ __device__ __forceinline__ bool attend_in_sequence(Softmax& softmax, const Call&
         pack(weights, scores);
         issue_values(rows, weights, shared, ring);
         if (!(flags & LAST)) await(shared.key_full, ring.next());
-        products_done<0>(rows.acc[0]);
+        products_done<0>(rows.acc.at[0]);
         leave(shared.value_empty, ring);
         ring = ring.next();
         if (flags & ENDS_SPAN) return flags & LAST;
@@ -126,7 +126,7 @@ __device__ __forceinline__ bool attend_overlapped(Softmax& softmax, const Call& 
         // The wait for keys also keeps the assembler from lifting that for products above the exponentials.
         pin(scores.at[0]);
         if (!(flags & LAST)) await(shared.key_full, next.next());
-        products_done<0>(rows.acc[0]);
+        products_done<0>(rows.acc.at[0]);
         leave(shared.value_empty, ring);
         if (__builtin_expect(grew, 0)) rescale(rows, alpha);
         pack(weights, scores);
@@ -134,26 +134,10 @@ __device__ __forceinline__ bool attend_overlapped(Softmax& softmax, const Call& 
     }
     await(shared.value_full, ring);
     issue_values(rows, weights, shared, ring);
-    products_done<0>(rows.acc[0]);
+    products_done<0>(rows.acc.at[0]);
     leave(shared.value_empty, ring);
     ring = ring.next();
     return flags & LAST;
-}
-
-// Merge the rows into the state, or finish them: every quad of lanes its two rows, 32 bytes of float32 at once.
-__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block) {
-    const int lane = threadIdx.x % 32;
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        int64 row = block.row + row_of(threadIdx.x, i);
-        bool exists = row < call.query_tokens;
-        Base base = natural_base(call, origins.at[i], rows.base[i]);
-        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && lane % 4 == 0);
-        if (!exists) continue;
-        end_elements<float, 2 * VALUE_TILES, true>(
-            call, block, row, end, [&](int n) { return n / 2 * 8 + lane % 4 * 2 + n % 2; },
-            [&](int n) -> float& { return rows.acc[0][n / 2][i % 2 * 2 + n % 2]; });
-    }
 }
 
 // Whether some accumulator of the warp is not finite.
@@ -161,7 +145,7 @@ __device__ __forceinline__ bool is_irregular(const Rows& rows) {
     float zero[2] = {};  // x * 0 is NaN for those
 #pragma unroll
     for (int n = 0; n < VALUE_TILES; ++n)
-        for (int e = 0; e < 2; ++e) zero[e] = fmaf(rows.acc[0][n][e], 0.0f, zero[e]);  // a column is so in all rows, or in none
+        for (int e = 0; e < 2; ++e) zero[e] = fmaf(rows.acc.at[0][n][e], 0.0f, zero[e]);  // a column is so in all rows, or in none
     return __any_sync(~0u, zero[0] + zero[1] != 0);
 }
 
@@ -173,7 +157,6 @@ __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& v
     Origins<ROWS> origins;
     Softmax softmax = {totals, origins, float(call.scale * LOG2E)};
     Rows& rows = softmax.rows;
-    rows.clear();
     await(shared.key_full, ring);
     for (bool first = true, last = false; !last; first = false) {
         last = GROUPS > 2 ? attend_in_sequence(softmax, call, shared, ring, group)
@@ -202,7 +185,6 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1)
     if (!Walk<BLOCK_KEYS>(call, view).more(call)) {
         if (!computing) return;
         Rows rows;
-        rows.clear();
         return end_block(rows, Origins<ROWS>(), call, block);
     }
     if (!computing) {

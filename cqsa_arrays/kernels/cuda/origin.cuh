@@ -37,7 +37,7 @@ __device__ __forceinline__ float lowered(float base, float rise, float c) { retu
 // origin of the warp is not 0; it starts as true. All lanes of the warp must call.
 template <int KEYS, int ROWS, typename At, typename LowerBases>
 __device__ __forceinline__ void subtract_origins(
-    Origins<ROWS>& origins, bool& shifted, float (&best)[ROWS], float c, float unit, At at, LowerBases lower_bases) {
+    Origins<ROWS>& origins, bool& shifted, float (&best)[ROWS], float c, float unit, At& at, LowerBases lower_bases) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) shifted |= best[i] * unit * c >= MAX_BASE;
     if (__builtin_expect(!__any_sync(~0u, shifted), 1)) return;

@@ -9,7 +9,6 @@
 // Without them nothing happens here. Operations are functions that round once: the compiler may not contract them, and
 // the CPU finds the same numbers.
 #pragma once
-#include "element.cuh"
 #include "state.cuh"
 
 #ifdef SCORE

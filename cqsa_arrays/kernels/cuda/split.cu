@@ -42,51 +42,15 @@
 
 constexpr int GROUP = 4;  // value tiles of which P V is in temporary accumulators at once
 
-// The warps stage 16 rows each where K and V were, in as many turns as that takes.
-constexpr int STAGED_BYTES = 16 * WARPS * STAGE_PITCH * 4, STAGE_BYTES = sizeof(Shared::keys) + sizeof(Shared::values);
-constexpr int TURNS = STAGED_BYTES <= STAGE_BYTES ? 1 : STAGED_BYTES <= 2 * STAGE_BYTES ? 2 : 4;
-static_assert(STAGED_BYTES <= TURNS * STAGE_BYTES, "rows are staged there");
-static_assert(WARPS % TURNS == 0, "equal turns");
-
-// What a thread keeps of its rows: row i of ROWS is row  warp * 16 ROW_TILES + 16 (i / 2) + 8 (i % 2) + lane / 4.
-struct Rows {
-    float base[ROWS];  // a whole power of 2 that no score so far is above
-    float sum[ROWS];   // of this lane's weights, which are 2^(s c - base - SPAN_BITS)
-    bool shifted = true;  // see origin.cuh
-    float acc[ROW_TILES][VALUE_TILES][4];
-
-    __device__ __forceinline__ void clear() {
-#pragma unroll
-        for (int i = 0; i < ROWS; ++i) base[i] = NO_BASE, sum[i] = 0;
-#pragma unroll
-        for (int t = 0; t < ROW_TILES; ++t)
-#pragma unroll
-            for (int n = 0; n < VALUE_TILES; ++n)
-                for (int e = 0; e < 4; ++e) acc[t][n][e] = 0;
-    }
-};
-
-struct Scores {
-    float at[ROW_TILES][SCORE_TILES][4];
-};
-
 // Weights as A operands.
 struct Weights {
     uint32 high[ROW_TILES][KEY_STEPS][4], low[ROW_TILES][KEY_STEPS][4];
 };
 
-__device__ __forceinline__ int row_of(int i) {
-    return threadIdx.x / 32 * 16 * ROW_TILES + i / 2 * 16 + i % 2 * 8 + threadIdx.x % 32 / 4;
-}
-
 // S = Q K^T for the warp's rows, in units of the scales; addresses are those of this lane's rows of the high parts.
 __device__ __forceinline__ void score_tile(Scores& scores, uint32 queries, uint32 keys) {
     constexpr uint32 QUERY_LOW = sizeof(Shared::queries) / 2, KEY_LOW = sizeof(Shared::keys) / 2;
-#pragma unroll
-    for (int t = 0; t < ROW_TILES; ++t)
-#pragma unroll
-        for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 4; ++e) scores.at[t][n][e] = 0;
+    scores = {};
 #pragma unroll
     for (int k = 0; k < HEAD_DIM / 16; ++k) {
         uint32 high[ROW_TILES][4], low[ROW_TILES][4];
@@ -107,49 +71,10 @@ __device__ __forceinline__ void score_tile(Scores& scores, uint32 queries, uint3
 #pragma unroll
                     for (int t = 0; t < ROW_TILES; ++t) {
                         const uint32(&b)[4] = product == 1 ? key_low : key;
-                        multiply(scores.at[t][n + j], product == 0 ? low[t] : high[t], b[2 * j], b[2 * j + 1]);
+                        multiply<FLOAT16>(scores.at[t][n + j], product == 0 ? low[t] : high[t], b[2 * j], b[2 * j + 1]);
                     }
         }
     }
-}
-
-// Products become scores; they are in units of `unit`. `first` is the token of the tile's first key.
-__device__ __forceinline__ void score(Scores& scores, const Call& call, const Place& block, int64 first, float unit) {
-    score_pairs<float, ROWS, 2 * SCORE_TILES>(
-        call, block, first + threadIdx.x % 4 * 2, BLOCK_KEYS, unit, [](int i) { return row_of(i); },
-        [](int n) { return n / 2 * 8 + n % 2; },
-        [&](int i, int n) -> float& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; });
-}
-
-// Scores of keys that a row does not see become -inf; `first` is the token of the tile's first key.
-__device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        Interval seen = visible_keys(call, least(block_row + row_of(i), call.query_tokens - 1));
-        int low = int(most(0, least(seen.low - first, BLOCK_KEYS))), high = int(most(0, least(seen.high - first, count)));
-#pragma unroll
-        for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 2; ++e) {
-                int key = n * 8 + threadIdx.x % 4 * 2 + e;
-                float& score = scores.at[i / 2][n][i % 2 * 2 + e];
-                score = key >= low && key < high ? score : negative_infinity(0.0f);
-            }
-    }
-}
-
-// The largest score of each row in a tile.
-__device__ __forceinline__ void best_of_rows(float (&best)[ROWS], const Scores& scores) {
-#pragma unroll
-    for (int n = 0; n < SCORE_TILES; ++n)
-#pragma unroll
-        for (int i = 0; i < ROWS; ++i) {
-            float larger = fmaxf(scores.at[i / 2][n][i % 2 * 2], scores.at[i / 2][n][i % 2 * 2 + 1]);
-            best[i] = n == 0 ? larger : fmaxf(best[i], larger);
-        }
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 1));
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) best[i] = fmaxf(best[i], __shfl_xor_sync(~0u, best[i], 2));
 }
 
 // Weights of a tile, 2^(s c - tile + TOP), split. Whether some are so small beside the others that they lost digits, or
@@ -163,8 +88,8 @@ __device__ __forceinline__ bool weigh(
     for (int n = 0; n < SCORE_TILES; ++n)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            const float* pair = &scores.at[i / 2][n][i % 2 * 2];
-            float base = tile[i] - TOP, x = exp2_of(fmaf(pair[0], unit, -base)), y = exp2_of(fmaf(pair[1], unit, -base));
+            auto weight = [&](int e) { return exp2_of(fmaf(scores(i, 2 * n + e), unit, -(tile[i] - TOP))); };
+            float x = weight(0), y = weight(1);
             sum[i] = n == 0 ? x + y : sum[i] + (x + y);
             uint32& high = weights.high[i / 2][n / 2][n % 2 * 2 + i % 2];
             split(high, weights.low[i / 2][n / 2][n % 2 * 2 + i % 2], x, y);
@@ -183,8 +108,8 @@ __device__ __forceinline__ bool lift(Weights& weights, const Scores& scores, con
     for (int n = 0; n < SCORE_TILES; ++n)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            const float* pair = &scores.at[i / 2][n][i % 2 * 2];
-            float base = tile[i] - TOP, x = exp2_of(fmaf(pair[0], unit, -base)), y = exp2_of(fmaf(pair[1], unit, -base));
+            auto weight = [&](int e) { return exp2_of(fmaf(scores(i, 2 * n + e), unit, -(tile[i] - TOP))); };
+            float x = weight(0), y = weight(1);
             uint32 high, low;
 #pragma unroll 1
             for (int step = 0; step < lift; ++step) {
@@ -221,7 +146,7 @@ __device__ __forceinline__ void add_values(
                     for (int t = 0; t < ROW_TILES; ++t) {
                         const uint32(&a)[4] = product == 0 ? weights.low[t][k] : weights.high[t][k];
                         const uint32(&b)[4] = product == 1 ? low[j / 2] : high[j / 2];
-                        multiply(sum[t][j], a, b[j % 2 * 2], b[j % 2 * 2 + 1]);
+                        multiply<FLOAT16>(sum[t][j], a, b[j % 2 * 2], b[j % 2 * 2 + 1]);
                     }
         }
         if (early != 1)
@@ -234,7 +159,7 @@ __device__ __forceinline__ void add_values(
 #pragma unroll
             for (int j = 0; j < GROUP; ++j)
                 for (int e = 0; e < 4; ++e)
-                    rows.acc[t][n + j][e] = fmaf(sum[t][j][e], late[2 * t + e / 2], rows.acc[t][n + j][e]);
+                    rows.acc.at[t][n + j][e] = fmaf(sum[t][j][e], late[2 * t + e / 2], rows.acc.at[t][n + j][e]);
     }
 }
 
@@ -261,51 +186,6 @@ __device__ __forceinline__ void attend_tile(
             add_values(rows, weights, values, back * power_of_two(-LIFT * times), factor);
 }
 
-// Accumulator n of row i.
-__device__ __forceinline__ float& element_at(Rows& rows, int i, int n) {
-    return rows.acc[i / 2][n / 2][i % 2 * 2 + n % 2];
-}
-// Sums of a row's four lanes.
-__device__ __forceinline__ void join_lanes(Rows& rows) {
-#pragma unroll
-    for (int i = 0; i < ROWS; ++i) {
-        rows.sum[i] += __shfl_xor_sync(~0u, rows.sum[i], 1);
-        rows.sum[i] += __shfl_xor_sync(~0u, rows.sum[i], 2);
-    }
-}
-
-// Merge the rows into the state, or finish them. Rows are staged at `stage`.
-__device__ __forceinline__ void end_block(
-    Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, float* stage) {
-    join_lanes(rows);
-    int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-    float* staged = stage + warp / TURNS * 16 * STAGE_PITCH;
-#pragma unroll 1
-    for (int turn = 0; turn < TURNS; ++turn) {
-        __syncthreads();
-        if (warp % TURNS != turn) continue;
-#pragma unroll
-        for (int t = 0; t < ROW_TILES; ++t) {
-#pragma unroll
-            for (int n = 0; n < VALUE_TILES; ++n)
-                for (int e = 0; e < 4; ++e)
-                    staged[(lane / 4 + e / 2 * 8) * STAGE_PITCH + n * 8 + lane % 4 * 2 + e % 2] = rows.acc[t][n][e];
-            // Row r of the tile is with the four lanes from 4 (r % 8) on: rows 0-7 as 2 t, rows 8-15 as 2 t + 1.
-            int holder = lane % 8 * 4;
-            float sums[2], bases[2], origin[2];
-            for (int half = 0; half < 2; ++half) {
-                sums[half] = __shfl_sync(~0u, rows.sum[2 * t + half], holder);
-                bases[half] = __shfl_sync(~0u, rows.base[2 * t + half], holder);
-                origin[half] = __shfl_sync(~0u, origins.at[2 * t + half], holder);
-            }
-            bool upper = lane / 8 % 2;
-            int64 first = block.row + (warp * ROW_TILES + t) * 16;
-            Base base = natural_base(call, upper ? origin[1] : origin[0], upper ? bases[1] : bases[0], SPAN_BITS);
-            end_rows(call, block, first, staged, STAGE_PITCH, base, upper ? sums[1] : sums[0]);
-        }
-    }
-}
-
 extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
@@ -325,11 +205,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     uint32 values = shared_address(shared.values.high + by_row * VALUE_PITCH + by_column);
 
     const float c = float(call.scale * LOG2E);
-    Totals<ROWS, 2 * VALUE_TILES> totals;
+    Totals totals;
     Origins<ROWS> origins;
     Rows rows;
-    rows.clear();
-    auto element = [&](int i, int n) -> float& { return element_at(rows, i, n); };
     int span_keys = 0;
     bool first = true;  // span
     bool queries_checked = false;
@@ -364,14 +242,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (SCORED) score(scores, call, block, token, unit), unit = 1;
         if (!full) hide(scores, call, block.row, token, count);
         float best[ROWS];
-        best_of_rows(best, scores);
-        raise_bases<2 * SCORE_TILES>(
-            rows, totals, origins, best, c, unit,
-            [&](int i, int n) -> float& { return scores.at[i / 2][n / 2][i % 2 * 2 + n % 2]; }, element);
+        raise_bases(scores, best, rows, totals, origins, c, unit);
         attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_scale, again);
-        if (!last && span_keys >= call.span_keys)
-            close_span<QUAD>(totals, rows.base, rows.sum, element, first), first = false, span_keys = 0;
+        if (!last && span_keys >= call.span_keys) close_span(rows, totals, first), first = false, span_keys = 0;
     }
-    if (!first) join_totals(totals, rows.base, rows.sum, element);
-    end_block(rows, origins, call, block, reinterpret_cast<float*>(shared.keys.high));
+    close_last_span(rows, totals, first);
+    end_block<SPAN_BITS>(rows, origins, call, block);
 }

@@ -1,18 +1,14 @@
-// Parts of float32 numbers: how tiles come from global memory and are split, and how fragments of them are multiplied.
-//
-// Sources: PTX ISA, "Matrix fragments for mma.m16n8k16" and "ldmatrix". Defines as in split.cu.
+// Parts of float32 numbers: how tiles come from global memory and are split. Defines as in split.cu.
 #pragma once
+constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / (16 * WARPS), WARP_ROWS = 16 * ROW_TILES;
+
 #include "copy.cuh"
-#include "finish.cuh"
-#include "fragment.cuh"
+#include "product.cuh"
 #include "simple.cuh"
 #define BOUNDED_VALUES  // a tile with others is left to `simple_rows`
 #include "totals.cuh"
 
-constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / (16 * WARPS), ROWS = 2 * ROW_TILES;
-constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 8;
-constexpr int STAGE_PITCH = VALUE_DIM + 4;  // floats
-constexpr int SCORE_TILES = BLOCK_KEYS / 8, VALUE_TILES = VALUE_DIM / 8, KEY_STEPS = BLOCK_KEYS / 16;
+constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 8, KEY_STEPS = BLOCK_KEYS / 16;
 constexpr int TOP = 15;  // a tile's largest weight of a row is nearly 2^TOP, so that the others have their low parts
 // Weights 2^SHADE times smaller than 2^TOP lose digits in their parts. What is lost is multiplied, too, 2^LIFT times as large,
 // and what that loses once more.
@@ -36,24 +32,10 @@ static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size")
 static_assert(ELEMENT == FLOAT32, "copied as it is");
 static_assert(ROW_TILES * 16 * WARPS == BLOCK_ROWS && BLOCK_KEYS % 16 == 0, "whole fragments");
 
-// sum (16 x 8) += a (16 x 16) b (16 x 8)
-__device__ __forceinline__ void multiply(float (&sum)[4], const uint32 (&a)[4], uint32 b0, uint32 b1) {
-    asm("mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%0,%1,%2,%3};"
-        : "+f"(sum[0]), "+f"(sum[1]), "+f"(sum[2]), "+f"(sum[3])
-        : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b0), "r"(b1));
-}
-
-// Two float16 in one register, the first in the low half.
-__device__ __forceinline__ uint32 packed(float low, float high) {
-    uint32 both;
-    asm("cvt.rn.f16x2.f32 %0, %1, %2;" : "=r"(both) : "f"(high), "f"(low));
-    return both;
-}
-
 // The parts of x and y: what rounding to float16 leaves of them is rounded again.
 __device__ __forceinline__ void split(uint32& high, uint32& low, float x, float y) {
-    high = packed(x, y);
-    low = packed(x - half_to_float(uint16(high)), y - half_to_float(uint16(high >> 16)));
+    high = packed<FLOAT16>(x, y);
+    low = packed<FLOAT16>(x - half_to_float(uint16(high)), y - half_to_float(uint16(high >> 16)));
 }
 
 // A weight that loses digits in its parts, or zero.
@@ -201,9 +183,9 @@ __device__ __forceinline__ void fetch(Shared& shared, const Call& call, const Pl
     const float* key = static_cast<const float*>(piece.keys) + element_of(call.key_strides, block, walk.offset);
     const float* value = static_cast<const float*>(piece.values) + element_of(call.value_strides, block, walk.offset);
     int count = walk.count(call);
-    copy_rows<float, BLOCK_KEYS, HEAD_DIM, HEAD_DIM, THREADS>(
+    copy_rows<BLOCK_KEYS, HEAD_DIM, HEAD_DIM, THREADS>(
         shared.raw_keys, key, call.key_strides.token, count, call.head_dim, call.aligned);
-    copy_rows<float, BLOCK_KEYS, VALUE_DIM, VALUE_DIM, THREADS>(
+    copy_rows<BLOCK_KEYS, VALUE_DIM, VALUE_DIM, THREADS>(
         shared.raw_values, value, call.value_strides.token, count, call.value_dim, call.aligned);
     copies_issued();
 }

@@ -130,7 +130,7 @@ template <typename REAL, int COUNT, bool PAIRED = false, typename Column, typena
 __device__ __forceinline__ void end_elements(
     const Call& call, const Place& place, int64 row, const RowEnd& end, Column column, At at) {
     if (end.skip) return;
-    const int64 acc = state_element_of(call, call.acc_strides, place, row), out = element_of(call.out_strides, place, row);
+    const int64 acc = state_element_of(call, call.acc_strides, place, row);
     const int columns = call.value_dim;
     const REAL factor = end.has_old || !end.has_fresh ? REAL(1) : REAL(end.fresh);
     if (!end.has_old && !end.has_fresh) {
@@ -143,12 +143,12 @@ __device__ __forceinline__ void end_elements(
         for (int n = 0; n < COUNT; ++n)
             if (column(n) < columns) at(n) = merged<REAL, REAL>(end, at(n), before[column(n)]);
     }
-    constexpr int STATE = sizeof(REAL) == 4 ? FLOAT32 : FLOAT64;
-    if (!call.out) return store_row<STATE, COUNT, PAIRED>(call.acc, acc, columns, factor, column, at);
-    switch (call.out_kind) {
-        case FLOAT16: return store_row<FLOAT16, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
-        case BFLOAT16: return store_row<BFLOAT16, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
-        case FLOAT32: return store_row<FLOAT32, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
-        default: return store_row<FLOAT64, COUNT, PAIRED>(call.out, out, columns, factor, column, at);
+    void* to = call.out ? call.out : call.acc;
+    const int64 first = call.out ? element_of(call.out_strides, place, row) : acc;
+    switch (call.out ? call.out_kind : sizeof(REAL) == 4 ? FLOAT32 : FLOAT64) {
+        case FLOAT16: return store_row<FLOAT16, COUNT, PAIRED>(to, first, columns, factor, column, at);
+        case BFLOAT16: return store_row<BFLOAT16, COUNT, PAIRED>(to, first, columns, factor, column, at);
+        case FLOAT32: return store_row<FLOAT32, COUNT, PAIRED>(to, first, columns, factor, column, at);
+        default: return store_row<FLOAT64, COUNT, PAIRED>(to, first, columns, factor, column, at);
     }
 }

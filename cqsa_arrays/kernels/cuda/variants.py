@@ -83,8 +83,7 @@ def _split_wide_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
 def _double_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
     """Shared memory for two key and two value tiles, a table of powers, and the queries that registers do not hold."""
     parts = max(1, 16 * tile.warps // tile.rows)
-    one_row_tile = tile.rows * parts == 16 * tile.warps
-    kept = min(head_dim, (144 - value_dim // parts) // 16 * 16) if one_row_tile else 0
+    kept = min(head_dim, (144 - value_dim // parts) // 16 * 16)
     return 8 * (20 + tile.rows * (head_dim - kept + 1) + 2 * tile.keys * (head_dim + value_dim + 10))
 
 
@@ -229,8 +228,7 @@ def choose_variant(
     family = FAMILIES["scored hopper" if scored and name == "hopper" else name]
     if head_dim > max(family.tiles) or capability < AMPERE:
         return general()
-    # Finished rows pass through the memory of the key and value tiles, whose vectors must not be much shorter.
-    head, value = (_padded(dim) for dim in (max(head_dim, value_dim // 2), value_dim))
+    head, value = _padded(head_dim), _padded(value_dim)
     if name == "hopper" and max(head_dim, value_dim) <= 16:
         head = value = 16
     tiles = next(tiles for limit, tiles in family.tiles.items() if max(head, value) <= limit)
