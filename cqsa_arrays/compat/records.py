@@ -22,7 +22,7 @@ def implied_fields(job_format: int) -> dict[str, Any]:
 
 def successor_of(arithmetic: str) -> str:
     """The arithmetic that continues a job whose kernel is gone."""
-    return arithmetic.replace("simple.cu", "forward.cu")
+    return arithmetic.replace("simple.cu", "forward.cu").replace("single.cu", "forward.cu")
 
 
 def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:

@@ -121,8 +121,9 @@ def test_slices_of_gradients_share_their_weights_and_keep_their_bits(monkeypatch
     assert_right("backward", results, arrays, Case(visible=np.arange(40) != 7))
 
 
-def test_a_job_that_the_plain_kernel_began_resumes(gpu, folder, monkeypatch):
-    earlier = "sm_{}{} simple.cu".format(*gpu.capability)
+@pytest.mark.parametrize("source", ["simple.cu", "single.cu"])
+def test_a_job_that_a_retired_kernel_began_resumes(gpu, folder, monkeypatch, source):
+    earlier = "sm_{}{} {}".format(*gpu.capability, source)
     q, k, v = qkv(1, 1, 600, 40, dtype="f2")
     options = cqsa.Options(cover="cqs", chunks=3, durable=True, checkpoint_s=0.0)
     call = {"q": q, "k": k, "v": v, "scale": -0.2, "device": "cuda:0", "out": "out.h5", "options": options}
@@ -130,5 +131,5 @@ def test_a_job_that_the_plain_kernel_began_resumes(gpu, folder, monkeypatch):
         patch.setattr(JobRecord, "to_dict", lambda job: asdict(job) | {"arithmetic": earlier})
         with pytest.raises(cqsa.JobStopped):
             run(call, StopAt(2))
-    assert any(b"simple.cu" in path.read_bytes() for path in folder.rglob("*") if path.is_file())
+    assert any(source.encode() in path.read_bytes() for path in folder.rglob("*") if path.is_file())
     assert_close(cqsa.attention(**call)[...], exact(q, k, v, scale=-0.2)[0])
