@@ -116,17 +116,17 @@ class VisibleKeys:
         self.rows, self.intervals = rows, key_intervals(mask, batch, head, rows)
         runs = joined(Range(*run) for run in self.intervals[:, self.intervals[0] < self.intervals[1]].T.tolist())
         self.runs = joined(run & some for run in runs for some in keys)
-        self.pairs = sum(int(self._counts(some).sum()) for some in keys)
+        self.pairs = sum(self._seeing(some)[1] for some in keys)
 
-    def blocks(self, block_tokens: int) -> Iterator[tuple[Range, np.ndarray]]:
-        """Yield the runs in blocks, each with the number of its keys in the intervals of each row."""
+    def blocks(self, block_tokens: int) -> Iterator[tuple[Range, np.ndarray, int]]:
+        """Yield the runs in blocks, each with the indices of the rows that reach into it, and their pairs."""
         for run in self.runs:
             for start in range(run.start, run.stop, block_tokens):
-                yield (tokens := Range(start, start + block_tokens) & run), self._counts(tokens)
+                yield (tokens := Range(start, min(start + block_tokens, run.stop))), *self._seeing(tokens)
 
-    def _counts(self, keys: Range) -> np.ndarray:
-        low, high = self.intervals.clip(keys.start, keys.stop)
-        return np.maximum(high - low, 0).sum(axis=0)
+    def _seeing(self, keys: Range) -> tuple[np.ndarray, int]:
+        counts = np.maximum(np.minimum(self.intervals[1], keys.stop) - np.maximum(self.intervals[0], keys.start), 0)
+        return counts.any(axis=0).nonzero()[0], int(counts.sum())
 
 
 def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
@@ -134,8 +134,8 @@ def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray)
     all_keys = Range(0, sample.inputs.k.shape[2])
     for part in Range(0, len(queries)).split(min(256, max_queries(sample))):
         seen = VisibleKeys(sample.attention.mask, batch, head, queries[part.slice], [all_keys])
-        for keys, counts in seen.blocks(min(max_tokens(sample), TILE_PAIRS // max(16, len(part)))):
-            at = part.start + np.flatnonzero(counts)
+        for keys, rows, _ in seen.blocks(min(max_tokens(sample), TILE_PAIRS // max(16, len(part)))):
+            at = part.start + rows
             yield at, score_tile(sample, batch, head, queries[at], np.arange(keys.start, keys.stop))
 
 

@@ -15,6 +15,7 @@ import ml_dtypes
 import numpy as np
 
 from ...scoring.attention import Attention
+from ...scoring.definitions import base_of
 from ...scoring.expressions.formula import evaluate
 from ...scoring.expressions.tree import FUNCTIONS, Node, of_tokens
 from ...scoring.masking.base import IntervalMask
@@ -194,8 +195,11 @@ def probe_scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ."""
     q, k, score = probe.q[0, :, rows.slice].astype("f8"), probe.k[0].astype("f8"), probe.attention.score
     query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(k.shape[1])
-    rounding, scores = 8 * float(np.finfo(probe.real).eps), score.of_vectors(q, k)
-    sizes = np.abs(scores if isinstance(score, Distance) else score.of_vectors(np.abs(q), np.abs(k)))
+    rounding, scores = 8 * float(np.finfo(probe.real).eps), base_of(score, q, k[0])
+    if isinstance(score, Distance):
+        sizes = scores = scores / 2 if score.kind == "gaussian" else scores  # its variable includes the half
+    else:
+        sizes = np.abs(base_of(score, np.abs(q), np.abs(k[0])))
     errors = rounding * (1 + q.shape[2] / 128) * sizes
     tokens = {"query": query, "key": key, "head": np.arange(HEADS)[:, None, None]}
     if not score.is_product:

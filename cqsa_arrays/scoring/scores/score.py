@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 
 from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of
-from ..expressions.tree import TRANSPOSED, Array, Node, from_json, nodes_of, of_tokens, shifted, substituted, to_json
+from ..expressions.tree import TRANSPOSED, Node, from_json, nodes_of, of_tokens, shifted, substituted, to_json
 from ..ranges import Range
 
 DISTANCES: Mapping[str, Node] = {"gaussian": ("negative", SQUARE), "laplacian": ("negative", ("sqrt", SQUARE))}
@@ -35,10 +35,6 @@ class Score(ABC):
     @abstractmethod
     def node(self) -> Node:
         """The expression."""
-
-    @abstractmethod
-    def of_vectors(self, queries: Array, keys: Array) -> Array:
-        """Return ``variable`` (..., rows, tokens) of ``queries`` (..., rows, D) and ``keys`` (..., tokens, D)."""
 
     @property
     def is_product(self) -> bool:
@@ -83,9 +79,6 @@ class DotProduct(Score):
             return PRODUCT if self.formula is None else self.formula
         return "multiply", ("tanh", ("multiply", PRODUCT, 1 / self.softcap)), float(self.softcap)
 
-    def of_vectors(self, queries: Array, keys: Array) -> Array:
-        return (self.scale * queries) @ keys.swapaxes(-1, -2)
-
     def to_dict(self) -> dict[str, Any]:
         if self.formula is not None:
             return super().to_dict()
@@ -118,13 +111,6 @@ class Distance(Score):
         """Return what the difference of each coordinate is multiplied by. They include the Gaussian's half."""
         unit = math.sqrt(0.5) if self.kind == "gaussian" else 1.0
         return np.full(head_dim, [unit / width for width in self.bandwidth])
-
-    def of_vectors(self, queries: Array, keys: Array) -> Array:
-        factors = self.factors(queries.shape[-1]).astype(queries.dtype)
-        total = np.zeros((*queries.shape[:-1], keys.shape[-2]), queries.dtype)
-        for d, factor in enumerate(factors):
-            total += np.square((queries[..., d, None] - keys[..., None, :, d]) * factor)
-        return total
 
     def to_dict(self) -> dict[str, Any]:
         if self.formula is not None:

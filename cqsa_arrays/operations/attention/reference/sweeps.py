@@ -117,13 +117,12 @@ class HeadReference:
 
     def _blocks(self, *, first_sweep: bool) -> Iterator[KeyBlock]:
         """Yield the blocks that any row sees, and count the progress. The first sweep takes a quarter of the time."""
-        for tokens, counts in self.seen.blocks(self.block_tokens):
-            rows = np.flatnonzero(counts)
-            if counts.sum() == len(rows) * len(tokens) and not isinstance(self.attention.mask, Condition):
+        for tokens, rows, pairs in self.seen.blocks(self.block_tokens):
+            if pairs == len(rows) * len(tokens) and not isinstance(self.attention.mask, Condition):
                 yield KeyBlock(tokens, rows, None)
             elif (sees := (visible := self._visible(rows, tokens)).any(axis=1)).any():
                 yield KeyBlock(tokens, rows[sees], visible[sees])
-            self.advance((0.25 if first_sweep else 0.75) * int(counts.sum()) / self.seen.pairs)
+            self.advance((0.25 if first_sweep else 0.75) * pairs / self.seen.pairs)
 
     def _visible(self, rows: np.ndarray, tokens: Range) -> np.ndarray:
         mask, keys = self.attention.mask, np.arange(tokens.start, tokens.stop)
