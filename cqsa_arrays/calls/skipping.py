@@ -12,10 +12,11 @@ from ..durable.job_record import JobRecord
 from ..planner import Plan
 from ..planner.groups import ROWS
 from ..planner.reduction import Scored
-from ..scoring.masking.base import Mask
 from ..skipping.first_pass import FirstPass, has_bounds
+from ..skipping.points import PointPass
 from ..skipping.reading import Side
 from ..skipping.verdict import SORTED, Verdict
+from ..skipping.window import WindowPass
 from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
 from ..system.lazy import clear_plan_caches
@@ -42,13 +43,8 @@ def seems_to_skip(one: Pass, first: FirstPass | None) -> bool:
 
 def announced(job: Job) -> Plan:
     """Return the plan, with what its run may skip. Nothing is read."""
-    if not job.request.options.skip or (first := may_skip(job)) is None:
-        return job.plan
-    if job.attention.bias is not None:
-        return replace(job.plan, may_skip="keys outside of a window, which a first pass proves")
-    obstacle = first.obstacle_to_sorting(first.is_one_array)
-    order = "sorted in space" if obstacle is None else f"in stored order: {obstacle}"
-    return replace(job.plan, may_skip=f"distant keys, after a first pass, with the points {order}")
+    first = may_skip(job) if job.request.options.skip else None
+    return job.plan if first is None else replace(job.plan, may_skip=first.describe())
 
 
 @contextmanager
@@ -92,7 +88,7 @@ def _first_pass(one: Pass, *, at_any_size: bool = False) -> FirstPass | None:
     if request.out is None and gpu_of_results(one) is None:
         room_bytes -= sum(output.size_bytes for output in one.outputs)
     may_sort = not (one.gpus and relevance.bits is None)  # top_k breaks ties by the caller's indices only on the CPU
-    return FirstPass(
+    return (PointPass if one.attention.bias is None else WindowPass)(
         one.attention, relevance, queries, keys, outputs, room_bytes, threads, bool(one.gpus), may_sort, budget.scratch,
         keys_are_rows=axes["k"] == ROWS,
     )  # fmt: skip
@@ -115,10 +111,10 @@ def _is_refused(job: Job) -> bool:
 def _decided(job: Job, first: FirstPass) -> Job:
     if job.request.options.progress:
         logger.info("reading the inputs once, to find the pairs that cannot matter")
-    if (found := first.run()) is None:
+    if (verdict := first.run()) is None:
         return job
     try:
-        return _planned(job, *found)
+        return _planned(job, verdict)
     except BudgetError as error:
         logger.info("every pair is computed, because the budget is too small to skip: %s", error)
         return job
@@ -132,13 +128,13 @@ def _as_recorded(job: Job, first: FirstPass, record: JobRecord) -> Job:
     if job.request.options.progress and job.attention.bias is None:
         logger.info("reading the inputs once, to find the near points again")
     wait_for_inputs(job)
-    found = first.repeat(stored) if isinstance(stored, dict) else None
-    return job if found is None else _planned(job, *found)  # opening the job explains any difference
+    verdict = first.repeat(stored)
+    return job if verdict is None else _planned(job, verdict)  # opening the job explains any difference
 
 
-def _planned(job: Job, mask: Mask, verdict: Verdict) -> Job:
+def _planned(job: Job, verdict: Verdict) -> Job:
     problem, inputs = job.plan.problem, job.inputs if verdict.order is None else verdict.order.inputs
     problem = arguments.build_problem(
-        problem.reduction, inputs, problem.result, replace(problem.definition, mask=mask), job.gpu
+        problem.reduction, inputs, problem.result, replace(problem.definition, mask=verdict.live), job.gpu
     )
     return replace(job, plan=plan_problem(replace(job, inputs=inputs), replace(problem, skipping=verdict), job.gpus))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +12,8 @@ from ..scoring.ranges import Range
 from ..storage import ArraySink, OutputFile, RawFile, Sink
 from ..storage.inputs import Inputs
 from ..storage.rows import Rows
-from ..system.gpu_scope import is_cupy, scope_of
+from ..system.forks import preload
+from ..system.gpu_scope import is_cupy, scope_of, to_host
 from ..system.maps import allocate
 from .reading import Resources
 
@@ -49,63 +50,46 @@ class Order:
             return
         assert isinstance(sink, ArraySink)
         for name, array in sink.arrays.items():
-            for head in np.ndindex(array.shape[:2]):
-                rows = array[head] if array.ndim == 4 else array[head][:, None]
-                with scope_of(rows):
-                    self._restore(self.of_output(name)[head], rows.shape[1], rows.dtype, *_array_access(rows))
+            with scope_of(array):
+                bits = array.view(f"u{array.itemsize}")  # CuPy cannot copy every element type
+                for head in np.ndindex(array.shape[:2]):
+                    rows = bits[head] if array.ndim == 4 else bits[head][:, None]
+                    self._restore(self.of_output(name)[head], rows, rows.shape[1] * rows.itemsize)
 
     def restore_file(self, output: OutputFile, file: RawFile) -> None:
         """Put the outputs in ``file``, which is that of ``output`` or a copy of it, into the caller's order."""
         for order, rows in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
             for head in np.ndindex(order.shape[:2]):
-                token_bytes = rows.row_bytes  # with all heads, if they are stored together
-                self._restore(order[head], rows.shape[3], rows.dtype, *_file_access(file, rows, head), token_bytes)
+                self._restore(order[head], _HeadInFile(file, rows, head), rows.row_bytes)
 
-    def _restore(
-        self, order: np.ndarray, width: int, dtype: np.dtype, read: Read, write: Write, token_bytes: int = 0
-    ) -> None:
-        slices = self.resources.slices(len(order), max(8, token_bytes, width * dtype.itemsize))
-        for columns in Range(0, width).split(max(1, self.spare_bytes // (len(order) * dtype.itemsize))):
-            restored = allocate((len(order), len(columns)), dtype)
+    def _restore(self, order: np.ndarray, rows: Any, token_bytes: int) -> None:
+        """Move ``rows`` (tokens, columns) to their places in ``order``. Accessing one takes ``token_bytes``."""
+        slices, xp = self.resources.slices(len(order), max(8, token_bytes)), preload("cupy") if is_cupy(rows) else np
+        for columns in Range(0, rows.shape[1]).split(max(1, self.spare_bytes // (len(order) * rows.dtype.itemsize))):
+            restored = allocate((len(order), len(columns)), rows.dtype)
             for some in slices:
-                scatter(restored, order[some.slice], read(some, columns))
+                scatter(restored, order[some.slice], to_host(rows[some.slice, columns.slice]))
             for some in slices:
-                write(some, columns, restored[some.slice])
+                rows[some.slice, columns.slice] = xp.asarray(restored[some.slice])
             del restored  # before the next is allocated
 
 
-Read = Callable[[Range, Range], np.ndarray]
-Write = Callable[[Range, Range, np.ndarray], None]
+class _HeadInFile:
+    """The rows of one head, which are sliced like an array. The file may hold them between those of other heads."""
 
+    def __init__(self, file: RawFile, stored: Rows, head: tuple[int, ...]) -> None:
+        [self._run] = stored.runs(Range(head[0], head[0] + 1), Range(head[1], head[1] + 1), Range(0, stored.shape[2]))
+        self._file, self._stored, self.shape, self.dtype = file, stored, stored.shape[2:], stored.dtype
 
-def _array_access(array: Any) -> tuple[Read, Write]:
-    on_gpu = is_cupy(array)
+    def _read(self, rows: slice) -> tuple[np.ndarray, int]:
+        block = np.empty((rows.stop - rows.start, *self._stored.row_shape), self.dtype)
+        self._file.read_into(block, position := self._run.position + rows.start * self._stored.row_bytes)
+        return block, position
 
-    def read(rows: Range, columns: Range) -> np.ndarray:
-        block = array[rows.slice, columns.slice]
-        return block.view(f"u{array.itemsize}").get().view(array.dtype) if on_gpu else block
+    def __getitem__(self, at: tuple[slice, slice]) -> np.ndarray:
+        return self._read(at[0])[0][:, self._run.pick.start, at[1]]
 
-    def write(rows: Range, columns: Range, block: np.ndarray) -> None:
-        if on_gpu:
-            import cupy
-
-            bits = f"u{array.itemsize}"  # CuPy cannot copy every element type
-            array.view(bits)[rows.slice, columns.slice] = cupy.asarray(block.view(bits))
-        else:
-            array[rows.slice, columns.slice] = block
-
-    return read, write
-
-
-def _file_access(file: RawFile, stored: Rows, head: tuple[int, int]) -> tuple[Read, Write]:
-    def whole_rows(rows: Range) -> tuple[np.ndarray, np.ndarray, int]:
-        [run] = stored.runs(Range(head[0], head[0] + 1), Range(head[1], head[1] + 1), rows)
-        file.read_into(block := np.empty((len(rows), *stored.row_shape), stored.dtype), run.position)
-        return block, block[:, run.pick.start], run.position
-
-    def write(rows: Range, columns: Range, values: np.ndarray) -> None:
-        block, own, position = whole_rows(rows)
-        own[:, columns.slice] = values
-        file.write_from(block, position)
-
-    return lambda rows, columns: whole_rows(rows)[1][:, columns.slice], write
+    def __setitem__(self, at: tuple[slice, slice], values: np.ndarray) -> None:
+        block, position = self._read(at[0])
+        block[:, self._run.pick.start, at[1]] = values
+        self._file.write_from(block, position)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import product
 from typing import TypeVar
 
 import numpy as np
@@ -80,7 +81,19 @@ class Side:
     @property
     def distinct(self) -> dict[Hashable, TokenSource]:
         """The inputs to read, by their content. The largest score "m" may be -inf, and is NaN only with others."""
-        return {content_key(one) or name: one for name, one in self.sources.items() if name != "m"}
+        return {identity(one): one for name, one in self.sources.items() if name != "m"}
+
+    @property
+    def heads(self) -> list[tuple[int, int]]:
+        return list(product(range(self.points.shape[0]), range(self.points.shape[1])))
+
+    def blocks(self, resources: Resources) -> Iterable[tuple[tuple[int, int], Range]]:
+        """Return each slice of each head."""
+        return product(self.heads, resources.slices(self.tokens, self.token_bytes))
+
+    def reading(self, others: Mapping[str, TokenSource]) -> Side:
+        """Return this side with ``others`` in place of its inputs of their names."""
+        return Side({name: others.get(name, source) for name, source in self.sources.items()}, self.dtype)
 
     def read(self, head: tuple[int, int], tokens: Range) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the points (n, D) of a batch entry and head, their squared norms, and which tokens are special.
@@ -90,6 +103,11 @@ class Side:
         blocks = [read_block(source, head, tokens, self.dtype) for source in self.distinct.values()]
         norms, limit = [np.einsum("nd,nd->n", block, block) for block in blocks], np.finfo(self.dtype).max / 16
         return blocks[0], norms[0], ~np.logical_and.reduce([norm < limit for norm in norms])
+
+
+def identity(source: TokenSource) -> Hashable:
+    """Return what is equal for sources that are known to have the same elements."""
+    return content_key(source) or id(source)
 
 
 def read_block(source: TokenSource, head: tuple[int, int], tokens: Range, dtype: str | np.dtype) -> np.ndarray:

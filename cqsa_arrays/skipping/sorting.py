@@ -14,12 +14,11 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..storage import Layout, TokenSource, as_source
 from ..storage.inputs import Inputs
-from ..storage.source import content_key
 from ..system.errors import StorageError
 from ..system.lazy import lazy_attribute
 from ..system.maps import allocate
 from .order import Order, scatter
-from .reading import Resources, Side, read_block
+from .reading import Resources, Side, identity, read_block
 
 # Points in a leaf of the tree. Its larger nodes are whole panels of the CPU kernel, and whole tiles of a GPU.
 CELL = 12
@@ -32,37 +31,35 @@ MAP_BYTES = 6 << 20
 
 @dataclass(frozen=True)
 class Sorting:
-    """How the inputs are sorted within ``room_bytes``: all in memory, or else only q and k, and the others in files.
-
-    ``is_square``: the queries are the keys, and share their order.
-    """
+    """How the inputs are sorted within ``room_bytes``: all in memory, or else only q and k, and the others in files."""
 
     queries: Side
     keys: Side
-    is_square: bool
     room_bytes: int
     resources: Resources
 
+    @property
+    def _sides(self) -> tuple[Side, ...]:
+        """The sides that have an order of their own: queries that are the keys share theirs."""
+        is_square = identity(self.queries.points) == identity(self.keys.points)
+        return (self.keys,) if is_square else (self.queries, self.keys)
+
     @lazy_attribute
-    def _copies(self) -> list[tuple[bool, TokenSource, list[str]]]:
-        """For each distinct copy: whether it is in the order of the keys, its source, and the inputs that it is."""
-        copies: dict[object, tuple[bool, TokenSource, list[str]]] = {}
-        for of_keys, side in ((self.is_square, self.queries), (True, self.keys)):
+    def _copies(self) -> list[tuple[int, TokenSource, list[str]]]:
+        """For each distinct copy: which of the sides gives its order, its source, and the inputs that it is."""
+        copies: dict[object, tuple[int, TokenSource, list[str]]] = {}
+        for number, side in ((0, self.queries), (len(self._sides) - 1, self.keys)):
             for name, source in side.sources.items():
-                original = self.keys.points if self.is_square and source is side.points else source
-                copies.setdefault((of_keys, content_key(original) or id(original)), (of_keys, original, []))[2].append(
-                    name
-                )
+                copies.setdefault((number, identity(source)), (number, source, []))[2].append(name)
         return list(copies.values())
 
     def _sizes(self, spills: bool) -> tuple[int, int]:
         """Return the memory that is held afterwards, and the most that sorting and restoring the order take."""
-        sides = (self.keys,) if self.is_square else (self.queries, self.keys)
-        orders, tokens = sum(4 * math.prod(side.points.shape[:3]) for side in sides), max(side.tokens for side in sides)
+        orders = sum(4 * math.prod(side.points.shape[:3]) for side in self._sides)
         kept = (source for _, source, names in self._copies if not spills or {"q", "k"} & set(names))
-        copies = (
-            sum(math.prod(one.shape) * one.dtype.itemsize for one in kept) + spills * self.resources.threads * MAP_BYTES
-        )
+        copies = sum(math.prod(one.shape) * one.dtype.itemsize for one in kept)
+        copies += spills * self.resources.threads * MAP_BYTES
+        tokens = max(self.queries.tokens, self.keys.tokens)
         points = tokens * self.keys.points.shape[3] * np.dtype(self.keys.dtype).itemsize
         return orders + copies, orders + max(copies, points) + 8 * tokens
 
@@ -81,24 +78,19 @@ class Sorting:
 
     def run(self, factors: np.ndarray, outputs: Mapping[str, bool], scratch: str | None) -> Order:
         """Return the order, with the sorted inputs. Raises StorageError if ``scratch`` has no room for them."""
-
-        def order_of(side: Side) -> np.ndarray:
-            order = allocate(side.points.shape[:3], np.int32)
-            for head in np.ndindex(order.shape[:2]):
+        orders, sources = [allocate(side.points.shape[:3], np.int32) for side in self._sides], dict[str, TokenSource]()
+        for side, order in zip(self._sides, orders, strict=True):
+            for head in side.heads:
                 spatial_order(side, head, factors, self.resources, order[head])
-            return order
-
-        of_keys, sources = order_of(self.keys), dict[str, TokenSource]()
-        of_queries = of_keys if self.is_square else order_of(self.queries)
-        for along_keys, source, names in self._copies:
-            order = of_keys if along_keys else of_queries
+        for number, source, names in self._copies:
+            order = orders[number]
             if self._spills and not {"q", "k"} & set(names):
                 room_bytes = max(4 * order.shape[2], self.room_bytes - self.held_bytes - 4 * order.shape[2])
                 copy = sorted_file(source, order, self.resources, room_bytes, scratch)
             else:
                 copy = sorted_copy(source, order, self.resources)
             sources |= {name: as_source(copy, f"{name}, sorted in space", Layout("bhnd")) for name in names}
-        return Order(Inputs(**sources), of_queries, of_keys, outputs, self.resources)
+        return Order(Inputs(**sources), orders[0], orders[-1], outputs, self.resources)
 
 
 def spatial_order(

@@ -38,7 +38,7 @@ NORMALIZER = Relevance((25, 54))
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """How the mask of a problem came from the one that the caller has ``asked`` for.
+    """The mask of the ``live`` pairs, and how it came from the one that the caller has ``asked`` for.
 
     ``parameters`` make the same mask again: the reach of each window, or the rows that share a search for
     points and any probes. The ``checksum`` of that search shows whether they did. ``held_bytes`` is the memory of the
@@ -48,6 +48,7 @@ class Verdict:
     method: str
     parameters: tuple[int, ...]
     asked: Mask
+    live: Mask = field(hash=False)
     checksum: int = 0
     held_bytes: int = 0
     order: Order | None = field(default=None, compare=False)

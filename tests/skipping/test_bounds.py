@@ -9,7 +9,7 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
-from cqsa_arrays.skipping import boxes, first_pass, window
+from cqsa_arrays.skipping import boxes, first_pass, points, window
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from cqsa_arrays.storage import as_source
@@ -20,12 +20,14 @@ RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevanc
 @pytest.fixture(autouse=True)
 def keep_every_mask(monkeypatch):
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
-    monkeypatch.setattr(first_pass, "CPU_LEAF", 24)  # tighter bounds show more faults
+    monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
+    monkeypatch.setattr(points, "CPU_LEAF", 24)  # tighter bounds show more faults
 
 
 def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True):
     queries, keys = (Side({name: as_source(x, name)}, x.dtype.name) for name, x in (("q", q), ("k", k)))
-    return first_pass.FirstPass(attention, relevance, queries, keys, {}, room_bytes, threads, False, may_sort)
+    kind = points.PointPass if attention.bias is None else window.WindowPass
+    return kind(attention, relevance, queries, keys, {}, room_bytes, threads, False, may_sort)
 
 
 def outside(width):
@@ -63,7 +65,7 @@ def test_distant_keys_are_negligible(kind, monkeypatch):
             q, k = (x[x[:, 0].argsort(kind="stable")] for x in (q, k))
         widths = 10.0 ** rng.uniform(-5, -2) * rng.uniform(1, 3, dim)
         score = Distance(rng.choice(["gaussian", "laplacian"]), tuple(widths))
-        live, verdict = first_pass_of(Attention(mask, score), relevance, q, k).run()
+        live = (verdict := first_pass_of(Attention(mask, score), relevance, q, k).run()).live
         if order := verdict.order:
             assert all((np.sort(one[0, 0]) == np.arange(one.size)).all() for one in (order.queries, order.keys))
             q, k = q[order.queries[0, 0]], k[order.keys[0, 0]]
@@ -89,7 +91,7 @@ def test_keys_outside_of_the_window_are_negligible():
         if trial % 3 == 0:
             bias += cqsa.relative_bias(rng.uniform(-40, 40, 9))
         score = DotProduct(rng.uniform(-30, 30), 20.0 if trial % 4 == 0 else None)
-        live, _ = first_pass_of(Attention(mask, score, bias), relevance, q, k.astype("f")).run()
+        live = first_pass_of(Attention(mask, score, bias), relevance, q, k.astype("f")).run().live
         products = score.scale * q.astype("f8") @ k.T
         scores = products if score.softcap is None else 20 * np.tanh(products / 20)
         scores += bias.at(np.arange(keys) - np.arange(rows)[:, None])[0]
@@ -107,8 +109,8 @@ def test_a_large_norm_widens_only_the_windows_near_it(monkeypatch):
         mask = [Full(), Causal(int(rng.integers(-50, 200))), cqsa.lengths(600), outside(60)][rng.integers(4)]
         bias = cqsa.alibi([rng.uniform(3, 8)], offset=int(rng.integers(-100, 100)))
         first = first_pass_of(Attention(mask, DotProduct(1.0), bias), relevance, q, k)
-        live, verdict = first.run()
-        assert first.repeat(verdict.to_dict()) == (live, verdict)
+        live = (verdict := first.run()).live
+        assert first.repeat(verdict.to_dict()) == verdict
         scores = q.astype("f8") @ k.T + bias.at(np.arange(keys) - np.arange(rows)[:, None])[0]
         assert_negligible(scores, *(shown(m, rows, keys) for m in (mask, live)), relevance, "float32")
         by_blocks += len(verdict.parameters) > 1
@@ -119,14 +121,14 @@ def test_a_search_without_probes_is_repeated_as_it_was_stored():
     x = cloud("uniform", np.random.default_rng(0), 3000, 3)
     first = first_pass_of(Attention(Full(), Distance("gaussian", (1.0,))), Relevance(None, 10), x, x)
     stored = {"method": "sorted", "parameters": [48], "checksum": 3657086276}
-    mask, verdict = first.repeat(stored)
+    verdict = first.repeat(stored)
     assert verdict.to_dict() == stored
-    assert first._count(first.repeat(stored | {"parameters": [48, 3]})[0]) < 0.8 * first._count(mask)
+    assert first._count(first.repeat(stored | {"parameters": [48, 3]}).live) < 0.8 * first._count(verdict.live)
 
 
 def test_probes_that_exceed_a_slice_are_not_made():
     x, attention = cloud("uniform", np.random.default_rng(0), 6000, 3), Attention(Full(), Distance("gaussian", (1.0,)))
-    verdicts = (first_pass_of(attention, Relevance(None, rank), x, x).run()[1] for rank in (10, 1000))
+    verdicts = (first_pass_of(attention, Relevance(None, rank), x, x).run() for rank in (10, 1000))
     assert [verdict.parameters for verdict in verdicts] == [(24, 3), (24,)]
 
 
@@ -138,13 +140,13 @@ def test_threads_and_slices_change_no_verdict(monkeypatch):
         monkeypatch.setattr(Resources, "within", lambda *_, resources=resources: resources)
         found.append(first_pass_of(attention, WEIGHTS, q, k).run())
     assert found[0] == found[1]
-    assert first_pass_of(attention, WEIGHTS, q, k).repeat(found[0][1].to_dict()) == found[0]
+    assert first_pass_of(attention, WEIGHTS, q, k).repeat(found[0].to_dict()) == found[0]
 
 
 def test_the_pairs_of_a_query_do_not_grow_with_the_points():
     def pairs_of_a_query(points):
         x, score = cloud("uniform", np.random.default_rng(2), points, 2), Distance("gaussian", (points**-0.5,))
         first = first_pass_of(Attention(Full(), score), NORMALIZER, x, x)
-        return first._count(first.run()[0]) / points
+        return first._count(first.run().live) / points
 
     assert pairs_of_a_query(200_000) < 1.3 * pairs_of_a_query(20_000) < 1300

@@ -15,7 +15,7 @@ from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking import patterns
-from cqsa_arrays.skipping import first_pass, order, sorting, window
+from cqsa_arrays.skipping import first_pass, order, points, sorting, window
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
 rng = np.random.default_rng(0)
@@ -160,7 +160,7 @@ def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
 
 @pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
 def test_a_file_gets_the_callers_order_column_by_column(verdicts, tmp_path, monkeypatch, out):
-    monkeypatch.setattr(first_pass, "replace", order_without_room)
+    monkeypatch.setattr(points, "replace", order_without_room)
     q, v = (np.stack([x, x[::-1]], axis=1) for x in (X, VALUES))
     expected = cqsa.attention(q, q, v, score=NARROW, layout="nhd", options=ALL_PAIRS)
     found = cqsa.attention(q, q, v, score=NARROW, layout="nhd", out=tmp_path / out)

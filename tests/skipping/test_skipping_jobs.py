@@ -15,7 +15,7 @@ from cqsa_arrays.distributed.cluster import attend_on
 from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import status
 from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.skipping.points import Search
+from cqsa_arrays.skipping.points import PointPass
 
 Q, K, V = "x.h5:/q", "x.h5:/k", "x.h5:/v"
 SCORES = {"sorted": {"score": cqsa.gaussian(0.004)}, "window": {"bias": cqsa.alibi([1.0]), "causal": True}}
@@ -121,8 +121,8 @@ def test_the_summary_of_a_command_says_what_was_skipped(verdicts, capsys, flags)
 
 @pytest.mark.parametrize(("name", "passes"), [("attention", 1), ("column_sums", 2)])
 def test_a_worker_of_a_cluster_does_not_search_for_each_lane(verdicts, monkeypatch, name, passes):
-    searches, live_mask = [], Search.live_mask
-    monkeypatch.setattr(Search, "live_mask", lambda *arguments: searches.append(1) or live_mask(*arguments))
+    searches, live_mask = [], PointPass._live_mask
+    monkeypatch.setattr(PointPass, "_live_mask", lambda *arguments: searches.append(1) or live_mask(*arguments))
 
     def one_worker(function, arguments, count, _):
         return [function(*arguments) for _ in range(count)]

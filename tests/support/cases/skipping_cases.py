@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from cqsa_arrays.skipping import first_pass
+from cqsa_arrays.skipping import first_pass, points, window
 
 CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales"
 
@@ -30,14 +30,16 @@ def cloud(kind, rng, points, dim, dtype="float32"):
 @pytest.fixture
 def verdicts(monkeypatch):
     """Calls of any size skip. The list gets the method of each first pass, and the share of the pairs that it left."""
-    for name in ("MIN_SEARCH_PAIRS", "MIN_WINDOW_PAIRS", "MIN_SAVED_FLOPS", "MIN_FAR_SHARE"):
-        monkeypatch.setattr(first_pass, name, 0)
+    monkeypatch.setattr(first_pass, "MIN_TOKEN_PAIRS", dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0))
+    monkeypatch.setattr(first_pass, "MIN_SAVED_FLOPS", 0)
+    monkeypatch.setattr(points, "MIN_FAR_SHARE", 0)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
+    monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
     seen, run = [], first_pass.FirstPass.run
 
     def recorded(self):
         if (found := run(self)) is not None:
-            seen.append((found[1].method, self._count(found[0]) / self._pairs))
+            seen.append((found.method, self._count(found.live) / self._pairs))
         return found
 
     monkeypatch.setattr(first_pass.FirstPass, "run", recorded)
