@@ -1,9 +1,9 @@
 """The engine runs a plan: loads inputs, keeps partial states, passes on finished rows. Start at ``executor.run``."""
 
+from ..storage.inputs import Inputs
 from .allocation import make_ready
 from .checkpoint import Checkpoint
 from .executor import RunReport, run
 from .lanes import run_lanes
 from .progress import Progress, ProgressBar, ProgressLines, Silent
-from .resident import Inputs
 from .results import OutputResults

@@ -3,40 +3,21 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Protocol
 
 from ..planner import Group
 from ..scoring.ranges import Range
 from ..system.workers import Pool
+from .pages import Blocks
 from .schedule import Work
 
 # The most steps that are requested ahead: many short steps may have few bytes.
 MAX_STEPS = 256
 
-
-class Blocks(Protocol):
-    """The blocks of one input; see ``Pages`` and ``cuda.pages.DevicePages``."""
-
-    def size_bytes(self, group: Group, tokens: Range) -> int:
-        """Size of a block in the source, in bytes."""
-
-    def holds(self, group: Group, tokens: Range) -> bool:
-        """Whether a block is in memory already."""
-
-    def prefetch(self, group: Group, tokens: Range) -> Iterator[None]:
-        """Read a block into the page cache, some of it at each iteration."""
-
-
-class Operands(Protocol):
-    """The inputs of a run; see ``resident.Operands``."""
-
-    def of(self, work: Work) -> Iterable[tuple[Blocks, Range]]:
-        """Iterate over what the step of ``work`` reads, as (input, token range)."""
-
-
 Block = tuple[Blocks, Group, Range]
+# Yields what the step of a work item reads, as (input, token range).
+Reads = Callable[[Work], Iterable[tuple[Blocks, Range]]]
 
 
 class ReadAhead:
@@ -49,8 +30,8 @@ class ReadAhead:
     A request never blocks: it does nothing while an earlier one is running. It raises the error of an earlier one.
     """
 
-    def __init__(self, works: Iterator[Work], operands: Operands, distance_bytes: int | None) -> None:
-        self._works, self._operands, self._distance_bytes = works, operands, distance_bytes
+    def __init__(self, works: Iterator[Work], reads: Reads, distance_bytes: int | None) -> None:
+        self._works, self._reads, self._distance_bytes = works, reads, distance_bytes
         self._upcoming: deque[Work] = deque()
         self._requests: deque[int] = deque()  # bytes requested for each of the first items of _upcoming
         self._requested_bytes = 0
@@ -92,7 +73,7 @@ class ReadAhead:
         if self._distance_bytes is None or work.step is None or not work.begins_step:
             return {}
         found = {}
-        for blocks, tokens in self._operands.of(work):
+        for blocks, tokens in self._reads(work):
             block = (blocks, work.group, tokens)
             if blocks.holds(work.group, tokens):
                 continue

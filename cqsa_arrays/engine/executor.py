@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from ..planner import Plan
 from ..scoring.ranges import Range
 from ..storage.contiguous import mapped
+from ..storage.inputs import Inputs
 from ..system.trace import span
 from .ahead import ReadAhead
 from .allocation import allocate
 from .checkpoint import NO_CHECKPOINT, Checkpoint
 from .pace import Pace, parts
 from .progress import Progress
-from .resident import Inputs
-from .results import Results
+from .results import OutputResults
 from .schedule import Schedule, Work
 
 
@@ -54,7 +54,7 @@ class RunReport:
 def run(
     plan: Plan,
     inputs: Inputs,
-    results: Results,
+    results: OutputResults,
     progress: Progress,
     checkpoint: Checkpoint = NO_CHECKPOINT,
     lane: int = 0,
@@ -69,12 +69,11 @@ def run(
     start, before = time.perf_counter(), inputs.bytes_read
     schedule = Schedule.of(plan, lane)
     with ExitStack() as stack:
-        in_place = plan.states_in_result and results.accumulator is not None
         first = next(schedule.works(checkpoint.start), None)
         maps = {name: mapped(inputs[name]) for name, method in plan.read_methods.items() if method.mapped}
         resident = allocate(plan, inputs.updated(**maps), results, checkpoint.states, first, stack)
         works = schedule.works(checkpoint.start)
-        ahead = stack.enter_context(closing(ReadAhead(works, resident.operands, resident.read_ahead_bytes)))
+        ahead = stack.enter_context(closing(ReadAhead(works, resident.reads, resident.read_ahead_bytes)))
         current, pace = None, Pace(plan)
         for work, upcoming in parts(ahead, pace.rows):
             checkpoint.reached(work.position, resident)
@@ -82,7 +81,7 @@ def run(
                 resident.begin(current := work.group)
             if work.step is not None:
                 with span("load blocks"):
-                    part = resident.operands.load(work, _progress_callback(plan, work, pace, progress))
+                    part = resident.load(work, _progress_callback(plan, work, pace, progress))
                 ahead.request()  # after load(), which decides what this step evicts
                 pace.submitted(work.pairs(plan.problem.attention))
                 with span("compute"):
@@ -94,7 +93,7 @@ def run(
             if work.ends_task is not None and not plan.lanes_share_rows:
                 with span("finish rows"):
                     for rows in schedule.cover_of(work.group.index).finished_by(work.ends_task):
-                        resident.take(work.group, rows, in_place=in_place)
+                        resident.take(work.group, rows)
                         checkpoint.finished(work.group.index, rows)
             elif work.ends_group:
                 resident.synchronize()
@@ -102,7 +101,7 @@ def run(
         checkpoint.reached(schedule.end, resident)
         with span("finish"):
             resident.finish()
-        moved = resident.states.moved_bytes
+        moved = resident.states.moved_bytes if resident.states else 0
     read = inputs.bytes_read - before
     return RunReport(time.perf_counter() - start, plan.problem.flops, read, moved, *pace.whole)
 

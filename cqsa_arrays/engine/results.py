@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from concurrent.futures import Future
 from contextvars import Context
 from itertools import product
-from typing import Protocol, Self
+from typing import Self
 
 import numpy as np
 
@@ -15,29 +14,15 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state
 from ..storage import Sink
 from ..storage.rows import paged_pieces
-from ..system.workers import Pool, Workers
-
-
-class Results(Protocol):
-    """Receives every row of every head exactly once, after the row has seen its last key.
-
-    ``accumulator`` is the output buffer, (B, H, Nq, Dv), if unfinished states may keep their first field there.
-    It is None if the output cannot hold them.
-    """
-
-    accumulator: np.ndarray | None
-
-    def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
-        """Store the finished ``state``, (batch, heads, rows). ``in_place``: its first field is in ``accumulator``."""
-
-    def close(self) -> None:
-        """Stop the threads."""
+from ..system.workers import Workers
 
 
 class OutputResults:
-    """Writes the outputs of ``problem`` with ``threads`` threads, at most ``block_rows`` rows at a time.
+    """Receives every row of every head exactly once, after the row has seen its last key, and writes its outputs.
 
-    If it ``overwrites`` states, they cannot be used afterwards.
+    Each of ``threads`` threads writes at most ``block_rows`` rows at a time. If it ``overwrites`` states, they cannot
+    be used afterwards. ``accumulator`` is the output buffer, (B, H, Nq, Dv), if unfinished states may keep their first
+    field there.
     """
 
     def __init__(
@@ -56,6 +41,7 @@ class OutputResults:
         return cls(problem, sink, block_rows, sizes.threads, accumulator, overwrites)
 
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
+        """Write the finished ``state``, (batch, heads, rows). ``in_place``: its first field is in ``accumulator``."""
         batches, pieces = enumerate(group.batch.split(1)), paged_pieces(rows, self._block_rows)
 
         def write(item: tuple[tuple[int, Range], Range]) -> None:
@@ -75,24 +61,3 @@ class OutputResults:
 
     def close(self) -> None:
         self._workers.close()
-
-
-class WriteBehind:
-    """Passes each state to ``results`` in the background. The caller may reuse its memory after the next ``take``."""
-
-    def __init__(self, results: Results) -> None:
-        self._results, self.accumulator = results, results.accumulator
-        self._pool = Pool(1, "behind")
-        self._pending: Future[None] | None = None
-
-    def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
-        self.wait()
-        self._pending = self._pool.submit(lambda: self._results.take(group, rows, state, in_place=in_place))
-
-    def wait(self) -> None:
-        """Return when all rows are written, or raise the error of a write."""
-        if self._pending is not None:
-            self._pending.result()
-
-    def close(self) -> None:
-        self._pool.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -108,42 +108,25 @@ class StateFile:
 
     def read(self, chunk: Range, flat: np.ndarray) -> None:
         """Fill ``flat`` with the chunk's state. Raises StorageError if the state is damaged."""
-        bytes_of = flat.view(np.uint8)
+        for _ in self.pieces(chunk, flat.nbytes, flat.view(np.uint8)):
+            pass
 
-        def take(offset: int, part: np.ndarray) -> None:
-            """Nothing to do: the part was read into ``flat`` itself."""
-
-        self.read_through(chunk, flat.nbytes, lambda offset, size: bytes_of[offset : offset + size], take)
-
-    def read_through(
-        self,
-        chunk: Range,
-        size_bytes: int,
-        room: Callable[[int, int], np.ndarray],
-        take: Callable[[int, np.ndarray], None],
-    ) -> None:
-        """Read the chunk's state block by block.
-
-        ``room(offset, size)`` returns an array of at most ``size`` bytes for the next block. ``take(offset, block)`` is
-        called when it is filled.
-        """
+    def pieces(self, chunk: Range, size_bytes: int, room: np.ndarray) -> Iterator[np.ndarray]:
+        """Read the chunk's state piece by piece into the bytes of ``room``, and yield each. Raises as ``read``."""
         self._raise_failure()
         version = self._current(chunk)
         assert version is not None, "the file has no state for this chunk"
         if version.size_bytes != size_bytes:
             raise _damaged(self._file.label, chunk.start)
-        done = checksum = 0
-        check = (self._group, chunk.start) in self._unverified
-        while done < size_bytes:
-            part = room(done, size_bytes - done)
-            self._file.read_into(part, self._offset(self._group, chunk.start, version.slot) + done)
-            checksum = zlib.crc32(part.view(np.uint8).data, checksum) if check else 0
-            take(done, part)
-            done += part.nbytes
+        key, checksum = (self._group, chunk.start), 0
+        for start in range(0, size_bytes, max(1, room.size)):
+            self._file.read_into(piece := room[: size_bytes - start], self._offset(*key, version.slot) + start)
+            checksum = zlib.crc32(piece.data, checksum) if key in self._unverified else 0
+            yield piece
         self.moved_bytes += size_bytes
-        if check and checksum != version.checksum:
+        if key in self._unverified and checksum != version.checksum:
             raise _damaged(self._file.label, chunk.start)
-        self._unverified.discard((self._group, chunk.start))
+        self._unverified.discard(key)
 
     def write(self, chunk: Range, pieces: Iterable[np.ndarray], rows: int | None = None) -> None:
         """Store the concatenated ``pieces`` as the chunk's state. Its first ``rows`` rows (None: all) are in use."""

@@ -7,62 +7,37 @@ import os
 import tempfile
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
-from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
-from ..planner import Buffer, Group, Plan
+from ..planner import Buffer, Group
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import RawFile, reserve
 from ..system.errors import StorageError
-from ..system.maps import allocate
 from ..system.units import format_bytes
 from ..system.wording import Choice
 from .statefile import Places, StateFile, by_rows
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class StateBlock:
-    """Memory for the states of some rows. Each row of ``memory`` has room for one token's state in all heads.
-
-    The state of a chunk is contiguous.
-    """
-
-    memory: np.ndarray
-    layout: StateLayout
-
-    def view(self, group: Group, rows: Range, acc: np.ndarray | None = None) -> tuple[State, np.ndarray]:
-        """The state of a chunk, and the memory that it takes as one flat array.
-
-        ``rows`` are counted from the start of the block. ``acc`` is the first field, if it is stored elsewhere.
-        """
-        memory, shape = self.memory[rows.slice], group.rows_shape(rows)
-        return self.layout.view(memory, shape, acc), self.layout.flat(memory, shape)
-
-    def load(self, rows: Range, state: State, flat: np.ndarray, file: StateFile | None) -> None:
-        """Fill ``state`` with the saved state of ``rows``, or make it empty if none was saved."""
-        if file is not None and file.rows_of(rows):
-            file.read(rows, flat)
-        else:
-            self.layout.clear(state)
-
-
 class StateStore(ABC):
-    """Holds the states of all query ranges of a cover, for one group of heads at a time.
+    """Holds the states of all query chunks of a cover, for one group of heads at a time.
 
-    ``file`` is the job's state file, or an unnamed scratch file. Whoever opened it closes it.
+    ``accumulator``, if given, is the output buffer, (B, H, Nq, Dv), which holds their first field. ``file`` is the
+    job's state file, or an unnamed scratch file; ``on_disk``: states wait there, because they do not fit in memory.
     """
 
-    def __init__(self, block: StateBlock, file: StateFile | None) -> None:
-        self._block, self._file = block, file
+    def __init__(self, layout: StateLayout, accumulator: Any, file: StateFile | None, *, on_disk: bool) -> None:
+        self._layout, self._accumulator, self._file, self._on_disk = layout, accumulator, file, on_disk
         self._group: Group | None = None
-        self._unsaved: set[Range] = set()  # the rows whose state is in memory, and may differ from the file
+        self._unsaved: set[Range] = set()  # the chunks whose state may differ from the file
+        self._copied_bytes = 0  # between a GPU and its host
 
     @property
     def moved_bytes(self) -> int:
-        """Bytes that were written to the file and read back, because they do not fit in memory."""
-        return 0
+        """Bytes of states that were moved out of working memory and back, because they do not fit."""
+        return self._file.moved_bytes if self._on_disk and self._file else self._copied_bytes
 
     def begin(self, group: Group) -> None:
         """Switch to ``group``. Its states are empty, except for those that an earlier run has saved."""
@@ -71,101 +46,77 @@ class StateStore(ABC):
         if self._file is not None:
             self._file.begin(group.index)
 
-    @abstractmethod
-    def load(self, rows: Range) -> State:
-        """The state of ``rows``, to be updated in place. It is empty at first."""
-
-    def store(self, rows: Range, state: State) -> None:  # noqa: B027 - in memory, ``state`` is kept already
-        """Keep ``state``, which was returned by ``load``."""
-
-    def finished(self, rows: Range) -> None:
-        """Discard the state of ``rows``, which were passed to the results."""
-        self._unsaved.discard(rows)
-
     def save(self) -> None:
-        """Write every state that may have changed since the last save to the file."""
-        for rows in sorted(self._unsaved):
+        """Write every state that may have changed since the last save to the file. No work may be pending."""
+        for chunk in sorted(self._unsaved):
             assert self._file is not None
-            self._file.write(rows, (self._view(rows)[1],))
+            self._save(chunk, self._file)
+        self._unsaved.clear()
 
-    def close(self) -> None:
-        """Forget the group."""
-        self._group = None
+    @abstractmethod
+    def _save(self, chunk: Range, file: StateFile) -> None:
+        """Write the state of one chunk."""
 
-    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
+    @property
+    def _current(self) -> Group:
         assert self._group is not None, "call begin() first"
-        return self._block.view(self._group, Range(0, len(rows)))
+        return self._group
+
+    def _view(self, memory: Any, chunk: Range) -> State:
+        """Return the state of ``chunk`` at the start of ``memory``."""
+        first = None if self._accumulator is None else self._accumulator[self._current.rows_index(chunk)]
+        return self._layout.view(memory, self._current.rows_shape(chunk), first)
 
 
-class ResidentStates(StateStore):
-    """Keeps the states of all rows of a group in memory.
+class HostStates(StateStore):
+    """States on the CPU. Each row of ``blocks`` has room for one token's state in all heads.
 
-    ``accumulator``, if given, is the output buffer, (B, H, Nq, Dv), which holds their ``acc``.
+    A block ``holds_all`` chunks, or else one at a time: a query tile, which sees all of its keys before the next one
+    starts, or a chunk from ``load`` until ``store``. With two blocks, a finished state stays untouched until the next
+    one is finished.
     """
 
-    def __init__(self, block: StateBlock, accumulator: np.ndarray | None, file: StateFile | None = None) -> None:
-        super().__init__(block, file)
-        self._accumulator, self._started = accumulator, set[Range]()
+    def __init__(
+        self, layout: StateLayout, blocks: list[np.ndarray], accumulator: np.ndarray | None = None,
+        file: StateFile | None = None, *, holds_all: bool = False, on_disk: bool = False,
+    ) -> None:  # fmt: skip
+        super().__init__(layout, accumulator, file, on_disk=on_disk)
+        self._blocks, self._holds_all = blocks, holds_all
+        self._resident: dict[Range, np.ndarray] = {}
 
     def begin(self, group: Group) -> None:
         super().begin(group)
-        self._started.clear()
+        self._resident.clear()
 
-    def load(self, rows: Range) -> State:
-        state, flat = self._view(rows)
-        if rows not in self._started:
-            self._block.load(rows, state, flat, self._file)
-            self._started.add(rows)
-        self._unsaved.add(rows)
-        return state
+    def load(self, chunk: Range) -> State:
+        """The state of ``chunk``, to be updated in place. It is empty at first."""
+        if chunk not in self._resident:
+            if not self._holds_all:
+                self._resident.clear()
+                self._unsaved.clear()
+            memory = self._blocks[0][chunk.start if self._holds_all else 0 :]
+            flat = self._layout.flat(memory, self._current.rows_shape(chunk))
+            if self._file is not None and self._file.rows_of(chunk):
+                self._file.read(chunk, flat)
+            else:
+                self._layout.clear(self._view(flat, chunk))
+            self._resident[chunk] = flat
+        self._unsaved.add(chunk)
+        return self._view(self._resident[chunk], chunk)
 
-    def save(self) -> None:
-        super().save()
-        self._unsaved.clear()
-
-    def _view(self, rows: Range) -> tuple[State, np.ndarray]:
-        group, acc = self._group, self._accumulator
-        assert group is not None, "call begin() first"
-        if acc is not None:
-            acc = acc[group.batch.slice, group.query_heads.slice, rows.slice]
-        return self._block.view(group, rows, acc)
-
-
-class TileStates(StateStore):
-    """Keeps the state of one query tile in memory. A tile sees all of its keys before the next one starts.
-
-    With a ``spare`` block, a finished state stays untouched until the next one is finished.
-    """
-
-    def __init__(self, block: StateBlock, file: StateFile | None = None, spare: StateBlock | None = None) -> None:
-        super().__init__(block, file)
-        self._spare = spare or block
-
-    def load(self, rows: Range) -> State:
-        state, flat = self._view(rows)
-        if rows not in self._unsaved:
+    def store(self, chunk: Range) -> None:
+        """Keep the state that ``load`` has returned."""
+        if self._on_disk and self._file is not None:
             self._unsaved.clear()
-            self._block.load(rows, state, flat, self._file)
-            self._unsaved.add(rows)
-        return state
+            self._file.write(chunk, (self._resident.pop(chunk),))
 
-    def finished(self, rows: Range) -> None:
-        super().finished(rows)
-        self._block, self._spare = self._spare, self._block
+    def finished(self, chunk: Range) -> None:
+        """Discard the state of rows that were passed to the results."""
+        self._unsaved.discard(chunk)
+        self._blocks.reverse()
 
-
-class FileStates(TileStates):
-    """Keeps the states in the file. One at a time is in memory, from ``load`` until ``store``."""
-
-    _file: StateFile
-
-    @property
-    def moved_bytes(self) -> int:
-        return self._file.moved_bytes
-
-    def store(self, rows: Range, state: State) -> None:
-        self._unsaved.clear()
-        self._file.write(rows, (self._view(rows)[1],))
+    def _save(self, chunk: Range, file: StateFile) -> None:
+        file.write(chunk, (self._resident[chunk],))
 
 
 def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = None) -> StateFile:
@@ -220,22 +171,3 @@ def _unnamed_file(directory: str) -> int:
     descriptor, path = tempfile.mkstemp(dir=directory, prefix="cqsa-states-")
     os.unlink(path)
     return descriptor
-
-
-def open_states(plan: Plan, accumulator: np.ndarray | None, file: StateFile | None) -> StateStore:
-    """Create the store that ``plan`` uses on the CPU. For ``accumulator`` see ``ResidentStates``.
-
-    States that do not fit in memory need a ``file``.
-    """
-    chosen, buffer, layout = plan.chosen, plan.chosen.buffer("states"), plan.chosen.residency.state
-    assert layout is not None, "on the CPU, rows always have states"
-    block = StateBlock(allocate(buffer.shape, buffer.dtype), layout)
-    if chosen.states_on_disk:
-        assert file is not None, "states on disk need a file"
-        return FileStates(block, file)
-    if chosen.residency.writes_behind:
-        first, second = (StateBlock(half, layout) for half in np.split(block.memory, 2))
-        return TileStates(first, file, second)
-    if chosen.cover == "rectangular":
-        return TileStates(block, file)
-    return ResidentStates(block, accumulator, file)

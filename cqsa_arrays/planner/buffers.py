@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -146,21 +145,16 @@ def scores_of_launch(problem: Problem, r: Residency) -> int:
     return 0 if r.lean_scratch else kept_scores(problem.q.dtype, problem.head_dim, problem.value_dim, *shape)
 
 
-@dataclass(frozen=True, slots=True)
-class OutputSlot:
-    """A slot for copying finished rows off the device: ``rows`` rows of one batch entry and all heads of a group."""
+def output_slot(problem: Problem, residency: Residency) -> tuple[int, int]:
+    """Return the rows, of one batch entry and all heads of a group, and the bytes of a slot for finished rows.
 
-    rows: int
-    size_bytes: int
-
-
-def output_slot(problem: Problem, residency: Residency) -> OutputSlot:
-    """Return an output slot of at most a chunk and at most a page-locked piece, unless a single row is larger."""
+    It has at most a chunk and at most a page-locked piece, unless a single row is larger.
+    """
     heads = min(residency.query_heads, problem.query_heads)
     row_bytes = heads * problem.result.row_bytes
     padding = 8 * (len(problem.result.outputs) - 1)  # to align each output
     rows = min(max(1, (STAGING_BYTES - padding) // row_bytes), residency.query_chunk)
-    return OutputSlot(rows, aligned(rows * row_bytes + padding))
+    return rows, aligned(rows * row_bytes + padding)
 
 
 def _output(problem: Problem, r: Residency) -> Iterator[Buffer]:
@@ -171,14 +165,14 @@ def _output(problem: Problem, r: Residency) -> Iterator[Buffer]:
         tile_bytes = aligned(r.query_heads * r.query_chunk * problem.result.row_bytes)
         yield Buffer("output", "output tiles", MEMORY, (r.query_slots, tile_bytes), "uint8")
     else:
-        piece_bytes = output_slot(problem, r).size_bytes
+        piece_bytes = output_slot(problem, r)[1]
         yield Buffer("output", "output pieces", MEMORY, (OUTPUT_SLOTS, piece_bytes), "uint8")
 
 
 def _host_output(problem: Problem, r: Residency) -> Iterator[Buffer]:
     """Yield the host buffer that receives finished rows: pieces as for the inputs, or larger if a single row is."""
     if needs_output_slots(problem):
-        piece_bytes = max(STAGING_BYTES, output_slot(problem, r).size_bytes)
+        piece_bytes = max(STAGING_BYTES, output_slot(problem, r)[1])
         yield Buffer("locked output", "page-locked output", HOST, (OUTPUT_SLOTS, piece_bytes), "uint8")
 
 

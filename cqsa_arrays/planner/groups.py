@@ -53,6 +53,10 @@ class Group:
         """Return the attention of its heads, which all see the same keys."""
         return attention.of(self.batch.start, self.query_heads)
 
+    def rows_index(self, tokens: Range) -> tuple[slice, slice, slice]:
+        """Return the index of its rows of ``tokens`` in a whole output."""
+        return self.batch.slice, self.query_heads.slice, tokens.slice
+
     def rows_shape(self, tokens: Range) -> tuple[int, int, int]:
         """Return the shape of its rows of ``tokens``: (batch, query heads, rows)."""
         return len(self.batch), len(self.query_heads), len(tokens)

@@ -78,7 +78,7 @@ class Part:
 
 
 class HostKernel(Protocol):
-    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.DeviceKernel``."""
+    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.QueuedKernel``."""
 
     def accumulate(self, part: Part, state: State) -> None:
         """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""

@@ -181,7 +181,7 @@ class OnGpu(_Protocol):
         raise NotImplementedError
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        """Return the ``engine.cuda.kernel.DeviceKernel`` for the current GPU."""
+        """Return the ``engine.cuda.kernel.QueuedKernel`` for the current GPU."""
         raise NotImplementedError
 
     @property

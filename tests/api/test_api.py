@@ -20,7 +20,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.engine.states import FileStates, StateBlock, scratch_file
+from cqsa_arrays.engine.states import HostStates, scratch_file
 from cqsa_arrays.operations.attention.reduction import statistics_fields
 from cqsa_arrays.planner import Buffer, Group
 from cqsa_arrays.scoring.ranges import Range
@@ -441,23 +441,23 @@ def test_several_lanes_in_one_call_whose_states_do_not_fit_in_memory():
 @pytest.fixture
 def states(tmp_path):
     """States of 2 heads, 300 rows in 3 chunks, and what is written to each."""
-    block = StateBlock(np.zeros((100, 2 * 6), "f4"), StateLayout(statistics_fields(4, "f4"), "f4"))
+    layout = StateLayout(statistics_fields(4, "f4"), "f4")
     space = Buffer("state file", "disk space", "disk", (2 * 300, 2 * 6), "f4")
     with closing(scratch_file(str(tmp_path), space)) as file:
-        made = FileStates(block, file)
+        made = HostStates(layout, [np.zeros((100, 2 * 6), "f4")], None, file, on_disk=True)
         made.begin(Group(Range(0, 1), Range(0, 2), Range(0, 2)))
         assert os.listdir(tmp_path) == []  # it has no name
         yield made
 
 
-def fill(states: FileStates, rows: Range, number: float) -> None:
+def fill(states: HostStates, rows: Range, number: float) -> None:
     state = states.load(rows)
     for part in (state["acc"], state["m"], state["l"]):
         part[...] = number
-    states.store(rows, state)
+    states.store(rows)
 
 
-def holds(states: FileStates, rows: Range, number: float) -> bool:
+def holds(states: HostStates, rows: Range, number: float) -> bool:
     state = states.load(rows)
     return all((part == number).all() for part in (state["acc"], state["m"], state["l"]))
 

@@ -182,12 +182,14 @@ def test_a_commit_that_does_not_wait_for_the_device_would_be_seen(here, monkeypa
         for places in range(3, 9):
             with simulated_gpu(0) as simulator:
                 from cqsa_arrays.engine.cuda.resident import DeviceResident
+                from cqsa_arrays.engine.cuda.states import StateSlot
 
                 # Copies come first, launches as late as they may.
                 simulator.pick = lambda ready: max(ready, key=lambda stream: stream.ptr)
                 simulator.now_and_then = lambda: None
                 if not waits:
                     monkeypatch.setattr(DeviceResident, "synchronize", lambda self: None)
+                    monkeypatch.setattr(StateSlot, "make_stream_wait", lambda self, stream: None)
                 with pytest.raises(cqsa.JobStopped):
                     run(common, options, StopAt(places))
                 right.add(verify_partial("out.h5", rows=64).passed)

@@ -67,7 +67,7 @@ def at_once(monkeypatch) -> None:
 @pytest.mark.parametrize(("distance", "most"), [(0, 1), (1, 1), (35, 4), (40, 4)])
 def test_steps_are_asked_for_once_and_as_far_as_the_distance(distance, most) -> None:
     operands = Operands(10)
-    for number, (work, upcoming) in enumerate(reader := ReadAhead(works(12), operands, distance)):
+    for number, (work, upcoming) in enumerate(reader := ReadAhead(works(12), operands.of, distance)):
         assert work.step.queries.start == number
         assert (upcoming is None) == (number == 11)
         reader.request()
@@ -76,14 +76,14 @@ def test_steps_are_asked_for_once_and_as_far_as_the_distance(distance, most) -> 
 
 def test_without_a_distance_nothing_is_asked_for() -> None:
     operands = Operands(10)
-    for _ in (reader := ReadAhead(works(3), operands, None)):
+    for _ in (reader := ReadAhead(works(3), operands.of, None)):
         reader.request()
     assert operands.asked == []
 
 
 def test_short_steps_are_asked_for_in_bounded_number() -> None:
     operands = Operands(1)
-    for number, _ in enumerate(reader := ReadAhead(works(), operands, 1 << 40)):
+    for number, _ in enumerate(reader := ReadAhead(works(), operands.of, 1 << 40)):
         reader.request()
         assert len(operands.asked) == MAX_STEPS + number
         assert operands.sized == len(operands.asked)
@@ -95,7 +95,7 @@ def test_short_steps_are_asked_for_in_bounded_number() -> None:
 def test_what_was_asked_for_lately_is_not_asked_for_again(distance, expected) -> None:
     """Steps over three blocks of 10 bytes, twice: a distance shorter than them has forgotten the first meanwhile."""
     rounds = [work for _ in range(2) for work in works(3)]
-    reader = ReadAhead(iter(rounds), operands := Operands(10), distance)
+    reader = ReadAhead(iter(rounds), (operands := Operands(10)).of, distance)
     reader.request()
     for _ in reader:
         reader.request()
@@ -114,7 +114,7 @@ def test_reading_a_block_is_left_when_the_run_ends(monkeypatch) -> None:
                 assert go_on.wait(60)
                 yield
 
-    reader = ReadAhead(works(1), Slow(10), 0)
+    reader = ReadAhead(works(1), Slow(10).of, 0)
     reader.request()
     assert begun.wait(60)
     ending = threading.Thread(target=reader.close)
@@ -132,5 +132,5 @@ def test_what_is_here_is_not_asked_for_and_takes_nothing_of_the_distance() -> No
             return tokens.start < 5
 
     operands = Held(10)
-    ReadAhead(works(12), operands, 30).request()
+    ReadAhead(works(12), operands.of, 30).request()
     assert operands.asked == [5, 6, 7]

@@ -99,8 +99,11 @@ def test_a_late_thread_misses_no_request_whose_slot_is_used_again(gpu, monkeypat
 
 def test_a_driver_error_in_one_thread_is_raised_where_the_request_is_waited_for(gpu, monkeypatch, capfd) -> None:
     there = np.zeros((3, 1, 1000, 4))
+    arena, buffers = importlib.import_module("cqsa_arrays.engine.cuda.arena"), []
+    make = arena.StagingBuffer
+    monkeypatch.setattr(arena, "StagingBuffer", lambda memory: buffers.append(make(memory)) or buffers[-1])
     with running_copy_threads(2, monkeypatch) as (threads, _):
-        for buffer in threads._borrowed:
+        for buffer in buffers:
             buffer.send_descriptor[2:] = 10**6  # no such events
         bad, _ = request_of(np.ones((1, 1000, 4)), there[0])
         threads.send(bad)

@@ -27,6 +27,7 @@ from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.operations.attention.reduction import Statistics
 from cqsa_arrays.planner.candidates import rectangular_candidate
+from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import OutputFile
 from cqsa_arrays.system import codefiles
 
@@ -364,13 +365,16 @@ def test_an_error_while_an_output_staging_is_made_is_raised(gpu, cover, monkeypa
     arrays = qkv(1, 3, 900)
     call = {"causal": True, "device": "cuda", "options": Options(cover=cover)}
     call["memory"] = least(*arrays, **call)
-    output_writer = importlib.import_module("cqsa_arrays.engine.cuda.output_writer")
+    arena = importlib.import_module("cqsa_arrays.engine.cuda.arena")
+    allocate = arena.allocate_pinned
 
-    def late(size_bytes: int) -> None:
+    def late(size_bytes: int) -> np.ndarray:
+        if not threading.current_thread().name.startswith("cqsa-output"):
+            return allocate(size_bytes)
         time.sleep(0.2)
         raise MemoryError("no page can be locked")
 
-    monkeypatch.setattr(output_writer, "staging_buffer", late)
+    monkeypatch.setattr(arena, "allocate_pinned", late)
     with pytest.raises(MemoryError, match="no page can be locked"):
         cqsa.attention(*arrays, **call)
     assert gpu.used_bytes == 0
@@ -509,7 +513,7 @@ def test_an_error_of_writing_is_raised_whenever_it_comes(gpu) -> None:
             return super().done()
 
     for before in (1, 2, 3):
-        output = output_writer.OutputWriter(None, None, None, None, 0)
+        output = output_writer.OutputWriter(None, None, None, None)
         output._in_flight = [late := Late(before)]
         raised = []
         while late.left > -3 and output._in_flight:
@@ -524,11 +528,10 @@ def test_an_error_of_writing_is_raised_whenever_it_comes(gpu) -> None:
 def test_no_slice_has_more_rows_than_its_slot(gpu, row_bytes) -> None:
     """Not even one row more, which the alignment of the slots could hide."""
     output_writer = importlib.import_module("cqsa_arrays.engine.cuda.output_writer")
-    writer = output_writer.OutputWriter(None, None, None, None, 4 << 20)
     for rows, most in ((31775, 31774), (31774, 31774), (1, 1), (70000, 3), (100000, 100000), (131072, 32768)):
-        cut = writer.cut(rows, row_bytes, most)
-        assert sum(len(cut[i]) for i in range(len(cut))) == rows
-        assert cut.longest <= most
+        lengths = list(map(len, output_writer.slices_of(Range(5, 5 + rows), row_bytes, most)))
+        assert sum(lengths) == rows
+        assert max(lengths) <= most
 
 
 def test_the_simulator_notices_what_is_not_ordered(monkeypatch) -> None:

@@ -4,7 +4,9 @@ import errno
 import itertools
 import os
 import weakref
+from contextlib import ExitStack
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,7 +15,8 @@ from hypothesis import strategies as st
 from support.cases.engine_cases import TILE, case, group, open_files_below
 from support.effort import examples
 
-from cqsa_arrays.engine.states import FileStates, ResidentStates, StateBlock, TileStates, open_states, scratch_file
+from cqsa_arrays.engine.allocation import allocate
+from cqsa_arrays.engine.states import HostStates, scratch_file
 from cqsa_arrays.operations.attention.reduction import statistics_fields
 from cqsa_arrays.planner import Buffer
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
@@ -26,34 +29,33 @@ CUT = Cut(ROWS, 3, 4)  # 5 tiles: 4, 8 and 8 rows
 CHUNKS = [CUT[i] for i in range(3)]
 
 
-def block(rows: int, heads: int, dim: int, dtype: str) -> StateBlock:
-    return StateBlock(np.zeros((rows, heads * (dim + 2)), dtype), StateLayout(statistics_fields(dim, dtype), dtype))
+def block(rows: int, heads: int, dim: int, dtype: str) -> tuple[StateLayout, list[np.ndarray]]:
+    return StateLayout(statistics_fields(dim, dtype), dtype), [np.zeros((rows, heads * (dim + 2)), dtype)]
 
 
-def file_states(cut: Cut, heads: int, dim: int, dtype: str, directory: str) -> FileStates:
+def file_states(cut: Cut, heads: int, dim: int, dtype: str, directory: str) -> HostStates:
     """States in an unnamed file that is full of nothing."""
     space = Buffer("state file", "disk space", "disk", (2 * cut.tokens, heads * (dim + 2)), dtype)
     file = scratch_file(directory, space)
-    made = FileStates(block(cut.longest, heads, dim, dtype), file)
+    made = HostStates(*block(cut.longest, heads, dim, dtype), None, file, on_disk=True)
     weakref.finalize(made, file.close)
     return made
 
 
-def resident() -> ResidentStates:
-    return ResidentStates(block(ROWS, HEADS, DIM, "float32"), None)
+def resident() -> HostStates:
+    return HostStates(*block(ROWS, HEADS, DIM, "float32"), holds_all=True)
 
 
-def in_output() -> ResidentStates:
-    return ResidentStates(block(ROWS, HEADS, 0, "float32"), np.full((2, HEADS, ROWS, DIM), np.nan, "float32"))
+def in_output() -> HostStates:
+    output = np.full((2, HEADS, ROWS, DIM), np.nan, "float32")
+    return HostStates(*block(ROWS, HEADS, 0, "float32"), output, holds_all=True)
 
 
 @pytest.fixture(params=["resident", "in the output", "file"])
 def store(request, tmp_path):
-    made = {"resident": resident, "in the output": in_output}.get(
+    return {"resident": resident, "in the output": in_output}.get(
         request.param, lambda: file_states(CUT, HEADS, DIM, "float32", str(tmp_path))
     )()
-    yield made
-    made.close()
 
 
 def fill(state, value: float) -> None:
@@ -78,7 +80,7 @@ def is_empty(state) -> bool:
 def put(store, rows: Range, value: float) -> list[np.ndarray]:
     state = store.load(rows)
     fill(state, value)
-    store.store(rows, state)
+    store.store(rows)
     return parts(state)
 
 
@@ -134,7 +136,7 @@ def test_begin_comes_first(store) -> None:
 
 def test_states_in_the_output_accumulate_in_the_result_itself() -> None:
     accumulator = np.full((2, HEADS, ROWS, DIM), np.nan, "float64")
-    store = ResidentStates(block(ROWS, 2, 0, "float64"), accumulator)
+    store = HostStates(*block(ROWS, 2, 0, "float64"), accumulator, holds_all=True)
     store.begin(group(2, first_head=1))
     state = store.load(Range(4, 12))
     assert np.shares_memory(state["acc"], accumulator)
@@ -147,12 +149,12 @@ def test_states_in_the_output_accumulate_in_the_result_itself() -> None:
 def test_states_in_the_output_hold_no_acc_of_their_own() -> None:
     sizes = {}
     for name, store in (("resident", resident()), ("in the output", in_output())):
-        sizes[name] = store._block.memory.nbytes
+        sizes[name] = store._blocks[0].nbytes
     assert sizes == {"resident": HEADS * ROWS * (DIM + 2) * 4, "in the output": HEADS * ROWS * 2 * 4}
 
 
 def test_one_tile_stays_until_another_comes() -> None:
-    store = TileStates(block(8, HEADS, DIM, "float32"))
+    store = HostStates(*block(8, HEADS, DIM, "float32"))
     with pytest.raises(AssertionError, match="begin"):
         store.load(CHUNKS[0])
     store.begin(group(HEADS))
@@ -164,7 +166,6 @@ def test_one_tile_stays_until_another_comes() -> None:
     put(store, CHUNKS[1], 4)
     store.begin(group(HEADS))
     assert is_empty(store.load(CHUNKS[1]))
-    store.close()
 
 
 # Two slots in a file.
@@ -174,15 +175,14 @@ def test_one_tile_stays_until_another_comes() -> None:
 def file_store(tmp_path):
     made = file_states(CUT, HEADS, DIM, "float32", str(tmp_path))
     made.begin(group(HEADS))
-    yield made
-    made.close()
+    return made
 
 
 def flat(kept: list[np.ndarray]) -> bytes:
     return b"".join(part.tobytes() for part in kept)
 
 
-def slots_on_disk(store: FileStates, rows: Range) -> list[bytes]:
+def slots_on_disk(store: HostStates, rows: Range) -> list[bytes]:
     """What the file holds for ``rows``, slot by slot, read past the store."""
     row_bytes = HEADS * (DIM + 2) * 4
     return [
@@ -199,7 +199,7 @@ def test_the_version_before_stays_on_the_disk_until_the_next_store(file_store) -
             fill(state, value)
             # Changed in memory only: the last version is whole on the disk.
             assert versions[-1] in slots_on_disk(file_store, rows)
-            file_store.store(rows, state)
+            file_store.store(rows)
             versions.append(flat(parts(state)))
             assert sorted(slots_on_disk(file_store, rows)) == sorted(versions[-2:])
 
@@ -218,7 +218,7 @@ def test_a_store_that_fails_half_way_leaves_the_version_before(file_store, monke
 
     monkeypatch.setattr(os, "pwrite", half)
     with pytest.raises(OSError, match="Input/output error"):
-        file_store.store(CHUNKS[1], state)
+        file_store.store(CHUNKS[1])
     assert len(calls) == 2
     assert flat(kept) in slots_on_disk(file_store, CHUNKS[1])
     assert same(parts(file_store.load(CHUNKS[1])), kept)
@@ -307,7 +307,7 @@ def test_chunks_of_any_cut_never_overlap_on_the_disk(tmp_path_factory, rows, cou
         for i, wanted in kept.items():
             assert same(parts(store.load(chunks[i])), wanted)
     finally:
-        store.close()
+        store._file.close()
 
 
 # Which store a plan asks for.
@@ -315,20 +315,14 @@ def test_chunks_of_any_cut_never_overlap_on_the_disk(tmp_path_factory, rows, cou
 
 def test_a_plan_gets_the_store_that_it_names(tmp_path) -> None:
     one = case(queries=700)
-    accumulator = np.zeros((1, 2, 700, 3), "float32")
-    for plan, kind in (
-        (one.cqs(3), ResidentStates),
-        (one.cqs(3, on_disk=True, scratch=tmp_path), FileStates),
-        (one.rectangular(3, TILE), TileStates),
+    for plan, holds_all, on_disk in (
+        (one.cqs(3), True, False),
+        (one.cqs(3, on_disk=True, scratch=tmp_path), False, True),
+        (one.rectangular(3, TILE), False, False),
     ):
-        file = scratch_file(str(tmp_path), plan.chosen.buffer("state file")) if kind is FileStates else None
-        store = open_states(plan, accumulator, file)
-        assert type(store) is kind
-        store.close()
-        if file is not None:
-            file.begin(0)
-            assert file.rows_of(CHUNKS[0]) == 0
-            file.close()
+        with ExitStack() as stack:
+            store = allocate(plan, one.inputs, Mock(), None, None, stack).states
+            assert (store._holds_all, store._on_disk, store._file is not None) == (holds_all, on_disk, on_disk)
 
 
 @pytest.mark.parametrize("count", [1, 3, 7], ids=lambda n: f"{n} chunks")

@@ -15,7 +15,7 @@ from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.request import Request
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.durable import checkpoint
-from cqsa_arrays.engine import pages, results
+from cqsa_arrays.engine import host, pages, results
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.engine.reads import read_compiled
 from cqsa_arrays.engine.schedule import Schedule
@@ -202,7 +202,7 @@ def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path, monkeypatch) 
 @pytest.fixture
 def late_writes(short_tiles, monkeypatch):
     """Tiles are written only once the executor waits for them."""
-    awaited, take, wait = threading.Event(), results.OutputResults.take, results.WriteBehind.wait
+    awaited, take, wait = threading.Event(), results.OutputResults.take, host.HostResident.synchronize
 
     def late_take(*arguments, **keywords):
         assert awaited.wait(20)
@@ -214,7 +214,7 @@ def late_writes(short_tiles, monkeypatch):
         awaited.clear()
 
     monkeypatch.setattr(results.OutputResults, "take", late_take)
-    monkeypatch.setattr(results.WriteBehind, "wait", waiting)
+    monkeypatch.setattr(host.HostResident, "synchronize", waiting)
 
 
 def test_a_commit_includes_the_tile_that_is_being_written(late_writes, tmp_path, monkeypatch) -> None:

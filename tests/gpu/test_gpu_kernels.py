@@ -9,10 +9,8 @@ import numpy as np
 import pytest
 from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, sized
 from support.cases.kernel_launches import (
-    BATCH,
     EVERYTHING,
     FAMILIES,
-    HEADS,
     SPAN,
     Case,
     Guarded,
@@ -266,13 +264,9 @@ def test_finish_without_keys(family):
 def test_more_pieces_than_one_launch_takes(family):
     pieces = tuple((3 * index, 2) for index in range(2 * packing.MAX_PIECES + 7))
     one = case(family, pieces=pieces, seed=11)
-    kernel, state, told = kernel_of(family, 64, 64), empty_state(one, family), []
+    kernel, state = kernel_of(family, 64, 64), empty_state(one, family)
     queries, blocks = on_device(one)
-    kernel.accumulate(
-        queries, 0, blocks, state, attention=Attention(Causal(50), DotProduct(one.scale)), done=told.append
-    )
-    kernel.synchronize()
-    assert len(told) == BATCH * HEADS
+    kernel.accumulate(queries, 0, blocks, state, attention=Attention(Causal(50), DotProduct(one.scale)))
     out, lse = host(state.output()), host(state.lse())
     close(family, one, np.zeros_like(one.rows), one.rows + 51, out, lse)
 

@@ -207,11 +207,11 @@ def test_both_tables_by_hand(name) -> None:
 def test_rows_leave_through_pieces_that_are_kept_unless_one_row_is_more(dim, place) -> None:
     """A piece that is a little larger would be locked and unlocked by every run, a millisecond each."""
     one = problem(queries=1 << 20, dim=8, value_dim=dim, dtype="float32", place=place)
-    slot = output_slot(one, cqs_candidate(one, MACHINE, (1, 1), "memory", 1).residency)
+    rows, size_bytes = output_slot(one, cqs_candidate(one, MACHINE, (1, 1), "memory", 1).residency)
     lse_bytes = 4 if place == "file" else 0
-    assert slot.size_bytes == whole(slot.rows * (4 * dim + lse_bytes) + 2 * lse_bytes)
-    assert slot.size_bytes <= STAGING_BYTES or slot.rows == 1
-    assert (slot.rows + 1) * (4 * dim + lse_bytes) > STAGING_BYTES - 2 * lse_bytes
+    assert size_bytes == whole(rows * (4 * dim + lse_bytes) + 2 * lse_bytes)
+    assert size_bytes <= STAGING_BYTES or rows == 1
+    assert (rows + 1) * (4 * dim + lse_bytes) > STAGING_BYTES - 2 * lse_bytes
 
 
 @st.composite

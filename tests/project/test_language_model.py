@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from support.cases.layer_cases import assert_close, rows, silu, split, turned
 
-from cqsa_arrays.engine.resident import HostResident
+from cqsa_arrays.engine.host import HostResident
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "language_model" / "surprise.py"
 EXAMPLE = runpy.run_path(str(SCRIPT))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import queue
+import threading
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import cupy
@@ -15,6 +17,7 @@ from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...system.cupy_internals import pool_error, runtime_error
 from ...system.errors import DeviceMemoryError
+from ...system.lazy import lazy_attribute
 from ...system.units import format_bytes
 
 OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
@@ -126,6 +129,16 @@ class StagingBuffer:
         for event in self.done:
             event.synchronize()
 
+    @lazy_attribute
+    def stream(self) -> cupy.cuda.Stream:
+        """Its stream for finished rows. Behind other launches, they would keep their states from the next rows."""
+        return cupy.cuda.Stream(non_blocking=True, priority=-1)
+
+    @lazy_attribute
+    def blocking_event(self) -> cupy.cuda.Event:
+        """A thread that waits for a kernel sleeps on it, and leaves its processor to the copy threads."""
+        return cupy.cuda.Event(block=True, disable_timing=True)
+
 
 # Buffers of earlier runs, kept by device number for the next run. Page-locking a buffer takes about a millisecond,
 # longer than filling it, and creating its events takes Python time just when all threads start. All have the same size;
@@ -135,55 +148,36 @@ _SPARE: defaultdict[int, queue.LifoQueue[StagingBuffer]] = defaultdict(
 )
 
 
-def staging_buffer(size_bytes: int) -> StagingBuffer:
-    """Return a buffer of ``STAGING_BYTES``, or of ``size_bytes`` if that is more; ``recycle`` takes it back."""
-    if size_bytes > STAGING_BYTES:
-        return StagingBuffer(allocate_pinned(size_bytes))
-    try:
-        return _SPARE[cupy.cuda.Device().id].get_nowait()
-    except queue.Empty:
-        return StagingBuffer(allocate_pinned(STAGING_BYTES))
-
-
-def recycle(buffer: StagingBuffer) -> None:
-    """Keep an unused buffer for a later run on the current device."""
-    if buffer.memory.size == STAGING_BYTES:
-        with suppress(queue.Full):
-            _SPARE[cupy.cuda.Device().id].put_nowait(buffer)
-
-
 class StagingPool:
-    """At most ``count`` staging buffers. A borrowed buffer may still be used by copies of its previous borrower."""
+    """Lends at most ``count`` staging buffers of the current device. Copies of an earlier borrower may still use them.
+
+    A buffer is made by the first thread that needs it. It has ``STAGING_BYTES``, or ``buffer_bytes`` if that is more.
+    """
 
     def __init__(self, count: int, buffer_bytes: int) -> None:
-        self.buffer_bytes = buffer_bytes
-        self._free: queue.SimpleQueue[StagingBuffer] = queue.SimpleQueue()
-        self._unallocated = queue.SimpleQueue[None]()
-        for _ in range(count):
-            self._unallocated.put(None)
+        self.buffer_bytes, self._device = buffer_bytes, cupy.cuda.Device()
+        self._free, self._loans = queue.SimpleQueue[StagingBuffer](), threading.Semaphore(count)
+        self._spare = _SPARE[self._device.id] if buffer_bytes <= STAGING_BYTES else queue.LifoQueue()
 
-    def borrow(self) -> StagingBuffer:
-        """Return a free buffer, or else a new one; if all ``count`` are lent, wait for one."""
-        with suppress(queue.Empty):
-            return self._free.get_nowait()
-        with suppress(queue.Empty):
-            self._unallocated.get_nowait()
-            return self._new()
-        return self._free.get()
+    @contextmanager
+    def lent(self) -> Iterator[StagingBuffer]:
+        """Lend a buffer; if all are lent, wait for one."""
+        with self._loans:
+            buffer = self._unused()
+            try:
+                yield buffer
+            finally:
+                self._free.put(buffer)
 
-    def _new(self) -> StagingBuffer:
-        try:
-            return staging_buffer(self.buffer_bytes)
-        except BaseException:
-            self._unallocated.put(None)  # otherwise the next borrower would wait for a buffer that does not exist
-            raise
-
-    def give_back(self, buffer: StagingBuffer) -> None:
-        """Return ``buffer`` to the pool; its next user waits for its ``done`` events."""
-        self._free.put(buffer)
+    def _unused(self) -> StagingBuffer:
+        for buffers in self._free, self._spare:
+            with suppress(queue.Empty):
+                return buffers.get_nowait()
+        with self._device:
+            return StagingBuffer(allocate_pinned(max(STAGING_BYTES, self.buffer_bytes)))
 
     def close(self) -> None:
         """Keep the buffers for later runs; every copy must be done."""
-        with suppress(queue.Empty):
+        with suppress(queue.Empty, queue.Full):
             while True:
-                recycle(self._free.get_nowait())
+                self._spare.put_nowait(self._free.get_nowait())

@@ -6,13 +6,13 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import cupy
 import numpy as np
 
 from ...system.workers import Workers, reusable_workers
-from .arena import StagingBuffer, StagingPool
+from .arena import StagingPool
 from .transfer import SEMAPHORE_NUMBERS, CopyRequest, Transfers, semaphores
 
 # Slots of the request ring. At most two requests are in flight, unless a thread gets no processor for a while.
@@ -37,7 +37,7 @@ class CopyThreads:
         self._ring = memory[SEMAPHORE_NUMBERS * size :]  # a view: threads that hold it keep the semaphores alive, too
         self._semaphores = semaphores(memory[: SEMAPHORE_NUMBERS * size])
         self._threads: list[Future[None]] = []
-        self._borrowed: list[StagingBuffer] = []
+        self._loans = ExitStack()
         self._in_flight: deque[CopyRequest] = deque()
         self._ended = False
 
@@ -49,7 +49,7 @@ class CopyThreads:
         """Have threads of ``workers`` serve requests until ``end``."""
         transfers, stream = self._transfers, self._copy_stream.ptr
         for address in self._semaphores:
-            self._borrowed.append(buffer := self._staging.borrow())
+            buffer = self._loans.enter_context(self._staging.lent())
             given = (transfers.functions, buffer.send_descriptor, self._ring, int(address), stream, _FIRST_POLLS)
             self._threads.append(workers.submit(transfers.serve, *given))
 
@@ -73,18 +73,11 @@ class CopyThreads:
     def wait(self, request: CopyRequest) -> None:
         """Wait until all copies of ``request`` are on the stream, and help to copy. Raises CUDADriverError."""
         if not request.enqueued:
-            self._help(request)
+            with self._staging.lent() as buffer:
+                request.send(self._transfers, buffer, self._copy_stream.ptr, _WAIT_POLLS)
         while not request.enqueued:
             request.check()
             self._sleep()
-
-    def _help(self, request: CopyRequest) -> None:
-        """Copy slices of ``request`` until none is left."""
-        buffer = self._staging.borrow()
-        try:
-            request.send(self._transfers, buffer, self._copy_stream.ptr, _WAIT_POLLS)
-        finally:
-            self._staging.give_back(buffer)
 
     def _sleep(self) -> None:
         """Yield the processor briefly. Raise the error of a copy thread that has failed."""
@@ -109,8 +102,7 @@ class CopyThreads:
             wait(self._threads)
         finally:  # also after an interruption, which ends no thread
             wait(self._threads)
-        while self._borrowed:
-            self._staging.give_back(self._borrowed.pop())
+        self._loans.close()
 
 
 @contextmanager

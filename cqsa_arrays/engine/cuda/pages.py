@@ -17,15 +17,13 @@ from ...planner import Buffer, Group
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, TokenSource, unconverted
 from ...storage.converted import RepeatedHeads
-from ..pages import block_bytes
+from ..pages import Blocks, Place
 from .arena import Arena
 from .transfer import BlockCopy
 from .upload import Slot, UploadPipeline
 
 # A limit on the size of a part that no part reaches.
 _UNLIMITED = 1 << 62
-# The batch entries, heads and tokens of a block in its source.
-Place = tuple[Range, Range, Range]
 
 
 class Access(Enum):
@@ -48,7 +46,7 @@ class Part:
     offset_bytes: int
 
 
-class DevicePages:
+class DevicePages(Blocks):
     """The blocks of ``source`` on the device: at most one in each slot of ``buffer``.
 
     ``load`` returns a block whose copy may still be in progress; ``make_stream_wait`` makes a stream wait for it.
@@ -64,24 +62,15 @@ class DevicePages:
         buffer: Buffer,
         along: str | None,
     ) -> None:
-        self._source, self._along, self._access, self._upload = source, along, access, upload
-        self._in_place = access is Access.IN_PLACE
+        super().__init__(source, along)
+        self._access, self._upload, self._in_place = access, upload, access is Access.IN_PLACE
         self._resident: OrderedDict[Place, Slot] = OrderedDict()
         self._loaded: list[Slot] = []  # since the last release
-        self._group: Group | None = None
         # Every block has the strides of the longest, because one launch takes several blocks.
         _, self._heads, self._tokens, _ = buffer.shape
-        self._free = [Slot(block.reshape(-1), cupy.cuda.Event(disable_timing=True)) for block in arena.take(buffer)]
+        self._free = [Slot(block, cupy.cuda.Event(disable_timing=True)) for block in arena.take(buffer)]
 
-    def begin(self, group: Group) -> None:
-        """Serve the heads of ``group`` from now on; blocks of other groups are evicted when their slots are needed."""
-        self._group = group
-
-    def load(self, tokens: Range) -> Any:
-        """Return the group's block (batch, heads, tokens, dim).
-
-        It stays valid until as many other blocks are loaded as there are slots.
-        """
+    def load(self, tokens: Range, needed: Range | None = None) -> Any:
         place = self._place(self._current, tokens)
         if self._in_place and isinstance(self._source, DeviceSource):
             return self._source.view(*place)
@@ -89,21 +78,13 @@ class DevicePages:
             return cupy.empty((*map(len, place), 0), self._source.dtype)
         slot = self._make_resident(place)
         self._loaded.append(slot)
-        return self._block(slot, place)
+        return self._block(slot.memory, len(place[0]), len(place[1]), self._tokens)[:, :, : len(place[2])]
 
     def preload(self, group: Group, tokens: Range) -> None:
         """Start to copy a block that is needed next, unless it could only replace a block that is still to be read."""
-        place = self._place(group, tokens)
-        if not self._in_place and self._has_room(place):
+        place, oldest = self._place(group, tokens), next(iter(self._resident.values()), None)
+        if not self._in_place and (self._free or place in self._resident or oldest not in self._loaded):
             self._make_resident(place)
-
-    def _has_room(self, place: Place) -> bool:
-        return bool(self._free) or place in self._resident or self._next_evicted not in self._loaded
-
-    @property
-    def _next_evicted(self) -> Slot:
-        """The least recently used slot."""
-        return next(iter(self._resident.values()))
 
     def _make_resident(self, place: Place) -> Slot:
         slot = self._resident.pop(place, None)
@@ -129,24 +110,7 @@ class DevicePages:
         self._loaded.clear()
 
     def holds(self, group: Group, tokens: Range) -> bool:
-        """Whether reading a block ahead is useless: it is on the device, on its way there, or in host memory."""
         return self._in_place or isinstance(self._source, HostSource) or self._place(group, tokens) in self._resident
-
-    def prefetch(self, group: Group, tokens: Range) -> Iterator[None]:
-        """Read a block into the system's page cache, some of it at each iteration; for another thread."""
-        return self._source.prefetch(*self._place(group, tokens))
-
-    def size_bytes(self, group: Group, tokens: Range) -> int:
-        """Return the size of a block in its source."""
-        return block_bytes(self._source, *self._place(group, tokens))
-
-    @property
-    def _current(self) -> Group:
-        assert self._group is not None, "begin() comes first"
-        return self._group
-
-    def _place(self, group: Group, tokens: Range) -> Place:
-        return group.block_of(self._along, tokens, self._source.shape)
 
     def _fill(self, slot: Slot, place: Place) -> None:
         """Start to copy a block to ``slot``."""
@@ -178,25 +142,16 @@ class DevicePages:
     def _read(self, slot: Slot, used: tuple[cupy.cuda.Event, ...], part: Part) -> None:
         """Read a part into a staging buffer and copy it to ``slot`` after the events ``used``; for any thread."""
         upload, source = self._upload, self._source
-        shape = (len(part.heads), len(part.tokens), source.shape[3])
-        with upload.device:
-            buffer = upload.staging.borrow()
-            try:
-                buffer.wait()
-                size_bytes = int(np.prod(shape)) * source.dtype.itemsize
-                packed = buffer.memory[:size_bytes].view(source.dtype)
-                if source.token_major:
-                    logical = packed.reshape(shape[1], shape[0], shape[2]).swapaxes(0, 1)
-                else:
-                    logical = packed.reshape(shape)
-                source.read(part.batch, part.heads, part.tokens, logical[None])
-                to, kind = slot.memory.data.ptr + part.offset_bytes, runtime.memcpyHostToDevice
-                for event in used:  # for every part, because any may be the first
-                    upload.copy_stream.wait_event(event)
-                runtime.memcpyAsync(to, packed.ctypes.data, size_bytes, kind, upload.copy_stream.ptr)
-                buffer.done[0].record(upload.copy_stream)
-            finally:
-                upload.staging.give_back(buffer)
+        size_bytes = len(part.heads) * len(part.tokens) * source.shape[3] * source.dtype.itemsize
+        with upload.device, upload.staging.lent() as buffer:
+            buffer.wait()
+            block = self._block(buffer.memory[:size_bytes].view(source.dtype), 1, len(part.heads), len(part.tokens))
+            source.read(part.batch, part.heads, part.tokens, block)
+            to, kind = slot.memory.data.ptr + part.offset_bytes, runtime.memcpyHostToDevice
+            for event in used:  # for every part, because any may be the first
+                upload.copy_stream.wait_event(event)
+            runtime.memcpyAsync(to, buffer.memory.ctypes.data, size_bytes, kind, upload.copy_stream.ptr)
+            buffer.done[0].record(upload.copy_stream)
 
     def _copy_directly(self, slot: Slot, part: Part) -> None:
         """Have the device copy a part, whose vectors may have gaps between them; all heads at once if contiguous."""
@@ -244,16 +199,6 @@ class DevicePages:
                 for part in tokens.split(max(1, max_bytes // (vector_bytes * len(some)))):
                     head = b * len(heads) + some.start - heads.start
                     yield Part(batch, some, part, (head * self._tokens + part.start - tokens.start) * vector_bytes)
-
-    def _block(self, slot: Slot, place: Place) -> Any:
-        """Return the slot's memory as a block, in memory token-major if the source is."""
-        batch, heads, tokens = map(len, place)
-        flat = slot.memory[: batch * heads * self._tokens * self._source.shape[3]]
-        if self._source.token_major:
-            whole = flat.reshape(batch, self._tokens, heads, self._source.shape[3]).swapaxes(1, 2)
-        else:
-            whole = flat.reshape(batch, heads, self._tokens, self._source.shape[3])
-        return whole[:, :, :tokens]
 
 
 def access_to(source: TokenSource, *, in_place: bool) -> Access:

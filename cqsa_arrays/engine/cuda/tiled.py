@@ -171,7 +171,7 @@ def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
 
 
 class TiledKernel(QueuedKernel):
-    """The DeviceKernel of a ``variant``. ``attention`` is that of rows over columns, by query head."""
+    """The kernel of a ``variant``. ``attention`` is that of rows over columns, by query head."""
 
     def __init__(self, problem: Problem, variant: TiledVariant, attention: Attention, slots_of: Slots) -> None:
         super().__init__(problem)

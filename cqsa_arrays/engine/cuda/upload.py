@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 import cupy
 
@@ -14,13 +15,6 @@ from .copy_threads import CopyThreads
 from .transfer import BlockCopy, CopyRequest
 
 T = TypeVar("T")
-
-
-class PendingCopies(Protocol):
-    """Copies that other threads are putting on the copy stream."""
-
-    def wait(self) -> None:
-        """Wait until all of them are on the stream; raise the error of any."""
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +29,7 @@ class Slot:
     arrived: cupy.cuda.Event
     waiting_streams: set[int] = field(default_factory=set)
     used: dict[int, cupy.cuda.Event] = field(default_factory=dict)
-    pending: PendingCopies | None = None
+    pending: Callable[[], None] | None = None  # waits for the threads that queue its copies
 
     def make_stream_wait(self, stream: cupy.cuda.Stream) -> None:
         """Make later work on ``stream`` wait for the block; return once all its copies are on the copy stream."""
@@ -47,19 +41,8 @@ class Slot:
     def wait_enqueued(self) -> None:
         """Wait until all copies of the block are on the copy stream."""
         if self.pending is not None:
-            self.pending.wait()
+            self.pending()
             self.pending = None
-
-
-@dataclass(frozen=True, slots=True)
-class PendingRequest:
-    """A copy request that copy threads are working on."""
-
-    request: CopyRequest
-    threads: CopyThreads
-
-    def wait(self) -> None:
-        self.threads.wait(self.request)
 
 
 @dataclass(slots=True)
@@ -94,7 +77,7 @@ class UploadPipeline:
         request = CopyRequest(blocks, after, arrived, self.staging.buffer_bytes // 2)
         self.copy_threads.send(request)
         for slot, _, _ in requested:
-            slot.pending = PendingRequest(request, self.copy_threads)
+            slot.pending = partial(self.copy_threads.wait, request)
 
     def read(self, slot: Slot, parts: Iterable[T], read_part: Callable[[T], None]) -> None:
         """Have readers call ``read_part`` for every part of a block; each call puts one copy on the copy stream."""
@@ -104,7 +87,8 @@ class UploadPipeline:
             with self.device:
                 slot.arrived.record(self.copy_stream)
 
-        slot.pending = batch = self.readers.start(parts, read_part, arrived)
+        batch = self.readers.start(parts, read_part, arrived)
+        slot.pending = batch.wait
         self.reading = [other for other in self.reading if not other.over] + [batch]
 
     def close(self) -> None:

@@ -11,15 +11,14 @@ import cupy
 
 from ...planner.reduction import OnGpu
 from ..whole import HostStep
-from .kernel import QueuedKernel
-from .states import DeviceState
+from .kernel import DeviceState, QueuedKernel
 
 # Host arrays that are still to be copied to a device, with an event that follows the copies.
 _COPIED: deque[tuple[cupy.cuda.Event, list[Any]]] = deque()
 
 
 class DeviceStep(HostStep):
-    """The ``WholeKernel`` of any reduction whose device kernel is a ``QueuedKernel``, on the current GPU."""
+    """The ``WholeKernel`` of any reduction that defines ``QueuedKernel.launch``, on the current GPU."""
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         problem, sizes, held = self.problem, self.plan.chosen.residency, []
@@ -31,7 +30,7 @@ class DeviceStep(HostStep):
                     held.append(kernel.launch(part, own))
                     continue
                 state = self.new_state(cupy, problem.state, part, own)
-                held.append(kernel.launch(part, kernel.initialized(DeviceState(state, fresh=True))))
+                held.append(kernel.accumulate(part, DeviceState(state, fresh=True), None, lambda: None))
                 kernel.finalize(DeviceState(state, fresh=False), own)
         finally:
             keep_until_copied(held)

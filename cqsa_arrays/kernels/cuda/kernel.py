@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import chain, pairwise, product
 from typing import Any
 
@@ -23,10 +23,9 @@ from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
 from ...system.devices import describe_gpu
-from ...system.trace import add_span, now
 from ..base import KeyBlock, in_token_order, live_layers
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
-from .bounds import BOUND_SLOTS, Diagonals, diagonals_of
+from .bounds import Diagonals, diagonals_of
 from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call
 from .capabilities import RESIDENT_WARPS
 from .cubin import load
@@ -38,8 +37,6 @@ from .tensor_maps import tensor_maps
 from .variant import FORWARD, Variant
 from .variants import variant_for
 
-# Launches in flight at most: enough to keep the device busy, few enough for an interruption to take effect soon.
-_LAUNCHES_AHEAD = BOUND_SLOTS - 1
 # The argument as one element without fields: otherwise CuPy has NumPy describe every field at every launch.
 _OPAQUE = np.dtype((np.void, CALL.itemsize))
 _MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
@@ -72,18 +69,6 @@ class Launch:
         """Put the launch on the current stream."""
         argument = self.call.view(_OPAQUE)
         self.function((self.blocks,), (self.threads,), (argument, *self.maps), shared_mem=self.shared_bytes)
-
-
-@dataclass(frozen=True, slots=True)
-class _InFlight:
-    """A call in flight; ``done(rows)`` is called for each of its ``heads`` once it has finished."""
-
-    finished: cupy.cuda.Event
-    done: Callable[[Range], None]
-    rows: Range
-    heads: int
-    copied: tuple[np.ndarray | None, ...]  # kept alive while they are copied to the device
-    submitted: int = field(default_factory=now)
 
 
 class CudaKernel:
@@ -123,7 +108,6 @@ class CudaKernel:
         load(self.variant, device.id)  # before anything is computed
         self._unaligned_variant: Callable[[], Variant] = lambda: variant_for(*problem, pairs=pairs, aligned=False)
         self._device, self._check = device.id, check
-        self._launches: deque[_InFlight] = deque()
         self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
         self._part_keys = part_keys
         # By stream, for launches on different streams may run at the same time.
@@ -138,29 +122,27 @@ class CudaKernel:
         state: BlockStatistics | None,
         *,
         attention: Attention,
-        done: Callable[[Range], None],
         bias: Any | None = None,
         masks: Sequence[Any] = (),
         fresh: bool = False,
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
-    ) -> cupy.cuda.Event:
-        """See ``CpuKernel.accumulate``; return an event that follows the work, which is queued but may not be done.
-
-        At most a few launches are in flight: beyond that, the call waits for the oldest.
+    ) -> object:
+        """Queue what ``CpuKernel.accumulate`` does. Return the host arrays that must live until that is done.
 
         ``fresh``: the state is not initialised yet. ``finish``: the blocks hold all keys of the rows, and finished rows
         are written there; then a state is needed only if there are several launches, at least one for each layer of the
         mask. ``loaded`` is called before the first launch; it makes the stream wait for the blocks.
         """
-        rows, heads = Range(query_start, query_start + queries.shape[2]), queries.shape[0] * queries.shape[1]
+        rows = Range(query_start, query_start + queries.shape[2])
         if not (isinstance(mask := attention.mask, Condition) and is_computed(mask)):
-            launched = self.calls(
+            calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
                 mask=masks[0] if masks else None,
             )  # fmt: skip
             loaded()
-            return self._start(*launched, done, rows, heads)
+            self._start(calls)
+            return copied
         assert state is not None, "each computed tile is a launch"
         loaded()
         for some in rows.split(DEVICE_TILE_ROWS):
@@ -173,27 +155,19 @@ class CudaKernel:
             for number, (block, shown) in enumerate(chain([next(tiles, nothing)], tiles)):
                 slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
                 cupy.cuda.get_current_stream().synchronize()  # the next tile overwrites this one on the host
-                launched = self.calls(
+                calls, copied = self.calls(
                     queries[:, :, at], some.start, [block], part, attention=attention, fresh=fresh and not number,
                     bias=None if bias is None else part_of(bias, at), mask=slot.reshape(shown.shape),
                     mask_start=block.start,
                 )  # fmt: skip
-                self._start(*launched, done, some, heads=0)
+                self._start(calls)
         cupy.cuda.get_current_stream().synchronize()  # the next call may fill the slot from another stream
-        return self._start([], (), done, rows, heads)
+        return None
 
-    def _start(
-        self, calls: list[np.ndarray], copied: tuple[Any, ...], done: Callable[[Range], None], rows: Range, heads: int
-    ) -> cupy.cuda.Event:
-        """Launch ``calls``, and return an event that follows them; see ``_InFlight``."""
+    def _start(self, calls: list[np.ndarray]) -> None:
         for call in calls:
             for launch in self.launches(call):
                 launch.start()
-        finished = cupy.cuda.Event(disable_timing=True)
-        finished.record()
-        self._launches.append(_InFlight(finished, done, rows, heads, copied))
-        self._report(_LAUNCHES_AHEAD)
-        return finished
 
     def calls(
         self,
@@ -244,19 +218,6 @@ class CudaKernel:
         for launch in self._slices(self.variant, call):
             launch.start()
 
-    def catch_up(self) -> bool:
-        """Wait for the oldest launch in flight; return False if there is none."""
-        in_flight = len(self._launches)
-        self._report(max(0, in_flight - 1))
-        return in_flight > 0
-
-    def synchronize(self) -> None:
-        """Wait for all launches."""
-        self._report(0)
-
-    def close(self) -> None:
-        """Nothing to release: the compiled kernel belongs to CuPy."""
-
     def launches(self, call: np.ndarray) -> list[Launch]:
         """Return the launches for ``call``: one, unless its keys are divided or its values are long."""
         variant, entry = self.variant, fields_of(call)
@@ -289,15 +250,6 @@ class CudaKernel:
                 fields_of(each).loads_scores = number > 0
                 launches.append(replace(whole, call=each, blocks=len(some)))
         return launches
-
-    def _report(self, max_in_flight: int) -> None:
-        """Report finished launches; wait until at most ``max_in_flight`` are left."""
-        while self._launches and (len(self._launches) > max_in_flight or self._launches[0].finished.done):
-            launch = self._launches.popleft()
-            launch.finished.synchronize()
-            add_span("launch, until it was seen to end", launch.submitted, f"cuda:{self._device}")
-            for _ in range(launch.heads):
-                launch.done(launch.rows)
 
 
 def resident_blocks(variant: Variant) -> int:

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import cupy
-
+from ...engine.cuda.kernel import DeviceState, QueuedKernel
 from ...engine.cuda.self_test import checked_kernel, require_sound
-from ...engine.cuda.states import DeviceState
 from ...kernels.cuda.call import Finish
 from ...planner import Problem
 from ...planner.kernel import Part, Slots
@@ -24,22 +22,22 @@ def check_ahead(problem: Problem, sizes: Residency) -> None:
     require_sound(problem, variant, merged=bool(partial_buffer(problem, sizes).size_bytes))
 
 
-class DeviceAttention:
-    """The DeviceKernel of attention."""
+class DeviceAttention(QueuedKernel):
+    """Its kernels initialise states themselves, which saves a launch."""
 
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+        super().__init__(problem)
         self._kernel = checked_kernel(problem, sizes, slots_of)
 
-    def accumulate(self, part: Part, state: DeviceState, out: Any, loaded: Callable[[], None]) -> cupy.cuda.Event:
-        rows, statistics = part.rows, None if state.fields is None else BlockStatistics(**state.fields)
+    def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
+        rows, statistics = part.rows, None if state is None else BlockStatistics(**state.fields)
         return self._kernel.accumulate(
-            rows["q"], rows.tokens.start, key_blocks(part), statistics, attention=part.attention, done=part.done,
-            bias=rows.arrays.get("bias"), masks=rows.masks, fresh=state.fresh,
+            rows["q"], rows.tokens.start, key_blocks(part), statistics, attention=part.attention,
+            bias=rows.arrays.get("bias"), masks=rows.masks, fresh=state is None or state.fresh,
             finish=None if out is None else Finish(out, None), loaded=loaded,
         )  # fmt: skip
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
-        assert state.fields is not None
         if "m" in outputs:  # the state itself
             for name, array in outputs.items():
                 if state.fresh:
@@ -49,6 +47,3 @@ class DeviceAttention:
             return
         out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]  # gets no element
         self._kernel.finish(BlockStatistics(**state.fields), Finish(out, outputs.get("lse")), fresh=state.fresh)
-
-    def catch_up(self) -> bool:
-        return self._kernel.catch_up()
