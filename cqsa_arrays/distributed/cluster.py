@@ -13,19 +13,17 @@ from string import digits
 from typing import Any
 
 from ..calls.options import Options
-from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.results import stored_results
 from ..calls.resumable.control import finished, output_path, status
-from ..calls.resumable.share import plan_of
 from ..calls.resumable.workers import take_lane
 from ..calls.run import plan_call, work_on
-from ..durable import SavedJob, Share, Stop
+from ..durable import Share, Stop
 from ..durable.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
-from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
+from ..system.errors import ArgumentError, BudgetError, CqsaError
 from .copies import Copies
 from .inputs import in_files, not_in_a_file
 from .supervision import Supervisor
@@ -116,23 +114,11 @@ def _begin(request: Request) -> tuple[int, int, bool] | CqsaError:
         for name, operand in plans[0].problem.named.items():
             if name in PAIRS and not operand.on_disk:  # other workers could not read it
                 raise not_in_a_file(name.rstrip(digits), "an array in memory")
-        left = work_on(request, BEGIN, Stop(None, time.monotonic()))[0].left
+        ended, stored = work_on(request, BEGIN, Stop(None, time.monotonic()))
         searches = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
-        if len(plans) > 1:
-            return left, max(1, *(plan.merge_parts for plan in plans)), searches
-        with prepared(request) as job:
-            return left, _merge_parts(request.out, job), searches
+        return ended.left, max(1, *(plan.merge_parts for plan in (plans if len(plans) > 1 else [stored]))), searches
     except (ArgumentError, BudgetError) as error:
         return error
-
-
-def _merge_parts(out: str, job: Job) -> int:
-    """Return how many workers can merge the lanes of the job at the same time, at least 1."""
-    try:
-        saved = SavedJob.of(out, lambda record: plan_of(job, record))
-    except (ArgumentError, BudgetError, StorageError):  # it is finished, or its plan fits only because it skips
-        return 1
-    return max(1, saved.plan.merge_parts)
 
 
 def _take_lane(

@@ -6,6 +6,7 @@ This package does not depend on attention. It imports h5py only when a file is o
 from .adapters import MatchedArray, as_array, as_source, check_comparable, check_open, refuse_mask
 from .content import Check, full_hash, never_stop, sampled_hash
 from .converted import converted, unconverted
+from .creation import reserve
 from .dimensions import file_dimensions, with_dimensions
 from .disk_array import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
 from .dtypes import INTEGERS, SUPPORTED, common_dtype, copy_elements, element_dtype
@@ -23,7 +24,6 @@ from .output import ArraySink, OutputFile, Sink, write_rows
 from .parameters import as_floats, as_integers, as_whole, read_whole
 from .partfile import JOB_SUFFIX, PART_SUFFIX, check_name, check_target, remove_leftover, target_of
 from .rawfile import RawFile
-from .reserve import reserve
 from .rows import Rows
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, Output, place_of

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 import h5py
 
 from .flat import flat_file, npy, safetensors
-from .flat.array import FlatFile, record_text
+from .flat.array import FlatFile
 from .h5.create import write_attributes
 
 Patch = list[tuple[int, bytes]]
@@ -33,14 +33,12 @@ def attribute_patch(path: str, attributes: Mapping[str, object]) -> Patch:
 
 
 def _flat_patch(flat: FlatFile, attributes: dict[str, object]) -> Patch:
-    arrays = [(name, array.shape, array.dtype) for name, array in flat.arrays.items()]
-    layouts = {name: str(array.layout) for name, array in flat.arrays.items()}
     if flat.kind == npy.KIND:
-        return npy.new_file(arrays, record_text(attributes, layouts)).pieces[-1:]
+        return npy.new_file(flat.arrays, attributes).pieces[-1:]
     # This header lies before the arrays and cannot grow. The spaces in the plan, several hundred, make room.
     attributes["plan"] = json.dumps(json.loads(str(attributes["plan"])), separators=(",", ":"))
     offsets = [array.offset for array in flat.arrays.values()]
-    amended = safetensors.new_file(arrays, record_text(attributes, layouts), offsets[0])
+    amended = safetensors.new_file(flat.arrays, attributes, offsets[0])
     return amended.pieces if amended.offsets == offsets else []
 
 

@@ -16,7 +16,6 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate
-from .contiguous import ContiguousSource
 from .converted import unconverted
 from .dtypes import block_rows
 from .layout import Shape4
@@ -108,11 +107,6 @@ def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
     Blocks in the same cells of the source, such as one compressed chunk, are read together.
     """
     blocks, digest = sample_blocks(source.shape), sha256()
-    if type(stored := unconverted(source)) is ContiguousSource and not stored.token_major:
-        for block in blocks:
-            check()
-            digest.update(stored.stored_bytes(block.batch, block.head, block.tokens).data)
-        return digest.hexdigest()
     batch_step, head_step, token_step, _ = source.cell
     together: dict[tuple[int, ...], list[Block]] = {}
     for block in blocks:

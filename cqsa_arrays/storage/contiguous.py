@@ -89,13 +89,6 @@ class ContiguousSource(TokenSource):
             return None
         return PlainRuns(self._file.descriptor, [(run.position, run.of(out)) for run in runs], self._file.count_read)
 
-    def stored_bytes(self, batch: int, head: int, tokens: Range) -> np.ndarray:
-        """Return the bytes of some tokens of one head, sooner than ``read``. The file must have tokens after heads."""
-        (_, heads, all_tokens, _), row_bytes = self._rows.shape, self._rows.row_bytes
-        out, row = np.empty(len(tokens) * row_bytes, np.uint8), (batch * heads + head) * all_tokens + tokens.start
-        self._file.read_into(out, self._rows.offset + row * row_bytes)
-        return out
-
     def _read_into(self, array: np.ndarray, position: int) -> None:
         if self._window_bytes:
             read_mapped(self._file, array, position, self._window_bytes)

@@ -1,21 +1,25 @@
-"""Create files with all disk space allocated, so that their arrays can be written in place afterwards."""
+"""Create files with all disk space allocated, so that a full disk is detected before the work and not during it."""
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, CqsaError, StorageError
 from ..system.forks import preload
+from ..system.units import format_bytes
+from .dtypes import SLICE_BYTES
 from .flat import flat_file, npy, safetensors
-from .flat.array import check_end, record_text
-from .reserve import no_room, reserve
+from .flat.array import FlatArray, check_end
 from .stored_array import Output
 
 # The format of the unfinished file, by the extension of an output. All others are HDF5.
 FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
+_NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS)
 _HDF5 = "cqsa_arrays.storage.h5.create"
 
 
@@ -57,8 +61,8 @@ def create_contiguous(
 def _write_headers(
     descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object]
 ) -> list[int]:
-    record = record_text(attributes, {one.name: one.layout_name for one in outputs})
-    content = FLAT_FORMATS[extension].new_file([(one.name, one.physical_shape, one.dtype) for one in outputs], record)
+    arrays = {one.name: FlatArray(one.physical_shape, one.dtype, 0, layout=one.layout_name) for one in outputs}
+    content = FLAT_FORMATS[extension].new_file(arrays, attributes)
     for position, piece in content.pieces:
         os.lseek(descriptor, position, os.SEEK_SET)
         while piece:
@@ -88,3 +92,30 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
         cause = str(error).removesuffix(" Copy or write it again.")  # only the job can write it
         raise StorageError(f"{cause} It is not the file of this job. ", START_OVER) from error
     return [header.arrays[one.name].offset for one in outputs]
+
+
+def no_room(path: str, needed_bytes: int, error: Exception) -> StorageError:
+    """The error for a file of ``needed_bytes`` that cannot be allocated."""
+    folder = os.path.dirname(path) or "."
+    free = shutil.disk_usage(folder).free
+    return StorageError(
+        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}; {format_bytes(free)} are free"
+        f" on the disk of {os.path.abspath(folder)}. Free some space, or write to another disk."
+    )
+
+
+def reserve(descriptor: int, start: int, stop: int) -> None:
+    """Allocate disk space for the bytes from ``start`` to ``stop`` of an open file. Raises OSError if the disk is full.
+
+    Writes zeros if the system cannot reserve space.
+    """
+    if stop > start and hasattr(os, "posix_fallocate"):
+        try:
+            return os.posix_fallocate(descriptor, start, stop - start)
+        except OSError as error:
+            if error.errno not in _NO_RESERVATION:
+                raise
+    zeros = bytes(SLICE_BYTES)
+    os.lseek(descriptor, start, os.SEEK_SET)
+    while start < stop:
+        start += os.write(descriptor, zeros[: stop - start])

@@ -11,8 +11,6 @@ import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
 
-# The name, shape and element type of an array to be written.
-NewArray = tuple[str, tuple[int, ...], np.dtype]
 # Where the elements of new arrays begin: at multiples of this many bytes.
 ALIGNMENT = 4096
 # Limits for what a file says of its arrays: that of NumPy, and that of safetensors, which other JSON metadata share.
@@ -85,10 +83,10 @@ def check_end(array: FlatArray, path: str, size_bytes: int) -> None:
 # ---- what outputs say about themselves: their attributes, and the layout of each array, as one JSON text
 
 
-def record_text(attributes: Mapping[str, object], layouts: Mapping[str, str]) -> str:
+def record_text(attributes: Mapping[str, object], arrays: Mapping[str, FlatArray]) -> str:
     """Return the record of an output, for ``read_record``. Nested attributes become JSON texts, as in HDF5 files."""
     plain = {key: one if isinstance(one, (str, int, float)) else json.dumps(one) for key, one in attributes.items()}
-    return json.dumps({"attributes": plain, "layouts": dict(layouts)})
+    return json.dumps({"attributes": plain, "layouts": {name: one.layout for name, one in arrays.items()}})
 
 
 def read_record(text: str | bytes) -> tuple[dict[str, object], dict[str, str]]:

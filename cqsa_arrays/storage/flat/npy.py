@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import IO
@@ -21,7 +21,7 @@ import numpy as np
 from ...system.errors import StorageError
 from ..dtypes import BFLOAT16
 from ..stored_array import WHOLE_FILE
-from .array import ALIGNMENT, MAX_AXES, FlatArray, FlatFile, NewArray, NewFile, check_end, damaged, read_record
+from .array import ALIGNMENT, MAX_AXES, FlatArray, FlatFile, NewFile, check_end, damaged, read_record, record_text
 
 KIND = "npy"
 _MAGIC = b"\x93NUMPY"
@@ -97,15 +97,15 @@ def _array(dtype: str, shape: tuple[int, ...], offset: int, *, fortran: bool) ->
     return FlatArray(shape, BFLOAT16 if opaque else known, offset, opaque=opaque, fortran=fortran)
 
 
-def new_file(arrays: Sequence[NewArray], record: str) -> NewFile:
-    """Place ``arrays`` one behind the other, and the ``record`` behind them."""
+def new_file(arrays: Mapping[str, FlatArray], attributes: Mapping[str, object]) -> NewFile:
+    """Place ``arrays`` one behind the other, and their record behind them."""
     offsets, pieces, end = [], [], 0
-    for _, shape, dtype in arrays:
-        header = _header(shape, dtype, end)
+    for array in arrays.values():
+        header = _header(array.shape, array.dtype, end)
         pieces.append((end, header))
         offsets.append(end + len(header))
-        end = offsets[-1] + int(np.prod(shape)) * dtype.itemsize
-    text = record.encode()
+        end = offsets[-1] + array.nbytes
+    text = record_text(attributes, arrays).encode()
     pieces.append((end, _header((len(text),), np.dtype("u1"), end) + text))
     return NewFile(offsets, pieces)
 

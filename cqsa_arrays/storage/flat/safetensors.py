@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -13,7 +13,17 @@ import ml_dtypes
 import numpy as np
 
 from ..dtypes import BFLOAT16
-from .array import ALIGNMENT, MAX_AXES, MAX_HEADER_BYTES, FlatArray, FlatFile, NewArray, NewFile, damaged, read_record
+from .array import (
+    ALIGNMENT,
+    MAX_AXES,
+    MAX_HEADER_BYTES,
+    FlatArray,
+    FlatFile,
+    NewFile,
+    damaged,
+    read_record,
+    record_text,
+)
 
 KIND = "safetensors"
 _LENGTH_BYTES, _MAX_CACHED_BYTES = 8, 256 << 10
@@ -96,24 +106,19 @@ def _check_places(arrays: dict[str, FlatArray], header: dict[str, Any], data: in
         first, end = header[name]["data_offsets"]
         if array.unusable is None and end - first != array.nbytes:
             raise ValueError(f"{name!a:.80} takes {end - first} bytes, but its shape and type {array.nbytes}")
-    end = 0
-    for first, following in sorted(entry["data_offsets"] for entry in header.values()):
-        if first != end or following < first:
-            break
-        end = following
-    else:
-        if data + end == size:
-            return
-    raise ValueError("its arrays overlap, leave gaps, or do not end with the file")
+    places = sorted(entry["data_offsets"] for entry in header.values())
+    starts, ends = [*(first for first, _ in places), size - data], [0, *(end for _, end in places)]
+    if starts != ends or starts != sorted(starts):
+        raise ValueError("its arrays overlap, leave gaps, or do not end with the file")
 
 
-def new_file(arrays: Sequence[NewArray], record: str, min_offset: int = 0) -> NewFile:
-    """Place ``arrays`` one behind the other, not before byte ``min_offset``, with the ``record`` in the metadata."""
-    header: dict[str, Any] = {"__metadata__": {_RECORD: record}}
+def new_file(arrays: Mapping[str, FlatArray], attributes: Mapping[str, object], min_offset: int = 0) -> NewFile:
+    """Place ``arrays`` one behind the other, not before byte ``min_offset``, with their record in the metadata."""
+    header: dict[str, Any] = {"__metadata__": {_RECORD: record_text(attributes, arrays)}}
     names, ends = {dtype: name for name, dtype in _DTYPES.items()}, [0]
-    for name, shape, dtype in arrays:
-        ends.append(ends[-1] + int(np.prod(shape)) * dtype.itemsize)
-        header[name] = {"dtype": names[dtype], "shape": list(shape), "data_offsets": ends[-2:]}
+    for name, array in arrays.items():
+        ends.append(ends[-1] + array.nbytes)
+        header[name] = {"dtype": names[array.dtype], "shape": list(array.shape), "data_offsets": ends[-2:]}
     text = json.dumps(header).encode().ljust(min_offset - _LENGTH_BYTES)
     text += b" " * (-(_LENGTH_BYTES + len(text)) % ALIGNMENT)
     data = _LENGTH_BYTES + len(text)

@@ -24,10 +24,10 @@ from ...system.disks import sync_directory
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..content import Check, never_stop
+from ..creation import extension_of, no_room
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, npy
 from ..rawfile import CHECKSUM_BYTES, RawFile
-from ..reserve import no_room
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE, REPLACED_STORE = "store", "replaced"
@@ -47,7 +47,7 @@ _NAME_TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
 
 def is_zarr_name(path: str) -> bool:
     """Whether an output of this name is a Zarr store."""
-    return os.path.splitext(path.rstrip(os.sep))[1].lower() == ".zarr"
+    return extension_of(path) == ".zarr"
 
 
 def check_writable(path: str, dtype: np.dtype) -> None:
