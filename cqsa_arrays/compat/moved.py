@@ -100,8 +100,7 @@ NAMES = {
         "take_over": ".choose:adopt_plan",
     },
     "storage": {
-        "PartFile": ".output:OutputFile",
-        **dict.fromkeys(("ComputedPairs", "NewDataset", "output_staging_bytes"), "compat.retired"),
+        **dict.fromkeys(("ComputedPairs", "NewDataset", "PartFile", "output_staging_bytes"), "compat.retired"),
     },
 }
 # These warn, and name what to use instead.

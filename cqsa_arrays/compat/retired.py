@@ -3,6 +3,7 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from operator import methodcaller
 from typing import Any
 
@@ -17,7 +18,7 @@ from ..planner.memory_table import OUTPUT_PIECE_BYTES
 from ..planner.reduction import Reduction
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
-from ..storage import Layout, LazyArray, Output, Shape4, TokenSource, as_source
+from ..storage import Layout, LazyArray, Output, OutputFile, Shape4, TokenSource, as_source
 
 _ARGUMENTS = "q k v causal mask scale softcap score bias layout memory device dtype out options"
 run_request_directly = run_call
@@ -46,9 +47,37 @@ def output_staging_bytes(shape: Shape4, dtype: np.dtype, layout: Layout) -> int:
     return Output("out", shape, dtype, layout).staging_bytes
 
 
-def NewDataset(name: str, shape: Any, dtype: np.dtype, attributes: Any = None, dimensions: Any = ()) -> Output:
-    layout = Layout((attributes or {}).get("layout", "bhnd"[-len(shape) :]))
-    return Output(name.removeprefix("/"), layout.logical_shape(shape), dtype, layout, dimensions)
+@dataclass(frozen=True, slots=True)
+class NewDataset:
+    """An ``Output`` of physical ``shape``."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    attributes: dict[str, Any] = field(default_factory=dict)
+    dimensions: tuple[str, ...] = ()
+
+    @property
+    def nbytes(self) -> int:
+        return self.output.size_bytes
+
+    @property
+    def output(self) -> Output:
+        layout = Layout(self.attributes.get("layout", "bhnd"[-len(self.shape) :]))
+        fields = self.name.removeprefix("/"), layout.logical_shape(self.shape), self.dtype, layout, self.dimensions
+        return Output(*fields, attributes=self.attributes)
+
+
+class PartFile(OutputFile):
+    """An ``OutputFile`` of ``NewDataset``s."""
+
+    @classmethod
+    def create(cls, path: str, datasets: Any, **named: Any) -> Any:  # type: ignore[override]
+        return super().create(path, [one.output for one in datasets], **named)
+
+    @classmethod
+    def reopen(cls, path: str, datasets: Any, *arguments: Any, **named: Any) -> Any:  # type: ignore[override]
+        return super().reopen(path, [one.output for one in datasets], *arguments, **named)
 
 
 def ComputedPairs(shape: Shape4, shown: Callable[[int, int, Range], np.ndarray], description: str) -> TokenSource:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -165,6 +166,7 @@ class Output:
     layout: Layout
     dimensions: tuple[str, ...] = ()
     source: TokenSource | None = None
+    attributes: Mapping[str, object] = field(default_factory=dict, compare=False)  # in HDF5, beside the layout
 
     @lazy_attribute
     def physical_shape(self) -> tuple[int, ...]:

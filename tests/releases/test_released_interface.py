@@ -9,6 +9,7 @@ from importlib import import_module
 from operator import attrgetter
 from pkgutil import resolve_name
 
+import h5py
 import numpy as np
 import pytest
 from store_release import INPUTS, JOBS, RELEASES, STORED, interface
@@ -150,12 +151,14 @@ def test_retired_functions_still_compute():
 def test_part_files_are_created_and_reopened_as_released(tmp_path):
     from cqsa_arrays.storage import NewDataset, PartFile
 
-    path, datasets = str(tmp_path / "x.h5"), [NewDataset("/x", (3, 2), np.dtype("f4"), {"layout": "nd"})]
+    path, datasets = str(tmp_path / "x.h5"), [NewDataset("/x", (3, 2), np.dtype("f4"), {"unit": "m"})]
     PartFile.create(path, datasets, attributes={"mark": "a"}, links={"/y": "/x"}, overwrite=False).keep()
     with PartFile.reopen(path, datasets, {"mark": "a"}, f"{path}.part", write=True) as part:
         part.file.write_from(np.ones(6, "f4"), part.offsets[0])
         part.finish()
     assert np.array_equal(cqsa.open(path).y, np.ones((3, 2)))
+    with h5py.File(path) as file:
+        assert (file["x"].attrs["unit"], datasets[0].shape, datasets[0].nbytes) == ("m", (3, 2), 24)
 
 
 def test_properties_of_covers_and_layouts():

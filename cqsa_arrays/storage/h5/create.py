@@ -58,9 +58,10 @@ def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
 
     bfloat16 is stored as uint16 bits, which every version of HDF5 can read.
     """
+    attributes = {"layout": output.layout_name, **output.attributes}
     if output.dtype == BFLOAT16:
-        return np.dtype("u2"), {"dtype": "bfloat16", "layout": output.layout_name}
-    return output.dtype, {"layout": output.layout_name}
+        return np.dtype("u2"), {"dtype": "bfloat16", **attributes}
+    return output.dtype, attributes
 
 
 def _open_empty(path: str) -> h5py.File:
