@@ -56,7 +56,7 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
             top.value = e.largest_lane(best)
             (tops + row * e.itemsize).store(top.value)
             with e.when(before > -np.inf):
-                factor.value = _scalar_exp(e, before.astype(F64) - top.value.astype(F64))
+                factor.value = wide.exp(e, before.astype(F64) - top.value.astype(F64))
         kept.append(e.splat(factor.value))
         total, high = _weigh(e, scores[row], count, top.value, step.unit), sums + row_bytes * row
         wide.add_to_sum(e, high, high + low, kept[row], total.astype(F64))
@@ -86,11 +86,6 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
                 for v, part in enumerate(totals[row], 1):
                     high = e.at(first, 0, v, e.wide)
                     wide.add_to_sum(e, high, high + low, kept[row], part.value.astype(F64))
-
-
-@subroutine
-def _scalar_exp(e: Emitter, x: Value) -> Value:
-    return wide.inlined_exp(e, x)
 
 
 def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased: bool) -> list[Value]:

@@ -11,11 +11,6 @@ _MANTISSA, _BIAS = 52, 1023
 
 @subroutine
 def exp(e: Emitter, x: Value) -> Value:
-    """e^x."""
-    return inlined_exp(e, x)
-
-
-def inlined_exp(e: Emitter, x: Value) -> Value:
     """e^x, also of a scalar."""
     regular = x > MIN_EXPONENT  # others are left out, because a product that underflows is slow
     y = e.minimum(e.where(regular, x, 0), MAX_EXPONENT)
