@@ -246,7 +246,7 @@ for mask in tests.MASKS:
 tests.test_hidden_keys_have_no_effect_even_if_they_are_nan("bias", (50, 203))
 assert code.host_tile("float32").name == {family!r}
 """
-    environment = os.environ | {"PYTHONPATH": str(Path(cqsa_arrays.__file__).parents[1])}
+    environment = os.environ | {"PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parent}"}
     subprocess.run([sys.executable, "-c", program], cwd=HERE, env=environment, check=True)
 
 
