@@ -35,22 +35,18 @@ class Pace:
     def __init__(self, plan: Plan, clock: Callable[[], float] = time.perf_counter) -> None:
         self._attention, self._max_rows = plan.problem.attention, plan.part_rows
         self._unit = min(plan.chosen.part_unit, plan.part_rows)
-        self._part_s, first = (HOST_PART_S, HOST_FIRST) if plan.device == "cpu" else (DEVICE_PART_S, DEVICE_FIRST)
-        if plan.device == "cpu" and plan.durability is None:
-            first = 1.0
-        row_s = plan.chosen.part_s / plan.chosen.part_rows
+        problem, chosen, is_cpu = plan.problem, plan.chosen, plan.device == "cpu"
+        self._part_s, first = DEVICE_PART_S, DEVICE_FIRST
+        self._first_pairs = math.inf
+        if is_cpu:
+            self._part_s, first = HOST_PART_S, HOST_FIRST if plan.durability else 1.0
+            pair_s = Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, chosen.residency.threads)
+            self._first_pairs = first * HOST_PART_S / pair_s
+        row_s = chosen.part_s / chosen.part_rows
         self._first_rows = int(first * self._part_s / row_s) if row_s else self._max_rows
-        self._first_pairs, self._min_busy_s = math.inf, 0.0
-        if plan.device == "cpu":
-            problem, threads = plan.problem, plan.chosen.residency.threads
-            self._first_pairs = (
-                first * HOST_PART_S / Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, threads)
-            )
-            self._min_busy_s = MIN_MEASURED_S
-        self._keeps_steps = bool(plan.problem.result.column_outputs)  # a cut would change the order of their sums
-        self._is_pipelined = plan.device == "cpu" and Blocked.of(plan.problem.reduction).queues_parts
-        if self._is_pipelined:  # all rows take equally long
-            self._min_busy_s = 0.0
+        self._keeps_steps = bool(problem.result.column_outputs)  # a cut would change the order of their sums
+        self._is_pipelined = is_cpu and Blocked.of(problem.reduction).queues_parts  # all rows then take equally long
+        self._min_busy_s = MIN_MEASURED_S if is_cpu and not self._is_pipelined else 0.0
         self._clock, self._lock = clock, threading.Lock()
         self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
         self._busy_s = self._last = 0.0

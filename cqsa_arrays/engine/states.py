@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import tempfile
 from abc import ABC, abstractmethod
@@ -129,8 +128,8 @@ def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = 
         directory = _temporary_directory()
     try:
         with ExitStack() as undo:
-            descriptor = _unnamed_file(directory)
-            undo.callback(os.close, descriptor)
+            with tempfile.TemporaryFile(buffering=0, prefix="cqsa-states-", dir=directory) as unnamed:
+                undo.callback(os.close, descriptor := os.dup(unnamed.fileno()))
             file, rows = RawFile.of_descriptor(descriptor, "scratch"), buffer.shape[0] // 2
             made = StateFile(file, rows, buffer.slot_bytes, places or by_rows, all_groups=places is not None)
             reserve(descriptor, 0, made.size_bytes)
@@ -155,19 +154,3 @@ def _temporary_directory() -> str:
             f"scratch: the states do not fit in memory, and no temporary directory is writable ({error.strerror})."
             " Choose a writable directory, or raise memory so that the states fit."
         ) from error
-
-
-def _unnamed_file(directory: str) -> int:
-    """Create a file without a name and return its descriptor.
-
-    On file systems that do not support this, the file has a name for a moment.
-    """
-    if hasattr(os, "O_TMPFILE"):
-        try:
-            return os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o600)
-        except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL):
-                raise
-    descriptor, path = tempfile.mkstemp(dir=directory, prefix="cqsa-states-")
-    os.unlink(path)
-    return descriptor

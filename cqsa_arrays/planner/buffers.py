@@ -27,20 +27,21 @@ _HOST_TERMS |= {name: f"{name} of the query chunk" for name in MASKS}
 _DEVICE_TERMS = {**_HOST_TERMS, "q": "query chunks"}
 
 
-def cpu_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
-    """Return the buffers of a run on the CPU."""
-    r, dtype = residency, problem.compute_dtype
-    return (
-        *_chunks(problem, r, _HOST_TERMS, dtype),
-        *_state_rows("states", "states", MEMORY, r, r.state_rows * (1 + r.writes_behind)),
-        *problem.reduction.workspace(problem, r, gpu=False),
-        *_column_states(problem, r),
-    )
+def all_buffers(problem: Problem, r: Residency, states: str, *, gpu: bool) -> tuple[Buffer, ...]:
+    """Return the buffers of a run in all places; ``states`` is the place where states wait."""
+    buffers = [*device_buffers(problem, r), *_host_buffers(problem, r, states)] if gpu else [*cpu_buffers(problem, r)]
+    if states == DISK:  # two slots for each, so that the last version is not overwritten
+        shape = (2 * problem.query_tokens, r.query_heads * problem.state.row_elements)
+        buffers.append(Buffer("state file", "disk space", DISK, shape, problem.compute_dtype))
+    return tuple(buffers)
 
 
-def _column_states(problem: Problem, r: Residency) -> Iterator[Buffer]:
-    """Yield the slots for the sums of columns, and the file for those that have no slot."""
-    if problem.result.column_outputs:
+def cpu_buffers(problem: Problem, r: Residency) -> Iterator[Buffer]:
+    """Yield the buffers of a run on the CPU."""
+    yield from _chunks(problem, r, _HOST_TERMS, problem.compute_dtype)
+    yield from _state_rows("states", "states", MEMORY, r, r.state_rows * (1 + r.writes_behind))
+    yield from problem.reduction.workspace(problem, r, gpu=False)
+    if problem.result.column_outputs:  # slots for the sums of columns, and a file for those that have no slot
         slots, layout = 0 if problem.columns_in_result else r.key_slots, problem.column_state
         elements, names = r.key_heads * layout.row_elements, " and ".join(field.name for field in layout.fields)
         yield Buffer("column states", f"chunks of {names}", MEMORY, (slots, r.key_chunk, elements), layout.dtype)
@@ -48,47 +49,32 @@ def _column_states(problem: Problem, r: Residency) -> Iterator[Buffer]:
         yield Buffer("column file", "disk space", DISK, (2 * tokens, elements), layout.dtype)
 
 
-def device_buffers(problem: Problem, residency: Residency) -> tuple[Buffer, ...]:
-    """Return the device buffers of a run on a GPU. Inputs and results that are device arrays belong to the caller."""
-    r = residency
-    launched = problem.reduction.workspace(problem, r, gpu=True)
-    return *_chunks(problem, r, _DEVICE_TERMS), *_state_slots(r), *launched, *_output(problem, r)
-
-
-def host_buffers(problem: Problem, residency: Residency, states: str) -> tuple[Buffer, ...]:
-    """Return the host buffers of a run on a GPU; ``states`` is the place where states wait."""
-    r = residency
-    streamed = not all(operand.in_place for operand in problem.operands)
-    pieces = STAGING_BUFFERS if streamed else int(problem.result.place == "file")  # jobs save their states through one
-    waiting_rows = {MEMORY: 0, HOST: problem.query_tokens, DISK: r.query_chunk}[states]  # a file needs one chunk
-    return (
-        Buffer("pieces", "page-locked staging", HOST, (pieces, _piece_bytes(problem)), "uint8"),
-        *_host_output(problem, r),
-        *_state_rows("waiting states", "page-locked states", HOST, r, waiting_rows),
-    )
-
-
-def _piece_bytes(problem: Problem) -> int:
-    """Return the size of a page-locked piece, which holds at least one vector of each input: that of a bias is long."""
-    streamed = (operand for operand in problem.operands if not operand.in_place)
-    return max((STAGING_BYTES, *(aligned(operand.shape[3] * operand.itemsize) for operand in streamed)))
-
-
-def disk_buffers(problem: Problem, residency: Residency, states: str) -> tuple[Buffer, ...]:
-    """Return the file in which states wait. It has two slots for each, so that the last version is not overwritten."""
-    if states != DISK:
-        return ()
-    shape = (2 * problem.query_tokens, residency.query_heads * problem.state.row_elements)
-    return (Buffer("state file", "disk space", DISK, shape, problem.compute_dtype),)
-
-
-def all_buffers(problem: Problem, residency: Residency, states: str, *, gpu: bool) -> tuple[Buffer, ...]:
-    """Return the buffers of a run in all places."""
-    if gpu:
-        computing = device_buffers(problem, residency) + host_buffers(problem, residency, states)
+def device_buffers(problem: Problem, r: Residency) -> Iterator[Buffer]:
+    """Yield the device buffers of a run on a GPU. Inputs and results that are device arrays belong to the caller."""
+    yield from _chunks(problem, r, _DEVICE_TERMS)
+    if r.state is not None:  # a chunk takes a slot even if the result holds all of its state
+        elements = aligned(max(1, r.query_chunk * r.state_row_bytes)) // np.dtype(r.state.dtype).itemsize
+        yield Buffer("states", "states", MEMORY, (r.state_slots, elements), r.state.dtype)
+    yield from problem.reduction.workspace(problem, r, gpu=True)
+    if not needs_output_slots(problem):
+        return
+    if r.state is None:  # one tile for each query slot: one is written while others are copied out
+        tile_bytes = aligned(r.query_heads * r.query_chunk * problem.result.row_bytes)
+        yield Buffer("output", "output tiles", MEMORY, (r.query_slots, tile_bytes), "uint8")
     else:
-        computing = cpu_buffers(problem, residency)
-    return computing + disk_buffers(problem, residency, states)
+        yield Buffer("output", "output pieces", MEMORY, (OUTPUT_SLOTS, output_slot(problem, r)[1]), "uint8")
+
+
+def _host_buffers(problem: Problem, r: Residency, states: str) -> Iterator[Buffer]:
+    """Yield the page-locked buffers of a run on a GPU. A piece holds at least one vector: that of a bias is long."""
+    vectors = [aligned(operand.shape[3] * operand.itemsize) for operand in problem.operands if not operand.in_place]
+    pieces = STAGING_BUFFERS if vectors else int(problem.result.place == "file")  # jobs save their states through one
+    yield Buffer("pieces", "page-locked staging", HOST, (pieces, max([STAGING_BYTES, *vectors])), "uint8")
+    if needs_output_slots(problem):
+        piece_bytes = max(STAGING_BYTES, output_slot(problem, r)[1])
+        yield Buffer("locked output", "page-locked output", HOST, (OUTPUT_SLOTS, piece_bytes), "uint8")
+    waiting_rows = {MEMORY: 0, HOST: problem.query_tokens, DISK: r.query_chunk}[states]  # a file needs one chunk
+    yield from _state_rows("waiting states", "page-locked states", HOST, r, waiting_rows)
 
 
 def _chunks(problem: Problem, r: Residency, terms: Mapping[str, str], dtype: str | None = None) -> Iterator[Buffer]:
@@ -113,14 +99,6 @@ def _state_rows(name: str, term: str, place: str, r: Residency, rows: int) -> It
     """Yield a buffer for the states of ``rows`` consecutive tokens."""
     if r.state is not None:
         yield Buffer(name, term, place, (rows, r.query_heads * r.state.row_elements), r.state.dtype)
-
-
-def _state_slots(r: Residency) -> Iterator[Buffer]:
-    """Yield a buffer of aligned slots, each for the states of a chunk."""
-    if r.state is not None:
-        # A chunk takes a slot even if the result holds all of its state.
-        elements = aligned(max(1, r.query_chunk * r.state_row_bytes)) // np.dtype(r.state.dtype).itemsize
-        yield Buffer("states", "states", MEMORY, (r.state_slots, elements), r.state.dtype)
 
 
 def mask_tile_bytes(problem: Problem, r: Residency, rows: int) -> int:
@@ -155,25 +133,6 @@ def output_slot(problem: Problem, residency: Residency) -> tuple[int, int]:
     padding = 8 * (len(problem.result.outputs) - 1)  # to align each output
     rows = min(max(1, (STAGING_BYTES - padding) // row_bytes), residency.query_chunk)
     return rows, aligned(rows * row_bytes + padding)
-
-
-def _output(problem: Problem, r: Residency) -> Iterator[Buffer]:
-    """Yield the device buffer for finished rows to be copied: whole chunks if launches finish rows, else pieces."""
-    if not needs_output_slots(problem):
-        return
-    if r.state is None:  # one slot for each query slot: one is written while others are copied out
-        tile_bytes = aligned(r.query_heads * r.query_chunk * problem.result.row_bytes)
-        yield Buffer("output", "output tiles", MEMORY, (r.query_slots, tile_bytes), "uint8")
-    else:
-        piece_bytes = output_slot(problem, r)[1]
-        yield Buffer("output", "output pieces", MEMORY, (OUTPUT_SLOTS, piece_bytes), "uint8")
-
-
-def _host_output(problem: Problem, r: Residency) -> Iterator[Buffer]:
-    """Yield the host buffer that receives finished rows: pieces as for the inputs, or larger if a single row is."""
-    if needs_output_slots(problem):
-        piece_bytes = max(STAGING_BYTES, output_slot(problem, r)[1])
-        yield Buffer("locked output", "page-locked output", HOST, (OUTPUT_SLOTS, piece_bytes), "uint8")
 
 
 def needs_output_slots(problem: Problem) -> bool:

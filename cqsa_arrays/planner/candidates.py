@@ -10,15 +10,8 @@ from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import StateLayout
 from .buffers import all_buffers
 from .cost import AccessPattern, Traffic, estimate_device_s, estimate_s, traffic
-from .edges import edge_tiles
-from .machine import TILE_TOKENS, Machine
-from .memory_table import (
-    MemoryTerm,
-    cpu_terms,
-    device_terms,
-    host_terms,
-    total_bytes,
-)
+from .machine import TILE_TOKENS, Machine, Rates
+from .memory_table import MemoryTerm, host_terms, terms_of, total_bytes
 from .problem import Problem
 from .reduction import Blocked, OnGpu
 from .sizes import CHUNK_TABLE_BYTES, DISK, MEMORY, Buffer, Residency
@@ -37,6 +30,8 @@ HOST_PART_S, DEVICE_PART_S = 0.9, 0.3
 HOST_PART_ROWS, DEVICE_PART_ROWS = 48, 384
 # Likewise on a GPU for a reduction that has tiles of its own.
 DEVICE_PART_TILES = 16
+# Three tiles take longer: their launches are issued too late and do not fill the device.
+EDGE_TILES = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +47,7 @@ class Candidate:
 
     A step runs in parts of at most ``part_rows`` query rows, each of which should take at most ``part_s`` seconds. A
     run that is slower than planned makes parts shorter, in multiples of ``part_unit`` rows. ``keys_stay``: all key
-    blocks of a group are resident together. The first and the last group are cut into ``edge_tiles`` query tiles; see
-    ``edges``.
+    blocks of a group are resident together. The first and the last group are cut into ``edge_tiles`` query tiles.
     """
 
     cover: str
@@ -239,22 +233,32 @@ def _estimated(
 ) -> Candidate:
     buffers = all_buffers(problem, residency, states, gpu=machine.gpu)
     scratch_bytes = sum(buffer.size_bytes for buffer in buffers if buffer.place == DISK)
+    terms = terms_of(problem, residency, buffers, gpu=machine.gpu)
     moved = traffic(problem, access, residency.query_heads)
     chunks_at_once = set_size(parts[0]) if cover == "cqs" else parts[1] if access.keys_stay else 1
     keys_at_once = min(residency.key_chunk * chunks_at_once, problem.key_tokens)
     part_rows, part_s, part_unit = _part_size(problem, machine, residency, keys_at_once)
     if machine.gpu:
-        return Candidate(
-            cover, *parts, *group, states, residency, buffers, device_terms(problem, buffers), moved, scratch_bytes,
-            estimate_device_s(problem, residency, access, moved, machine.rates, machine.cache_bytes, states),
-            machine.tile_tokens, host_terms(problem, residency, buffers), part_rows, part_s, part_unit,
-            access.keys_stay, edge_tiles(problem, residency, parts, machine.rates),
-        )  # fmt: skip
+        seconds = estimate_device_s(problem, residency, access, moved, machine, states)
+        of_host, tiles = host_terms(problem, residency, buffers), edge_tiles(problem, residency, parts, machine.rates)
+    else:
+        seconds, of_host, tiles = estimate_s(problem, residency, access, moved, machine), (), 1
     return Candidate(
-        cover, *parts, *group, states, residency, buffers, cpu_terms(problem, residency, buffers), moved, scratch_bytes,
-        estimate_s(problem, residency, access, moved, machine.rates, machine.cache_bytes), machine.tile_tokens,
-        part_rows=part_rows, part_s=part_s, part_unit=part_unit, keys_stay=access.keys_stay,
+        cover, *parts, *group, states, residency, buffers, terms, moved, scratch_bytes, seconds, machine.tile_tokens,
+        of_host, part_rows, part_s, part_unit, access.keys_stay, tiles,
     )  # fmt: skip
+
+
+def edge_tiles(problem: Problem, residency: Residency, parts: tuple[int, int], rates: Rates) -> int:
+    """Return the query tiles of the first and the last group on a GPU, if others have ``parts`` query and key chunks.
+
+    With several, compute starts when the first tile has arrived, and at the end only few rows remain to be copied.
+    That pays if each group is one launch that finishes its rows, and takes the GPU longer than it takes Python.
+    """
+    groups = problem.batch * problem.key_heads / residency.key_heads
+    group_s = problem.pairs / groups * rates.device_s(problem.rows.dtype, problem.flops_per_pair)
+    rows_are_copied = residency.state is None and not problem.result.on_device
+    return EDGE_TILES if rows_are_copied and parts == (1, 1) and groups > 2 and group_s > rates.tile_s else 1
 
 
 def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: int) -> tuple[int, float, int]:

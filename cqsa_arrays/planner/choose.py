@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -73,47 +73,39 @@ def choose(
         other = next(iter(rectangular_candidates(problem, machine, budget.memory_bytes)), None)  # plans show its time
         return Plan(problem, device, budget, whole, other, "the whole problem fits the budget")
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
-    fitting_rectangular = [c for c in rectangular if _fits_host(c, budget)]
     cost = partial(_cost, problem, lanes, machine, cover=cover)
+
+    def best(candidates: Iterable[Candidate]) -> Candidate | None:
+        return min((one for one in candidates if _fits_host(one, budget)), key=cost, default=None)
+
+    tiles = best(rectangular)
     is_streamed = problem.rows.file_bytes or not problem.result.holds_states
-    if cover == "auto" and fitting_rectangular and is_streamed and blocked.block_rows(problem, gpu=False):
-        reason = "each row is read once, so that short chunks suffice"
-        return Plan(problem, device, budget, min(fitting_rectangular, key=cost), None, reason)
+    if cover == "auto" and tiles is not None and is_streamed and blocked.block_rows(problem, gpu=False):
+        return Plan(problem, device, budget, tiles, None, "each row is read once, so that short chunks suffice")
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
-    fitting_cqs = [c for c in cqs if _fits_host(c, budget)]
-    found = {
-        "cqs": min(fitting_cqs, key=cost, default=None),
-        "rectangular": min(fitting_rectangular, key=cost, default=None),
-    }
-    slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
-    chosen, reason = _select(found["cqs"], found["rectangular"], cover, cost, slowdown)
-    if durable and cover == "auto" and chosen is not None and (tiles := found["rectangular"]) is not None:
+    chosen, reason = _select(quorums := best(cqs), tiles, cover, cost, lanes)
+    if durable and cover == "auto" and chosen is not None and tiles is not None:
         shortest_s = partial(min_interval_s, problem, rates=machine.rates)
         limit_s = max(MAX_INTERVAL_S if interval_s is None else interval_s, shortest_s(tiles))
         if (cqs_interval_s := shortest_s(chosen)) > limit_s:  # smaller groups of heads have fewer states to save
-            often = min((c for c in fitting_cqs if shortest_s(c) <= limit_s), key=cost, default=None)
-            chosen, reason = _select(often, tiles, cover, cost, slowdown)
+            chosen, reason = _select(best(c for c in cqs if shortest_s(c) <= limit_s), tiles, cover, cost, lanes)
             if chosen is tiles:
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
-    if chosen is None:
-        too_large = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
-        if too_large:
-            raise _host_budget_error(too_large, budget)
-        if (lean := _lean(problem, machine)) != machine:
-            return choose(
-                problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes,
-                interval_s=interval_s,
-            )  # fmt: skip
+    if chosen is not None:
+        return Plan(problem, device, budget, chosen, tiles if chosen.cover == "cqs" else quorums, reason)
+    if too_large := {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular):
+        raise _host_budget_error(too_large, budget)
+    if (lean := _lean(problem, machine)) == machine:
         raise _budget_error(problem, budget, machine, cover, chunks)
-    alternative = found["rectangular" if chosen.cover == "cqs" else "cqs"]
-    return Plan(problem, device, budget, chosen, alternative, reason)
+    return choose(
+        problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes,
+        interval_s=interval_s,
+    )  # fmt: skip
 
 
 def _lean(problem: Problem, machine: Machine) -> Machine:
     """Return ``machine`` as it computes in the least memory."""
-    if not machine.gpu:
-        return replace(machine, lean_scratch=True)
-    if is_computed(problem.attention.mask):  # shorter chunks make room for its tile
+    if machine.gpu and is_computed(problem.attention.mask):  # shorter chunks make room for its tile
         machine = replace(machine, tile=machine.tile or DEVICE_TILE_TOKENS // 2)
     return replace(machine, lean_scratch=True)
 
@@ -129,10 +121,11 @@ class Cost(NamedTuple):
 
 def _cost(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, cover: str = "auto") -> Cost:
     """Return the cost of a candidate whose work ``lanes`` share, if the caller has asked for ``cover``."""
-    missing, written = lanes - lanes_of(problem, candidate, lanes), _states_written(problem, candidate, lanes)
+    missing = lanes - lanes_of(problem, candidate, lanes)
+    spilled = candidate.traffic.state_written_bytes if candidate.states_on_disk else 0
+    written = spilled + shared_rows(problem, candidate, lanes) * candidate.residency.state_row_bytes
     # Equal lanes of CQS Divide leave states. Whoever asks for that cover accepts these, and only their time counts.
-    unwanted = _states_written(problem, candidate, 1) if cover == "cqs" else written
-    too_much = unwanted > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
+    too_much = (spilled if cover == "cqs" else written) > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
     too_much &= machine.gpu or not is_symmetric(problem, candidate.residency)  # its states are short, and save time
     return Cost(missing, too_much, shared_s(problem, candidate, lanes, machine), written)
 
@@ -227,23 +220,11 @@ def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetErro
     )  # fmt: skip
 
 
-def _states_written(problem: Problem, candidate: Candidate, lanes: int) -> int:
-    """Return the bytes of states that go to files, because they do not fit in memory or are shared by lanes."""
-    spilled = candidate.traffic.state_written_bytes if candidate.states_on_disk else 0
-    return spilled + shared_rows(problem, candidate, lanes) * candidate.residency.state_row_bytes
-
-
 def _select(
-    cqs: Candidate | None,
-    rectangular: Candidate | None,
-    cover: str,
-    cost: Callable[[Candidate], Cost],
-    slowdown: float,
+    cqs: Candidate | None, rectangular: Candidate | None, cover: str, cost: Callable[[Candidate], Cost], lanes: int
 ) -> tuple[Candidate | None, str]:
-    if cover == "cqs":
-        return cqs, "asked for"
-    if cover == "rectangular":
-        return rectangular, "asked for"
+    if cover != "auto":
+        return cqs if cover == "cqs" else rectangular, "asked for"
     if cqs is None or rectangular is None:
         return (cqs or rectangular), "the only cover that fits the budget"
     if rectangular.residency.writes_behind and not cost(rectangular).missing_lanes:
@@ -255,6 +236,7 @@ def _select(
     if of_cqs.writes_too_much and of_tiles.seconds < MAX_DETOUR * of_cqs.seconds:
         written, output = map(format_bytes, (of_cqs.written_bytes, cqs.traffic.output_written_bytes))
         return rectangular, f"cqs would write {written} of states for {output} of output"
+    slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
     if (ratio := of_cqs.seconds / of_tiles.seconds) > slowdown:
         slower = f"{ratio - 1:.0%} slower" if ratio < 2 else f"{ratio:.3g} times as slow"
         return rectangular, f"cqs is estimated to be {slower}"

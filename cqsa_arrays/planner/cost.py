@@ -9,7 +9,7 @@ from ..kernels.cpu.tiles import LEAST_KEYS, MOST_ITEMS, SYMMETRIC_TILE_TOKENS
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE
-from .machine import Rates
+from .machine import Machine, Rates
 from .problem import Problem
 from .reduction import Compiled
 from .sizes import DISK, HOST, Residency
@@ -80,10 +80,10 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
 
 
 def estimate_s(
-    problem: Problem, residency: Residency, access: AccessPattern, moved: Traffic, rates: Rates, cache_bytes: int
+    problem: Problem, residency: Residency, access: AccessPattern, moved: Traffic, machine: Machine
 ) -> float:
     """Return the seconds of a run on the CPU: arithmetic overlaps with the disk; first loads, copies and calls add."""
-    once = problem.distinct_bytes(ROWS, COLUMNS, WHOLE)
+    rates, cache_bytes, once = machine.rates, machine.cache_bytes, problem.distinct_bytes(ROWS, COLUMNS, WHOLE)
     # Inputs that fit the page cache are read from disk once.
     disk_read = min(once, moved.input_read_bytes) if once <= cache_bytes else moved.input_read_bytes
     disk_s = disk_read / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
@@ -118,22 +118,16 @@ def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> 
 
 
 def estimate_device_s(
-    problem: Problem,
-    residency: Residency,
-    access: AccessPattern,
-    moved: Traffic,
-    rates: Rates,
-    cache_bytes: int,
-    states: str,
+    problem: Problem, residency: Residency, access: AccessPattern, moved: Traffic, machine: Machine, states: str
 ) -> float:
     """Return the seconds of a run on a GPU, in which arithmetic, transfers and disk overlap.
 
     Copying the first blocks to the device and the last rows from it adds to that, and so do multiprocessors that idle
     in launches of few row blocks.
     """
-    from_disk = problem.on_disk_bytes / max(1, problem.file_bytes)
+    rates, from_disk = machine.rates, problem.on_disk_bytes / max(1, problem.file_bytes)
     once, moved_in = from_disk * problem.file_bytes, from_disk * moved.input_read_bytes
-    disk_read = min(once, moved_in) if once <= cache_bytes else moved_in
+    disk_read = min(once, moved_in) if once <= machine.cache_bytes else moved_in
     disk_s = disk_read / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
     state_s = {
         HOST: max(moved.state_read_bytes, moved.state_written_bytes) / rates.transfer_bytes,  # both ways at once

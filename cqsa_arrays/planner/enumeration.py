@@ -11,19 +11,13 @@ from math import gcd
 
 from ..cover import perfect_sizes
 from ..scoring.masking.condition import is_computed
-from .candidates import (
-    Candidate,
-    cqs_candidate,
-    cqs_residency,
-    rectangular_candidate,
-    rectangular_residency,
-)
+from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
 from .lanes import group_count
 from .machine import Machine
 from .memory_table import needed_bytes
 from .problem import Problem
 from .reduction import Blocked, Reshaping
-from .sizes import DISK, HOST, MEMORY, Residency
+from .sizes import DISK, HOST, MEMORY
 from .streaming import has_few_keys, short_tiles
 
 # More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
@@ -81,30 +75,22 @@ def cqs_candidates(
     they do not fit on it.
     """
     counts = chunk_counts(problem, machine) if chunks is None else [chunks]
-    if not machine.gpu:
-        yield from _fitting_cqs(problem, machine, budget_bytes, counts, (MEMORY, DISK), lanes)
-        return
-    on_device = list(_fitting_cqs(problem, machine, budget_bytes, counts, (MEMORY,), lanes))
-    yield from on_device or _fitting_cqs(problem, machine, budget_bytes, counts, (HOST, DISK), lanes)
 
+    def fits(group: tuple[int, int], states: str, count: int) -> bool:
+        residency = cqs_residency(problem, machine, group, states, count)
+        return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
 
-def _fitting_cqs(
-    problem: Problem, machine: Machine, budget_bytes: int, counts: Sequence[int], places: Sequence[str], lanes: int
-) -> Iterator[Candidate]:
-    for group, states in product(head_groups(problem), places):
+    def fitting(*places: str) -> Iterator[Candidate]:
+        for group, states in product(head_groups(problem), places):
+            # No bisection: if chunks are only a few tiles long, more of them can need more memory.
+            most, fit = CHOICES if machine.gpu and states == MEMORY else 1, partial(fits, group, states)
+            chosen = set(islice(filter(fit, counts), most))
+            if lanes > 1:
+                suitable = _chunks_of_lanes(problem, machine, group, counts, lanes, min(chosen, default=1))
+                chosen |= set(islice(filter(fit, suitable), CHOICES))
+            yield from (cqs_candidate(problem, machine, group, states, count) for count in sorted(chosen))
 
-        def fits(count: int, group: tuple[int, int] = group, states: str = states) -> bool:
-            residency = cqs_residency(problem, machine, group, states, count)
-            return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
-
-        # No bisection: if chunks are only a few tiles long, more of them can need more memory.
-        most = CHOICES if machine.gpu and states == MEMORY else 1
-        chosen = set(islice(filter(fits, counts), most))
-        if lanes > 1:
-            suitable = _chunks_of_lanes(problem, machine, group, counts, lanes, min(chosen, default=1))
-            chosen |= set(islice(filter(fits, suitable), CHOICES))
-        for count in sorted(chosen):
-            yield cqs_candidate(problem, machine, group, states, count)
+    yield from (list(fitting(MEMORY)) or fitting(HOST, DISK)) if machine.gpu else fitting(MEMORY, DISK)
 
 
 def _parts_of_lanes(problem: Problem, machine: Machine, group: tuple[int, int], lanes: int, least: int) -> list[int]:
@@ -142,38 +128,35 @@ def rectangular_candidates(
     For several ``lanes`` also smaller tiles, of which each lane has some. For a GPU also a tile as long as the key
     block, which arrives sooner, and such tiles with all key blocks resident.
     """
-    groups = head_groups(problem)
+    groups, query_tiles = head_groups(problem), machine.tiles(problem.query_tokens)
+
+    def fits(group: tuple[int, int], key_block: int, count: int, keys_stay: bool = False) -> bool:
+        residency = rectangular_residency(problem, machine, group, key_block, count, keys_stay=keys_stay)
+        return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
+
     for group in groups:
-        parts = range(min_parts(problem, machine, group), machine.tiles(problem.query_tokens) + 1)
         if streamed := _streamed(problem, machine, budget_bytes, group, lanes):
             yield streamed
             continue
-        found, staying = [], []
-        for block in _key_blocks(problem, machine, budget_bytes):
-            build = partial(rectangular_candidate, problem, machine, group, block * machine.tile_tokens)
-            resident = partial(rectangular_residency, problem, machine, group, block * machine.tile_tokens)
-
-            def fits(count: int, resident: Callable[[int], Residency] = resident) -> bool:
-                return needed_bytes(problem, resident(count), gpu=machine.gpu) <= budget_bytes
-
-            fewest = _first_fitting(parts, fits)
-            square = min(parts[-1], -(-machine.tiles(problem.query_tokens) // block))
+        passing, staying = [], []  # each has the tokens of a key block and the number of query tiles
+        for tiles in _key_blocks(problem, machine, budget_bytes):
+            fit = partial(fits, group, block := tiles * machine.tile_tokens)
+            fewest = _first_fitting(range(min_parts(problem, machine, group), query_tiles + 1), fit)
+            square = -(-query_tiles // tiles)
             if fewest is not None:
-                of_lanes = _parts_of_lanes(problem, machine, group, lanes, fewest)
-                found += [partial(build, count) for count in dict.fromkeys((fewest, *filter(fits, of_lanes)))]
+                of_lanes = filter(fit, _parts_of_lanes(problem, machine, group, lanes, fewest))
+                passing += [(block, count) for count in dict.fromkeys((fewest, *of_lanes))]
                 if not machine.gpu:
                     break
-                found += [partial(build, square)] if square > fewest else []
-            key_parts = -(-machine.tiles(problem.key_tokens) // block)
+                passing += [(block, square)] if square > fewest else []
+            key_parts = -(-problem.key_tokens // block)
             # Resident keys only for the smallest group: with more heads at once they take 5 to 10 % longer, measured.
-            several = machine.gpu and group == groups[-1] and 1 < key_parts <= MAX_RESIDENT_BLOCKS
             # And only if streamed blocks fit too, because the smallest possible budget is computed for those.
-            if several and fits(square):
-                counts = {square, *_parts_of_lanes(problem, machine, group, lanes, square)}
-                stays = partial(fits, resident=partial(resident, keys_stay=True))
-                staying += [build(count, keys_stay=True) for count in sorted(filter(stays, counts))]
-        yield from (make() for make in islice(found, 2 * CHOICES))
-        yield from staying
+            if machine.gpu and group == groups[-1] and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fit(square):
+                counts = sorted({square, *_parts_of_lanes(problem, machine, group, lanes, square)})
+                staying += [(block, count) for count in counts if fit(count, keys_stay=True)]
+        yield from (rectangular_candidate(problem, machine, group, *sizes) for sizes in passing[: 2 * CHOICES])
+        yield from (rectangular_candidate(problem, machine, group, *sizes, keys_stay=True) for sizes in staying)
 
 
 def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:

@@ -44,40 +44,48 @@ def output_block_rows(problem: Problem, residency: Residency) -> int:
     return max(1, piece_bytes // (heads * max(field.row_bytes for field in problem.state.fields)))
 
 
-def cpu_terms(problem: Problem, residency: Residency, buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
-    """Return the memory table of a run on the CPU."""
-    r = residency
+def terms_of(problem: Problem, r: Residency, buffers: Iterable[Buffer], *, gpu: bool) -> tuple[MemoryTerm, ...]:
+    """Return the memory table of the computing device."""
+    own = [buffer for buffer in buffers if buffer.place == MEMORY]
+    if gpu:
+        terms = [MemoryTerm(buffer.term, aligned(buffer.size_bytes)) for buffer in own]
+        return _table(*terms, MemoryTerm("earlier passes", problem.result.earlier_device_bytes))
     piece = min(r.query_heads, problem.query_heads) * min(output_block_rows(problem, r), r.query_chunk)
     copied = problem.state.without_first if finishes_in_place(problem, r) else problem.state
+    tile_bytes = r.threads * _tile_bytes(mask_tile_bytes(problem, r, HOST_TILE_ROWS), 0)
     return _table(
-        *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == MEMORY),
+        *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in own),
         MemoryTerm("output pieces", r.threads * piece * copied.row_bytes),
-        MemoryTerm("read and write staging", _staging_bytes(problem, 1, r.threads)),
-        MemoryTerm("threads", (2 * r.threads + 1) * THREAD_BYTES),
-        *_input_terms(problem),
-        MemoryTerm("mask tiles", r.threads * _tile_bytes(mask_tile_bytes(problem, r, HOST_TILE_ROWS), 0)),
-        MemoryTerm("cover", r.cover_bytes),
-        MemoryTerm("result", _new_array_bytes(problem)),
+        *_process_terms(problem, r, tile_bytes, readers=1, writers=r.threads, threads=2 * r.threads + 1),
     )
 
 
-def device_terms(problem: Problem, buffers: Iterable[Buffer]) -> tuple[MemoryTerm, ...]:
-    """Return the memory table of the device, for a run on a GPU."""
-    own = (MemoryTerm(b.term, aligned(b.size_bytes)) for b in buffers if b.place == MEMORY)
-    return _table(*own, MemoryTerm("earlier passes", problem.result.earlier_device_bytes))
-
-
-def host_terms(problem: Problem, residency: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
+def host_terms(problem: Problem, r: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the host, for a run on a GPU."""
-    tile_bytes = sum(buffer.size_bytes for buffer in buffers if buffer.name == "mask tiles")
+    tile_bytes = _tile_bytes(sum(one.size_bytes for one in buffers if one.name == "mask tiles"), 2 * len(problem.masks))
+    threads = READER_THREADS + OUTPUT_SLOTS + 1
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == HOST),
-        MemoryTerm("read and write staging", _staging_bytes(problem, READER_THREADS, OUTPUT_SLOTS)),
-        MemoryTerm("threads", (READER_THREADS + OUTPUT_SLOTS + 1) * THREAD_BYTES),
-        *_input_terms(problem),
-        MemoryTerm("mask tiles", _tile_bytes(tile_bytes, 2 * len(problem.masks))),
-        MemoryTerm("cover", residency.cover_bytes),
-        MemoryTerm("result", 0 if problem.result.on_device else _new_array_bytes(problem)),
+        *_process_terms(problem, r, tile_bytes, readers=READER_THREADS, writers=OUTPUT_SLOTS, threads=threads),
+    )
+
+
+def _process_terms(
+    problem: Problem, r: Residency, tile_bytes: int, *, readers: int, writers: int, threads: int
+) -> tuple[MemoryTerm, ...]:
+    """Return the host memory besides buffers. HDF5 serves one thread at a time, and reuses the memory of chunks."""
+    operands, result = problem.operands, problem.result
+    staging_bytes = readers * max(operand.staging_bytes for operand in operands) + writers * result.staging_bytes
+    return (
+        MemoryTerm("read and write staging", staging_bytes),
+        MemoryTerm("threads", threads * THREAD_BYTES),
+        MemoryTerm("earlier passes", result.earlier_bytes),
+        MemoryTerm("skipping", problem.skipping.held_bytes if problem.skipping else 0),
+        MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in operands)),
+        MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in operands)),
+        MemoryTerm("mask tiles", tile_bytes),
+        MemoryTerm("cover", r.cover_bytes),
+        MemoryTerm("result", problem.output_bytes if result.place == "new array" and not result.on_device else 0),
     )
 
 
@@ -88,9 +96,8 @@ def for_devices(terms: Iterable[MemoryTerm], devices: int) -> tuple[MemoryTerm, 
 
 def needed_bytes(problem: Problem, residency: Residency, *, gpu: bool) -> int:
     """Return the memory that a run takes on the computing device."""
-    if gpu:
-        return total_bytes(device_terms(problem, device_buffers(problem, residency)))
-    return total_bytes(cpu_terms(problem, residency, cpu_buffers(problem, residency)))
+    buffers = (device_buffers if gpu else cpu_buffers)(problem, residency)
+    return total_bytes(terms_of(problem, residency, buffers, gpu=gpu))
 
 
 def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
@@ -102,24 +109,6 @@ def _tile_bytes(size: int, copies: int) -> int:
     """Return the memory of a thread that computes tiles of a mask, and holds so many ``copies`` of tiles of arrays."""
     in_thread_bytes = LEAN_TILE_BYTES + temporary_bytes(LEAN_TILE_BYTES)  # THREAD_BYTES has room for a lean tile
     return max(0, (1 + copies) * size + temporary_bytes(size) - in_thread_bytes)
-
-
-def _staging_bytes(problem: Problem, readers: int, writers: int) -> int:
-    return readers * max(o.staging_bytes for o in problem.operands) + writers * problem.result.staging_bytes
-
-
-def _input_terms(problem: Problem) -> tuple[MemoryTerm, ...]:
-    """Return the terms for reading inputs. HDF5 serves one thread at a time, for all files, and reuses chunk memory."""
-    return (
-        MemoryTerm("earlier passes", problem.result.earlier_bytes),
-        MemoryTerm("skipping", problem.skipping.held_bytes if problem.skipping else 0),
-        MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in problem.operands)),
-        MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in problem.operands)),
-    )
-
-
-def _new_array_bytes(problem: Problem) -> int:
-    return problem.output_bytes if problem.result.place == "new array" else 0
 
 
 def total_bytes(terms: Iterable[MemoryTerm]) -> int:

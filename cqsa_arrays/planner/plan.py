@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 from ..compat.deprecation import deprecated_property
 from ..compat.pickles import defaults_for_new_fields
-from ..cover import Cover, set_size
+from ..cover import Cover, RectangularCover, set_size
+from ..scoring.ranges import Cut
 from ..system.errors import one_line
 from ..system.gpu_models import MODELS
 from ..system.tables import html_of_text
@@ -17,7 +18,6 @@ from ..system.wording import Choice
 from .assignment import BALANCED, CYCLIC
 from .candidates import Candidate
 from .durability import Durability
-from .edges import edge_covers
 from .groups import Groups
 from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
@@ -175,8 +175,16 @@ class Plan:
         return self.chosen.build_cover(self.problem)
 
     def build_edge_covers(self) -> tuple[Cover, Cover] | None:
-        """Return the covers of the first and the last group if they differ from the others, else None."""
-        return edge_covers(self.problem, self.chosen.edge_tiles, self.chosen.tile_tokens)
+        """Return the covers of the first and the last group if they differ from the others, else None.
+
+        The last group begins with its last tile, which under a causal mask takes longest.
+        """
+        p, tiles, tile_tokens = self.problem, self.chosen.edge_tiles, self.chosen.tile_tokens
+        if tiles == 1:
+            return None
+        queries, keys = (Cut(tokens, tiles, tile_tokens) for tokens in (p.query_tokens, p.key_tokens))
+        first = RectangularCover(queries, keys, p.attention.mask, at_once=True)
+        return first, replace(first, keys=Cut(p.key_tokens, 1, tile_tokens), descending=True)
 
     @property
     def identity(self) -> str:

@@ -34,7 +34,7 @@ COMPILER_STACK_BYTES = 8 << 20
 _PACKAGE = Path(__file__).parents[1]
 # Modules whose functions or constants are part of compiled code.
 _SHARED_SOURCES = (
-    "system/atomics.py", "system/compiled.py", "system/exponentials.py", "system/ir_builder.py",
+    "system/compiled.py", "system/exponentials.py", "system/ir_builder.py",
     "system/machine_code.py", "scoring/masking/base.py", "scoring/masking/tables.py", "kernels/plain/loops.py",
 )  # fmt: skip
 # A file from further in the future shows a wrong clock, not a change.

@@ -95,7 +95,7 @@ def test_long_parts_are_not_queued_so_that_a_job_stops_in_time(parts_in_flight, 
 
 def test_more_threads_than_slots_as_when_the_interpreter_ends(monkeypatch):
     monkeypatch.setattr(workers.Pool, "submit", staticmethod(partial(workers._run_in_new_thread, "late", True)))
-    part, waits = Mock(group=Mock(batch=[0], query_heads=[0])), []
+    part, waits = Mock(), []
 
     def first_task(slot):
         waits.append(kernel.submit(part, lambda slot: None))
@@ -104,4 +104,4 @@ def test_more_threads_than_slots_as_when_the_interpreter_ends(monkeypatch):
     with closing(HostTasks(lambda _, task: [task], [X])) as kernel:
         kernel.accumulate(part, first_task)
         waits[0]()
-    assert part.done.call_count == 2
+    assert part.report.call_count == 2

@@ -12,13 +12,16 @@ from support.cases.planner_cases import BRIEF, problem
 from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.planner import Machine, Plan, Rates
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
-from cqsa_arrays.planner.edges import edge_covers
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Range
 
 GPU = Machine(2, 16 << 30, Rates(), gpu=True)
 # As long as the GPU takes longer for one head than Python.
 LONG = 1 << 17
+
+
+def edge_covers(one, chosen):
+    return Plan(one, "cuda:0", None, replace(chosen, edge_tiles=2), None, "").build_edge_covers()
 
 
 def job(**changes):
@@ -35,7 +38,7 @@ def test_heads_of_one_launch_each_begin_and_end_in_two(make) -> None:
     one = job()
     chosen = make(one)
     assert chosen.edge_tiles == 2
-    first, last = edge_covers(one, 2, chosen.tile_tokens)
+    first, last = edge_covers(one, chosen)
     half = LONG // 2
     begin = next(first.task(0).steps())
     assert (begin.queries, begin.keys) == (Range(0, half), (Range(0, half),))  # half of the tokens will do
@@ -69,7 +72,7 @@ def test_others_do_not(candidate) -> None:
 @BRIEF
 def test_each_pair_is_in_one_tile(queries, keys, mask) -> None:
     one = job(queries=queries, keys=keys, mask=mask)
-    for cover in edge_covers(one, 2, 128):
+    for cover in edge_covers(one, one_chunk(one)):
         assert check_cover(cover).counted_pairs * one.query_heads == one.pairs
 
 

@@ -1,8 +1,7 @@
 """Compiled loops that copy rows between host arrays and the device without holding Python's lock.
 
 Data passes through page-locked staging buffers: while the device copies some slots, the processor fills or empties
-others. The loops call the driver, and the C library's semaphores, by function address. Arguments are vectors of 64-bit
-integers:
+others. The loops call the driver, and the C library, by function address. Arguments are vectors of 64-bit integers:
 
     functions  the CUDA context, then addresses in the order of ``DRIVER_FUNCTIONS`` and ``SYSTEM_FUNCTIONS``
     staging    address, bytes of a slot, and for each slot an event, recorded after the last copy that uses the slot
@@ -25,41 +24,65 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
-from ...system.atomics import add_atomic, call_c, load_atomic, store_atomic
 from ...system.compiled import cached_on_disk
 
 DRIVER_FUNCTIONS = (
     "cuCtxSetCurrent", "cuMemcpyHtoDAsync_v2", "cuMemcpyDtoHAsync_v2", "cuEventRecord", "cuEventSynchronize",
     "cuStreamWaitEvent",
 )  # fmt: skip
-SYSTEM_FUNCTIONS = ("sem_wait", "sem_trywait", "sem_post")
+SYSTEM_FUNCTIONS = ("sem_wait", "sem_trywait", "sem_post", "memcpy")
 # Indices into the vectors above.
 _CONTEXT, _SET_CONTEXT, _TO_DEVICE, _TO_HOST, _RECORD, _SYNCHRONIZE, _STREAM_WAIT = range(7)
-_SEM_WAIT, _SEM_TRYWAIT, _SEM_POST = range(7, 10)
+_SEM_WAIT, _SEM_TRYWAIT, _SEM_POST, _MEMCPY = range(7, 11)
 _ADDRESS, _INNER, _OUTER_STRIDE, _INNER_STRIDE, _ROW_BYTES, _BYTES, _DEVICE, _FIRST_SLICE = range(8)
 _BLOCK_BYTES = 8 * 8
 _BLOCKS, _AFTER, _ARRIVED, _SLICES, _NEXT_SLICE, _SLICES_DONE, _ERROR, _THREADS_DONE = 0, 2, 4, 6, 7, 8, 9, 10
 # A slice index beyond the last slice of any request.
 _NO_MORE = 1 << 62
 _VECTOR = nb.int64[::1]
-SEND = nb.int64(_VECTOR, _VECTOR, nb.int64, nb.int64, nb.int64)
-SERVE = nb.void(_VECTOR, _VECTOR, _VECTOR, nb.int64, nb.int64, nb.int64)
-POST = nb.void(_VECTOR, _VECTOR, _VECTOR, nb.int64)
-RECEIVE = nb.int64(_VECTOR, _VECTOR, _VECTOR, nb.int64, nb.int64, nb.int64)
-_I64, _POINTER = ir.IntType(64), ir.IntType(8).as_pointer()
+_I64, _I32 = ir.IntType(64), ir.IntType(32)
 
 
 @intrinsic
-def _memcpy(typing_context, to, source, size):
-    """C's memcpy."""
+def add_atomic(typing_context, address, number):
+    """Add to the integer at ``address``, and return what was there before."""
 
     def codegen(context, builder, signature, values):
-        kind = ir.FunctionType(_POINTER, [_POINTER, _POINTER, _I64])
-        memcpy = builder.module.globals.get("memcpy") or ir.Function(builder.module, kind, "memcpy")
-        to, source, size = values
-        builder.call(memcpy, [builder.inttoptr(to, _POINTER), builder.inttoptr(source, _POINTER), size])
+        return builder.atomic_rmw("add", builder.inttoptr(values[0], _I64.as_pointer()), values[1], "seq_cst")
 
-    return types.void(types.int64, types.int64, types.int64), codegen
+    return types.int64(types.int64, types.int64), codegen
+
+
+@intrinsic
+def load_atomic(typing_context, address):
+    """The integer at ``address``, whoever has written it."""
+
+    def codegen(context, builder, signature, values):
+        return builder.load_atomic(builder.inttoptr(values[0], _I64.as_pointer()), "seq_cst", 8)
+
+    return types.int64(types.int64), codegen
+
+
+@intrinsic
+def store_atomic(typing_context, address, number):
+    """Write an integer to ``address``."""
+
+    def codegen(context, builder, signature, values):
+        builder.store_atomic(values[1], builder.inttoptr(values[0], _I64.as_pointer()), "seq_cst", 8)
+
+    return types.void(types.int64, types.int64), codegen
+
+
+@intrinsic
+def call_c(typing_context, function, arguments):
+    """Call the C function at the address ``function`` with a tuple of integers; return its int result."""
+
+    def codegen(context, builder, signature, values):
+        given = [builder.extract_value(values[1], i) for i in range(len(arguments))]
+        kind = ir.FunctionType(_I32, [_I64] * len(given))
+        return builder.sext(builder.call(builder.inttoptr(values[0], kind.as_pointer()), given), _I64)
+
+    return types.int64(types.int64, arguments), codegen
 
 
 @nb.njit
@@ -69,7 +92,7 @@ def _item(vector, index):
 
 
 @nb.njit
-def _copy_rows(block, first, count, memory, to_block):
+def _copy_rows(functions, block, first, count, memory, to_block):
     """Copy bytes ``first`` .. ``first + count`` of the block's rows to ``memory``, or back if ``to_block``."""
     end, row_bytes = first + count, _item(block, _ROW_BYTES)
     address, inner_count = _item(block, _ADDRESS), _item(block, _INNER)
@@ -79,10 +102,7 @@ def _copy_rows(block, first, count, memory, to_block):
         size = min(row_bytes - skipped, end - first)
         outer, inner = row // inner_count, row % inner_count
         at = address + outer * outer_stride + inner * inner_stride + skipped
-        if to_block:
-            _memcpy(at, memory, size)
-        else:
-            _memcpy(memory, at, size)
+        call_c(functions[_MEMCPY], (at, memory, size) if to_block else (memory, at, size))
         memory += size
         first += size
 
@@ -110,7 +130,7 @@ def _send_slices(functions, staging, request, stream):
         count = min(slot_bytes, _item(block, _BYTES) - first)
         status = call_c(functions[_SYNCHRONIZE], (event,))
         if status == 0:
-            _copy_rows(block, first, count, memory, False)
+            _copy_rows(functions, block, first, count, memory, False)
             status = call_c(functions[_TO_DEVICE], (_item(block, _DEVICE) + first, memory, count, stream))
             status = status or call_c(functions[_RECORD], (event, stream))
         if status == 0 and add_atomic(request + 8 * _SLICES_DONE, 1) + 1 == slices:
@@ -196,5 +216,13 @@ def receive(functions, staging, block, stream, ready, blocking_event):
             status = call_c(functions[_SYNCHRONIZE], (staging[2 + slot],))
             if status == 0:
                 memory, count = staging[0] + slot * slot_bytes, min(slot_bytes, block[_BYTES] - first)
-                _copy_rows(block.ctypes.data, first, count, memory, True)
+                _copy_rows(functions, block.ctypes.data, first, count, memory, True)
     return status
+
+
+LOOPS = (
+    (send, nb.int64(_VECTOR, _VECTOR, nb.int64, nb.int64, nb.int64)),
+    (serve, nb.void(_VECTOR, _VECTOR, _VECTOR, nb.int64, nb.int64, nb.int64)),
+    (post, nb.void(_VECTOR, _VECTOR, _VECTOR, nb.int64)),
+    (receive, nb.int64(_VECTOR, _VECTOR, _VECTOR, nb.int64, nb.int64, nb.int64)),
+)

@@ -142,8 +142,7 @@ class DeviceResident(Resident):
         finished, part, submitted, _held = self._in_flight.popleft()
         finished.synchronize()
         add_span("launch, until it was seen to end", submitted, f"cuda:{self._device.id}")
-        for _ in range(len(part.group.batch) * len(part.group.query_heads)):
-            part.done(part.rows.tokens)
+        part.report(part.rows.tokens)
         return True
 
     def take(self, group: Group, rows: Range) -> None:

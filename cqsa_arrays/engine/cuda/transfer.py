@@ -119,25 +119,14 @@ class Transfers:
 
 
 def open_transfers() -> Transfers:
-    """Return the transfers of the current device."""
-    # Imported here because it imports Numba, which runs that copy no host array do not need.
-    from . import native
-
-    functions = [*_driver(native.DRIVER_FUNCTIONS), *_addresses(None, native.SYSTEM_FUNCTIONS)]
-    return Transfers(np.array(functions, np.int64), *_loops())
-
-
-@lru_cache
-def _loops() -> tuple[Any, ...]:
-    """Return the loops of ``native``, compiled once and loaded once per process."""
+    """Return the transfers of the current device. Their loops are compiled once, and loaded once per process."""
+    # Imported here because they import Numba, which runs that copy no host array do not need.
     from ...system.compiled import entry_point
     from . import native
 
-    loops = (
-        (native.send, native.SEND), (native.serve, native.SERVE), (native.post, native.POST),
-        (native.receive, native.RECEIVE),
-    )  # fmt: skip
-    return tuple(entry_point(loop, signature, "copies between host and GPU") for loop, signature in loops)
+    functions = [*_driver(native.DRIVER_FUNCTIONS), *_addresses(None, native.SYSTEM_FUNCTIONS)]
+    loops = (entry_point(loop, signature, "copies between host and GPU") for loop, signature in native.LOOPS)
+    return Transfers(np.array(functions, np.int64), *loops)
 
 
 def _driver(names: tuple[str, ...]) -> list[int]:

@@ -119,7 +119,7 @@ def _start(variant: ChunksVariant, blocks: int, packed: bytes) -> None:
 
 
 class DevicePass(QueuedKernel):
-    """The DeviceKernel of the pass of ``problem``. The other arguments are those of ``ChunkTasks``."""
+    """The kernel of the pass of ``problem``. The other arguments are those of ``ChunkTasks``."""
 
     is_serial = True
 
