@@ -5,7 +5,7 @@ Start reading at ``running.run_durable``; ``docs/design/durability.md`` lists wh
 
 from .ending import remove_remains
 from .finding import Depth, Finder
-from .finished import read_call, require_finished
+from .finished import read_call
 from .folder import JobFolder, Listing
 from .inputs import KnownInput, describe_inputs, named_inputs, read_inputs
 from .job_record import JobRecord
@@ -14,7 +14,7 @@ from .opening import require_job, stored_request
 from .running import run_durable
 from .saved import Place, SavedJob, SavedLane
 from .setup import OutputSpec, Setup, Share
-from .status import JobStatus, finished_status, status
+from .status import JobStatus, finished_status, require_finished, status
 from .stop import Stop, stopped_by
 from .together import run_together
 from .watch import InputWatch

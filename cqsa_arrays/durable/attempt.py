@@ -12,7 +12,7 @@ from ..engine.schedule import Schedule
 from ..engine.statefile import StateFile
 from ..planner import Plan
 from ..system.disks import remove_if_present, sync_directory
-from .folder import MAX_RETRIES, JobPaths, Listing
+from .folder import MAX_RETRIES, JobPaths, Listing, list_files
 from .journal import Extent, Journal
 from .lane_record import LaneRecord, parse_lane_record
 from .record_file import damaged, link_once, read_record, write_record
@@ -31,7 +31,7 @@ class Attempt:
     def __init__(
         self, paths: JobPaths, plan: Plan, record: LaneRecord, claim: int, ended: Collection[str] = ()
     ) -> None:
-        self.name, self._claim = new_attempt_name(claim), claim
+        self.name, self.claim = new_attempt_name(claim), claim
         self._paths, self._plan, self.record = paths, plan, record
         self._ended, self._is_successor = ended, False
         self._number, self._is_named, self._at_end = 0, False, False
@@ -129,9 +129,9 @@ class Attempt:
             old.append(self._paths.checkpoint(record.lane, self.name, self._number))
         remove_if_present(*old)
         if first and self._is_successor:
-            remove_attempts(self._paths, record.lane, self._paths.list_files(), [self._before.attempt])
+            remove_attempts(self._paths, record.lane, list_files(self._paths.directory), [self._before.attempt])
         if at_end:
-            left = attempts_with_states(self._paths, record.lane) if self._claim > 1 else [self.name]
+            left = attempts_with_states(self._paths, record.lane) if self.claim > 1 else [self.name]
             remove_unneeded_states(self._paths, self._plan, record.lane, left)
         self.record, self._number, self._at_end = record, self._number + 1, at_end
 
@@ -179,16 +179,6 @@ def newest_checkpoint_now(
             return newest_checkpoint(paths, plan, lane, listing)
         listing = list_afresh()
     return None
-
-
-def link_done(paths: JobPaths, lane: int, listing: Listing, record: LaneRecord) -> None:
-    """Mark the lane as done with ``record``, its last checkpoint, whose attempt died before it could do so.
-
-    Raises FileNotFoundError if the attempt is alive after all: it has marked the lane and removed the checkpoint.
-    """
-    numbers = [number for attempt, number in listing.checkpoints.get(lane, ()) if attempt == record.attempt]
-    link_once(paths.checkpoint(lane, record.attempt, max(numbers, default=0)), paths.done(lane))
-    sync_directory(paths.directory)
 
 
 def read_checkpoint(path: str, key: str, lane: int, plan: Plan | None = None) -> LaneRecord:

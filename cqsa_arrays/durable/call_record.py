@@ -6,21 +6,15 @@ Each pass is an ordinary job. All but the last write to a directory in ``out + "
 from __future__ import annotations
 
 import os
-import re
-import shutil
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from glob import escape, glob
 from typing import Any, NamedTuple
 
-from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX
-from ..system.disks import remove_if_present, sync_directory
-from ..system.errors import START_OVER, ArgumentError, StorageError
-from .ending import drop, remove_job
-from .folder import KEY, MAX_RETRIES, NAME, JobFolder, remove_files
-from .job_record import read_job_record
+from ..storage.partfile import PASSES_SUFFIX
+from ..system.disks import sync_directory
+from ..system.errors import START_OVER, ArgumentError
+from .folder import KEY, MAX_RETRIES, JobFolder
 from .record_file import exists_now, read_record, write_record, write_record_once
-from .stop import Stop
 
 
 class PassSize(NamedTuple):
@@ -41,10 +35,6 @@ def record_path(out: str) -> str:
     return os.path.join(out + PASSES_SUFFIX, "call")
 
 
-def _directory(out: str, key: str) -> str:
-    return f"{record_path(out)}-{key}"
-
-
 @dataclass(frozen=True, slots=True)
 class PassesRecord:
     """A call that writes ``out``: as a ``JobRecord``, with the ``sizes`` of its passes. Methods raise OSError."""
@@ -59,7 +49,7 @@ class PassesRecord:
 
     @property
     def directory(self) -> str:
-        return _directory(self.out, self.key)
+        return f"{record_path(self.out)}-{self.key}"
 
     @property
     def outputs(self) -> list[str]:
@@ -72,9 +62,9 @@ class PassesRecord:
         return [*map(os.path.exists, self.outputs[:-1]), False].index(False)
 
     @property
-    def is_published(self) -> bool:
-        """Whether ``out`` is the output of this call. The file itself cannot tell: it may be one to overwrite."""
-        return os.path.exists(os.path.join(self.directory, "published"))
+    def is_finished(self) -> bool:
+        """Whether the last job has published ``out`` and ended. The file cannot tell: it may be one to overwrite."""
+        return os.path.exists(os.path.join(self.directory, "published")) and not JobFolder(self.out).exists
 
     @property
     def has_ended(self) -> bool:
@@ -127,7 +117,7 @@ def read_passes(out: str) -> PassesRecord | None:
         return None
     key, request = fields.text("key", KEY), fields.mapping("request")
     with suppress(FileNotFoundError):
-        request = read_record(os.path.join(_directory(out, key), "moved")).mapping("request")
+        request = read_record(f"{record_path(out)}-{key}/moved").mapping("request")
     if len(sizes := [PassSize(*row) for row in fields.rows("sizes", 3)]) < 2:
         raise fields.wrong("sizes")
     problem, inputs = fields.mapping("problem"), fields.mapping("inputs")
@@ -137,7 +127,7 @@ def read_passes(out: str) -> PassesRecord | None:
 def unfinished_passes(out: str) -> PassesRecord | None:
     """Return the record, unless the job of the last pass has published its output and ended."""
     record = read_passes(out)
-    return None if record is None or (record.is_published and not JobFolder(out).exists) else record
+    return None if record is None or record.is_finished else record
 
 
 def is_unfinished(out: str) -> bool:
@@ -148,42 +138,3 @@ def is_unfinished(out: str) -> bool:
 def other_job_error(out: str) -> ArgumentError:
     """Return the error for a call with another number of passes than the unfinished one."""
     return ArgumentError("out", f"{out}, which another job has not finished", "a new name", START_OVER)
-
-
-def drop_passes(out: str, stop: Stop) -> None:
-    """Remove the call, whose record may be damaged. Raises ArgumentError while a process works on an earlier pass."""
-    for directory in _directories(out):
-        for job in _jobs(directory):
-            drop(job, stop, overwrite=True)
-    if os.path.isfile(record_path(out)):
-        remove_if_present(record_path(out))
-    remove_ended_passes(out)
-
-
-def remove_ended_passes(out: str) -> None:
-    """Remove what finished and dropped calls have left. Any process may do so at any time. Other files stay."""
-    if not os.path.isdir(folder := out + PASSES_SUFFIX):
-        return
-    with suppress(FileNotFoundError):  # another process was first
-        if (record := read_passes(out)) is not None and record.is_published and not JobFolder(out).exists:
-            # This cannot take the record of the next call, which removes the directory before it begins.
-            os.rename(record_path(out), os.path.join(record.directory, "ended"))
-            sync_directory(folder)
-    directories = _directories(out)
-    if exists_now(record_path(out)):
-        return
-    for directory in directories:
-        for job in _jobs(directory):
-            with suppress(StorageError):
-                if (leftover := read_job_record(job)) is not None:
-                    remove_job(job, leftover)  # with its states in a scratch directory
-        shutil.rmtree(directory, ignore_errors=True)
-    remove_files(folder, re.compile(rf"call\.new-{NAME}"))
-
-
-def _directories(out: str) -> list[str]:
-    return [path for path in glob(_directory(escape(out), "[0-9a-f]" * 16)) if not os.path.islink(path)]
-
-
-def _jobs(directory: str) -> list[JobFolder]:
-    return [JobFolder(path.removesuffix(JOB_SUFFIX)) for path in glob(f"{escape(directory)}/pass-*{JOB_SUFFIX}")]

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cache
-from typing import Self
+from typing import NamedTuple, Self
 
 from ..system.errors import StorageError
-from .folder import NAME, JobFolder, Listing
-from .record_file import GONE, NO_LINKS, Fields, gone_or_failed
+from .folder import NAME, WORKER, JobFolder, Listing
+from .record_file import GONE, NO_LINKS, Fields, failed, gone_or_failed
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
 BEAT_S, STALE_S = 2.0, 20.0
@@ -92,51 +92,56 @@ def _start_ticks(pid: int) -> int:
 def _is_there(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except (OSError, OverflowError):
-        return True
+    except (OSError, OverflowError) as error:
+        return not isinstance(error, ProcessLookupError)
     return True
 
 
-def read_worker(folder: str, name: str) -> tuple[ProcessInfo | None, bytes]:
-    """Return the process of a worker (None if its file is invalid) and the content of its file.
+class WorkerFile(NamedTuple):
+    """The ``text`` of a worker's file or of a claim, and those of its fields that are valid."""
 
-    Raises FileNotFoundError if the worker has ended.
-    """
-    try:
-        with open(path := os.path.join(folder, f"worker-{name}"), "rb") as file:
-            text = file.read(_MAX_FILE_BYTES)
-    except OSError as error:
-        raise gone_or_failed(path, error) from error
-    return _parse_process(text), text
+    text: bytes = b""
+    name: str = ""
+    process: ProcessInfo | None = None
+    mount: object = None
 
+    @classmethod
+    def read(cls, path: str) -> Self:
+        """Raises FileNotFoundError if the file is gone, and StorageError."""
+        try:
+            with open(path, "rb") as file:
+                content = cls(file.read(_MAX_FILE_BYTES))
+        except OSError as error:
+            raise gone_or_failed(path, error) from error
+        with suppress(StorageError, ValueError, AttributeError, RecursionError):
+            fields = Fields(json.loads(content.text), path)
+            content = content._replace(name=fields.text("name", NAME), mount=fields.found.get("mount"))
+            content = content._replace(process=ProcessInfo.parse(fields))
+        return content
 
-def _parse_process(text: bytes) -> ProcessInfo | None:
-    with suppress(StorageError, ValueError, AttributeError, RecursionError):
-        return ProcessInfo.parse(Fields(json.loads(text), ""))
-    return None
+    def __str__(self) -> str:
+        return str(self.process or "another process")
 
 
 class Worker:
     """This process as other workers see it: a file in the job's folder with a counter that a thread increments."""
 
     def __init__(self, folder: JobFolder) -> None:
-        self._job_folder, self.folder, self.name = folder, folder.path, secrets.token_hex(4)
-        self.path = os.path.join(self.folder, f"worker-{self.name}")
+        self.folder, self.name = folder, secrets.token_hex(4)
+        self.path = os.path.join(folder.path, f"worker-{self.name}")
         self._who, self._beats, self._end = this_process(), 0, threading.Event()
         self._thread = threading.Thread(target=self._beat, name="cqsa-heartbeat", daemon=True)
         self._last, self._gap_s, self._mount = time.monotonic(), 0.0, UNKNOWN
 
     def __enter__(self) -> Self:
         for again in range(_TRIES, -1, -1):
-            self._job_folder.make()
+            self.folder.make()
             try:
                 self.make_file()
                 break
             except OSError as error:
                 if not (isinstance(error, FileNotFoundError) and again):  # another process has just removed the folder
-                    raise StorageError(f"{self.folder}: {error.strerror}. The job keeps its files there.") from error
+                    raise failed(self.folder.path, error) from error
         self._thread.start()
         return self
 
@@ -161,7 +166,7 @@ class Worker:
 
     def make_file(self) -> None:
         """Create this worker's file. Raises OSError."""
-        temporary, self._mount = f"{self.path}.new-{self.name}", os.stat(self.folder).st_dev
+        temporary, self._mount = f"{self.path}.new-{self.name}", os.stat(self.folder.path).st_dev
         self.write(temporary, os.O_CREAT)
         try:
             os.rename(temporary, self.path)  # a process killed before this leaves no file that looks like a live worker
@@ -185,30 +190,38 @@ class Worker:
 class Observer:
     """Tells which workers are gone, by the changes of their counters on this process's own clock."""
 
-    folder: str
+    folder: JobFolder
     clock: Callable[[], float] = time.monotonic
-    _seen: dict[str, tuple[bytes, float, int]] = field(default_factory=dict)
+    # By worker: its file, since when that has not changed, and whether it has changed at all.
+    _seen: dict[str, tuple[WorkerFile, float, bool]] = field(default_factory=dict)
 
     def is_gone(self, name: str) -> bool:
         """Whether the worker has ended, is dead, or has not changed its counter for STALE_S ("": unknown worker)."""
-        text = b""
-        if name:
-            try:
-                who, text = read_worker(self.folder, name)
-            except FileNotFoundError:
-                return True
-            if who is not None and who.is_dead:
-                return True
+        try:
+            file = WorkerFile.read(os.path.join(self.folder.path, f"worker-{name}")) if name else WorkerFile()
+        except FileNotFoundError:
+            return True
+        if file.process is not None and file.process.is_dead:
+            return True
         now = self.clock()
-        before, since, moves = self._seen.get(name, (None, now, 0))
-        if before != text:
-            self._seen[name] = text, now, moves + (before is not None)
+        before, since, _ = self._seen.setdefault(name, (file, now, False))
+        if before.text != file.text:
+            self._seen[name] = file, now, True
             return False
         return now - since >= STALE_S
 
     def is_known_alive(self, name: str) -> bool:
         """Whether the worker's counter has changed since this observer first read it."""
-        return name in self._seen and self._seen[name][2] > 0
+        return name in self._seen and self._seen[name][2]
+
+    def last_seen(self, name: str) -> WorkerFile:
+        """The file of a worker that ``is_gone`` has found."""
+        return self._seen[name][0]
+
+    def live_workers(self) -> list[str]:
+        """The names of the workers that are not known to be gone."""
+        matches = map(WORKER.fullmatch, self.folder.names())
+        return [match[1] for match in matches if match and not self.is_gone(match[1])]
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,13 +232,12 @@ class Claims:
     worker: Worker
     observer: Observer
 
-    def take(self, what: str, listing: Listing) -> bool:
-        """Claim ``what`` unless another worker that is not known to be gone holds it; return whether that worked."""
+    def take(self, what: str, listing: Listing) -> int:
+        """Claim ``what``, and return the number of the claim; 0 if another worker holds it that may not be gone."""
         highest = listing.claims.get(what, 0)
-        held_by = holder(self.directory, what, highest) if highest else ""
-        if highest and held_by != self.worker.name and not self.observer.is_gone(held_by):
-            return False
-        return self._create(claim_path(self.directory, what, highest + 1))
+        holder = read_claim(self.directory, what, highest).name if highest else self.worker.name
+        is_free = holder == self.worker.name or self.observer.is_gone(holder)
+        return highest + 1 if is_free and self._create(claim_path(self.directory, what, highest + 1)) else 0
 
     def _create(self, path: str) -> bool:
         """Create a claim: a hard link to the worker's file, or a copy of it on disks without links."""
@@ -257,28 +269,8 @@ def claim_path(directory: str, what: str, number: int) -> str:
     return os.path.join(directory, f"{what}.claim-{number}")
 
 
-def holder(directory: str, what: str, number: int) -> str:
-    """The name of the worker that holds a claim; "" if the claim does not name one yet."""
-    with suppress(StorageError, ValueError, AttributeError, RecursionError):
-        return Fields(json.loads(_text_of(claim_path(directory, what, number))), "").text("name", NAME)
-    return ""
-
-
-def claimed_by(directory: str, what: str, number: int) -> ProcessInfo | None:
-    """The process that made a claim, dead or alive; None if unknown."""
-    return _parse_process(_text_of(claim_path(directory, what, number)))
-
-
-def writes_no_more(directory: str, what: str, number: int) -> bool:
-    """Whether the process that made a claim is dead, and none of its writes can overtake those of this process.
-
-    Another mount of a network file system has a cache of its own, which may send pages long after their writer's death.
-    """
-    who = _parse_process(text := _text_of(claim_path(directory, what, number)))
-    return who is not None and who.is_dead and json.loads(text).get("mount") == os.stat(directory).st_dev
-
-
-def _text_of(claim: str) -> bytes:
-    with suppress(OSError), open(claim, "rb") as file:
-        return file.read(_MAX_FILE_BYTES)
-    return b""
+def read_claim(directory: str, what: str, number: int) -> WorkerFile:
+    """The worker that made a claim, dead or alive. It has no name if the claim does not name one yet."""
+    with suppress(OSError):
+        return WorkerFile.read(claim_path(directory, what, number))
+    return WorkerFile()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
-from typing import NamedTuple
+from functools import cache
 
 import numpy as np
 
@@ -16,26 +16,12 @@ from ..system.workers import Workers
 from .journal import PAGE, Entry, Extent, read_entries
 from .record_file import damaged
 
-WINDOW_BYTES = 1 << 20
-# Entries for border pages span less than a page on either side. Longer entries hold strided vectors.
-_SHORT = 2 * PAGE
+WINDOW_BYTES = 512 << 10
 # Reading this many bytes between two border pages is cheaper than another window.
 _MAX_GAP_BYTES = 64 << 10
 _RUN_ENTRIES = 1024
 # Bytes that a thread checks at once, in the memory that the plan has for its writes.
 _CHECK_BYTES = 512 << 10
-
-
-class _StoredBytes(NamedTuple):
-    """A journal entry that contains output bytes, from ``position`` to ``stop`` of the output."""
-
-    position: int
-    stop: int
-    size_bytes: int
-    stride: int
-    repeats: int
-    file: int
-    offset: int
 
 
 class CommittedOutput:
@@ -50,31 +36,20 @@ class CommittedOutput:
         self._paths: list[str] = []
         whole, stored = array("q"), array("q")  # flat arrays: there may be millions of entries
         for number, extent in enumerate(extents):
-            self._paths.append(path_of(extent.attempt))
-            for entry in read_entries(self._paths[-1], extent):
-                last = entry.position + entry.stride * max(0, entry.count - 1) + entry.size_bytes
-                if (
-                    not entry.size_bytes
-                    or not place.start <= entry.position <= last <= place.stop
-                    or (entry.count > 1 and entry.stride < entry.size_bytes)
-                ):
-                    raise damaged(self._paths[-1], f"it has an invalid entry that ends at byte {last} of the output")
-                self.size_bytes += entry.size_bytes * max(1, entry.count)
-                if entry.count:
-                    stored.extend(_stored_bytes(entry, last, number))
+            self._paths.append(path := path_of(extent.attempt))
+            for entry in read_entries(path, extent):
+                if entry.position < place.start or entry.stop > place.stop or not 0 < entry.size_bytes <= entry.stride:
+                    raise damaged(path, f"it has an invalid entry that ends at byte {entry.stop} of the output")
+                self.size_bytes += entry.size_bytes * max(1, entry.vectors)
+                if entry.vectors:
+                    stored.extend((*entry, number))
                 else:
                     whole.extend((entry.position, entry.size_bytes, entry.checksum))
         self.whole = np.array(whole, np.int64).reshape(-1, 3)
-        table = np.array(stored, np.int64).reshape(-1, len(_StoredBytes._fields))
-        table = table[np.argsort(table[:, 0], kind="stable")]
-        lengths = table[:, 1] - table[:, 0]
-        short = lengths <= _SHORT
-        # By columns, or each search would copy the positions.
-        self._short, self._long, self._longest = (
-            np.asfortranarray(table[short]),
-            np.asfortranarray(table[~short]),
-            int(lengths.max(initial=0)),
-        )
+        # A row for each entry with vectors, and the number of its journal. By columns, or each search would copy one.
+        table = np.array(stored, np.int64).reshape(-1, len(Entry._fields) + 1)
+        self._stored = np.asfortranarray(table[np.argsort(table[:, 0], kind="stable")])
+        self._longest = int((table[:, 1] - table[:, 0]).max(initial=0))
 
     def check(self, output: RawFile, threads: int, check_stop: Callable[[], None]) -> None:
         """Raise StorageError if a whole page of the output differs from what was committed."""
@@ -99,75 +74,37 @@ class CommittedOutput:
             check_stop()
             window = np.empty(min(pages.stop, end) - pages.start, np.uint8)
             output.read_into(window, pages.start)
-            touched = self.apply_to(pages.start, window)
-            for first, last in _runs(touched):
-                output.write_from(window[first * PAGE : last * PAGE], pages.start + first * PAGE)
+            edges = np.diff(self.apply_to(pages.start, window), prepend=False, append=False)
+            for first, last in (np.flatnonzero(edges) * PAGE).reshape(-1, 2).tolist():
+                output.write_from(window[first:last], pages.start + first)
 
     def apply_to(self, start: int, window: np.ndarray) -> np.ndarray:
         """Copy the journals' bytes into ``window``, which is the output from byte ``start`` on.
 
-        Returns a flag for each page of the window: whether any of its bytes were copied.
+        Returns a flag for each page of the window: whether an entry reaches into it.
         """
-        touched = np.zeros(-(-len(window) // PAGE), bool)
-        found = np.concatenate(
-            [
-                table[slice(*np.searchsorted(table[:, 0], (start - most, start + len(window))))]
-                for table, most in ((self._short, _SHORT), (self._long, self._longest))
-            ]
-        )
-        found = found[found[:, 1] > start]
+        stop, touched = start + len(window), np.zeros(-(-len(window) // PAGE), bool)
+        rows = self._stored[slice(*self._stored[:, 0].searchsorted((start - self._longest, stop)))]
+        entries = [(Entry(*row[:-1]), row[-1]) for row in rows[rows[:, 1] > start].tolist()]
+        margin = max((entry.size_bytes for entry, _ in entries), default=0)  # for vectors that cross an end
+        padded = np.pad(window, margin)
         with ExitStack() as stack:
-            files: dict[int, RawFile] = {}
-            for stored in map(_StoredBytes._make, found.tolist()):
-                if stored.file not in files:
-                    files[stored.file] = stack.enter_context(closing(RawFile(self._paths[stored.file], "journal")))
-                _apply_entry(stored, files[stored.file], start, window, touched)
+            journal = cache(lambda number: stack.enter_context(closing(RawFile(self._paths[number], "journal"))))
+            for entry, number in entries:
+                at, size_bytes, stride = entry.position - start, entry.size_bytes, entry.stride
+                first = max(0, (-at - size_bytes) // stride + 1)
+                last = min(entry.vectors, -((at - len(window)) // stride))
+                if first < last:
+                    vectors = np.empty((last - first, size_bytes), np.uint8)
+                    journal(number).read_into(vectors, entry.offset + first * size_bytes)
+                    np.ndarray(vectors.shape, np.uint8, padded, margin + at + first * stride, (stride, 1))[:] = vectors
+                    touched[max(0, at) // PAGE : -((start - entry.stop) // PAGE)] = True
+        window[:] = padded[margin : margin + len(window)]
         return touched
 
     def _windows(self) -> Iterator[Range]:
         """Yield ranges of whole pages, of at most ``WINDOW_BYTES``, that hold all bytes of the journals."""
-        spans = np.concatenate([self._short[:, :2], self._long[:, :2]])
-        starts, stops = np.sort(spans[:, 0]) // PAGE * PAGE, -(-np.sort(spans[:, 1]) // PAGE) * PAGE
+        starts, stops = self._stored[:, 0] // PAGE * PAGE, -(-np.sort(self._stored[:, 1]) // PAGE) * PAGE
         gaps = np.flatnonzero(starts[1:] - stops[:-1] > _MAX_GAP_BYTES)
         for start, stop in zip(np.r_[starts[:1], starts[gaps + 1]], np.r_[stops[gaps], stops[-1:]], strict=True):
             yield from Range(int(start), int(stop)).split(WINDOW_BYTES)
-
-
-def _stored_bytes(entry: Entry, stop: int, file: int) -> _StoredBytes:
-    stride = entry.stride if entry.count > 1 else entry.size_bytes
-    return _StoredBytes(entry.position, stop, entry.size_bytes, stride, entry.count, file, entry.offset)
-
-
-def _apply_entry(stored: _StoredBytes, file: RawFile, start: int, window: np.ndarray, touched: np.ndarray) -> None:
-    """Copy the vectors of one entry that overlap the window; the first and last may overlap it partly."""
-    stop = start + len(window)
-    if stored.repeats == 1:  # as at each border of a tile
-        low, high = max(start, stored.position) - start, min(stop, stored.stop) - start
-        file.read_into(window[low:high], stored.offset + start + low - stored.position)
-        touched[low // PAGE : -(-high // PAGE)] = True
-        return
-    first = max(0, (start - stored.position - stored.size_bytes) // stored.stride + 1)
-    last = min(stored.repeats, -(-(stop - stored.position) // stored.stride))
-    if last <= first:
-        return
-    data = np.empty((last - first, stored.size_bytes), np.uint8)
-    file.read_into(data, stored.offset + first * stored.size_bytes)
-    begin = stored.position + first * stored.stride - start
-    whole = np.arange(begin, begin + (last - first) * stored.stride, stored.stride)
-    inside = (whole >= 0) & (whole + stored.size_bytes <= len(window))
-    if inside.any():
-        a, b = np.flatnonzero(inside)[[0, -1]]
-        place = window[whole[a] : whole[b] + stored.size_bytes]
-        strided = np.lib.stride_tricks.as_strided(place, (b - a + 1, stored.size_bytes), (stored.stride, 1))
-        strided[:] = data[a : b + 1]
-    for at, vector in zip(whole[~inside].tolist(), data[~inside], strict=True):
-        low, high = max(0, at), min(len(window), at + stored.size_bytes)
-        window[low:high] = vector[low - at : high - at]
-    for at in whole.tolist():
-        touched[max(0, at) // PAGE : -(-(at + stored.size_bytes) // PAGE)] = True
-
-
-def _runs(touched: np.ndarray) -> list[tuple[int, int]]:
-    """First and past-the-last page of each run of touched pages."""
-    edges = np.flatnonzero(np.diff(np.concatenate([[0], touched.astype(np.int8), [0]])))
-    return list(zip(edges[::2].tolist(), edges[1::2].tolist(), strict=True))

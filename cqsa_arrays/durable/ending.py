@@ -1,21 +1,25 @@
-"""End a job: publish its output or drop it, and remove its files."""
+"""End a job or a call of several passes: publish its output or drop it, and remove its files."""
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import secrets
-from collections.abc import Iterator
+import shutil
 from contextlib import suppress
+from glob import escape, glob
 from typing import Never
 
 from ..compat import format1
 from ..storage import PART_SUFFIX, OutputFile, describe
+from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
-from .claims import BEAT_S, STALE_S, Observer, read_worker
-from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, WORKER, JobFolder, JobPaths, remove_files
+from .call_record import read_passes, record_path
+from .claims import BEAT_S, STALE_S, Observer
+from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, NAME, WORKER, JobFolder, JobPaths, remove_files
 from .job_record import JobRecord, read_job_record
 from .record_file import GONE, exists_now, link_once, read_record
 from .state_files import remove_states
@@ -71,52 +75,58 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
     The output is renamed to "finished" first. This can succeed only once, even if other processes finish or drop the
     job at the same time.
     """
-    paths = job.paths(folder)
+    paths, appeared = job.paths(folder), f"{folder.out} has appeared meanwhile. Move it away, and resume the job."
     if not overwrite and os.path.lexists(folder.out) and not was_finished(folder.out, job):
-        raise StorageError(f"{folder.out} has appeared meanwhile. Move it away, and resume the job.")
-    try:
-        os.rename(paths.output, paths.finished)
-    except FileNotFoundError:
-        if not exists_now(paths.finished):
-            if exists_now(folder.out) and was_finished(folder.out, job):
-                raise JobEnded from None
-            raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
-    try:
-        if "skipping" in job.problem and exists_now(paths.ordered):
-            _remove_part_link(folder, paths)
-            with suppress(FileNotFoundError):  # another process was first
-                os.replace(paths.ordered, paths.finished)
-        if zarr_output.is_zarr_name(folder.out):
-            _publish_store(folder, job, overwrite=overwrite)
-        elif overwrite:
-            os.replace(paths.finished, folder.out)
-        elif not link_once(paths.finished, folder.out):
-            raise StorageError(f"{folder.out} has appeared meanwhile. Move it away, and resume the job.")
-        else:
-            sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed
-            remove_if_present(paths.finished)
-    except FileNotFoundError:
-        if not (exists_now(folder.out) and was_finished(folder.out, job)):
-            raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
-    except OSError as error:
-        if isinstance(error, StorageError):
-            raise
-        raise StorageError(f"{paths.finished} cannot be renamed to {folder.out}: {error.strerror}.") from error
+        raise StorageError(appeared)
+    if not (rename_if_present(paths.output, paths.finished) or exists_now(paths.finished)):
+        _require_published(folder, job)
+        raise JobEnded
+    with as_storage_error(f"{paths.finished} cannot be renamed to {folder.out}"):
+        try:
+            if "skipping" in job.problem and exists_now(paths.ordered):
+                _remove_part_link(folder, paths)
+                with suppress(FileNotFoundError):  # another process was first
+                    os.replace(paths.ordered, paths.finished)
+            if zarr_output.is_zarr_name(folder.out):
+                if not _publish_store(folder, job, overwrite=overwrite):
+                    raise StorageError(appeared)
+            elif overwrite:
+                os.replace(paths.finished, folder.out)
+            elif link_once(paths.finished, folder.out):
+                sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed
+                remove_if_present(paths.finished)
+            else:
+                raise StorageError(appeared)
+        except FileNotFoundError:
+            _require_published(folder, job)
     sync_directory(os.path.dirname(folder.out))
 
 
-def _publish_store(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> None:
-    """Rename the Zarr store of a finished job to its final name, unless that was done already."""
+def _require_published(folder: JobFolder, job: JobRecord) -> None:
+    if not (exists_now(folder.out) and was_finished(folder.out, job)):
+        raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
+
+
+def _publish_store(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> bool:
+    """Rename the Zarr store of a finished job, unless that was done already. Return False if its name is taken."""
     folder.refresh()
     try:
-        if not zarr_output.publish_store(job.paths(folder).directory, folder.out, overwrite=overwrite):
-            raise StorageError(f"{folder.out} has appeared meanwhile. Move it away, and resume the job.")
+        return zarr_output.publish_store(job.paths(folder).directory, folder.out, overwrite=overwrite)
     except OSError as error:
         if error.errno not in GONE:
             raise
-        folder.refresh()
-        if not was_finished(folder.out, job):
-            raise StorageError(f"{folder.out} was finished, and then moved or removed. ", START_OVER) from None
+    folder.refresh()
+    if not was_finished(folder.out, job):
+        raise StorageError(f"{folder.out} was finished, and then moved or removed. ", START_OVER)
+    return True
+
+
+def rename_if_present(source: str, target: str) -> bool:
+    """Rename a file or directory. Return False if it is gone: another process was first, or the reply was lost."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.rename(source, target)
+        return True
+    return False
 
 
 def remove_job(folder: JobFolder, job: JobRecord) -> None:
@@ -126,34 +136,30 @@ def remove_job(folder: JobFolder, job: JobRecord) -> None:
         if paths.scratch != paths.directory:  # first, because only the record says where they are
             remove_states(paths.scratch, job.key)
         # Fails if another process was first: a job's directory is removed before the next job can begin.
-        with suppress(FileNotFoundError, NotADirectoryError):
-            os.rename(folder.record, paths.ended)
-        _remove_part_link(folder, paths)
-        remove_job_directory(paths.directory)
-        remove_unused_folder(folder, Observer(folder.path))
+        rename_if_present(folder.record, paths.ended)
+        _remove_directory(folder, paths)
+        remove_unused_folder(Observer(folder))
 
 
-def remove_job_directory(directory: str) -> None:
+def _remove_directory(folder: JobFolder, paths: JobPaths) -> None:
     """Remove a job's directory, renaming it first so that paused processes can no longer use any file in it."""
-    gone = f"{directory.removesuffix('.new')}.gone"
-    with suppress(FileNotFoundError, NotADirectoryError):
-        os.rename(directory, gone)
+    _remove_part_link(folder, paths)
+    rename_if_present(paths.directory, gone := f"{paths.directory.removesuffix('.new')}.gone")
     remove_files(gone, JOB_FILE)
 
 
 def remove_other_jobs(folder: JobFolder, own: str = "") -> bool:
     """Remove all job directories except ``own``; if one of them has become the job, return False and remove none.
 
-    Their records are renamed first, so that none of them can become the job after the check.
+    Their records are renamed first, so that none of them can become the job after the check. One that is stays so.
     """
-    others = [directory for directory in folder.directories() if directory != own]
-    for directory in others:
-        _void(JobPaths(directory))
+    others = [JobPaths(directory) for directory in folder.directories() if directory != own]
+    for paths in others:
+        rename_if_present(paths.record, paths.void)
     if exists_now(folder.record):
         return False
-    for directory in (*others, *folder.directories(".new")):
-        _remove_part_link(folder, JobPaths(directory))
-        remove_job_directory(directory)
+    for paths in (*others, *map(JobPaths, folder.directories(".new"))):
+        _remove_directory(folder, paths)
     return True
 
 
@@ -162,26 +168,18 @@ def withdraw(folder: JobFolder, paths: JobPaths) -> None:
 
     A link that has reported an error may exist, and other workers may have committed work since.
     """
-    _void(paths)
+    remove_files(f"{paths.directory}.new", JOB_FILE)
+    rename_if_present(paths.record, paths.void)
     job = read_job_record(folder) if exists_now(folder.record) else None
     if job is None or job.key != paths.key:
-        remove_job_directory(paths.directory)
+        _remove_directory(folder, paths)
 
 
-def _void(paths: JobPaths) -> None:
-    """Keep a directory from becoming the job. If it is the job already, it stays so."""
-    with suppress(FileNotFoundError, NotADirectoryError):
-        os.rename(paths.record, paths.void)
-
-
-def remove_unused_folder(folder: JobFolder, observer: Observer) -> None:
-    """Remove the folder if it holds no job and no worker that ``observer`` takes for alive."""
-    try:
-        names = os.listdir(folder.path)
-    except FileNotFoundError:
-        return
+def remove_unused_folder(observer: Observer) -> None:
+    """Remove the observer's folder if it holds no job and no worker that it takes for alive."""
+    folder = observer.folder
     _remove_ended_jobs(folder)
-    for name in names:
+    for name in folder.names():
         if (found := WORKER.fullmatch(name)) and observer.is_gone(found[1]):
             remove_if_present(os.path.join(folder.path, name))
     is_used = any(name in ("job", LEDGER) or WORKER.fullmatch(name) for name in folder.names())
@@ -191,10 +189,9 @@ def remove_unused_folder(folder: JobFolder, observer: Observer) -> None:
 
 def _remove_ended_jobs(folder: JobFolder) -> None:
     """Remove the directories of ended jobs, even if a paused process still has one open."""
-    for directory in folder.directories():
-        if os.path.exists(JobPaths(directory).ended):
-            _remove_part_link(folder, JobPaths(directory))
-            remove_job_directory(directory)
+    for paths in map(JobPaths, folder.directories()):
+        if os.path.exists(paths.ended):
+            _remove_directory(folder, paths)
     for directory in folder.directories(".gone"):
         remove_files(directory, JOB_FILE)
 
@@ -214,10 +211,8 @@ def remove_remains(folder: JobFolder) -> None:
     if folder.exists or not os.path.isdir(folder.path):
         return
     _remove_ended_jobs(folder)
-    if any(live_workers(folder, Observer(folder.path))):
-        return  # another process is beginning a job
-    if remove_other_jobs(folder):
-        remove_unused_folder(folder, Observer(folder.path))
+    if not Observer(folder).live_workers() and remove_other_jobs(folder):  # a live one is beginning a job
+        remove_unused_folder(Observer(folder))
 
 
 def raise_no_job(folder: JobFolder) -> Never:
@@ -249,8 +244,7 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
         remove_remains(folder)
         return
     paths = job.paths(folder)
-    with suppress(FileNotFoundError):
-        os.rename(paths.output, paths.dropped)
+    rename_if_present(paths.output, paths.dropped)
     if os.path.exists(paths.finished) and (not zarr_output.is_zarr_name(folder.out) or exists_now(paths.store)):
         with suppress(JobEnded):
             publish_output(folder, job, overwrite=overwrite or job.overwrite)
@@ -275,21 +269,53 @@ def _remove_record(folder: JobFolder, key: str) -> None:
 
 def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: str = "") -> None:
     """Raise ArgumentError if a worker other than ``own`` works on the job. Takes up to STALE_S + 2 BEAT_S seconds."""
-    observer, wait = Observer(folder.path), Wait(folder.out, FOR_WORKER)
-    while alive := [name for name in live_workers(folder, observer) if name != own]:
+    observer, wait = Observer(folder), Wait(folder.out, FOR_WORKER)
+    while alive := [name for name in observer.live_workers() if name != own]:
         stop.check()
         for name in filter(observer.is_known_alive, alive):
-            with suppress(FileNotFoundError):
-                who = read_worker(folder.path, name)[0] or "another process"
-                what = f"{found} for {folder.out}, which {who} computes"
-                raise ArgumentError(argument, what, "a job that is not running", "Stop that process first.")
+            what = f"{found} for {folder.out}, which {observer.last_seen(name)} computes"
+            raise ArgumentError(argument, what, "a job that is not running", "Stop that process first.")
         if wait.elapsed_s > STALE_S + 2 * BEAT_S:
             return
         wait.sleep()
 
 
-def live_workers(folder: JobFolder, observer: Observer) -> Iterator[str]:
-    """The names of the workers that are not known to be gone."""
-    for name in folder.names():
-        if (found := WORKER.fullmatch(name)) and not observer.is_gone(found[1]):
-            yield found[1]
+def drop_call(out: str, stop: Stop, *, overwrite: bool) -> None:
+    """Like ``drop``, for the job of ``out`` and any passes before it, whose record may be damaged."""
+    drop(JobFolder(out), stop, overwrite=overwrite)
+    for jobs in _jobs_of_calls(out).values():
+        for job in jobs:
+            drop(job, stop, overwrite=True)
+    if os.path.isfile(record_path(out)):
+        remove_if_present(record_path(out))
+    remove_ended_passes(out)
+
+
+def remove_ended_passes(out: str) -> None:
+    """Remove what finished and dropped calls have left. Any process may do so at any time. Other files stay."""
+    if not os.path.isdir(folder := out + PASSES_SUFFIX):
+        return
+    with suppress(FileNotFoundError):  # another process was first
+        if (record := read_passes(out)) is not None and record.is_finished:
+            # This cannot take the record of the next call, which removes the directory before it begins.
+            os.rename(record_path(out), os.path.join(record.directory, "ended"))
+            sync_directory(folder)
+    calls = _jobs_of_calls(out)
+    if exists_now(record_path(out)):
+        return
+    for directory, jobs in calls.items():
+        for job in jobs:
+            with suppress(StorageError):
+                if (leftover := read_job_record(job)) is not None:
+                    remove_job(job, leftover)  # with its states in a scratch directory
+        shutil.rmtree(directory, ignore_errors=True)
+    remove_files(folder, re.compile(rf"call\.new-{NAME}"))
+
+
+def _jobs_of_calls(out: str) -> dict[str, list[JobFolder]]:
+    """The jobs of earlier passes, by the directory of their call."""
+    return {
+        directory: [JobFolder(job.removesuffix(JOB_SUFFIX)) for job in glob(f"{escape(directory)}/pass-*{JOB_SUFFIX}")]
+        for directory in glob(f"{record_path(escape(out))}-{'[0-9a-f]' * 16}")
+        if not os.path.islink(directory)
+    }

@@ -42,7 +42,9 @@ class Finder:
         Raises StorageError if no file is found, or none matches (the message names the first). Raises ArgumentError if
         the input was an array in memory and is not named, or if ``depth`` is "full" and only samples were recorded.
         """
-        array = self._find(name, stored, named)
+        if self.depth == "full" and stored.full is None:
+            raise samples_only_error("full", self.out)
+        array = self._search(name, stored) if named is None else self._named(name, stored, named)
         if array.stored.ignored_encoding:
             logger.warning(
                 "%s: %s has the attribute %s, which cqsa_arrays 0.1.0 ignored when it began %s. The result is that of"
@@ -51,29 +53,16 @@ class Finder:
             )  # fmt: skip
         return array
 
-    def _find(self, name: str, stored: KnownInput, named: object) -> DiskArray:
-        if self.depth == "full" and stored.full is None:
-            raise samples_only_error("full", self.out)
-        if named is not None:
-            array = self._named(name, stored, named)
-            if different := self._differences(stored, array):
-                raise self._other_input_error(name, array.stored.label, different)
-            return array
-        if stored.dataset is None:
-            raise ArgumentError(
-                "path", f"{name} was an array in memory", "inputs in files", "Compare with compare instead."
-            )
-        return self._search(name, stored)
-
     def _search(self, name: str, stored: KnownInput) -> DiskArray:
         """Return the array of the first candidate file that matches ``stored``."""
+        if stored.dataset is None:
+            remedy = "Compare with compare instead."
+            raise ArgumentError("path", f"{name} was an array in memory", "inputs in files", remedy)
         refusal: CqsaError | None = None
         since = f"the job of {self.out} was begun" if self.command == "resume" else f"{self.out} was computed"
-        for path in self._candidates(stored):
-            if not os.path.exists(path):
-                continue
+        for path in filter(os.path.exists, self._candidates(stored)):
             try:
-                array = self._open(name, path, str(stored.dataset), stored)
+                array = self._open(name, path, stored.dataset, stored)
                 different = self._differences(stored, array)
             except CqsaError as error:  # the data set is missing or of another kind, or the file is unreadable
                 refusal = refusal or error
@@ -81,7 +70,7 @@ class Finder:
             if not different:
                 return array
             refusal = refusal or StorageError(
-                f"{name}: {place_of(path, str(stored.dataset))} has changed since {since} (different:"
+                f"{name}: {place_of(path, stored.dataset)} has changed since {since} (different:"
                 f" {', '.join(different)}). If the original data is in another file, name it: ", self._naming(name),
             )  # fmt: skip
         raise refusal or StorageError(
@@ -115,12 +104,21 @@ class Finder:
     def _named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""
         if isinstance(named, DiskArray):
-            return self._open(name, named.stored.path, named.stored.name, stored)
-        if not isinstance(named, (str, os.PathLike)):
+            array = self._open(name, named.stored.path, named.stored.name, stored)
+        elif isinstance(named, (str, os.PathLike)):
+            path, dataset = split_reference(os.fspath(named))
+            array = self._open(name, path, dataset or stored.dataset or f"/{name}", stored)
+        else:
             expected = 'the text "file.h5:/path" or an array of cqsa.open()'
             raise ArgumentError(name, f"type {type(named).__name__}", expected, "Leave it out to search for the file.")
-        path, dataset = split_reference(os.fspath(named))
-        return self._open(name, path, dataset or stored.dataset or f"/{name}", stored)
+        if not (different := self._differences(stored, array)):
+            return array
+        if self.command == "resume":
+            raise other_input_error(name, array.stored.label, self.out, different, of_file=True)
+        raise StorageError(
+            f"{name}: {array.stored.label} is not the input that {self.out} was computed from (different:"
+            f" {', '.join(different)}). Name that input: ", self._naming(name),
+        )  # fmt: skip
 
     def _differences(self, stored: KnownInput, array: DiskArray) -> list[str]:
         if self.depth == "structure":
@@ -133,11 +131,3 @@ class Finder:
 
     def _naming(self, name: str) -> Phrase:
         return Phrase.of(Call(self.command, self.out, (naming_argument(name),)), ".")
-
-    def _other_input_error(self, name: str, place: str, different: list[str]) -> StorageError:
-        if self.command == "resume":
-            return other_input_error(name, place, self.out, different, of_file=True)
-        return StorageError(
-            f"{name}: {place} is not the input that {self.out} was computed from (different: {', '.join(different)})."
-            " Name that input: ", self._naming(name),
-        )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Check whether an output is finished, and whether an existing output is the result of a given job."""
+"""What a finished output says of its call, and whether it is the result of a given job."""
 
 from __future__ import annotations
 
@@ -9,29 +9,10 @@ from typing import Any
 
 from ..compat.records import upgraded
 from ..scoring.attention import Attention
-from ..storage import describe, target_of
+from ..storage import describe
 from ..storage.zarr import output as zarr_output
-from ..system.errors import ArgumentError
-from ..system.wording import Call, Choice, Phrase
-from .call_record import unfinished_passes
-from .folder import JobFolder
 from .inputs import KnownInput, differences, read_inputs
 from .setup import Setup
-from .status import passes_status, status
-
-
-def require_finished(out: str) -> None:
-    """Raise ArgumentError, with the progress, if ``out`` does not exist yet because its job is unfinished."""
-    if os.path.lexists(out):
-        return
-    if (passes := unfinished_passes(out := target_of(out))) is None and not JobFolder(out).exists:
-        return
-    share = (passes_status(passes) if passes else status(out)).share
-    partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
-    remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
-    if passes:
-        remedy = Phrase.of("Finish it with ", Call("resume", out), ".")
-    raise ArgumentError("path", f"{out}, whose job is unfinished: {share:.2%} done", "a finished output", remedy)
 
 
 def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:

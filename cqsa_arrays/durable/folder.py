@@ -103,9 +103,10 @@ class JobFolder:
         if not self.exists:
             remedy: str | Phrase = "Name the output of a job."
             if os.path.exists(self.out):
-                remedy = (
-                    IS_FINISHED if _is_output(self.out) else "That file is not the output of a job: name one that is."
-                )
+                remedy = "That file is not the output of a job: name one that is."
+                with suppress(StorageError):  # not an HDF5 file
+                    if "inputs" in describe(self.out, locking=False).attributes:  # only outputs name their inputs
+                        remedy = IS_FINISHED
             raise self.no_job_error("out", remedy)
 
     def no_job_error(self, argument: str, remedy: str | Phrase = IS_FINISHED) -> ArgumentError:
@@ -187,9 +188,9 @@ class JobPaths:
     def states(self, lane: int, attempt: str) -> str:
         return os.path.join(self.scratch, f"{self.key}-{lane}-{attempt}.states")
 
-    def list_files(self) -> Listing:
-        """List the directory. Raises FileNotFoundError if it is gone."""
-        return list_files(self.directory)
+    def find_output(self) -> str | None:
+        """The present name of the output; None once it is published or dropped. It is renamed in this order."""
+        return next(filter(os.path.exists, (self.output, self.finished)), None)
 
 
 def list_files(directory: str) -> Listing:
@@ -225,11 +226,3 @@ def remove_files(directory: str, own: re.Pattern[str]) -> None:
             shutil.rmtree(path, ignore_errors=True)  # other processes may be removing it too
     with suppress(OSError):  # it contains foreign files
         os.rmdir(directory)
-
-
-def _is_output(path: str) -> bool:
-    """Whether the file at ``path`` is an output: only outputs name their inputs."""
-    try:
-        return "inputs" in describe(path, locking=False).attributes
-    except StorageError:  # not an HDF5 file
-        return False

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from string import digits
 from typing import Any
 
@@ -96,9 +96,6 @@ def differences(stored: KnownInput, now: KnownInput) -> list[str]:
     return [name for name, a, b in both if a != b and a is not None and b is not None]
 
 
-# ---- describing
-
-
 def describe_inputs(
     inputs: Inputs, out: str, *, given: Mapping[str, object], full: bool = False, check: Check = never_stop
 ) -> dict[str, KnownInput]:
@@ -107,15 +104,20 @@ def describe_inputs(
     ``given`` maps them to the arguments that named them, of which text and paths are recorded. A data set used for
     several inputs is read once. ``check`` is called often, and may raise an error to stop.
     """
-    seen: dict[object, KnownInput] = {}
-    found: dict[str, KnownInput] = {}
+    by_place, records = dict[object, KnownInput](), {}
     for name, source in inputs.named.items():
         path, dataset = source.identity.get("path"), source.identity.get("dataset")
-        at = name if path is None or dataset is None else (path, dataset, source.layout.name)
-        if at not in seen:
-            seen[at] = describe_input(unconverted(source), full=full, check=check)
-        found[name] = with_location(seen[at], source, out, given.get(name))
-    return found
+        if not (isinstance(path, str) and isinstance(dataset, str)):
+            records[name] = describe_input(unconverted(source), full=full, check=check)
+            continue
+        if (place := (path, dataset, source.layout.name)) not in by_place:
+            by_place[place] = describe_input(unconverted(source), full=full, check=check)
+        argument, relative = given.get(name), os.path.relpath(path, os.path.dirname(os.path.abspath(out)))
+        typed = split_reference(os.fspath(argument))[0] if isinstance(argument, (str, os.PathLike)) else None
+        if typed is not None and os.path.abspath(typed) != path:  # the given path leads to another file by now
+            typed = None
+        records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=typed, path=path)
+    return records
 
 
 def describe_input(source: TokenSource, *, full: bool = False, check: Check = never_stop) -> KnownInput:
@@ -131,21 +133,6 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
         size=size if isinstance(size, int) else None, sample=sampled_hash(source, check),
         full=full_hash(source, check) if full else None, hints=hints,
     )  # fmt: skip
-
-
-def with_location(known: KnownInput, source: TokenSource, out: str, given: object) -> KnownInput:
-    """Return ``known`` with the location of the file of ``source``: relative to ``out``, as ``given``, and absolute."""
-    path, dataset = source.identity.get("path"), source.identity.get("dataset")
-    if not isinstance(path, str) or not isinstance(dataset, str):
-        return known
-    relative = os.path.relpath(path, os.path.dirname(os.path.abspath(out)))
-    typed = split_reference(os.fspath(given))[0] if isinstance(given, (str, os.PathLike)) else None
-    if typed is not None and os.path.abspath(typed) != path:  # the given path leads to another file by now
-        typed = None
-    return replace(known, dataset=dataset, relative=relative, given=typed, path=path)
-
-
-# ---- reading back
 
 
 def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None = None) -> dict[str, KnownInput]:
@@ -169,13 +156,7 @@ def read_inputs(found: object) -> dict[str, KnownInput]:
     """Read the inputs from a job's record or an output. Raises ValueError if there are none, or one is invalid."""
     if not isinstance(found, dict) or not found or not all(isinstance(one, dict) for one in found.values()):
         raise ValueError("it does not name its inputs")
-    known = {}
-    for name in found:
-        try:
-            known[name] = read_known(found[name])
-        except ValueError as error:
-            raise ValueError(f"{name}: {error}") from error
-    return known
+    return {name: _InputFields(one, name).parse() for name, one in found.items()}
 
 
 def named_inputs(named: Mapping[str, Any], known: Mapping[str, KnownInput]) -> dict[str, Any]:
@@ -192,53 +173,36 @@ def naming_argument(name: str) -> Choice:
     return Choice(name.rstrip(digits) if name in (*INPUTS, *MASKS) else "inputs", ...)
 
 
-def read_known(found: Mapping[str, object]) -> KnownInput:
-    """The inverse of ``KnownInput.record`` and ``attributes``; also reads the formats of earlier versions.
-
-    Raises ValueError, which names the field, if a value is missing, of another type, out of range or inconsistent.
-    """
-    said = _InputFields(found, "")
-    layout, shape = said.text("layout"), said.shape("shape")
-    if not len(set(layout) & set("bhnd")) == len(layout) == len(shape):
-        raise said.wrong("layout")
-    dtype = said.text("dtype", "|".join((*SUPPORTED, *INTEGERS, "bool")))
-    earlier = "sample" not in found
-    if earlier and found.keys() & {"relative", "given", "inode"}:
-        raise said.wrong("sample")
-    relative, given, path = (said.place(name) for name in ("relative", "given", "path"))
-    if relative is not None and os.path.isabs(relative):
-        raise said.wrong("relative")
-    has_file = any(place is not None for place in (relative, given, path))
-    hints = None
-    if "inode" in found or "ctime_ns" in found:
-        hints = Hints(*(said.whole(name, 0 if name == "inode" else -LARGEST, LARGEST - 1) for name in _HINTS))
-    return KnownInput(
-        layout=layout, shape=shape, dtype=dtype,
-        size=said.whole("size", 0, LARGEST - 1) if found.get("size") is not None else None,
-        sample=None if earlier else said.text("sample", _HASH),
-        full=said.text("full", _HASH) if "full" in found else None,
-        dataset=said.place("dataset") if has_file else None, relative=relative, given=given, path=path,
-        hints=hints,
-    )  # fmt: skip
-
-
-_HINTS = tuple(one.name for one in fields(Hints))
-
-
 class _InputFields(Fields):
-    """Raises ValueError: the caller knows whether the fields are those of a job or of an output."""
+    """The record of the input named ``path``. Raises ValueError: the caller knows if it is of a job or an output."""
 
     def wrong(self, name: str) -> ValueError:
-        return ValueError(f"{name} is {self.found.get(name)!a:.80}")
+        return ValueError(f"{self.path}: {name} is {self.found.get(name)!a:.80}")
 
-    def place(self, name: str) -> str | None:
+    def parse(self) -> KnownInput:
+        """The inverse of ``KnownInput.record`` and ``attributes``; also reads the formats of earlier versions."""
+        stored, layout = self.found, self.text("layout")
+        shape = self.checked("shape", (list,), lambda shape: all(type(n) is int and 0 < n < LARGEST for n in shape))
+        if not 1 <= len(shape) <= 4:
+            raise self.wrong("shape")
+        if not len(set(layout) & set("bhnd")) == len(layout) == len(shape):
+            raise self.wrong("layout")
+        has_sample = bool(stored.keys() & {"sample", "relative", "given", "inode"})  # these came together
+        places = {name: self._place(name) for name in ("relative", "given", "path")}
+        if os.path.isabs(places["relative"] or ""):
+            raise self.wrong("relative")
+        hints = None
+        if "inode" in stored or "ctime_ns" in stored:
+            times = (self.whole(name, -LARGEST, LARGEST - 1) for name in ("ctime_ns", "mtime_ns"))
+            hints = Hints(self.whole("inode", 0, LARGEST - 1), *times)
+        return KnownInput(
+            layout=layout, shape=tuple(shape), dtype=self.text("dtype", "|".join((*SUPPORTED, *INTEGERS, "bool"))),
+            size=self.whole("size", 0, LARGEST - 1) if stored.get("size") is not None else None,
+            sample=self.text("sample", _HASH) if has_sample else None,
+            full=self.text("full", _HASH) if "full" in stored else None,
+            dataset=self._place("dataset") if any(places.values()) else None, hints=hints, **places,
+        )  # fmt: skip
+
+    def _place(self, name: str) -> str | None:
         """The name of a file or data set; None if the field is missing."""
         return None if self.found.get(name) is None else self.file_name(name, r"[^\0]+")
-
-    def shape(self, name: str) -> tuple[int, ...]:
-        lengths = self.checked(
-            name, (list,), lambda value: all(type(one) is int and 0 < one < LARGEST for one in value)
-        )
-        if not 1 <= len(lengths) <= 4:
-            raise self.wrong(name)
-        return tuple(lengths)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -118,11 +119,10 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     paths = job.paths(folder)
-    while os.path.exists(moved := paths.moved(job.moves + 1)):
-        try:
-            job = _parse_moved(job, read_record(moved))
-        except FileNotFoundError:  # the job has just ended
-            break
+    with suppress(FileNotFoundError):  # the job has just ended
+        while os.path.exists(path := paths.moved(job.moves + 1)):
+            (fields := read_record(path)).text("key", job.key)
+            job = replace(job, **_of_device(fields), moves=job.moves + 1, cpu_lanes=0, cpu_arithmetic="")
     problem, request = upgraded(job.problem, job.inputs), upgraded(job.request, job.inputs)
     return replace(job, problem=problem, request=request, arithmetic=successor_of(job.arithmetic))
 
@@ -141,24 +141,16 @@ def parse_job(fields: Fields) -> JobRecord:
     )  # fmt: skip
 
 
-def _parse_moved(job: JobRecord, fields: Fields) -> JobRecord:
-    fields.text("key", job.key)
-    return replace(job, **_of_device(fields), moves=job.moves + 1, cpu_lanes=0, cpu_arithmetic="")
-
-
 def _of_device(fields: Fields) -> dict[str, Any]:
     """The fields that a move to another device changes."""
+    chosen = fields.within("chosen")
+    chosen.text("cover", "cqs|rectangular")
+    chosen.text("states", f"{MEMORY}|{HOST}|{DISK}")
+    chosen.flag("keys_stay")
+    for name in _COUNTS:
+        chosen.whole(name, 1, _MAX_PARTS)
     return {
         "identity": fields.text("identity", r"[0-9a-f]{1,64}"), "device": fields.text("device", _DEVICE),
-        "arithmetic": fields.text("arithmetic", _ARITHMETIC), "chosen": _chosen(fields.within("chosen")),
+        "arithmetic": fields.text("arithmetic", _ARITHMETIC), "chosen": chosen.found,
         "request": fields.mapping("request"),
     }  # fmt: skip
-
-
-def _chosen(fields: Fields) -> dict[str, Any]:
-    fields.text("cover", "cqs|rectangular")
-    fields.text("states", f"{MEMORY}|{HOST}|{DISK}")
-    fields.flag("keys_stay")
-    for name in _COUNTS:
-        fields.whole(name, 1, _MAX_PARTS)
-    return dict(fields.found)

@@ -12,6 +12,7 @@ import struct
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 from deflate import crc32
@@ -35,18 +36,18 @@ class Extent:
     checksum: int
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """An entry of a journal: ``count`` vectors of ``size_bytes`` bytes each, stored in the journal from ``offset`` on.
+class Entry(NamedTuple):
+    """An entry of a journal: ``vectors`` of ``size_bytes`` bytes each, stored in the journal from ``offset`` on.
 
-    The first belongs at byte ``position`` of the output, the others follow at distances of ``stride`` bytes. A
-    ``count`` of 0 means whole pages that were written to the output, with their ``checksum``.
+    They belong between ``position`` and ``stop`` of the output, at distances of ``stride`` bytes. An entry without
+    vectors stands for whole pages that were written to the output, with their ``checksum``.
     """
 
     position: int
+    stop: int
     size_bytes: int
     stride: int
-    count: int
+    vectors: int
     checksum: int
     offset: int
 
@@ -134,27 +135,26 @@ class PagedFile:
 def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
     """Yield the entries of the committed part of a journal. Raises StorageError if its checksum does not match."""
     checksum = offset = 0
+
+    def read(size_bytes: int) -> bytes:
+        nonlocal checksum, offset
+        data = file.read(size_bytes)
+        checksum, offset = crc32(data, checksum), offset + len(data)
+        if len(data) < size_bytes or offset > extent.size_bytes:
+            raise damaged(path, f"its committed part ends within an entry, at byte {min(offset, extent.size_bytes)}")
+        return data
+
     try:
         with open(path, "rb", buffering=_BUFFER_BYTES) as file:
             while offset < extent.size_bytes:
-                header = file.read(_ENTRY.size)
-                if len(header) < _ENTRY.size:
-                    raise damaged(path, f"it ends at byte {offset}")
-                checksum, offset = crc32(header, checksum), offset + _ENTRY.size
-                position, size_bytes, stride, count, of_pages = _ENTRY.unpack(header)
-                entry = Entry(position, size_bytes, stride, count, of_pages, offset)
-                left = size_bytes * count
-                if left > extent.size_bytes - offset:
-                    raise damaged(path, f"the entry before byte {offset} is longer than what was committed")
-                while left:
-                    piece = file.read(min(left, _BUFFER_BYTES))
-                    if not piece:
-                        raise damaged(path, f"it ends in the entry before byte {offset}")
-                    checksum, offset, left = crc32(piece, checksum), offset + len(piece), left - len(piece)
-                yield entry
+                position, size_bytes, stride, vectors, of_pages = _ENTRY.unpack(read(_ENTRY.size))
+                stop, first = position + stride * max(0, vectors - 1) + size_bytes, offset
+                while left := first + size_bytes * vectors - offset:
+                    read(min(left, _BUFFER_BYTES))
+                yield Entry(position, stop, size_bytes, stride if vectors > 1 else size_bytes, vectors, of_pages, first)
+    except StorageError:
+        raise
     except OSError as error:
-        if isinstance(error, StorageError):
-            raise
         remedy = (" If you have a copy, put it back. ", START_OVER) if isinstance(error, FileNotFoundError) else ()
         raise StorageError(f"{path}: {error.strerror}.", *remedy) from error
     if checksum != extent.checksum:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..engine.schedule import BEGIN, Position
 from ..engine.statefile import Version, Versions
@@ -17,13 +17,12 @@ from .record_file import Fields
 RECENT = 16
 
 
-@dataclass(frozen=True, slots=True)
-class Moment:
+class Moment(NamedTuple):
     """A commit: its time (``time.time()``), and the visible pairs and seconds of computation done until then."""
 
-    at: float
-    pairs: int
-    computed_s: float
+    at: float = 0.0
+    pairs: int = 0
+    computed_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +39,16 @@ class LaneRecord:
     journals: tuple[Extent, ...] = ()
 
     @property
-    def pairs(self) -> int:
-        """The number of visible (query, key) pairs done."""
-        return self.moments[-1].pairs if self.moments else 0
+    def last(self) -> Moment:
+        """The last commit, or zeros."""
+        return self.moments[-1] if self.moments else Moment()
 
     @property
-    def computed_s(self) -> float:
-        """Seconds of computation by all runs of this lane until the last commit."""
-        return self.moments[-1].computed_s if self.moments else 0.0
+    def rate(self) -> float | None:
+        """Pairs per second over the last commits; None if unknown."""
+        first = self.moments[0] if len(self.moments) > 1 else Moment()
+        seconds = self.last.computed_s - first.computed_s
+        return (self.last.pairs - first.pairs) / seconds if seconds > 0 else None
 
     def to_dict(self) -> dict[str, Any]:
         """The fields as ``write_record`` takes them."""
@@ -58,7 +59,7 @@ class LaneRecord:
             "attempt": self.attempt,
             "by": None if self.by is None else asdict(self.by),
             "position": [[p.group, p.task, p.step, p.rows]],
-            "moments": [[m.at, m.pairs, m.computed_s] for m in self.moments],
+            "moments": self.moments,
             "states": [
                 [group, start, v.slot, v.size_bytes, v.rows, v.checksum]
                 for (group, start), v in sorted(self.versions.items())
@@ -78,20 +79,14 @@ def parse_lane_record(fields: Fields, key: str, lane: int) -> LaneRecord:
         if slot > 1 or checksum >= 1 << 32:
             raise fields.wrong("states")
         versions[group, start] = Version(slot, size_bytes, rows, checksum)
-    moments = []
-    for at, pairs, seconds in fields.rows("moments", 3, (int, float)):
-        if type(pairs) is not int:
-            raise fields.wrong("moments")
-        moments.append(Moment(float(at), pairs, float(seconds)))
+    moments = tuple(map(Moment._make, fields.rows("moments", 3, (int, float))))
+    if any(type(moment.pairs) is not int for moment in moments):
+        raise fields.wrong("moments")
+    listed = fields.mapping("journals")
+    extents = Fields({"journals": list(listed.values())}, fields.path).rows("journals", 2)
+    if not all(re.fullmatch(ATTEMPT, name) for name in listed):
+        raise fields.wrong("journals")
     return LaneRecord(
         key, lane, fields.text("attempt", ATTEMPT), ProcessInfo.parse(fields.within("by")), Position(*positions[0]),
-        tuple(moments), versions, _parse_journals(fields),
+        moments, versions, tuple(Extent(name, *extent) for name, extent in zip(listed, extents, strict=True)),
     )  # fmt: skip
-
-
-def _parse_journals(fields: Fields) -> tuple[Extent, ...]:
-    listed: Mapping[str, Any] = fields.mapping("journals")
-    names = Fields({"names": list(listed.values())}, fields.path).rows("names", 2)
-    for name in listed:
-        Fields({"journals": name}, fields.path).text("journals", ATTEMPT)
-    return tuple(Extent(name, size, checksum) for name, (size, checksum) in zip(listed, names, strict=True))

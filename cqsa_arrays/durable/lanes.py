@@ -11,15 +11,13 @@ from ..planner import Plan
 from ..system.disks import sync_directory
 from ..system.errors import ArgumentError
 from ..system.units import counted
-from .attempt import Attempt, link_done, newest_checkpoint, remove_attempts, remove_unneeded_states
+from .attempt import Attempt, newest_checkpoint, remove_attempts, remove_unneeded_states
 from .checkpoint import LaneCheckpoint
 from .ending import JobEnded, require_active
 from .folder import MAX_RETRIES, Listing
-from .open_job import OpenJob
-from .record_file import exists_now
+from .open_job import HeldByOthers, OpenJob
+from .record_file import exists_now, link_once
 from .state_files import attempts_with_states, ended_attempts, successors_of
-from .stop import Stop
-from .waiting import FOR_WORKER, Wait
 
 NO_WORK = RunReport(0.0, 0, 0, 0)
 
@@ -28,16 +26,13 @@ class ClaimLost(Exception):
     """Another process has claimed the lane."""
 
 
-class StaleCheckpoint(Exception):
-    """The files that a checkpoint names are gone, because its writer has committed a newer one."""
-
-
 @dataclass(frozen=True, slots=True)
 class Ended:
     """How a run ended: its report, and a text for each process that computes the rest.
 
     ``lanes`` are those that this process has run to their end. The job is finished unless lanes are ``left``, whether
     others compute them or not. ``plan`` is that of the job, which may not be the one that a new job would get.
+    ``done_pairs`` were committed before the run.
     """
 
     report: RunReport
@@ -45,115 +40,94 @@ class Ended:
     lanes: tuple[int, ...] = ()
     left: int = 0
     plan: Plan | None = None
+    done_pairs: int = 0
 
 
-def run_lanes(opened: OpenJob, stop: Stop, progress: Progress) -> Ended:
+def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
     """Run the lanes of this process's share that no other one runs, one after the other, until none is left."""
     share, own = opened.setup.share, opened.job.lanes_for(opened.plan)
     if share.lane is not None and share.lane not in own:
         expected = f"a number from {own[0]} to {own[-1]}"
         raise ArgumentError("lane", share.lane, expected, "Leave it out for the next one.")
-    ended, wait = Ended(NO_WORK), None
+    mine = {f"lane-{lane}": lane for lane in own if share.lane in (None, lane)}
+    claims = opened.claim_each(lambda listing: [item for item, lane in mine.items() if lane not in listing.done])
+    report, lanes, left = NO_WORK, list[int](), 0
+    others: tuple[str, ...] = ()
     with suppress(JobEnded):  # another process has finished the job
-        while True:
-            listing = opened.list_files()
-            left = [lane for lane in range(opened.plan.lanes) if lane not in listing.done]
-            mine = [lane for lane in left if lane in own and share.lane in (None, lane)]
-            if len(ended.lanes) == share.most_lanes or (not mine and (not left or share.lane is not None)):
-                return replace(ended, left=len(left))
-            if not mine:
-                whose = "processors" if own.start == 0 else "GPUs"
-                return replace(ended, others=(f"{counted(len(left), 'lane')} left for {whose}",), left=len(left))
-            ran = _run_free_lanes(opened, mine, listing, stop, progress, ended)
-            if ran is not None:
-                ended, wait = ran, None
-                continue
-            others = opened.others([f"lane-{lane}" for lane in mine], listing)
-            if others is not None:
-                return replace(ended, others=others, left=len(left))
-            (wait := wait or Wait(opened.setup.name, FOR_WORKER)).sleep()
-    return ended
-
-
-def _run_free_lanes(
-    opened: OpenJob, lanes: list[int], listing: Listing, stop: Stop, progress: Progress, ended: Ended
-) -> Ended | None:
-    """Run those of ``lanes`` that can be claimed, and add them to ``ended``; return None if none can."""
-    found = None
-    for lane in lanes:
-        stop.check()
-        if found is not None and len(found.lanes) == opened.setup.share.most_lanes:
-            break
-        if opened.claims.take(f"lane-{lane}", listing):
-            claim = listing.claims.get(f"lane-{lane}", 0) + 1
-            with suppress(ClaimLost):
-                report, found = _run_lane(opened, lane, claim, stop, progress), found or ended
-                if report is not None:
-                    found = replace(found, report=found.report + report, lanes=(*found.lanes, lane))
-                if not exists_now(opened.paths.done(lane)):
-                    with suppress(JobEnded):  # the others have finished the job since
+        try:
+            while len(lanes) != share.most_lanes and (claimed := next(claims, None)):
+                lane, claim = mine[claimed[0]], claimed[1]
+                with suppress(ClaimLost):
+                    if (of_lane := _run_lane(opened, lane, claim, progress)) is not None:
+                        report += of_lane
+                        lanes.append(lane)
+                    if not exists_now(opened.paths.done(lane)):
                         raise opened.unstable_files_error(lane)
-                    break
-    return found
+        except HeldByOthers as held:
+            others = held.args
+        left = len(set(range(opened.plan.lanes)) - opened.list_files().done)
+    if not others and share.lane is None and len(lanes) != share.most_lanes:
+        others = (f"{counted(left, 'lane')} left for {'GPUs' if own.start else 'processors'}",)
+    return Ended(report, others if left else (), tuple(lanes), left, opened.plan)
 
 
-def _run_lane(opened: OpenJob, lane: int, claim: int, stop: Stop, progress: Progress) -> RunReport | None:
+def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> RunReport | None:
     """Run a lane to its end; return None if another process had done so."""
-    paths = opened.paths
+    paths, plan = opened.paths, opened.plan
     for _ in range(MAX_RETRIES):
         # The first claim of a lane finds no files. Skip the listing, which would cost time quadratic in the lanes.
         # List the ended attempts before the checkpoints: an ended attempt cannot add a newer one after that.
         ended = ended_attempts(paths, lane) if claim > 1 else frozenset()
         listing = opened.list_afresh() if claim > 1 else Listing()
         try:
-            record = newest_checkpoint(paths, opened.plan, lane, listing)
+            record = newest_checkpoint(paths, plan, lane, listing)
             if lane in listing.done:
                 return None
-            if record.position == Schedule.of(opened.plan).end:
-                link_done(paths, lane, listing, record)
-                remove_unneeded_states(paths, opened.plan, lane, attempts_with_states(paths, lane))
+            if record.position == Schedule.of(plan).end:  # its attempt has died before it marked the lane as done
+                number = max(number for attempt, number in listing.checkpoints[lane] if attempt == record.attempt)
+                link_once(paths.checkpoint(lane, record.attempt, number), paths.done(lane))
+                sync_directory(paths.directory)
+                remove_unneeded_states(paths, plan, lane, attempts_with_states(paths, lane))
                 return NO_WORK
-        except FileNotFoundError:  # the lane has a newer checkpoint: list the files again
+        except FileNotFoundError:  # the lane has a newer checkpoint, or is done: list the files again
             continue
         if claim > 1:
             sync_directory(paths.directory)  # other workers' renames may not be on the disk yet; act on them only then
         remove_attempts(
             paths, lane, listing, ended - {record.attempt, *successors_of(paths, lane, record.attempt, ended)}
         )
-        attempt = Attempt(paths, opened.plan, record, claim, ended)
-        with suppress(StaleCheckpoint):
-            return _run_attempt(opened, attempt, claim, stop, progress)
+        with closing(opened.reopen_output()) as output_now:
+            opened.committed_output([record]).check(output_now, plan.chosen.residency.threads, opened.stop.check)
+        with ExitStack() as stack:
+            try:
+                attempt = stack.enter_context(Attempt(paths, plan, record, claim, ended))
+            except OSError:
+                if opened.newest_checkpoint(lane, opened.list_afresh()) == record:
+                    raise
+                continue  # the files that it names are gone, because its writer has committed a newer one
+            return _run_attempt(opened, attempt, progress)
     raise opened.unstable_files_error(lane)
 
 
-def _run_attempt(opened: OpenJob, attempt: Attempt, claim: int, stop: Stop, progress: Progress) -> RunReport:
-    plan, setup, record = opened.plan, opened.setup, attempt.record
-    with closing(opened.reopen_output()) as output_now:
-        opened.committed_output([record]).check(output_now, plan.chosen.residency.threads, stop.check)
+def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunReport:
+    plan, setup, before = opened.plan, opened.setup, attempt.record
 
     def check() -> None:
         setup.watch.check()
         # If this process was not paused, its claim holds, and no other process can have ended the job.
-        require_active(opened.folder, opened.job, opened.output, waits=opened.claims.worker.was_paused)
+        require_active(setup.folder, opened.job, opened.output, waits=opened.claims.worker.was_paused)
         check_mine()
 
     def check_mine() -> None:
-        if not opened.claims.is_mine(f"lane-{record.lane}", claim):
+        if not opened.claims.is_mine(f"lane-{before.lane}", attempt.claim):
             raise ClaimLost
 
-    with ExitStack() as stack:
+    checkpoint = LaneCheckpoint(plan, attempt, opened.output, check, opened.stop)
+    with closing(checkpoint), closing(opened.results(attempt.journal)) as results:
         try:
-            stack.enter_context(attempt)
-        except OSError:
-            if opened.newest_checkpoint(record.lane) == record:
-                raise
-            raise StaleCheckpoint from None
-        checkpoint = stack.enter_context(closing(LaneCheckpoint(plan, attempt, opened.output, check, stop)))
-        results = stack.enter_context(closing(opened.results(attempt.journal)))
-        try:
-            report = run(plan, setup.inputs, results, progress, checkpoint, record.lane)
+            report = run(plan, setup.inputs, results, progress, checkpoint, before.lane)
         except OSError:  # the process that has claimed the lane since may have removed the files
             check_mine()
             raise
-        done = attempt.record.pairs - record.pairs
-    return replace(report, flops=plan.problem.flops * done // max(1, plan.problem.pairs))
+    done_pairs = attempt.record.last.pairs - before.last.pairs
+    return replace(report, flops=plan.problem.flops * done_pairs // max(1, plan.problem.pairs))

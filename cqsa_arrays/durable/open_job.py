@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from ..engine import OutputResults
@@ -11,10 +11,10 @@ from ..planner import Plan
 from ..storage import OutputFile, RawFile
 from ..system.errors import StorageError
 from .attempt import newest_checkpoint_now
-from .claims import Claims, holder, read_worker
+from .claims import Claims, read_claim
 from .committed import CommittedOutput
 from .ending import require_active
-from .folder import JobFolder, JobPaths, Listing
+from .folder import JobPaths, Listing, list_files
 from .job_record import JobRecord
 from .journal import Journal, PagedFile
 from .lane_record import LaneRecord
@@ -23,13 +23,19 @@ from .setup import Setup
 from .stop import Stop
 from .waiting import FOR_WORKER, Wait
 
+_ITEMS = {"lane": "lane {}", "merge": "part {} of the final step", "finish": "the final step"}
+
+
+class HeldByOthers(Exception):
+    """Live workers hold all that is left. Each argument says what one of them computes."""
+
 
 @dataclass(frozen=True, slots=True)
 class OpenJob:
-    """A job that this process works on."""
+    """A job that this process works on, until ``stop`` asks otherwise."""
 
     setup: Setup
-    folder: JobFolder
+    stop: Stop
     paths: JobPaths
     claims: Claims
     output: OutputFile
@@ -39,16 +45,12 @@ class OpenJob:
     def list_files(self) -> Listing:
         """List the files of the job. Raises JobEnded if another process has finished it."""
         with self.detecting_end():
-            return self.paths.list_files()
+            return list_files(self.paths.directory)
 
     def list_afresh(self) -> Listing:
         """Like ``list_files``, but never from the cache of a network file system."""
         refresh_names(self.paths.directory)
         return self.list_files()
-
-    def require_active(self) -> None:
-        """Raise JobEnded if another process has finished the job, StorageError if it was moved or dropped."""
-        require_active(self.folder, self.job, self.output)
 
     @contextmanager
     def detecting_end(self) -> Iterator[None]:
@@ -56,55 +58,47 @@ class OpenJob:
         try:
             yield
         except OSError:
-            self.require_active()
+            require_active(self.setup.folder, self.job, self.output)
             raise
 
-    def claim_next(
-        self, left: Callable[[Listing], list[str]], stop: Stop
-    ) -> tuple[tuple[str, int] | None, tuple[str, ...]]:
-        """Claim the first free item of those that are ``left``; return it with the number of the claim.
+    def claim_each(self, left: Callable[[Listing], list[str]]) -> Iterator[tuple[str, int]]:
+        """Claim the free items that are ``left``, one at a time, and yield each with the number of its claim.
 
-        Return None instead if nothing is left, or if live workers hold the rest, which the second value describes.
+        Ends when none is left. Raises HeldByOthers once all their holders are known to be alive.
         """
-        wait = Wait(self.setup.name, FOR_WORKER)
-        while True:
-            stop.check()
-            listing = self.list_files()
-            if not (items := left(listing)):
-                return None, ()
-            with self.detecting_end():
-                mine = next((item for item in items if self.claims.take(item, listing)), None)
-            if mine is not None:
-                return (mine, listing.claims.get(mine, 0) + 1), ()
-            if (others := self.others(items, listing)) is not None:
-                return None, others
-            wait.sleep()
+        wait = None
+        while items := left(listing := self.list_files()):
+            wait = wait or Wait(self.setup.name, FOR_WORKER)
+            for item in items:  # by one listing: a new one for each would cost time quadratic in the lanes
+                self.stop.check()
+                with self.detecting_end():
+                    claim = self.claims.take(item, listing)
+                if claim:
+                    yield item, claim
+                    wait = None
+            if wait is not None:
+                self._raise_if_held(items, listing)
+                wait.sleep()
 
-    def others(self, items: list[str], listing: Listing) -> tuple[str, ...] | None:
-        """Describe the workers that have claimed all ``items``; None until all of them are known to be alive."""
-        names = {item: holder(self.claims.directory, item, listing.claims.get(item, 1)) for item in items}
-        holders, observer = set(names.values()), self.claims.observer
+    def _raise_if_held(self, items: list[str], listing: Listing) -> None:
+        names = [read_claim(self.paths.directory, item, listing.claims.get(item, 1)).name for item in items]
+        holders, observer = set(names), self.claims.observer
         if self.claims.worker.name in holders or any(map(observer.is_gone, holders)):
-            return None
-        if not all(map(observer.is_known_alive, holders)):
-            return None
-        found = []
-        for item, name in names.items():
-            with suppress(FileNotFoundError):
-                who = read_worker(self.folder.path, name)[0] or "another process"
-                found.append(f"{_described(item)} is computed by {who}")
-        return tuple(found) or None  # they have ended since
+            return
+        if all(map(observer.is_known_alive, holders)):
+            tasks = (_ITEMS[kind].format(number) for kind, _, number in (item.partition("-") for item in items))
+            raise HeldByOthers(*map("{} is computed by {}".format, tasks, map(observer.last_seen, names)))
 
-    def newest_checkpoint(self, lane: int, listing: Listing | None = None) -> LaneRecord:
+    def newest_checkpoint(self, lane: int, listing: Listing) -> LaneRecord:
         """The newest checkpoint of a lane. If it is removed meanwhile, there is a newer one: look again."""
-        found = newest_checkpoint_now(self.paths, self.plan, lane, listing or self.list_afresh(), self.list_afresh)
-        if found is None:
+        record = newest_checkpoint_now(self.paths, self.plan, lane, listing, self.list_afresh)
+        if record is None:
             raise self.unstable_files_error(lane)
-        return found
+        return record
 
     def unstable_files_error(self, lane: int) -> StorageError:
         """Return the error for files that keep changing. Raises JobEnded if that is why."""
-        self.require_active()
+        require_active(self.setup.folder, self.job, self.output)
         return StorageError(
             f"{self.paths.directory}: files of lane {lane} keep changing while they are read. Check the disk."
         )
@@ -121,9 +115,3 @@ class OpenJob:
         """Return the parts of the output that the journals of ``records`` say were committed."""
         extents = (extent for record in records for extent in record.journals)
         return CommittedOutput(extents, self.paths.journal, self.output.place)
-
-
-def _described(item: str) -> str:
-    """Say what the claim of ``item`` stands for."""
-    kind, _, number = item.partition("-")
-    return {"finish": "the final step", "merge": f"part {number} of the final step"}.get(kind, f"lane {number}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import logging
 import os
 import secrets
@@ -12,32 +14,29 @@ from typing import Any
 
 from ..compat import format1
 from ..planner import Plan
-from ..storage import PART_SUFFIX, OutputFile, check_target, remove_leftover
+from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.zarr import output as zarr_output
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
+from . import ending
 from .call_record import unfinished_passes
 from .claims import Claims
-from .ending import JobEnded, raise_no_job, remove_job, remove_other_jobs, require_idle, was_finished, withdraw
-from .folder import JOB_FILE, MAX_RETRIES, JobFolder, JobPaths, list_files, remove_files
+from .ending import JobEnded, remove_other_jobs, was_finished
+from .folder import MAX_RETRIES, JobFolder, JobPaths, list_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
 from .open_job import OpenJob
 from .record_file import damaged, exists_now, link_once, write_record, write_record_once
-from .setup import Setup, mark_of, problem_fields
+from .setup import Setup
 from .state_files import require_space
 from .stop import Stop
 from .versions import record_version
 from .waiting import FOR_WORKER, NameWait, Wait
 
 logger = logging.getLogger("cqsa_arrays")
-
-
-class DirectoryRemoved(Exception):
-    """Another process considered this one gone, and removed the job directory that it was creating."""
 
 
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
@@ -62,40 +61,38 @@ def require_job(folder: JobFolder) -> JobRecord:
     raise StorageError(f"{folder.record} keeps changing while it is read. Check the disk.")
 
 
-def open_job(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop, stack: ExitStack) -> OpenJob:
-    """Open the job in ``folder``, or begin one; ``stack`` closes its output.
+def open_job(setup: Setup, claims: Claims, stop: Stop) -> OpenJob:
+    """Open the job of ``setup``, or begin it. Close its output with ``keep``.
 
     Raises JobEnded if another process has finished it.
     """
-    if folder.is_old:
-        _migrate(setup, folder, stop)
+    if (folder := setup.folder).is_old:
+        _migrate(setup, stop)
+    wait = Wait(setup.out, f"the job to be begun, or for {FOR_WORKER}")
     while True:
         stop.check()
-        job = read_job_record(folder)
-        if job is None and setup.resumes:
-            raise_no_job(folder)
-        if job is None:
-            _begin(setup, folder, claims, stop)
-            continue
-        paths = job.paths(folder)
-        if not _has_output(paths):
-            if not _has_ended(folder, job, stop):
-                continue
-            dropped = os.path.exists(paths.dropped)
-            finished = not dropped and was_finished(setup.out, job) and _is_same(setup, job)
+        if (job := read_job_record(folder)) is None:
+            if setup.resumes:
+                ending.raise_no_job(folder)
+            if claims.take("begin", list_files(folder.path)):
+                _create_job(setup)
+            else:
+                wait.sleep()
+        elif (paths := job.paths(folder)).find_output():
+            return _open_output(setup, job, replace(claims, directory=paths.directory), stop)
+        elif _has_ended(folder, job, stop):
+            finished = not os.path.exists(paths.dropped) and was_finished(setup.out, job) and _is_same(setup, job)
             if finished:
                 setup.mark_published()
-            remove_job(folder, job)
+            ending.remove_job(folder, job)
             if finished:
                 raise JobEnded
-            check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
-            continue
-        return _open_output(setup, folder, job, replace(claims, directory=paths.directory), stack, stop)
+            setup.check_target()
 
 
-def _migrate(setup: Setup, folder: JobFolder, stop: Stop) -> None:
+def _migrate(setup: Setup, stop: Stop) -> None:
     """Migrate a job of format 1, if this call can continue it. Raises JobEnded if its output was published."""
-    with format1.locked(folder, stop) as ledger:
+    with format1.locked(setup.folder, stop) as ledger:
         if ledger is None:
             return
         # Format 1 has recorded neither the instruction set nor today's hashes of the inputs.
@@ -104,14 +101,10 @@ def _migrate(setup: Setup, folder: JobFolder, stop: Stop) -> None:
         job = replace(ledger.job, arithmetic=setup.plan.arithmetic if same_kind else "", inputs=inputs)
         _check_same(setup, job)
         if os.path.exists(ledger.output) or not was_finished(setup.out, job):
-            job.require_scratch(folder)
+            job.require_scratch(setup.folder)
             format1.migrate(ledger, setup, job, setup.adopt_plan(job), stop)
             return
     raise JobEnded
-
-
-def _has_output(paths: JobPaths) -> bool:
-    return any(map(os.path.exists, (paths.output, paths.finished)))
 
 
 def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
@@ -124,7 +117,7 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
         now = read_job_record(folder)
         if now is None or now.key != job.key:
             return True
-        if _has_output(paths):
+        if paths.find_output():
             return False
         stop.check()
         if not wait.goes_on():
@@ -132,28 +125,28 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
     return True
 
 
-def _open_output(
-    setup: Setup, folder: JobFolder, job: JobRecord, claims: Claims, stack: ExitStack, stop: Stop
-) -> OpenJob:
-    job.require_scratch(folder)
+def _open_output(setup: Setup, job: JobRecord, claims: Claims, stop: Stop) -> OpenJob:
+    job.require_scratch(setup.folder)
     # Another process may link the output to its final name at any moment, or was killed after it had done so.
-    overwrite = setup.overwrite or job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job)
-    check_target(setup.out, setup.output.inputs, overwrite=overwrite, of_job=True)
+    setup.check_target(overwrite=job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job))
     _check_same(setup, job)
-    paths, plan = job.paths(folder), _plan_to_resume(setup, folder, job)
+    paths, plan = job.paths(setup.folder), _plan_to_resume(setup, job)
     host_excess = 0 if plan.budget.host_bytes is None else plan.chosen.host_bytes - plan.budget.host_bytes
     if (excess := max(host_excess, plan.memory_bytes - plan.budget.memory_bytes)) > 0:
         logger.warning("in this version, the plan of the job takes %s more than its budget", format_bytes(excess))
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
-        job = _move(setup, folder, job, plan, claims, stop)
+        ending.require_idle(setup.folder, stop, "device", plan.device, claims.worker.name)
+        job = job.moved(plan, setup.request)
+        if not write_record_once(paths.moved(job.moves), job.to_dict()):
+            raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
+        sync_directory(paths.directory)
     # Outputs of format 1 name their inputs by absolute paths and times.
     is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
     output = _reopen_output(setup, job, paths, paths.output)
-    stack.callback(output.keep)
     with suppress(OSError):  # no hard links on this disk, or the link exists
-        os.link(paths.output, folder.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
-    return OpenJob(setup, folder, paths, claims, output, job, plan)
+        os.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
+    return OpenJob(setup, stop, paths, claims, output, job, plan)
 
 
 def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> OutputFile:
@@ -168,41 +161,19 @@ def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> 
         raise
 
 
-def _move(setup: Setup, folder: JobFolder, job: JobRecord, plan: Plan, claims: Claims, stop: Stop) -> JobRecord:
-    """Move the job to the device of ``plan``. Raises ArgumentError while another process works on it."""
-    require_idle(folder, stop, "device", plan.device, claims.worker.name)
-    job, paths = job.moved(plan, setup.request), job.paths(folder)
-    if not write_record_once(paths.moved(job.moves), job.to_dict()):
-        raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
-    sync_directory(paths.directory)
-    return job
-
-
-def _begin(setup: Setup, folder: JobFolder, claims: Claims, stop: Stop) -> None:
-    """Create the job, or wait until another process has done so."""
-    wait = Wait(folder.out, f"the job to be begun, or for {FOR_WORKER}")
-    while not folder.exists:
-        if claims.take("begin", list_files(folder.path)):
-            _create_job(setup, folder)
-            return
-        stop.check()
-        wait.sleep()
-
-
-def _create_job(setup: Setup, folder: JobFolder) -> None:
+def _create_job(setup: Setup) -> None:
     """Create the job directory, then link its record into the folder, which begins the job. Clean up on an error."""
     _check_may_begin(setup)
-    job = _new_job_record(setup)
+    folder, job = setup.folder, _new_job_record(setup)
     paths = job.paths(folder)
     with ExitStack() as undo:
-        undo.callback(withdraw, folder, paths)
+        undo.callback(ending.withdraw, folder, paths)
         try:
-            _create_job_directory(setup, folder, job)
+            if not _create_job_directory(setup, job, paths.directory):
+                return
             remove_leftover(setup.out + PART_SUFFIX)
             if not (remove_other_jobs(folder, paths.directory) and link_once(paths.record, folder.record)):
                 return  # another process has begun the job first
-        except DirectoryRemoved:
-            return
         except FileNotFoundError:
             if os.path.exists(paths.record):
                 raise
@@ -214,52 +185,49 @@ def _create_job(setup: Setup, folder: JobFolder) -> None:
     try:
         _check_may_begin(setup)
     except ArgumentError:  # another job has finished meanwhile, and its output must not be overwritten
-        with suppress(FileNotFoundError):
-            os.rename(paths.output, paths.dropped)
-        remove_job(folder, job)
+        ending.rename_if_present(paths.output, paths.dropped)
+        ending.remove_job(folder, job)
         raise
 
 
 def _check_may_begin(setup: Setup) -> None:
-    check_target(setup.out, setup.output.inputs, overwrite=setup.overwrite, of_job=True)
+    setup.check_target()
     if setup.call:
         setup.call.require_unpublished()
 
 
-def _create_job_directory(setup: Setup, folder: JobFolder, job: JobRecord) -> None:
-    """Create the job directory with its output and record, and sync all of them."""
-    spec, directory = setup.output, folder.job_directory(job.key)
-    new = JobPaths(f"{directory}.new")
-    with ExitStack() as undo:
-        with suppress(FileExistsError):  # the call succeeded, but its reply was lost
-            os.mkdir(new.directory)
-        undo.callback(remove_files, new.directory, JOB_FILE)
-        try:
-            OutputFile.create(
-                setup.out, spec.outputs, attributes={**spec.attributes, "job": job.mark},
-                overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
-            ).keep()  # fmt: skip
-            if zarr_output.is_zarr_name(setup.out):
-                with suppress(FileExistsError):
-                    os.mkdir(new.store)
-            require_space(job.states or new.directory, setup.plan)
-            write_record(new.record, job.to_dict())
-            sync_directory(new.directory)
-            os.rename(new.directory, directory)
-        except OSError:
-            if os.path.isdir(new.directory):
-                raise
-            raise DirectoryRemoved from None
-        undo.pop_all()
+def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
+    """Create and sync it with output and record. Return False if a process that took this one for gone removed it."""
+    spec, new = setup.output, JobPaths(f"{directory}.new")
+    with suppress(FileExistsError):  # the call succeeded, but its reply was lost
+        os.mkdir(new.directory)
+    try:
+        OutputFile.create(
+            setup.out, spec.outputs, attributes={**spec.attributes, "job": job.mark},
+            overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
+        ).keep()  # fmt: skip
+        if zarr_output.is_zarr_name(setup.out):
+            with suppress(FileExistsError):
+                os.mkdir(new.store)
+        require_space(job.states or new.directory, setup.plan)
+        write_record(new.record, job.to_dict())
+        sync_directory(new.directory)
+        os.rename(new.directory, directory)
+    except OSError:
+        if os.path.isdir(new.directory):
+            raise
+        return False
+    return True
 
 
 def _new_job_record(setup: Setup) -> JobRecord:
     plan, known = setup.plan, setup.watch.known
+    # The mark is equal for equal jobs in any folder and at any time.
+    content = json.dumps([plan.identity, {name: one.content for name, one in known.items()}], sort_keys=True)
     return JobRecord(
-        mark=mark_of(plan, known), key=secrets.token_hex(8), package=__version__, identity=plan.identity,
-        device=plan.device, arithmetic=plan.arithmetic, lanes=plan.lanes, chosen=choice(plan),
-        problem=problem_fields(plan.problem, setup.output.layout),
-        inputs={name: one.record for name, one in known.items()}, request=dict(setup.request),
+        mark=hashlib.sha256(content.encode()).hexdigest()[:16], key=secrets.token_hex(8), package=__version__,
+        identity=plan.identity, device=plan.device, arithmetic=plan.arithmetic, lanes=plan.lanes, chosen=choice(plan),
+        problem=setup.problem, inputs={name: one.record for name, one in known.items()}, request=dict(setup.request),
         states=os.path.abspath(setup.scratch) if setup.scratch else "", overwrite=setup.overwrite,
         pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(), cpu_lanes=plan.cpu_lanes,
         cpu_arithmetic=plan.cpu_arithmetic, deal=plan.deal,
@@ -277,7 +245,7 @@ def _is_same(setup: Setup, job: JobRecord) -> bool:
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
-    problem = problem_fields(setup.plan.problem, setup.output.layout)
+    problem = setup.problem
     # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
     # The same goes for the pairs that are skipped.
     check_same_problem(_without_fingerprint(problem), _without_fingerprint(job.problem), setup.name)
@@ -310,7 +278,7 @@ def other_device_error(out: str, device: str, found: str, expected: str) -> Argu
 
 
 def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) -> None:
-    """Raise ArgumentError unless the ``problem_fields`` of a call are those of the unfinished job of ``out``."""
+    """Raise ArgumentError unless the ``Setup.problem`` of a call is that of the unfinished job of ``out``."""
     for name in {"reduction": None, **asked, **stored}:
         now, before = asked.get(name), stored.get(name)
         if now != before:
@@ -328,7 +296,7 @@ def _shown(value: object) -> str:
     return " ".join(str(part) for part in value) if isinstance(value, list) else str(value)
 
 
-def _plan_to_resume(setup: Setup, folder: JobFolder, job: JobRecord) -> Plan:
+def _plan_to_resume(setup: Setup, job: JobRecord) -> Plan:
     """The plan to resume the job with: this call's plan if it is the same, else one that adopts the job's choices."""
     if setup.plan.identity == job.identity and setup.plan.chosen.states == job.chosen["states"]:
         return setup.plan
@@ -337,7 +305,7 @@ def _plan_to_resume(setup: Setup, folder: JobFolder, job: JobRecord) -> Plan:
     except ArgumentError:
         raise
     except (KeyError, TypeError, ValueError, ZeroDivisionError) as error:
-        raise damaged(folder.record, f"its plan is incomplete ({error!r})") from error
+        raise damaged(setup.folder.record, f"its plan is incomplete ({error!r})") from error
     where = f" on {plan.device}: results may differ in the last bits from here on"
     moved = "" if job.uses_device_of(plan) else where
     logger.info("resuming with the plan that the job was begun with%s", moved)

@@ -112,6 +112,12 @@ def gone_or_failed(path: str, error: OSError) -> OSError:
     return StorageError(f"{path}: {error.strerror}.")
 
 
+def failed(path: str, error: OSError) -> StorageError:
+    """The error for a file or folder of a job that cannot be used."""
+    remedy = (" ", START_OVER) if isinstance(error, FileNotFoundError) else ()
+    return StorageError(f"{path}: {error.strerror}. The job keeps its files there.", *remedy)
+
+
 def damaged(path: str, what: str) -> StorageError:
     """The error for an invalid record."""
     return StorageError(f"{path}: damaged: {what}. The job cannot be resumed. ", START_OVER)

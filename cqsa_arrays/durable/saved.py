@@ -26,8 +26,8 @@ from ..storage import OutputFile, Rows, copy_elements
 from .attempt import newest_checkpoint
 from .claims import Observer
 from .committed import CommittedOutput
-from .ending import live_workers, was_finished
-from .folder import JobFolder, JobPaths, Listing
+from .ending import was_finished
+from .folder import JobFolder, JobPaths, Listing, list_files
 from .job_record import JobRecord
 from .lane_record import LaneRecord
 from .opening import require_job
@@ -106,7 +106,7 @@ class SavedJob:
 
     def look(self) -> Listing:
         """List the commits of the job. Raises FileNotFoundError if it has ended."""
-        return self.ledger.listing() if self.ledger else self.paths.list_files()
+        return self.ledger.listing() if self.ledger else list_files(self.paths.directory)
 
     def lane(self, number: int, listing: Listing | None = None) -> SavedLane:
         """The last commit of a lane, by this ``listing`` or a new one.
@@ -119,26 +119,22 @@ class SavedJob:
         else:
             record = newest_checkpoint(self.paths, self.plan, number, listing or self.look())
             states = partial(open_states, self.paths.states(number, record.attempt), self.plan, number)
-        places = (*_finished_places(self.plan, record), *_unfinished_places(self.plan, record, number))
+        places = (*_finished_places(self.plan, record), *_unfinished_places(self.plan, record))
         return SavedLane(states, self.plan, record, places)
 
     def rows(self, record: LaneRecord, spec: OutputSpec) -> tuple[OutputFile, list[SavedRows]]:
-        """The rows of the outputs that a lane has written. Close the returned file with ``keep``."""
-        output = spec.reopen(self.folder.out, self.fact.mark, self._output(), write=False)
+        """The rows of the outputs that a lane has written. Close the returned file with ``keep``.
+
+        Raises FileNotFoundError if it is published already.
+        """
+        if (path := self.ledger.output if self.ledger else self.paths.find_output()) is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.paths.output)
+        output = spec.reopen(self.folder.out, self.fact.mark, path, write=False)
         with ExitStack() as undo:
             undo.callback(output.keep)
             pages = CommittedOutput(record.journals, self.paths.journal, output.place)
             undo.pop_all()
         return output, [SavedRows(output, rows, pages) for rows in output.data_sets]
-
-    def _output(self) -> str:
-        """The current path of the unfinished output. Raises FileNotFoundError if it is published already."""
-        if self.ledger:
-            return self.ledger.output
-        for path in (self.paths.output, self.paths.finished):
-            if os.path.exists(path):
-                return path
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.paths.output)
 
     @property
     def is_ending(self) -> bool:
@@ -153,7 +149,7 @@ class SavedJob:
     @property
     def is_worked_on(self) -> bool:
         """Whether a process may be working on the job, by a single look that does not wait."""
-        return any(live_workers(self.folder, Observer(self.folder.path)))
+        return bool(Observer(self.folder).live_workers())
 
 
 def _finished_places(plan: Plan, record: LaneRecord) -> Iterator[Place]:
@@ -169,36 +165,22 @@ def _finished_places(plan: Plan, record: LaneRecord) -> Iterator[Place]:
                 yield Place(group, rows, rows, everything, finished=True)
 
 
-def _unfinished_places(plan: Plan, record: LaneRecord, lane: int) -> Iterator[Place]:
+def _unfinished_places(plan: Plan, record: LaneRecord) -> Iterator[Place]:
     """The rows with a saved state, and the keys that they have seen, found by replaying the schedule up to now."""
-    order = Schedule.of(plan, lane)
-    by_group: dict[int, set[int]] = {}
-    for number, start in record.versions:
-        by_group.setdefault(number, set()).add(start)
-    for number, saved in sorted(by_group.items()):
-        group = plan.groups[number]
-        tiles = plan.cover_name == "rectangular"
-        begin = Position(group.index, record.position.task if tiles else 0)
-        seen: dict[Range, list[Range]] = {}
-        more: tuple[Range, Range, tuple[Range, ...]] | None = None  # of the partly done step
-        for work in takewhile(lambda w: w.position < record.position, order.works(begin)):
-            if work.position.group != group.index:
+    order, now = Schedule.of(plan, record.lane), record.position
+    for number in sorted({number for number, _ in record.versions}):
+        group, seen = plan.groups[number], dict[Range, list[Range]]()
+        for work in order.works(Position(number, now.task if plan.cover_name == "rectangular" else 0)):
+            if work.position >= now or work.position.group != number:
                 break
-            if work.step is None:
+            if work.step is None or (number, (chunk := work.step.queries).start) not in record.versions:
                 continue
-            done = record.position
-            if done.rows and work.position == replace(done, rows=work.position.rows):
-                split = work.step.queries.start + done.rows
-                more = work.step.queries, Range(work.step.queries.start, split), work.step.keys
-            else:
-                seen.setdefault(work.step.queries, []).extend(work.step.keys)
-        if more is not None:
-            chunk, rows, keys = more
-            before = tuple(seen.pop(chunk, []))
-            if chunk.start in saved:
-                yield Place(group, chunk, rows, (*before, *keys), finished=False)
+            if now.rows and work.position == replace(now, rows=work.position.rows):  # the last step is partly done
+                before, split = tuple(seen.pop(chunk, ())), chunk.start + now.rows
+                yield Place(group, chunk, Range(chunk.start, split), (*before, *work.step.keys), finished=False)
                 if before:
-                    yield Place(group, chunk, Range(rows.stop, chunk.stop), before, finished=False)
-        for chunk, found in seen.items():
-            if chunk.start in saved:
-                yield Place(group, chunk, chunk, tuple(found), finished=False)
+                    yield Place(group, chunk, Range(split, chunk.stop), before, finished=False)
+            else:
+                seen.setdefault(chunk, []).extend(work.step.keys)
+        for chunk, keys in seen.items():
+            yield Place(group, chunk, chunk, tuple(keys), finished=False)

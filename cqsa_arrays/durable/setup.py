@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
 
 from ..engine import Inputs, Progress
-from ..planner import Plan, Problem
-from ..storage import Layout, Output, OutputFile
+from ..planner import Plan
+from ..storage import Layout, Output, OutputFile, check_target
 from ..system.errors import DeviceMemoryError
-from .inputs import KnownInput
+from .call_record import PassesRecord
+from .folder import JobFolder
 from .job_record import JobRecord
 from .watch import InputWatch
 
@@ -36,7 +34,7 @@ class Share:
     """What a process computes of a job: at most ``most_lanes`` lanes, or ``lane`` alone. None: all that are free.
 
     If no lane is left, it ``finishes`` the output, maybe together with others. ``has_siblings``: other threads of this
-    process work on the same job.
+    process work on the same job, and share its progress display.
     """
 
     most_lanes: int | None = None
@@ -47,15 +45,6 @@ class Share:
 
 # Begin the job if necessary, and compute nothing.
 BEGIN = Share(most_lanes=0, finishes=False)
-
-
-class WholeCall(Protocol):
-    """What a job needs of the call of which it is a pass; see ``call_record.PassesRecord``."""
-
-    @property
-    def out(self) -> str: ...
-    def require_unpublished(self) -> None: ...
-    def mark_published(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,31 +75,34 @@ class Setup:
     progress: Callable[[int], Progress]
     lanes: int = 1
     share: Share = Share()
-    call: WholeCall | None = None
+    call: PassesRecord | None = None
 
     @property
     def name(self) -> str:
         """The output by which users know the job."""
         return self.call.out if self.call else self.out
 
+    @property
+    def folder(self) -> JobFolder:
+        return JobFolder(self.out)
+
+    @property
+    def problem(self) -> dict[str, object]:
+        """The properties that must be the same to resume a job, by name."""
+        problem = self.plan.problem
+        return {
+            **{name: [list(operand.shape), operand.dtype] for name, operand in problem.named.items()},
+            "dtype": problem.result.dtype,
+            **problem.facts,
+            "layout": self.output.layout.name,
+            **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
+        }
+
+    def check_target(self, *, overwrite: bool = False) -> None:
+        """Raise ArgumentError if the output may not be created; ``overwrite``: even if the caller has not said so."""
+        check_target(self.out, self.output.inputs, overwrite=self.overwrite or overwrite, of_job=True)
+
     def mark_published(self) -> None:
         """Tell the call that this job has published its output, if it is the last pass."""
         if self.call and self.call.out == self.out:
             self.call.mark_published()
-
-
-def problem_fields(problem: Problem, layout: Layout) -> dict[str, object]:
-    """The properties that must be the same to resume a job, by name."""
-    return {
-        **{name: [list(operand.shape), operand.dtype] for name, operand in problem.named.items()},
-        "dtype": problem.result.dtype,
-        **problem.facts,
-        "layout": layout.name,
-        **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
-    }
-
-
-def mark_of(plan: Plan, inputs: Mapping[str, KnownInput]) -> str:
-    """A hash of plan and input contents. It is equal for equal jobs in any folder and at any time."""
-    contents = {name: one.content for name, one in inputs.items()}
-    return hashlib.sha256(json.dumps([plan.identity, contents], sort_keys=True).encode()).hexdigest()[:16]

@@ -17,7 +17,7 @@ from ..system.disks import remove_if_present
 from ..system.errors import START_OVER, StorageError
 from ..system.units import format_bytes
 from ..system.wording import Choice
-from .claims import writes_no_more
+from .claims import read_claim
 from .folder import ATTEMPT, STATES, JobPaths
 from .record_file import create_own
 
@@ -80,12 +80,16 @@ def attempts_with_states(paths: JobPaths, lane: int) -> list[str]:
 
 
 def ended_attempts(paths: JobPaths, lane: int) -> frozenset[str]:
-    """The attempts whose states are no longer written: they closed their file, or their process is certainly dead."""
+    """The attempts whose states are no longer written: they closed their file, or their process is certainly dead.
+
+    Another mount of a network file system has a cache of its own, which may send pages long after their writer's death.
+    """
 
     def is_over(attempt: str) -> bool:
         if os.path.exists(f"{paths.states(lane, attempt)}.over"):
             return True
-        return writes_no_more(paths.directory, f"lane-{lane}", int(attempt.partition("-")[0]))
+        claim = read_claim(paths.directory, f"lane-{lane}", int(attempt.partition("-")[0]))
+        return claim.process is not None and claim.process.is_dead and claim.mount == os.stat(paths.directory).st_dev
 
     return frozenset(filter(is_over, attempts_with_states(paths, lane)))
 

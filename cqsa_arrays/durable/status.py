@@ -15,13 +15,13 @@ from ..storage import describe, target_of
 from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
 from ..system.tables import html_table
 from ..system.units import format_seconds
+from ..system.wording import Call, Choice, Phrase
 from .attempt import newest_checkpoint_now
-from .call_record import PassesRecord
-from .claims import BEAT_S, Observer, ProcessInfo, claimed_by, holder, read_worker
+from .call_record import PassesRecord, unfinished_passes
+from .claims import BEAT_S, Observer, WorkerFile, read_claim
 from .ending import was_finished
-from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing
-from .job_record import JobRecord
-from .lane_record import LaneRecord, Moment
+from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing, list_files
+from .lane_record import LaneRecord
 from .opening import require_job
 from .waiting import POLL_S
 
@@ -172,100 +172,114 @@ class JobStatus:
         return f"{(lane.pairs or 0) / max(1, self.pairs):.2%} of the job", ago, who
 
 
-def status(out: str) -> JobStatus:
-    """Return the status of the job of ``out``, whose folder still exists. Writes nothing.
+def call_status(out: str) -> JobStatus:
+    """Return the status of the call that writes ``out``, or has written it. Writes nothing.
 
-    Raises ArgumentError if there is no job, StorageError if it cannot be read.
+    Raises ArgumentError if there is none, StorageError if its files cannot be read.
     """
     folder = JobFolder(out := target_of(out))
+    while True:  # another process may start or finish the job between these checks
+        if (passes := unfinished_passes(out)) is not None:
+            return _passes_status(passes)
+        if (unfinished := _job_status(folder)) is not None:
+            return unfinished
+        if os.path.exists(out):
+            return finished_status(out)
+        folder.require()  # says what is missing
+
+
+def require_finished(out: str) -> None:
+    """Raise ArgumentError, with the progress, if ``out`` does not exist yet because its job is unfinished."""
+    if os.path.lexists(out):
+        return
+    if (passes := unfinished_passes(out := target_of(out))) is None and not JobFolder(out).exists:
+        return
+    partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
+    remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
+    if passes:
+        remedy = Phrase.of("Finish it with ", Call("resume", out), ".")
+    found = f"{out}, whose job is unfinished: {call_status(out).share:.2%} done"
+    raise ArgumentError("path", found, "a finished output", remedy)
+
+
+def status(out: str) -> JobStatus:
+    """Return the status of the job of ``out``, whose folder still exists. Raises as ``call_status`` does."""
+    folder = JobFolder(target_of(out))
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):  # the job has committed or ended meanwhile: look again
-            ledger = format1.unmigrated(folder)
-            job = ledger.job if ledger else require_job(folder)
-            paths = job.paths(folder)
-            begun = any(map(os.path.exists, (ledger.output if ledger else paths.output, paths.finished)))
-            if not begun and was_finished(out, job):  # its run was killed before it removed the folder
-                return finished_status(out)
-            return _status(out, folder, job, ledger)
+            return _read_status(folder)
     if not folder.is_old and not folder.directories():
         raise StorageError(f"{folder.path}: the directory with the job's files is gone. ", START_OVER)
     raise StorageError(f"{folder.path}: files of the job keep changing while they are read. Check the disk.")
 
 
-def _status(out: str, folder: JobFolder, job: JobRecord, ledger: format1.Ledger | None) -> JobStatus:
+def _job_status(folder: JobFolder) -> JobStatus | None:
+    """Like ``status``, but None if the job is not begun, or has ended."""
+    try:
+        return status(folder.out) if folder.exists else None
+    except (ArgumentError, StorageError):
+        if folder.exists:
+            raise
+        return None
+
+
+def _read_status(folder: JobFolder) -> JobStatus:
+    ledger = format1.unmigrated(folder)
+    job = ledger.job if ledger else require_job(folder)
     paths = job.paths(folder)
-    listing = ledger.listing() if ledger else paths.list_files()
+    if not (paths.find_output() or (ledger and os.path.exists(ledger.output))) and was_finished(folder.out, job):
+        return finished_status(folder.out)  # its run was killed before it removed the folder
+    listing = ledger.listing() if ledger else list_files(paths.directory)
 
     def list_later() -> Listing:
         time.sleep(POLL_S)  # a cached listing must expire: refreshing it would be a write
-        return paths.list_files()
+        return list_files(paths.directory)
 
-    records = [
-        (ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, listing, list_later))
-        if lane in listing.done or lane in listing.checkpoints
-        else None
+    records = {
+        lane: ledger.checkpoint(lane) if ledger else newest_checkpoint_now(paths, None, lane, listing, list_later)
         for lane in range(job.lanes)
-    ]
+        if lane in listing.done or lane in listing.checkpoints
+    }
     runners = _runners(folder, paths, listing)
-    lanes = tuple(_lane(lane, record, paths, listing, runners) for lane, record in enumerate(records))
+    lanes = [_lane(records.get(lane) or LaneRecord("", lane), paths, listing, runners) for lane in range(job.lanes)]
     # Rates add up only for lanes that run at the same time.
     rates = [lane.rate for lane in lanes if lane.running and lane.rate is not None]
     rate = sum(rates) if rates else max((lane.rate for lane in lanes if lane.rate is not None), default=None)
-    known_records = [record for record in records if record is not None]
-    done, computed = sum(r.pairs for r in known_records), sum(r.computed_s for r in known_records)
-    left = None if not rate else (job.pairs - done) / rate
-    state = "running" if runners else "stopped"
-    finishing = {str(who or "another process") for what, who in runners.items() if not what.startswith("lane-")}
+    done, computed_s = sum(lane.pairs or 0 for lane in lanes), sum(lane.computed_s or 0.0 for lane in lanes)
+    finishing = {str(worker) for what, worker in runners.items() if not what.startswith("lane-")}
     return JobStatus(
-        out, state, job.pairs, done, job.flops, rate, left, computed, job.begun, job.device, lanes,
+        folder.out, "running" if runners else "stopped", job.pairs, done, job.flops, rate,
+        (job.pairs - done) / rate if rate else None, computed_s, job.begun, job.device, tuple(lanes),
         tuple(sorted(finishing)),
     )  # fmt: skip
 
 
-def _lane(
-    lane: int, record: LaneRecord | None, paths: JobPaths, listing: Listing, runners: dict[str, ProcessInfo | None]
-) -> LaneStatus:
-    what, done = f"lane-{lane}", lane in listing.done
-    running, who, left_by = what in runners, runners.get(what), None
-    if what in listing.claims and not (done or running):
-        left_by = str(claimed_by(paths.directory, what, listing.claims[what]) or "a process")
+def _lane(record: LaneRecord, paths: JobPaths, listing: Listing, runners: dict[str, WorkerFile]) -> LaneStatus:
+    what, done, left_by = f"lane-{record.lane}", record.lane in listing.done, None
+    if (worker := runners.get(what)) is None and what in listing.claims and not done:
+        left_by = str(read_claim(paths.directory, what, listing.claims[what]).process or "a process")
     return LaneStatus(
-        lane, record.pairs if record else 0, record.computed_s if record else 0.0, done,
-        str(who or "another process") if running else None, who.since if who else None,
-        record.moments[-1].at if record and record.moments else None, _rate(record.moments if record else ()), left_by,
+        record.lane, record.last.pairs, record.last.computed_s, done, str(worker) if worker else None,
+        worker.process.since if worker and worker.process else None, record.last.at or None, record.rate, left_by,
     )  # fmt: skip
 
 
-def _runners(folder: JobFolder, paths: JobPaths, listing: Listing) -> dict[str, ProcessInfo | None]:
-    """The live processes by claimed item. One on another machine is live if its counter changes within seconds."""
-    observer, until = Observer(folder.path), time.monotonic() + 2 * BEAT_S
-    claimed = {
-        what: holder(paths.directory, what, number)
-        for what, number in listing.claims.items()
-        if not _is_done(what, listing)
-    }
-    unknown, found = set(claimed.values()), dict[str, ProcessInfo | None]()
+def _runners(folder: JobFolder, paths: JobPaths, listing: Listing) -> dict[str, WorkerFile]:
+    """The live workers by claimed item. One on another machine is live if its counter changes within seconds."""
+    observer, until = Observer(folder), time.monotonic() + 2 * BEAT_S
+    done = {"begin", *(f"lane-{lane}" for lane in listing.done), *(f"merge-{part}" for part in listing.merged)}
+    claims = {what: read_claim(paths.directory, what, listing.claims[what]) for what in listing.claims.keys() - done}
+    unknown, live = {claim.name for claim in claims.values()}, set[str]()
     while unknown:
-        for name in tuple(unknown):
-            if observer.is_gone(name):
-                unknown.discard(name)
-                continue
-            with suppress(FileNotFoundError):
-                who = read_worker(folder.path, name)[0]
-                if observer.is_known_alive(name) or (who is not None and who.is_local):
-                    unknown.discard(name)
-                    found[name] = who
-        if not unknown or time.monotonic() > until:
+        unknown = {name for name in unknown if not observer.is_gone(name)}
+        for name in unknown:
+            process = observer.last_seen(name).process
+            if observer.is_known_alive(name) or (process is not None and process.is_local):
+                live.add(name)
+        if not (unknown := unknown - live) or time.monotonic() > until:
             break
         time.sleep(POLL_S)
-    return {what: found[name] for what, name in claimed.items() if name in found}
-
-
-def _is_done(what: str, listing: Listing) -> bool:
-    """Whether the claimed item ``what`` is done, or is nothing that is computed."""
-    kind, _, number = what.partition("-")
-    done = {"lane": listing.done, "merge": listing.merged}.get(kind)
-    return kind != "finish" if done is None else int(number) in done
+    return {what: observer.last_seen(claim.name) for what, claim in claims.items() if claim.name in live}
 
 
 def finished_status(out: str) -> JobStatus:
@@ -289,27 +303,13 @@ def finished_status(out: str) -> JobStatus:
     return JobStatus(out, "finished", pairs, pairs, flops, None, None, None, None, device, done)
 
 
-def _rate(moments: tuple[Moment, ...]) -> float | None:
-    """Pairs per second over the last commits; None if unknown."""
-    if not moments:
-        return None
-    first = moments[0] if len(moments) > 1 else Moment(0.0, 0, 0.0)
-    seconds = moments[-1].computed_s - first.computed_s
-    return (moments[-1].pairs - first.pairs) / seconds if seconds > 0 else None
-
-
-def passes_status(record: PassesRecord) -> JobStatus:
+def _passes_status(record: PassesRecord) -> JobStatus:
     """Return the progress of all passes, with the lanes and the rate of the current one."""
     number = record.current_pass
-    path, size = record.outputs[number], record.sizes[number]
-    current = JobStatus(path, "stopped", 0, 0, 0, None, None, 0.0, None, str(record.request.get("device")), ())
-    try:
-        current = status(path)
-    except (ArgumentError, StorageError):  # not begun, or just finished
-        if JobFolder(path).exists:
-            raise
+    path, size, device = record.outputs[number], record.sizes[number], str(record.request.get("device"))
+    current = _job_status(JobFolder(path)) or JobStatus(path, "stopped", 0, 0, 0, None, None, 0.0, None, device, ())
     if path != record.out and os.path.exists(path):
-        return passes_status(record)
+        return _passes_status(record)
     pairs, flops, _ = map(sum, zip(*record.sizes, strict=True))
     done, left_s = sum(one.pairs for one in record.sizes[:number]), current.left_s
     done += current.done_pairs * size.pairs // max(1, current.pairs)  # a pass that skips has fewer than were planned

@@ -4,45 +4,19 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import closing
 from dataclasses import replace
 
-from ..engine import Progress
 from ..system.errors import DeviceMemoryError, JobStopped
-from .folder import JobFolder
 from .lanes import Ended
 from .running import begin_smaller, run_durable
 from .setup import BEGIN, Setup, Share
 from .stop import Stop
 
 logger = logging.getLogger("cqsa_arrays")
-
-
-class _OneBar:
-    """The progress bar of several workers: the first one makes it, and ``end`` closes it."""
-
-    def __init__(self, make: Callable[[int], Progress]) -> None:
-        self._make, self._lock = make, threading.Lock()
-        self._bar: Progress | None = None
-
-    def join(self, done_pairs: int) -> Progress:
-        with self._lock:
-            self._bar = self._bar or self._make(done_pairs)
-        return self
-
-    def advance(self, pairs: int) -> None:
-        if self._bar is not None:
-            self._bar.advance(pairs)
-
-    def close(self) -> None:
-        """Nothing to do: others still use it."""
-
-    def end(self) -> None:
-        if self._bar is not None:
-            self._bar.close()
 
 
 def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
@@ -53,15 +27,17 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
     first, start = setups[0], time.monotonic()
     # Once: begin the job, discard an old one, or move it to these devices.
     begun = run_durable(replace(first, share=BEGIN), stop)
-    if not begun.left and not os.path.isdir(JobFolder(first.out).path):
+    if not begun.left and not os.path.isdir(first.folder.path):
         return begun
     if 0 < begun.left < len(setups):
         logger.warning("only %d of %d GPUs compute: the job has too few unfinished lanes", begun.left, len(setups))
-    before = first.inputs.bytes_read
-    bar, whole = _OneBar(first.progress), Share(has_siblings=True)
-    workers = [replace(one, progress=bar.join, share=whole, restart=False, moves=False, resumes=True) for one in setups]
-    try:
-        reports, errors = [begun.report], list[BaseException]()
+    before, share = first.inputs.bytes_read, Share(has_siblings=True)
+    reports, errors = [begun.report], list[BaseException]()
+    with closing(first.progress(begun.done_pairs)) as bar:
+        workers = [
+            replace(one, progress=lambda _: bar, share=share, restart=False, moves=False, resumes=True)
+            for one in setups
+        ]
         while True:
             ended, failed = _run_each(workers, stop)
             reports += [one.report for one in ended]
@@ -70,8 +46,6 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
             finished = any(not one.others and not one.left for one in ended)
             if finished or not failed or not workers:
                 break  # else the others have not waited for what has failed: they take it over
-    finally:
-        bar.end()
     if stopped := [error for error in errors if isinstance(error, JobStopped)]:
         raise stopped[0]
     if errors and not finished:

@@ -95,7 +95,8 @@ def test_killed_where_passes_begin_and_end(cli):
     expected = digest()
     os.remove("out.h5")
     calls = system_calls(BACKWARD, ("mkdir", "link", "rename", "replace", "rmdir"))
-    steps = [one for one in calls if "durable/call_record" in one.site or ("ending" in one.site and one.name == "link")]
+    of_ends = [one for one in calls if "ending" in one.site and (one.name == "link" or "resumable/work" in one.site)]
+    steps = [one for one in calls if "durable/call_record" in one.site or one in of_ends]
     assert len(steps) >= 9
     for step in steps:
         assert run(BACKWARD, step.replaced_by(killed_after)) == -signal.SIGKILL, step

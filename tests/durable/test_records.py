@@ -19,6 +19,7 @@ from support.cases.durable_cases import CASES, KilledAtCommit, command, make, ru
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import attempt, claims, record_file
+from cqsa_arrays.durable.folder import JobFolder
 
 ABSOLUTE = "stands for the absolute path of a file that is not the job's"
 ODD = [
@@ -135,7 +136,7 @@ def test_a_file_that_is_removed_while_it_is_read_is_gone_and_not_damaged(here, m
         monkeypatch.setattr(module, "open", gone, raising=False)
     with pytest.raises(FileNotFoundError):
         record_file.read_record("out.h5.job/job")
-    assert claims.Observer("out.h5.job").is_gone("01234567")
+    assert claims.Observer(JobFolder("out.h5")).is_gone("01234567")
 
 
 def test_the_name_of_states_is_on_the_disk_before_a_checkpoint_names_them(here, monkeypatch) -> None:

@@ -32,7 +32,7 @@ from support.cases.fault_cases import CASE, broken, goes_on
 from support.disks.nfs_like import Habits, mounted, why_not
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import claims, lanes, opening, running
+from cqsa_arrays.durable import claims, lanes, running, setup
 from cqsa_arrays.durable.ending import remove_other_jobs
 from cqsa_arrays.durable.folder import JobFolder
 from cqsa_arrays.engine.statefile import StateFile
@@ -144,14 +144,14 @@ def test_a_worker_goes_on_after_others_have_taken_it_for_gone(begun) -> None:
 
 def test_the_output_may_be_published_while_a_worker_checks_its_name(begun) -> None:
     def overtaken() -> None:
-        usual = opening.check_target
+        usual = setup.check_target
 
         def check_target(*arguments, **named):
-            opening.check_target, running.remove_job = usual, lambda *_: None
+            setup.check_target, running.remove_job = usual, lambda *_: None
             assert elsewhere(Path.cwd(), command(CASE)) == 0
             usual(*arguments, **named)
 
-        opening.check_target = check_target
+        setup.check_target = check_target
 
     assert run(command(CASE), overtaken) == 0, log()
     assert digest() == begun

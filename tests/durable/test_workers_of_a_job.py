@@ -63,20 +63,20 @@ def another(folder: JobFolder, name: str = "0000abcd", **facts) -> Path:
 
 def test_a_claim_is_taken_once_and_free_when_its_worker_ends(folder) -> None:
     with Worker(folder) as one:
-        mine = Claims(folder.path, one, Observer(folder.path))
+        mine = Claims(folder.path, one, Observer(folder))
         assert mine.take("lane-0", list_files(folder.path))
         with Worker(folder) as two:
-            theirs = Claims(folder.path, two, Observer(folder.path))
+            theirs = Claims(folder.path, two, Observer(folder))
             assert not theirs.take("lane-0", list_files(folder.path))
             assert theirs.take("lane-1", list_files(folder.path))
             assert mine.is_mine("lane-0", 1)
         assert mine.take("lane-1", list_files(folder.path))
-        assert claims.holder(folder.path, "lane-1", 2) == one.name
+        assert claims.read_claim(folder.path, "lane-1", 2).name == one.name
 
 
 def test_a_worker_is_gone_when_its_counter_stands_still_by_the_clock_of_who_looks(folder) -> None:
     now = [0.0]
-    path, watch = another(folder), Observer(folder.path, lambda: now[0])
+    path, watch = another(folder), Observer(folder, lambda: now[0])
     assert not watch.is_gone("0000abcd")
     now[0] = STALE_S - 1
     assert not watch.is_gone("0000abcd")
@@ -89,23 +89,23 @@ def test_a_worker_is_gone_when_its_counter_stands_still_by_the_clock_of_who_look
     now[0] += 2
     assert watch.is_gone("0000abcd")
     path.unlink()
-    assert Observer(folder.path).is_gone("0000abcd")
+    assert Observer(folder).is_gone("0000abcd")
 
 
 def test_a_process_of_this_machine_that_is_no_more_is_gone_at_once(folder) -> None:
     me = this_process()
     another(folder, machine=me.machine, pid=me.pid, started=me.started)
-    assert not Observer(folder.path).is_gone("0000abcd")
+    assert not Observer(folder).is_gone("0000abcd")
     another(folder, machine=me.machine, pid=me.pid, started=me.started + 1)  # its number was used again
-    assert Observer(folder.path).is_gone("0000abcd")
+    assert Observer(folder).is_gone("0000abcd")
 
 
 def test_a_worker_that_could_not_read_its_own_start_is_dead_only_once_its_process_is(folder) -> None:
     me = this_process()
     another(folder, machine=me.machine, pid=me.pid, started=claims.UNKNOWN)
-    assert not Observer(folder.path).is_gone("0000abcd")
+    assert not Observer(folder).is_gone("0000abcd")
     another(folder, machine=me.machine, pid=2**22 + 1, started=claims.UNKNOWN)  # above the largest pid of Linux
-    assert Observer(folder.path).is_gone("0000abcd")
+    assert Observer(folder).is_gone("0000abcd")
 
 
 def test_a_job_finishes_where_the_start_of_a_process_is_unknown(here, monkeypatch) -> None:
@@ -120,7 +120,7 @@ def test_a_job_finishes_where_the_start_of_a_process_is_unknown(here, monkeypatc
 def test_what_is_no_worker_is_waited_for_and_then_gone(folder, text) -> None:
     now = [0.0]
     another(folder).write_text(text)
-    watch = Observer(folder.path, lambda: now[0])
+    watch = Observer(folder, lambda: now[0])
     assert not watch.is_gone("0000abcd")
     now[0] = STALE_S + 1
     assert watch.is_gone("0000abcd")

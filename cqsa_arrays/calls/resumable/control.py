@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...durable import JobFolder, JobStatus, finished_status, remove_remains
-from ...durable import status as unfinished_status
-from ...durable.call_record import is_unfinished, remove_ended_passes, unfinished_passes
-from ...durable.status import passes_status
+from ...durable import JobFolder, JobStatus
+from ...durable.call_record import is_unfinished
+from ...durable.ending import remove_ended_passes, remove_remains
+from ...durable.status import call_status
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
 from ...storage.partfile import PASSES_SUFFIX
@@ -53,20 +53,7 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
     >>> cqsa.status("out.h5")
     <JobStatus 'out.h5': 100.00% done, finished>
     """
-    path = output_path(out)
-    folder = JobFolder(path)
-    while True:  # another process may start or finish the job between these checks
-        if (passes := unfinished_passes(path)) is not None:
-            return passes_status(passes)
-        if folder.exists:
-            try:
-                return unfinished_status(path)
-            except (ArgumentError, StorageError):
-                if folder.exists:
-                    raise
-        if os.path.exists(path):
-            return finished_status(path)
-        folder.require()  # says what is missing
+    return call_status(output_path(out))
 
 
 def resume(
@@ -178,10 +165,7 @@ def finished(out: str | os.PathLike[str]) -> JobStatus | None:
     folder = JobFolder(path)
     if not (folder.exists or os.path.exists(path)):
         folder.refresh()
-    if folder.exists or not os.path.exists(path):
-        return None
-    found = status(path)
-    if not found.finished:
+    if folder.exists or not os.path.exists(path) or not (found := status(path)).finished:
         return None
     with suppress(OSError):  # read-only disk
         remove_remains(folder)

@@ -9,23 +9,15 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
-from ...durable.call_record import (
-    PassesRecord,
-    PassSize,
-    drop_passes,
-    other_job_error,
-    record_path,
-    remove_ended_passes,
-    unfinished_passes,
-)
-from ...durable.ending import drop, remove_remains
+from ...durable.call_record import PassesRecord, PassSize, other_job_error, record_path, unfinished_passes
+from ...durable.ending import drop_call, remove_ended_passes, remove_remains
 from ...durable.finished import is_result_of
 from ...durable.inputs import read_known_inputs
 from ...durable.job_record import read_job_record
 from ...durable.lanes import NO_WORK
 from ...durable.opening import check_same_problem, other_device_error
-from ...durable.record_file import damaged, exists_now
-from ...durable.setup import BEGIN, problem_fields
+from ...durable.record_file import damaged, exists_now, failed
+from ...durable.setup import BEGIN
 from ...durable.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
@@ -66,7 +58,7 @@ def run_durable_passes(
     except OSError as error:
         if isinstance(error, CqsaError):
             raise
-        raise StorageError(f"{error.filename or out}: {error.strerror}. The job keeps its files there.") from error
+        raise failed(error.filename or out, error) from error
     return replace(ended, others=(), left=0), ended.plan or passes[-1].plan
 
 
@@ -194,7 +186,7 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         )
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
         last = setup_of(jobs[-1], stop)
-        problem = problem_fields(last.plan.problem, last.output.layout) | {"inputs": sorted(known)}
+        problem = last.problem | {"inputs": sorted(known)}
         if not request.resumes and _make_room(last, input_paths(inputs), stop):
             sizes = [PassSize(one.plan.problem.pairs, one.plan.problem.flops, one.plan.lanes) for one in passes]
             records, key = {name: one.record for name, one in known.items()}, secrets.token_hex(8)
@@ -218,13 +210,12 @@ def _has_settings(record: PassesRecord) -> bool:
 
 def _make_room(last: Setup, inputs: list[str], stop: Stop) -> bool:
     """Remove what is in the way of a new call. Return False if a call is unfinished, or the result exists already."""
-    out, folder = last.out, JobFolder(last.out)
+    out, folder = last.out, last.folder
     for suffix in (JOB_SUFFIX, PASSES_SUFFIX):
         folder.refuse_inputs(inputs, suffix)
     if last.restart:
         check_target(out, inputs, overwrite=last.overwrite, of_job=True)
-        drop(folder, stop, overwrite=last.overwrite)
-        drop_passes(out, stop)
+        drop_call(out, stop, overwrite=last.overwrite)
     had_job = folder.exists  # before and after, because another process may begin or end the last pass
     if unfinished_passes(out) is not None:
         return False
