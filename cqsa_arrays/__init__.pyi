@@ -33,9 +33,9 @@ from .operations.layers.api import rotary as rotary
 from .operations.linear_attention.api import linear_attention as linear_attention
 from .operations.top_k.api import top_k as top_k
 from .planner import Plan as Plan
-from .proof.comparison import ErrorReport as ErrorReport
-from .proof.comparison import Tolerance as Tolerance
 from .proof.comparison import compare as compare
+from .proof.error_report import ErrorReport as ErrorReport
+from .proof.tolerance import Tolerance as Tolerance
 from .proof.verification import verify as verify
 from .scoring.block_statistics import BlockStatistics as BlockStatistics
 from .scoring.block_statistics import merge as merge

@@ -36,10 +36,10 @@ from ..durable.setup import BEGIN
 from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
-from ..proof.comparison import Verdict
 from ..proof.device_check import check_devices
 from ..proof.partial import verify_partial
 from ..proof.recomputation import compare_with_device
+from ..proof.tolerance import Verdict
 from ..proof.two_outputs import compare_files
 from ..proof.verification import verify as verify_file
 from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file

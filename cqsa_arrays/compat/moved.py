@@ -99,6 +99,7 @@ NAMES = {
         "priced_on": ".gpu_rates:estimated_on",
         "take_over": ".choose:adopt_plan",
     },
+    "proof.comparison": dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
     "storage": {
         **dict.fromkeys(("ComputedPairs", "NewDataset", "PartFile", "output_staging_bytes"), "compat.retired"),
     },

@@ -8,7 +8,8 @@ from dataclasses import asdict, dataclass
 import numpy as np
 
 from ..compat.pickles import defaults_for_new_fields
-from ..proof.comparison import HEADINGS, ErrorReport, Verdict
+from ..proof.error_report import ErrorReport
+from ..proof.tolerance import HEADINGS, Verdict
 from ..system.errors import one_line
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds

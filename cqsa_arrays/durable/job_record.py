@@ -63,9 +63,7 @@ class JobRecord:
     @property
     def locking(self) -> Locking:
         """The job's option for locking HDF5 files."""
-        found = self.request.get("options")
-        value = found.get("locking") if isinstance(found, dict) else None
-        return value if isinstance(value, bool) or value == "best-effort" else None
+        return stored_locking(self.request.get("options"))
 
     def to_dict(self) -> dict[str, Any]:
         """The fields as ``write_record`` takes them."""
@@ -102,6 +100,12 @@ class JobRecord:
         if self.states and not os.path.isdir(self.states):
             text = f"{self.states}: the scratch directory with this job's states is gone. Put it back. If it is lost: "
             raise StorageError(text, START_OVER)
+
+
+def stored_locking(fields: object) -> Locking:
+    """The field "locking" of stored options or of an input; None if it is missing or invalid."""
+    value = fields.get("locking") if isinstance(fields, dict) else None
+    return value if isinstance(value, bool) or value == "best-effort" else None
 
 
 def choice(plan: Plan) -> dict[str, Any]:

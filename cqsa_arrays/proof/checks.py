@@ -22,7 +22,6 @@ from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..skipping.verdict import WEIGHTS
 from ..storage import DiskArray
-from ..system.errors import ArgumentError
 from .comparison import as_flushed, compare_rows
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
@@ -109,13 +108,6 @@ class Computation:
         heads = Reshaping.of(reduction).mixed_heads or Verified.of(reduction).output_heads(self.inputs) or heads
         fields = reduction.outputs(self.inputs, self.dtype.name, compute_dtype(self.dtype), in_file=True)
         return {field.name: (batch, heads, reduction.row_count(tokens), field.width or 1) for field in fields}
-
-
-def require_shape(label: str, shape: tuple[int, ...], expected: tuple[int, ...]) -> None:
-    """Raise ArgumentError unless an array of an output file has the ``expected`` logical shape."""
-    if shape != expected and not (expected[1] == 1 and shape == (1, expected[0], *expected[2:])):
-        found = f"{label} of logical shape {shape}"
-        raise ArgumentError("path", found, f"{expected}, as its inputs give", "It has changed: compute it again.")
 
 
 def tolerance_dtype(output: np.dtype, inputs: np.dtype, device: str) -> str:

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -22,35 +21,10 @@ from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gp
 from ..system.errors import ArgumentError
 from ..system.forks import preload
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .tolerance import (
-    HEADINGS,
-    TOLERANCES,
-    Allowance,
-    Tolerance,
-    Verdict,
-    allowance,
-    row_scale,
-    tolerance_of,
-    without_scores,
-    worst_verdict,
-)
-
-__all__ = [
-    "HEADINGS",
-    "TOLERANCES",
-    "ErrorReport",
-    "RowError",
-    "Tolerance",
-    "Verdict",
-    "compare",
-    "compare_rows",
-    "worst_verdict",
-]
+from .tolerance import Tolerance, allowance, row_scale, tolerance_of, without_scores
 
 # Number of float64 elements of a block: 8 MiB each for the result, the reference and a few temporaries.
 _BLOCK_ELEMENTS = 1 << 20
-# Start values of a search for the largest error.
-_NO_ROW, _NO_ELEMENT = RowError((), -1.0), ElementError((), -1.0, 0.0, 0.0)
 
 
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport | Any:
@@ -92,7 +66,8 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
         tolerance = tolerance_of(out.dtype)
     elif not isinstance(tolerance, Tolerance):
         tolerance = Tolerance(float(tolerance))
-    return _tally(out, reference).report(tolerance, reference.shape[-1])
+    _check_shape("out", out.shape, reference.shape)
+    return _compare_blocks(out, reference, tolerance)
 
 
 def compare_rows(
@@ -126,7 +101,13 @@ def compare_rows(
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
     determined, lse_error = allowed.out_determined, None
     if lse is not None:
-        lse_error = _lse_error(_array(lse, "lse"), reference, allowed, limits.lse)
+        lse = as_numpy(_array(lse, "lse"), "lse").astype(np.float64)
+        _check_shape("lse", lse.shape, reference.lse.shape)
+        errors, lse_mismatch = differences(lse, reference.lse)
+        errors = np.where(allowed.lse_determined | lse_mismatch, errors, 0.0)
+        lse_error = _worst_row(
+            errors / np.maximum(1, abs(finite(reference.lse))), allowed.lse, limits.lse, reference.rows
+        )
         determined = determined & allowed.lse_determined
     row_norms, element = norms(difference), _argmax(difference)
     size = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())
@@ -162,94 +143,44 @@ def _at_token(index: Index, rows: np.ndarray) -> Index:
     return batch, head, int(rows[row]), *rest
 
 
-@dataclass(frozen=True, slots=True)
-class _Block:
-    """A block of an array: one index for each ``leading`` axis, and a range of the next axis."""
-
-    leading: Index
-    part: Range
-
-    def of(self, array: Any, argument: str) -> np.ndarray:
-        """Return this block of ``array`` as a NumPy array of float64.
-
-        Raises ArgumentError, naming ``argument``, if elements are masked, as those of netCDF4 variables may be.
-        """
-        key = (*self.leading, self.part.slice)
-        block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
-        if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
-            block = block.get()
-        if np.ma.is_masked(block):
-            remedy = "Compare only elements that are not masked, or fill the others."
-            raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
-        with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
-            return as_numpy(block, argument).astype(np.float64, copy=False)
-
-    def place(self, index: Index) -> Index:
-        """Return the index in the array of ``index`` in the block; () is the row of a one-dimensional array."""
-        return (*self.leading, self.part.start + index[0], *index[1:]) if index else self.leading
-
-
-def _blocks(shape: Index, leading: Index = ()) -> Iterator[_Block]:
-    """Yield blocks of at most ``_BLOCK_ELEMENTS`` elements, which split a row only if it is longer than that."""
-    inner = math.prod(shape[1:])
-    if inner <= _BLOCK_ELEMENTS:
-        for part in Range(0, shape[0]).split(_BLOCK_ELEMENTS // inner):
-            yield _Block(leading, part)
-    else:
-        for index in range(shape[0]):
-            yield from _blocks(shape[1:], (*leading, index))
-
-
-def _tally(out: Any, reference: Any) -> _Tally:
-    _check_shape("out", out.shape, reference.shape)
-    tally = _Tally(rows=math.prod(reference.shape[:-1]))
-    for block in _blocks(tuple(reference.shape)):
-        tally.add(block, block.of(out, "out"), block.of(reference, "reference"))
-    return tally
-
-
-@dataclass(slots=True)
-class _Tally:
-    """The errors of all blocks so far."""
-
-    rows: int
-    difference: float = 0.0
-    size: float = 0.0
-    nans: int = 0
-    infs: int = 0
-    mismatches: int = 0
-    worst_row: RowError = _NO_ROW
-    worst_element: ElementError = _NO_ELEMENT
-
-    def add(self, block: _Block, got: np.ndarray, expected: np.ndarray) -> None:
+def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorReport:
+    """A block has one index of each leading axis, and a range of the next. It splits a row only if that is too long."""
+    shape = tuple(reference.shape)
+    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
+    parts = Range(0, shape[axis]).split(_BLOCK_ELEMENTS // math.prod(shape[axis + 1 :]))
+    error, size, nans, infs, mismatches = 0.0, 0.0, 0, 0, 0
+    worst_row, worst_element = RowError((), -1.0), ElementError((), -1.0, 0.0, 0.0)
+    for leading, part in product(np.ndindex(shape[:axis]), parts):
+        key = (*leading, part.slice)
+        got, expected = _block(out, key, "out"), _block(reference, key, "reference")
         difference, mismatch = differences(got, expected)
-        difference_norms, size_norms = norms(difference), norms(finite(expected))
-        self.difference = math.hypot(self.difference, float(norms(difference_norms.ravel())))
-        self.size = math.hypot(self.size, float(norms(size_norms.ravel())))
-        self.nans += int(np.isnan(got).sum())
-        self.infs += int(np.isinf(got).sum())
-        self.mismatches += int(mismatch.sum())
-
+        errors, sizes = norms(difference), norms(finite(expected))
+        error, size = math.hypot(error, float(norms(errors.ravel()))), math.hypot(size, float(norms(sizes.ravel())))
+        nans += int(np.isnan(got).sum())
+        infs += int(np.isinf(got).sum())
+        mismatches += int(mismatch.sum())
         with np.errstate(over="ignore"):  # an overflow is an infinite error
-            row_errors = difference_norms / row_scale(size_norms)
-        row, element = _argmax(row_errors), _argmax(difference)
-        if row_errors[row] > self.worst_row.error:
-            self.worst_row = RowError(block.place(row), float(row_errors[row]))
-        if difference[element] > self.worst_element.error:
+            errors = errors / row_scale(sizes)
+        if errors[row := _argmax(errors)] > worst_row.error:
+            index = (*leading, part.start + row[0], *row[1:]) if row else leading  # a block may be a single row
+            worst_row = RowError(index, float(errors[row]), tolerance.row_of(shape[-1]) - tolerance.row)
+        if difference[element := _argmax(difference)] > worst_element.error:
             values = (float(array[element]) for array in (difference, got, expected))
-            self.worst_element = ElementError(block.place(element), *values)
+            worst_element = ElementError((*leading, part.start + element[0], *element[1:]), *values)
+    rows = math.prod(shape[:-1])
+    return ErrorReport(_ratio(error, size), worst_row, worst_element, nans, infs, mismatches, rows, tolerance)
 
-    def report(self, tolerance: Tolerance, dim: int) -> ErrorReport:
-        return ErrorReport(
-            frobenius=_ratio(self.difference, self.size),
-            worst_row=replace(self.worst_row, inherent=tolerance.row_of(dim) - tolerance.row),
-            worst_element=self.worst_element,
-            nans=self.nans,
-            infs=self.infs,
-            mismatches=self.mismatches,
-            rows=self.rows,
-            tolerance=tolerance,
-        )
+
+def _block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
+    """Return ``array[key]`` in float64. Raises ArgumentError for masked elements, as netCDF4 variables may have."""
+    block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
+    if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
+        block = block.get()
+    if np.ma.is_masked(block):
+        remedy = "Compare only elements that are not masked, or fill the others."
+        raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
+    with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
+        return as_numpy(block, argument).astype(np.float64, copy=False)
 
 
 def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -267,15 +198,6 @@ def as_flushed(expected: np.ndarray, got: np.ndarray) -> np.ndarray:
     An infinity times a negligible weight is NaN if that counts as 0, which depends on the kernel and the order of keys.
     """
     return np.where((np.isnan(got) & np.isinf(expected)) | (np.isinf(got) & np.isnan(expected)), got, expected)
-
-
-def _lse_error(lse: Any, reference: ReferenceRows, allowed: Allowance, tolerance: float) -> RowError:
-    _check_shape("lse", lse.shape, reference.lse.shape)
-    difference, mismatch = differences(as_numpy(lse, "lse").astype(np.float64), reference.lse)
-    difference = np.where(allowed.lse_determined | mismatch, difference, 0.0)
-    return _worst_row(
-        difference / np.maximum(1.0, np.abs(finite(reference.lse))), allowed.lse, tolerance, reference.rows
-    )
 
 
 def _ratio(error: float, size: float) -> float:

@@ -25,8 +25,9 @@ from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
 from ..system.gpu_health import NO_CUPY, cupy_obstacle
 from ..system.gpu_scope import gpu_scope, synchronize
-from .comparison import ErrorReport, compare
+from .comparison import compare
 from .device_report import CaseResult, DeviceReport, Measurement
+from .error_report import ErrorReport
 from .in_memory import verify_result
 
 logger = logging.getLogger("cqsa_arrays")

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import json
-import math
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
 
 from ..compat.pickles import defaults_for_new_fields
 from ..system.units import counted
@@ -116,20 +113,7 @@ class ErrorReport(Report):
             lines.append(f"  log-sum-exp, worst at {self.lse.index}: error {self.lse.error:.3g} {lse_tolerance}")
         return "\n".join([*lines, *self.undetermined_lines])
 
-    def to_json(self) -> str:
-        """Return a JSON object: the fields, ``passed`` and ``verdict``; errors may be the strings "nan" and "inf"."""
-        fields = {"passed": self.passed, "verdict": self.verdict, **asdict(self)}
-        tolerance = self.tolerance
-        fields["tolerance"] = {"frobenius": tolerance.frobenius, "row": tolerance.row, "lse": tolerance.lse}
-        return json.dumps(_json_safe(fields), allow_nan=False)
-
 
 def _sum(tolerance: float, inherent: float) -> str:
     """Return the tolerance as text, with what large scores add to it unless that is small."""
     return f"{tolerance:g} + {inherent:.2g} for its scores" if inherent > tolerance / 2 else f"{tolerance:g}"
-
-
-def _json_safe(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _json_safe(item) for key, item in value.items()}
-    return str(value) if isinstance(value, float) and not math.isfinite(value) else value

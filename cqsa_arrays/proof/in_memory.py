@@ -25,7 +25,7 @@ from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice
-from .comparison import ErrorReport
+from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .sources import exact_sources, given_sources
 

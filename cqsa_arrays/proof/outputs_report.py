@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 import ml_dtypes
 import numpy as np
@@ -62,10 +61,6 @@ class OutputsReport(Report):
 
     def __bool__(self) -> bool:
         return self.passed
-
-    def to_json(self) -> str:
-        """Return the report as one JSON object."""
-        return json.dumps({"verdict": self.verdict, "passed": self.passed, **asdict(self)})
 
     def __str__(self) -> str:
         return "\n".join([f"{HEADINGS[self.verdict]}: {self.reduction}, against float64", *map(str, self.outputs)])

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -38,11 +37,12 @@ from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
 from .checks import rows_of, sampled, tolerance_dtype
-from .comparison import ErrorReport, Verdict, compare_rows, worst_verdict
+from .comparison import compare_rows
+from .error_report import ErrorReport
 from .in_memory import NO_LIMIT, computation_of
 from .outputs_report import OutputsReport
 from .sources import Patch, exact_sources, patched
-from .tolerance import Report
+from .tolerance import Report, Verdict, worst_verdict
 
 # Largest number of lanes that are checked, and of places in each lane.
 MAX_LANES, PLACES_PER_LANE = 64, 4
@@ -100,17 +100,6 @@ class PartialReport(Report):
     def _repr_html_(self) -> str:
         return html_of_text(f"{repr(self)[1:-1]}\n{self}")
 
-    def to_json(self) -> str:
-        """Return the report as a JSON object."""
-        places = [
-            {
-                "lane": p.lane, "finished": p.finished, "group": p.group, "rows": [p.rows.start, p.rows.stop],
-                "keys": p.keys, "report": json.loads(p.report.to_json()),
-            }
-            for p in self.places
-        ]  # fmt: skip
-        return json.dumps({"passed": self.passed, "verdict": self.verdict, "lanes": self.lanes, "places": places})
-
 
 def verify_partial(
     path: str | os.PathLike[str],
@@ -150,9 +139,8 @@ def verify_partial(
     if not Verified.of(request.reduction).stores_softmax:
         return _verify_finished_rows(request, rows or 256, seed, tolerance, progress)
     with prepared(request) as planned, skipping(planned) as job:
-        saved = SavedJob.of(path, lambda fact: plan_of(job, fact))
-        rng = np.random.default_rng(seed)
-        lanes, places = _Check(job, saved, rows or 256, tolerance, progress).check_lanes(rng)
+        check = _Check(job, SavedJob.of(path, partial(plan_of, job)), rows or 256, np.random.default_rng(seed))
+        lanes, places = check.of_lanes(partial(check.reports, tolerance=tolerance, progress=progress))
     if not places:
         remedy = Phrase.of("Wait for the first commit, which ", Call("status", path), " shows.")
         raise ArgumentError("path", f"{path}, of which nothing is committed yet", "a job with a commit", remedy)
@@ -166,87 +154,93 @@ class _Check:
     job: Job
     saved: SavedJob
     rows: int
-    tolerance: float | None
-    progress: bool
+    rng: np.random.Generator
 
-    def check_lanes(self, rng: np.random.Generator) -> tuple[int, list[Any]]:
-        """Return the number of lanes with a commit, and reports on places of at most ``MAX_LANES`` of them."""
+    def of_lanes(self, read: Callable[[SavedLane], list[Any]]) -> tuple[int, list[Any]]:
+        """Return the number of lanes with a commit, and all that ``read`` returns for at most ``MAX_LANES`` of them."""
         try:
-            picture = self.saved.look()
+            listing = self.saved.look()
         except FileNotFoundError as error:
             self.saved.folder.require()
             raise StorageError(f"{error.filename}: removed while the job was checked. Try again.") from None
-        lanes = sorted(lane for lane in {*picture.done, *picture.checkpoints} if lane < self.saved.fact.lanes)
-        chosen = lanes if len(lanes) <= MAX_LANES else sorted(rng.choice(lanes, MAX_LANES, replace=False).tolist())
-        return len(lanes), [place for lane in chosen for place in self._check_lane(lane, rng, picture)]
+        lanes = sorted(lane for lane in {*listing.done, *listing.checkpoints} if lane < self.saved.fact.lanes)
+        chosen = lanes if len(lanes) <= MAX_LANES else sorted(self.rng.choice(lanes, MAX_LANES, replace=False).tolist())
+        return len(lanes), [item for lane in chosen for item in self._of_one_commit(lane, listing, read)]
 
-    def _check_lane(self, number: int, rng: np.random.Generator, picture: Listing | None) -> list[Any]:
-        """Return reports on places of a lane, all of one commit. Start again if the lane commits meanwhile."""
+    def _of_one_commit(self, number: int, listing: Listing | None, read: Callable[[SavedLane], list[Any]]) -> list[Any]:
+        """Read a lane. Start again if that fails because it has committed meanwhile."""
+        saved = self.saved
         for _ in range(MAX_ATTEMPTS):
-            seen = None
+            seen = now = None
             try:
-                seen = self.saved.lane(number, picture)
-                return self._check_places(seen, rng)
+                return read(seen := saved.lane(number, listing))
             except (FileNotFoundError, StorageError):
-                picture = None
-                self._require_new_commit(number, seen)
+                listing = None
+                try:
+                    with suppress(FileNotFoundError):  # it has committed again
+                        now = saved.lane(number)
+                finally:
+                    saved.folder.require()
+                if seen is None or now is None or now.record != seen.record:
+                    continue
+                if saved.is_ending:
+                    saved.require_unnamed()
+                    time.sleep(ENDING_S)
+                elif saved.is_worked_on:
+                    text = f"lane {number}: the last commit cannot be read while a process works on the job. Try again."
+                    raise StorageError(text) from None
+                else:
+                    raise
         raise StorageError(f"lane {number} commits faster than it can be read. Try again when more of it is done.")
 
-    def _require_new_commit(self, number: int, seen: SavedLane | None) -> None:
-        """Return if the lane has committed since it was ``seen``; else raise the current exception, or its reason."""
-        try:
-            now = self.saved.lane(number)
-        except FileNotFoundError:  # it has committed again
-            self.saved.folder.require()
-            return
-        except StorageError:
-            self.saved.folder.require()
-            raise
-        if seen is not None and now.record == seen.record:
-            self.saved.folder.require()
-            if self.saved.is_ending:
-                self.saved.require_unnamed()
-                time.sleep(ENDING_S)
-                return
-            if self.saved.is_worked_on:
-                raise StorageError(
-                    f"lane {number}: the last commit cannot be read while a process works on the job. Try again."
-                ) from None
-            raise
-
-    def _check_places(self, lane: SavedLane, rng: np.random.Generator) -> list[Any]:
-        count = min(PLACES_PER_LANE, len(lane.places))
-        places = [lane.places[i] for i in sorted(rng.choice(len(lane.places), count, False))]
-        chosen = [_sampled(place, max(1, self.rows // PLACES_PER_LANE), rng) for place in places]
+    def reports(self, lane: SavedLane, tolerance: float | None, progress: bool) -> list[PlaceReport]:
+        """Return the errors of attention at some places of a lane."""
+        sample, reports = self._sample(lane.places, self.rows // PLACES_PER_LANE), []
         # All states are read before the slow comparison, because the job may overwrite them.
-        states = [
-            None if place.finished else BlockStatistics(**lane.state_of(place, rows))
-            for place, rows in zip(places, chosen, strict=True)
-        ]
-        reports = []
-        for place, rows, state in zip(places, chosen, states, strict=True):
-            found = self._finished_rows(lane, place, rows) if state is None else (state.output(), state.lse())
-            report = self._compared(place, rows, *found)
+        states = [None if place.finished else BlockStatistics(**lane.state_of(place, rows)) for place, rows in sample]
+        for (place, rows), state in zip(sample, states, strict=True):
+            out, lse = self._finished(lane, place, rows) if state is None else (state.output(), state.lse())
+            report = self._compared(place, rows, out, lse.reshape(out.shape[:3]), tolerance, progress)
             keys = sum(map(len, place.keys))
-            number = lane.record.lane
-            reports.append(PlaceReport(number, place.finished, place.group.index, place.rows, keys, report))
+            reports.append(PlaceReport(lane.record.lane, place.finished, place.group.index, place.rows, keys, report))
         return reports
 
-    def _finished_rows(self, lane: SavedLane, place: Place, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return output and log-sum-exp of finished rows, from the unfinished file and the journals."""
+    def patches(self, lane: SavedLane) -> list[tuple[str, Patch]]:
+        """Return some finished rows of a lane, of any operation, with the names of their outputs."""
+        finished, problem, patches = [place for place in lane.places if place.finished], self.job.plan.problem, []
+        places = min(PLACES_PER_LANE, len(finished)) * min(self.saved.fact.lanes, MAX_LANES)
+        for place, rows in self._sample(finished, self.rows // max(1, places)):
+            for field, values in zip(problem.result.outputs, self._finished(lane, place, rows), strict=True):
+                patch = Patch(place.group.batch, place.group.query_heads, rows, values)
+                own = _unsorted(patch, problem.order.of_output(field.name)) if problem.order else [patch]
+                patches += [(field.name, one) for one in own]
+        return patches
+
+    def _sample(self, places: Sequence[Place], rows: int) -> list[tuple[Place, np.ndarray]]:
+        """Return a few of the ``places``, each with so many of its rows, at least one."""
+
+        def some(total: int, count: int) -> np.ndarray:
+            return np.sort(self.rng.choice(total, min(total, max(1, count)), replace=False))
+
+        chosen = [places[index] for index in some(len(places), PLACES_PER_LANE)]
+        return [(place, place.rows.start + some(len(place.rows), rows)) for place in chosen]
+
+    def _finished(self, lane: SavedLane, place: Place, rows: np.ndarray) -> list[np.ndarray]:
+        """Return finished rows of each output, from the unfinished file and the journals."""
         output, sources = self.saved.rows(lane.record, output_spec(self.job, {}))
         try:
-            out, lse = (rows_of(source, rows, place.group) for source in sources)
+            return [rows_of(source, rows, place.group).astype(source.dtype) for source in sources]
         finally:
             output.keep()
-        return out.astype(sources[0].dtype), lse[..., 0]
 
-    def _compared(self, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray) -> ErrorReport:
+    def _compared(
+        self, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray, tolerance: float | None, progress: bool
+    ) -> ErrorReport:
         """Return the errors of some rows of one place."""
         problem = self.job.plan.problem
         inputs = exact_sources(problem.order.inputs if problem.order else self.job.inputs)
         attention = problem.asked if place.finished else problem.attention  # a state may lack all keys that matter
-        with closing(ShareBar("verify", self.progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS)) as bar:
+        with closing(ShareBar("verify", progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS)) as bar:
             reference = reference_rows(
                 inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
                 only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
@@ -256,7 +250,7 @@ class _Check:
             out, lse = _without_flushing(out, lse, reference, sum(map(len, place.keys)))
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
-        return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=self.tolerance)
+        return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance)
 
 
 @np.errstate(all="ignore")
@@ -271,27 +265,6 @@ def _without_flushing(
     is_spoiled = ~np.isfinite(out) & np.isfinite(reference.out) & np.isfinite(lse)[..., None]
     is_excused = (faint[..., None] & ~is_spoiled) | (abs(out - reference.out) * np.exp(largest)[..., None] <= underflow)
     return np.where(is_excused, reference.out.astype(out.dtype), out), np.where(faint, reference.lse, lse)
-
-
-class _FinishedRows(_Check):
-    """Reads finished rows in the place of checking them: each result is the name of an output and a ``Patch``."""
-
-    def _check_places(self, lane: SavedLane, rng: np.random.Generator) -> list[Any]:
-        finished, patches = [place for place in lane.places if place.finished], []
-        count, fields = min(PLACES_PER_LANE, len(finished)), self.job.plan.problem.result.outputs
-        output, sources = self.saved.rows(lane.record, output_spec(self.job, {}))
-        try:
-            for place in (finished[i] for i in rng.choice(len(finished), count, False)):
-                rows = _sampled(place, max(1, self.rows // (count * min(self.saved.fact.lanes, MAX_LANES))), rng)
-                for field, source in zip(fields, sources, strict=True):
-                    values = rows_of(source, rows, place.group).astype(source.dtype)
-                    patch = Patch(place.group.batch, place.group.query_heads, rows, values)
-                    order = self.job.plan.problem.order
-                    own = _unsorted(patch, order.of_output(field.name)) if order else [patch]
-                    patches += [(field.name, one) for one in own]
-        finally:
-            output.keep()
-        return patches
 
 
 def _unsorted(patch: Patch, order: np.ndarray) -> Iterator[Patch]:
@@ -321,8 +294,8 @@ def _verify_finished_rows(
                 prepared(replace(passes[current].request, out=paths[current]).with_arrays(earlier))
             )
             job = stack.enter_context(skipping(job))
-            reader = _FinishedRows(job, SavedJob.of(paths[current], partial(plan_of, job)), rows, tolerance, progress)
-            for name, patch in reader.check_lanes(np.random.default_rng(seed))[1]:
+            check = _Check(job, SavedJob.of(paths[current], partial(plan_of, job)), rows, np.random.default_rng(seed))
+            for name, patch in check.of_lanes(check.patches)[1]:
                 patches.setdefault(name, []).append(patch)
         shapes = computation.output_shapes()
         whole = {name: stack.enter_context(closing(one.source())) for name, one in earlier.items() if name in shapes}
@@ -349,8 +322,3 @@ def _is_patched(shape: tuple[int, ...], patches: list[Patch], rows: np.ndarray) 
     for patch in patches:
         held[patch.batch.slice, patch.heads.slice] |= np.isin(rows, patch.rows)
     return held
-
-
-def _sampled(place: Place, count: int, rng: np.random.Generator) -> np.ndarray:
-    count = min(len(place.rows), count)
-    return np.sort(rng.choice(len(place.rows), count, replace=False)) + place.rows.start

@@ -13,10 +13,11 @@ that precision can be held to a result, and such a row never passes.
 
 from __future__ import annotations
 
+import json
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields, is_dataclass, replace
 from numbers import Real
 from typing import Any, Literal, TypeAlias
 
@@ -27,6 +28,7 @@ from ..compat.pickles import defaults_for_new_fields
 from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.attention.reference.rows import ReferenceRows
 from ..operations.exact import finite, norms
+from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.tables import html_of_text
 from ..system.wording import Choice, Phrase
@@ -72,6 +74,25 @@ class Report(ABC):
 
     def _repr_html_(self) -> str:
         return html_of_text(str(self))
+
+    def to_json(self) -> str:
+        """Return a JSON object: the fields, ``passed`` and ``verdict``; errors may be the strings "nan" and "inf"."""
+        return json.dumps(_for_json(self), allow_nan=False)
+
+
+def _for_json(value: Any) -> Any:
+    if isinstance(value, Range):
+        return value.start, value.stop
+    if isinstance(value, Tolerance):
+        value = {"frobenius": value.frobenius, "row": value.row, "lse": value.lse}
+    elif is_dataclass(value):
+        names = ["passed", "verdict"] if isinstance(value, Report) else []
+        value = {name: getattr(value, name) for name in (*names, *(field.name for field in fields(value)))}
+    if isinstance(value, Mapping):
+        return {key: _for_json(item) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return list(map(_for_json, value))
+    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 @defaults_for_new_fields

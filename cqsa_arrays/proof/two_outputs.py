@@ -6,12 +6,11 @@ differently, and near ties change places. So the float64 reference judges the ro
 
 from __future__ import annotations
 
-import json
 import math
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from itertools import product
 from textwrap import indent
 from typing import Any
@@ -26,11 +25,12 @@ from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
 from .checks import coarsest, tolerance_dtype
-from .comparison import ErrorReport, compare, differences
+from .comparison import compare, differences
+from .error_report import ErrorReport
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
 from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
-from .verification import StoredCall, opened_computation, opened_inputs, opened_outputs, stored_call
+from .verification import StoredCall, opened_inputs, stored_call
 
 # The reference judges so many of the rows of each output that differ most, and so many random rows.
 WORST_ROWS, RANDOM_ROWS = 32, 256
@@ -66,12 +66,6 @@ class OutputComparison(Report):
         lines += [f"  {self.note}"] if self.note else []
         return "\n".join(lines + [indent(f"{name}: {report}", "  ") for name, report in self.checks.items()])
 
-    def to_json(self) -> str:
-        """Return the comparison as a JSON object."""
-        checks = {name: json.loads(report.to_json()) for name, report in self.checks.items()}
-        facts = {"subject": self.subject, "differences": list(map(asdict, self.differences)), "note": self.note}
-        return json.dumps({"passed": self.passed, "verdict": self.verdict, **facts, "checks": checks})
-
 
 def compare_files(
     result: Any, reference: Any, *, tolerance: Tolerance | float | None = None, seed: int = 0,
@@ -85,12 +79,9 @@ def compare_files(
         try:
             given[name] = dataset(path, argument=name, layout=layout, locking=locking, follow_links=follow_links)
         except (ArgumentError, StorageError):
-            if (call := calls[name]) is not None and (
-                other := calls.get("reference" if name == "result" else "result")
-            ):
-                first, second = (call, other) if name == "result" else (other, call)
-                return _compare_outputs(first, second, tolerance, seed, locking)
-            if call is None or len(call.reduction.returns) > 1:
+            if (first := calls.get("result")) and (second := calls.get("reference")):
+                return _compare_outputs(first, second, tolerance, seed)
+            if (call := calls[name]) is None or len(call.reduction.returns) > 1:
                 raise
             given[name] = dataset(f"{path}:/{call.reduction.returns[0]}", argument=name, layout=layout, locking=locking)
     return compare(*given.values(), tolerance=tolerance)
@@ -108,7 +99,7 @@ def _call_in(reference: str, locking: Locking) -> StoredCall | None:
 
 
 def _compare_outputs(
-    one: StoredCall, other: StoredCall, tolerance: Tolerance | float | None, seed: int, locking: Locking
+    one: StoredCall, other: StoredCall, tolerance: Tolerance | float | None, seed: int
 ) -> OutputComparison:
     operations = [Verified.of(call.reduction).operation or call.reduction.kind for call in (one, other)]
     if operations[0] != operations[1]:
@@ -119,7 +110,7 @@ def _compare_outputs(
     errors, worst = list[OutputErrors](), list[int]()
     with ExitStack() as stack:
         for name in names:
-            a, b = (stack.enter_context(closing(call.array(name, locking).source())) for call in (one, other))
+            a, b = (stack.enter_context(closing(call.array(name).source())) for call in (one, other))
             if a.shape != b.shape:
                 found, expected = f"/{name} of logical shape {b.shape}", f"{a.shape}, as in {one.path}"
                 raise ArgumentError("reference", found, expected, "Compare outputs of the same call.")
@@ -128,34 +119,30 @@ def _compare_outputs(
     report = OutputComparison(f"{operations[0]}, {one.path} against {other.path}", tuple(errors), {})
     if report.passed or tolerance is not None:
         return report
+    note = "The rows that differ most, and a sample of the others, against float64:"
     try:
-        return replace(report, checks=_judged(one, other, worst, seed, locking), note=_JUDGED)
+        return replace(report, checks=_judged(one, other, worst, seed), note=note)
     except (ArgumentError, StorageError) as error:
         return replace(report, note=f"Rounding may explain this, but the inputs cannot be checked: {error}")
 
 
-_JUDGED = "The rows that differ most, and a sample of the others, against float64:"
-
-
-def _judged(
-    one: StoredCall, other: StoredCall, worst: list[int], seed: int, locking: Locking
-) -> dict[str, ErrorReport | OutputsReport]:
+def _judged(one: StoredCall, other: StoredCall, worst: list[int], seed: int) -> dict[str, ErrorReport | OutputsReport]:
     """Check both outputs against the same call: that of ``other``, or that of ``one`` if only its inputs are found."""
 
     def rows(tokens: int) -> np.ndarray:
         return np.union1d(sample_rows(tokens, RANDOM_ROWS, seed), [row for row in worst if row < tokens]).astype(int)
 
     try:
-        named = opened_inputs(other.path, locking)
+        named = opened_inputs(other.path, other.locking)
     except (ArgumentError, StorageError):
-        named = opened_inputs(one.path, locking)
+        named = opened_inputs(one.path, one.locking)
     checks = {}
     with ExitStack() as stack:
-        shared = opened_computation(named, stack)
+        shared = named.computation(stack)
         for call in (one, other):
             own = call.reduction if Verified.of(call.reduction).operation else shared.reduction
             computation = replace(shared, reduction=own, device=call.device, by_numba=call.by_numba)
-            outputs, arrays = opened_outputs(call, computation, locking, stack)
+            outputs, arrays = call.outputs(computation, stack)
             checks[call.path] = computation.check(outputs, rows, seed=seed, arrays=arrays)
     return checks
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
-from dataclasses import dataclass
-from types import MappingProxyType
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from ..calls.arguments import check_depth, promoted, whole_number
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
+from ..durable.job_record import stored_locking
 from ..engine import Inputs
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Reduction
@@ -22,12 +22,11 @@ from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.dtypes import SUPPORTED
 from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError
-from .checks import Computation, require_shape, sampled
-from .checks import tolerance_dtype as tolerance_dtype
-from .comparison import ErrorReport
+from .checks import Computation, sampled
+from .error_report import ErrorReport
 from .in_memory import request_of, verify_result
 
-NOTHING_NAMED: Mapping[str, Any] = MappingProxyType({})
+_CHANGED = "It has changed: compute it again."
 
 
 def verify(
@@ -126,10 +125,10 @@ def verify(
         return verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
     if arguments or keywords:
         raise TypeError(f"verify() of a file takes no {next(iter(keywords), 'further')} argument: it names its own")
-    found = opened_inputs(os.fsdecode(path), locking, named, "full" if check_inputs == "full" else "sampled")
+    call = opened_inputs(os.fsdecode(path), locking, named, "full" if check_inputs == "full" else "sampled")
     with ExitStack() as stack:
-        computation = opened_computation(found, stack)
-        outputs, arrays = opened_outputs(found.call, computation, locking, stack)
+        computation = call.computation(stack)
+        outputs, arrays = call.outputs(computation, stack)
         return computation.check(
             outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
         )
@@ -137,7 +136,10 @@ def verify(
 
 @dataclass(frozen=True, slots=True)
 class StoredCall:
-    """What the output file ``path`` says of its call. ``records`` are those of its ``inputs``, as they are stored."""
+    """What the output file ``path`` says of its call. ``records`` are those of its ``inputs``, as they are stored.
+
+    ``arrays`` are the inputs once ``opened_inputs`` has found them.
+    """
 
     path: str
     reduction: Reduction
@@ -145,6 +147,8 @@ class StoredCall:
     inputs: Mapping[str, KnownInput]
     records: Mapping[str, Any]
     plan: Mapping[str, Any]
+    locking: Locking
+    arrays: Mapping[str, DiskArray] = field(default_factory=dict)
 
     @property
     def device(self) -> str:
@@ -163,17 +167,29 @@ class StoredCall:
         except (KeyError, TypeError):
             return SUPPORTED["float64"]
 
-    def array(self, name: str, locking: Locking) -> DiskArray:
+    def array(self, name: str) -> DiskArray:
         """Open an array of the file."""
-        return dataset_in(self.path, f"/{name}", locking=locking, argument="path")
+        return dataset_in(self.path, f"/{name}", locking=self.locking, argument="path")
+
+    def computation(self, stack: ExitStack) -> Computation:
+        """Return what was computed, with open inputs that ``stack`` closes."""
+        inputs = promoted(_sources(self.arrays, stack), self.reduction)
+        return Computation(self.reduction, inputs, self.attention, self.device, self.by_numba)
+
+    def outputs(self, computation: Computation, stack: ExitStack) -> tuple[Inputs, dict[str, DiskArray]]:
+        """Open the arrays of the file, also as sources. Raises ArgumentError if they do not fit the inputs."""
+        arrays = {}
+        for name, expected in computation.output_shapes().items():
+            arrays[name] = self.array(name)
+            shape = arrays[name].stored.logical_shape
+            if shape != expected and not (expected[1] == 1 and shape == (1, expected[0], *expected[2:])):
+                found = f"{arrays[name].stored.label} of logical shape {shape}"
+                raise ArgumentError("path", found, f"{expected}, as its inputs give", _CHANGED)
+        return _sources(arrays, stack), arrays
 
 
-@dataclass(frozen=True, slots=True)
-class NamedInputs:
-    """The ``call`` of an output file, and its inputs by name."""
-
-    call: StoredCall
-    arrays: Mapping[str, DiskArray]
+def _sources(arrays: Mapping[str, DiskArray], stack: ExitStack) -> Inputs:
+    return Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()})
 
 
 def stored_call(path: str, locking: Locking = None) -> StoredCall:
@@ -191,57 +207,23 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
-    return StoredCall(path, reduction, attention, known, stored, _plan(attributes.get("plan")))
+    plan = {}
+    with suppress(ValueError, TypeError, RecursionError):  # without it, the tolerances are those of any device
+        plan = {**json.loads(str(attributes.get("plan")))}
+    return StoredCall(path, reduction, attention, known, stored, plan, locking)
 
 
 def opened_inputs(
-    path: str, locking: Locking = None, named: Mapping[str, Any] = NOTHING_NAMED, depth: Depth = "sampled"
-) -> NamedInputs:
+    path: str, locking: Locking = None, named: Mapping[str, Any] | None = None, depth: Depth = "sampled"
+) -> StoredCall:
     """Find the inputs of the output file ``path`` and check, to that ``depth``, that they are unchanged.
 
     ``named`` says where inputs are that have moved. Raises ArgumentError if the file is not an output, StorageError if
     the inputs are not found or have changed.
     """
-    call = stored_call(path, locking)
-    named = named_inputs(named, call.inputs)
-    arrays = {
-        name: Finder(path, "verify", _locking(call.records[name], locking), depth).find(name, one, named.get(name))
-        for name, one in call.inputs.items()
-    }
-    return NamedInputs(call, arrays)
-
-
-def opened_computation(named: NamedInputs, stack: ExitStack) -> Computation:
-    """Return what was computed, with open inputs that ``stack`` closes."""
-    call, sources = named.call, {name: stack.enter_context(closing(one.source())) for name, one in named.arrays.items()}
-    return Computation(
-        call.reduction, promoted(Inputs(**sources), call.reduction), call.attention, call.device, call.by_numba
-    )
-
-
-def opened_outputs(
-    call: StoredCall, computation: Computation, locking: Locking, stack: ExitStack
-) -> tuple[Inputs, dict[str, DiskArray]]:
-    """Open the arrays of an output file, also as sources. Raises ArgumentError if they do not fit the inputs."""
-    shapes = computation.output_shapes()
-    arrays = {name: call.array(name, locking) for name in shapes}
-    for name, array in arrays.items():
-        require_shape(array.stored.label, array.stored.logical_shape, shapes[name])
-    return Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()}), arrays
-
-
-def _plan(text: object) -> Mapping[str, Any]:
-    """Return the stored plan; it is empty if it is missing or damaged."""
-    try:
-        plan = json.loads(str(text))
-    except (ValueError, RecursionError):
-        return {}
-    return plan if isinstance(plan, dict) else {}
-
-
-def _locking(stored: Mapping[str, object], asked: Locking) -> Locking:
-    """Return how to lock an input: as ``asked``, else as in the run."""
-    remembered = stored.get("locking")
-    if asked is None and (isinstance(remembered, bool) or remembered == "best-effort"):
-        return remembered
-    return asked
+    call, arrays = stored_call(path, locking), {}
+    named = named_inputs(named or {}, call.inputs)
+    for name, one in call.inputs.items():
+        own_locking = stored_locking(call.records[name]) if locking is None else locking
+        arrays[name] = Finder(path, "verify", own_locking, depth).find(name, one, named.get(name))
+    return replace(call, arrays=arrays)

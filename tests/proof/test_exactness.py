@@ -13,10 +13,10 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.operations.attention.reference.rounding import SCORE_ERROR
 from cqsa_arrays.operations.attention.reference.rows import reference_rows
+from cqsa_arrays.proof.checks import tolerance_dtype
 from cqsa_arrays.proof.comparison import TOLERANCES, compare_rows, worst_verdict
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device
-from cqsa_arrays.proof.verification import tolerance_dtype
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import DotProduct
