@@ -9,8 +9,8 @@ from .biases import alibi as alibi
 from .biases import relative_bias as relative_bias
 from .calls.options import Options as Options
 from .calls.resumable.control import resume as resume
+from .calls.resumable.control import run_lane as run_lane
 from .calls.resumable.control import status as status
-from .calls.resumable.workers import run_lane as run_lane
 from .distances import gaussian as gaussian
 from .distances import laplacian as laplacian
 from .files import open as open

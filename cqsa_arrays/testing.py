@@ -10,19 +10,19 @@ that says what is wrong.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import Any
 
 import numpy as np
 
 from .api import attention
-from .calls.arguments import compute_dtype, open_source, resolve_dtype
+from .calls.arguments import compute_dtype, named_array, resolve_dtype
 from .calls.options import Options
 from .calls.resumable.control import resume
 from .proof.verification import verify
 from .scoring.ranges import Range
-from .storage import LAYOUTS, Layout, TokenSource, sampled_hash
+from .storage import LAYOUTS, Layout, TokenSource, as_source, sampled_hash
 from .system.errors import JobStopped
 
 _AXES = {"b": 2, "h": 3, "n": 150, "d": 8}
@@ -48,7 +48,7 @@ def check_input(
         for number, dtype in enumerate(dtypes):
             array = _normal(tuple(_AXES[axis] for axis in layout), dtype, seed=number)
             given, what = save(array), f"{dtype} in layout {layout}"
-            with closing(open_source(given, "array", layout, Options())) as source:
+            with closing(as_source(named_array(given, "array", layout, Options()), "array", layout)) as source:
                 _check_source(source, Layout(layout).logical(array), what)
             expected = attention(array, array, array, layout=layout, device="cpu")
             found = np.asarray(attention(given, given, given, layout=layout, device="cpu"))
@@ -58,30 +58,20 @@ def check_input(
 def _check_source(source: TokenSource, array: np.ndarray, what: str) -> None:
     assert source.shape == array.shape, f"{what}: the shape is {source.shape}, expected {array.shape}"
     assert source.dtype == array.dtype, f"{what}: the type is {source.dtype}"
-    batch, heads, tokens = (Range(0, length) for length in array.shape[:3])
-    whole = batch, heads, tokens
-    for place in (whole, *_some_places(array.shape)):
+    rng, whole = np.random.default_rng(0), [Range(0, length) for length in array.shape[:3]]
+    parts = ([Range(*sorted(rng.choice(len(axis) + 1, 2, replace=False).tolist())) for axis in whole] for _ in range(8))
+    for batch, heads, tokens in (whole, *parts):
+        place = [batch, heads, tokens]
         before, block = source.bytes_read, array[tuple(one.slice for one in place)]
         out = np.full(block.shape, np.nan, compute_dtype(array.dtype))
-        source.read(*place, out)
+        source.read(batch, heads, tokens, out)
         assert np.array_equal(out, block), f"{what}: the elements of {place} differ"
         read = source.bytes_read - before
         assert place != whole or read == array.nbytes, f"{what}: {read} bytes were read of {array.nbytes}"
         for _ in source.prefetch(*place):
             pass
-    with closing(open_source(np.ascontiguousarray(array), "array", "bhnd", Options())) as plain:
+    with closing(as_source(np.ascontiguousarray(array), "array", "bhnd")) as plain:
         assert sampled_hash(source) == sampled_hash(plain), f"{what}: jobs would not know it again"
-
-
-def _some_places(shape: tuple[int, ...]) -> Iterator[tuple[Range, Range, Range]]:
-    rng = np.random.default_rng(0)
-
-    def part(length: int) -> Range:
-        start = int(rng.integers(0, length))
-        return Range(start, int(rng.integers(start, length)) + 1)
-
-    for _ in range(8):
-        yield part(shape[0]), part(shape[1]), part(shape[2])
 
 
 def check_output(path: str | os.PathLike[str], load: Callable[[str], Any]) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral, Number
 from typing import Any
@@ -13,6 +14,7 @@ import numpy as np
 
 from ..engine import Inputs
 from ..planner import COVERS, MAX_LANES, READS, Budget, Machine, Operand, Problem, Rates, Result
+from ..planner.kernel import NUMBA, VECTOR
 from ..planner.reduction import Reduction
 from ..planner.symmetry import q_is_k
 from ..scoring.attention import Attention
@@ -21,7 +23,6 @@ from ..storage import (
     DeviceSource,
     HostSource,
     TokenSource,
-    as_source,
     check_locking,
     common_dtype,
     converted,
@@ -49,15 +50,11 @@ MAX_HEAD_DIM, MAX_LINEAR_DIM = 1 << 15, 1024
 _FLOAT64 = np.dtype("float64")
 _ARITHMETIC = frozenset((np.dtype("float32"), _FLOAT64))
 MAX_THREADS = 1 << 16
+KERNELS = ("auto", VECTOR, NUMBA)
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5
 # The share of a large budget that threads may use to decode compressed chunks.
 DECODING_SHARE, LARGE_BUDGET_BYTES = 1 / 32, 1 << 30
-
-
-def open_source(array: object, argument: str, layout: str | None, options: Options) -> TokenSource:
-    """Open one input: an array, or a data set as "file.h5:/q". Raises ArgumentError or StorageError."""
-    return as_source(named_array(array, argument, layout, options), argument, layout)
 
 
 def named_array(array: Any, argument: str, layout: str | None, options: Options) -> Any:
@@ -80,9 +77,14 @@ def matched_arguments(given: dict[str, Any], layout: str | None, options: Option
 
 def check_layout(layout: object) -> None:
     """Raise ArgumentError unless ``layout`` is one of the layouts, or None."""
-    if layout is not None and layout not in LAYOUTS:
-        remedy = "b = batch, h = heads, n = tokens, d = head dim."
-        raise ArgumentError("layout", shown(layout), f"one of {', '.join(LAYOUTS)}", remedy)
+    if layout is not None:
+        check_choice(layout, "layout", LAYOUTS, "b = batch, h = heads, n = tokens, d = head dim.")
+
+
+def check_choice(value: object, argument: str, choices: Collection[str], remedy: str) -> None:
+    """Raise ArgumentError unless ``value`` is one of the ``choices``."""
+    if not (isinstance(value, str) and value in choices):
+        raise ArgumentError(argument, shown(value), f"one of {', '.join(choices)}", remedy)
 
 
 def check_shapes(inputs: Inputs, max_dim: int) -> None:
@@ -142,15 +144,13 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
     import ml_dtypes
 
     name = str(dtype).removeprefix("torch.")  # NumPy does not know PyTorch's dtypes
-    try:
-        found = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name if name in FLOATS else dtype)
-    except (TypeError, ValueError, SyntaxError) as error:  # NumPy parses some text as Python
-        raise ArgumentError(
-            "dtype", shown(dtype), f"one of {', '.join(FLOATS)}", "Leave it out for the default."
-        ) from error
-    if found.name not in FLOATS or not found.isnative:
-        raise ArgumentError("dtype", str(found), f"one of {', '.join(FLOATS)}", "Leave it out for the default.")
-    return found
+    found = shown(dtype)
+    with suppress(TypeError, ValueError, SyntaxError):  # NumPy parses some text as Python
+        resolved = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name if name in FLOATS else dtype)
+        if resolved.name in FLOATS and resolved.isnative:
+            return resolved
+        found = str(resolved)
+    raise ArgumentError("dtype", found, f"one of {', '.join(FLOATS)}", "Leave it out for the default.")
 
 
 def computing_devices(device: object, inputs: Inputs, out: Any, *, dry_run: bool) -> tuple[Gpu, ...]:
@@ -169,16 +169,13 @@ def gpu_of_arrays(inputs: Inputs, out: Any) -> int | None:
     return out.device.id if is_cupy(out) else None
 
 
-def check_options(options: object) -> None:
-    """Raise ArgumentError unless ``options`` is an Options object with valid values."""
+def check_options(options: object, out: object) -> None:
+    """Raise ArgumentError unless ``options`` is an Options object with valid values for a call that writes ``out``."""
     if not isinstance(options, Options):
         raise ArgumentError("options", type(options).__name__, "cqsa.Options(...)", "Leave it out for the defaults.")
-    if options.cover not in COVERS:
-        remedy = "'auto' lets the planner choose."
-        raise ArgumentError("cover", shown(options.cover), f"one of {', '.join(COVERS)}", remedy)
-    if not (isinstance(options.reads, str) and options.reads in READS):
-        remedy = "'auto' lets the planner choose."
-        raise ArgumentError("reads", shown(options.reads), f"one of {', '.join(READS)}", remedy)
+    check_choice(options.cover, "cover", COVERS, "'auto' lets the planner choose.")
+    check_choice(options.reads, "reads", READS, "'auto' lets the planner choose.")
+    check_choice(options.kernel, "kernel", KERNELS, "Leave it out for 'auto'.")
     checked_flag(options.skip, "skip", "Leave it out to skip where that pays.")
     check_locking(options.locking)
     check_depth(options.check_inputs)
@@ -186,6 +183,8 @@ def check_options(options: object) -> None:
     whole_number(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
     if options.threads is not None:
         whole_number(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
+    if options.chunks is not None:
+        whole_number(options.chunks, "chunks", 1, "Leave it out to let the planner choose.")
     if (scratch := options.scratch) is not None and not (
         isinstance(scratch, (str, os.PathLike)) and os.path.isdir(scratch)
     ):
@@ -197,6 +196,25 @@ def check_options(options: object) -> None:
         if not options.durable and getattr(options, name) != default:
             found = shown(getattr(options, name))
             raise ArgumentError(name, found, f"{default}, or a durable job", "Pass Options(durable=True) and out=.")
+    if options.durable and not isinstance(out, (str, os.PathLike)):
+        found = "no out=" if out is None else f"out of type {type(out).__name__}"
+        raise ArgumentError("durable", found, "the path of a new file", "Pass out='out.h5', or leave durable out.")
+    if options.trace is not None and (obstacle := _obstacle_to_trace(options.trace, out)):
+        remedy = Phrase.of("Pass ", Choice("trace", "trace.json"), ".")
+        raise ArgumentError("trace", obstacle, "the path of a new file", remedy)
+
+
+def _obstacle_to_trace(path: object, out: object) -> str | None:
+    """Say what ``path`` is, unless it is a new file beside the output ``out``, or an earlier timeline."""
+    if not isinstance(path, (str, os.PathLike)) or not os.fspath(path):
+        return shown(path)
+    if isinstance(out, (str, os.PathLike)) and os.path.realpath(path) == os.path.realpath(out):
+        return "the output file"
+    if os.path.lexists(path) and not is_timeline(path):
+        return f"{os.fspath(path)!r}, which exists and is no timeline"
+    if not os.access(os.path.dirname(path) or ".", os.W_OK):
+        return f"{os.fspath(path)!r}, in a folder that cannot be written"
+    return None
 
 
 def check_depth(depth: object) -> None:
@@ -204,13 +222,6 @@ def check_depth(depth: object) -> None:
     if depth not in ("sampled", "full"):
         remedy = "'full' compares all data of the inputs, 'sampled' some blocks."
         raise ArgumentError("check_inputs", shown(depth), "'sampled' or 'full'", remedy)
-
-
-def check_durable(options: Options, out: object) -> None:
-    """Raise ArgumentError if a durable job has no output file."""
-    if options.durable and not isinstance(out, (str, os.PathLike)):
-        found = "no out=" if out is None else f"out of type {type(out).__name__}"
-        raise ArgumentError("durable", found, "the path of a new file", "Pass out='out.h5', or leave durable out.")
 
 
 def check_durable_inputs(inputs: Inputs) -> None:
@@ -227,31 +238,6 @@ def check_durable_inputs(inputs: Inputs) -> None:
 def machine(options: Options, gpu: Gpu | None) -> Machine:
     """Return the number of threads, the size of the page cache to expect, and whether a GPU computes."""
     return Machine(int(options.threads or processors()), machine_bytes() // 2, Rates(), gpu is not None)
-
-
-def check_trace(path: Any, out: Any) -> None:
-    """Raise ArgumentError unless ``path`` is None, a new file beside the output ``out``, or an earlier timeline."""
-    if path is None:
-        return
-    found = None
-    if not isinstance(path, (str, os.PathLike)) or not os.fspath(path):
-        found = shown(path)
-    elif isinstance(out, (str, os.PathLike)) and os.path.realpath(path) == os.path.realpath(out):
-        found = "the output file"
-    elif os.path.lexists(path) and not is_timeline(path):
-        found = f"{os.fspath(path)!r}, which exists and is no timeline"
-    elif not os.access(os.path.dirname(path) or ".", os.W_OK):
-        found = f"{os.fspath(path)!r}, in a folder that cannot be written"
-    if found is not None:
-        remedy = Phrase.of("Pass ", Choice("trace", "trace.json"), ".")
-        raise ArgumentError("trace", found, "the path of a new file", remedy)
-
-
-def resolve_chunks(options: Options) -> int | None:
-    """Return the requested number of chunks; None lets the planner choose."""
-    if options.chunks is None:
-        return None
-    return whole_number(options.chunks, "chunks", 1, "Leave it out to let the planner choose.")
 
 
 def whole_number(value: Any, argument: str, least: int, remedy: str, most: int | None = None) -> int:
@@ -282,8 +268,12 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     """
     limits = {"memory": memory, "host_memory": options.host_memory}
     given = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
-    scratch = _scratch(options, out)
-    host_total, whose = _host_memory()
+    scratch = None if options.scratch is None else os.fspath(options.scratch)
+    if scratch is None and isinstance(out, (str, os.PathLike)):  # else it is the system's temporary directory
+        scratch = os.path.dirname(os.path.abspath(out))
+    host_total, whose = machine_bytes(), "this machine's"
+    if (room := room_bytes()) is not None and room < host_total:
+        host_total, whose = room, "what ulimit leaves,"
     host_bytes = given.pop("host_memory", int(host_total * DEFAULT_SHARE)) if gpus else None
     if given:
         name = min(given, key=lambda name: given[name])
@@ -308,19 +298,6 @@ def share_threads(inputs: Inputs, memory: int | str | None, options: Options, *,
             source.use_threads(machine(options, None).threads, allowed_bytes)
 
 
-def _host_memory() -> tuple[int, str]:
-    """Return the bytes of memory that this process may use, and what sets that limit, for messages."""
-    total, room = machine_bytes(), room_bytes()
-    return (total, "this machine's") if room is None or total <= room else (room, "what ulimit leaves,")
-
-
-def _scratch(options: Options, out: Any) -> str | None:
-    """Return the directory for states that do not fit in memory; None for the system's temporary directory."""
-    if options.scratch is None:
-        return os.path.dirname(os.path.abspath(os.fspath(out))) if isinstance(out, (str, os.PathLike)) else None
-    return os.fspath(options.scratch)
-
-
 def result_of_lanes(result: Result) -> Result:
     """Return ``result`` for several lanes, which keep their states outside of it. Raises ArgumentError if on a GPU."""
     if result.on_device:
@@ -342,13 +319,6 @@ def build_problem(
             first_names.setdefault(key, name)
         operands.append((name, operand))
     return Problem(reduction, tuple(operands), result, compute, attention, q_is_k=gpu is None and q_is_k(inputs))
-
-
-def check_visible(problem: Problem) -> None:
-    """Raise ArgumentError if there are queries and keys, but the mask hides every key from every query."""
-    if not problem.pairs and all(problem.rows.shape) and problem.key_tokens:
-        remedy = "Check its offset: 0 aligns the first query with the first key."
-        raise ArgumentError("mask", f"{problem.definition}, which hides all keys", "one that shows some", remedy)
 
 
 def compute_dtype(dtype: np.dtype) -> str:

@@ -12,7 +12,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import lru_cache
+from functools import cache
 from typing import Any
 
 from ..engine import RunReport
@@ -56,11 +56,22 @@ def _file(name: str) -> CodeFile:
     return CodeFile(home_folder(FOLDER), name, __version__.encode(), "")
 
 
-def _stored(name: str) -> dict[str, Any]:
+@cache
+def stored(name: str) -> Mapping[str, Any]:
+    """Return the entries of the file ``name``; none if it is missing or damaged."""
     try:
         return dict(json.loads(_file(name).load() or b"{}"))
     except ValueError:
         return {}
+
+
+def _update(name: str, entries: Mapping[str, Any]) -> bool:
+    """Store ``entries`` for later processes and this one; None removes one. Return whether that worked."""
+    stored.cache_clear()  # other processes may have added some
+    merged = {key: value for key, value in {**stored(name), **entries}.items() if value is not None}
+    is_saved = _file(name).save(json.dumps(merged).encode())
+    stored.cache_clear()
+    return is_saved
 
 
 def name_of(gpu: Gpu | None, dtype: str) -> str:
@@ -70,18 +81,14 @@ def name_of(gpu: Gpu | None, dtype: str) -> str:
     return f"{model_key(gpu.model) or gpu.model} {dtype}"
 
 
-@lru_cache(maxsize=1)
 def speeds() -> Mapping[str, float]:
     """Return how fast devices are beside what plans assume, by ``speed_key``; nothing if nothing was measured."""
-    return {name: float(share) for name, share in _stored("speeds.json").items() if share > 0}
+    return {name: float(share) for name, share in stored("speeds.json").items() if share > 0}
 
 
 def remember(measured: Mapping[str, float]) -> bool:
-    """Keep ``measured`` shares, by ``speed_key``, for later processes and this one. Return whether that worked."""
-    speeds.cache_clear()  # other processes may have measured some
-    kept = _file("speeds.json").save(json.dumps({**speeds(), **measured}).encode())
-    speeds.cache_clear()
-    return kept
+    """Keep ``measured`` shares, by ``speed_key``. Return whether that worked."""
+    return _update("speeds.json", measured)
 
 
 def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.inf) -> None:
@@ -150,28 +157,16 @@ def _with_disk(problem: Problem, machine: Machine) -> Rates:
     return replace(rates, disk_read_bytes=read, disk_write_bytes=rates.disk_write_bytes * speeds().get(DISK_WRITE, 1.0))
 
 
-@lru_cache(maxsize=1)
-def _tuned() -> Mapping[str, Mapping[str, Any]]:
-    """Return the choices of the fastest plans by the names of their problems."""
-    return _stored("plans.json")
-
-
 def tuned(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> Mapping[str, Any] | None:
     """Return what ``cqsa tune`` has found best for such a problem, with this budget and these threads, if anything."""
-    if problem.result.place != "file" or not _tuned():  # only those are tried, and names take time
+    if problem.result.place != "file" or not stored("plans.json"):  # only those are tried, and names take time
         return None
-    return _tuned().get(_name(problem, budget, machine, gpu))
+    return stored("plans.json").get(_name(problem, budget, machine, gpu))
 
 
 def remember_choices(plan: Plan, machine: Machine, gpu: Gpu | None, choices: Mapping[str, Any] | None) -> bool:
     """Keep ``choices`` for problems like that of ``plan``, or forget them. Return whether that was possible."""
-    _tuned.cache_clear()  # other processes may have added some
-    name = _name(plan.problem, plan.budget, machine, gpu)
-    every = {key: known for key, known in _tuned().items() if key != name}
-    every |= {} if choices is None else {name: choices}
-    kept = _file("plans.json").save(json.dumps(every).encode())
-    _tuned.cache_clear()
-    return kept
+    return _update("plans.json", {_name(plan.problem, plan.budget, machine, gpu): choices})
 
 
 def _name(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> str:

@@ -18,15 +18,12 @@ from ..system.wording import Choice, Phrase
 from .request import Request, is_begun
 
 logger = logging.getLogger("cqsa_arrays")
-KERNELS = ("auto", VECTOR, NUMBA)
 _REPORT = "Please report this with the output of cqsa doctor."
 
 
 def with_kernel_device(request: Request) -> Request:
     """Return the request for the CPU, if it names a kernel. Raises ArgumentError if it cannot have that kernel."""
-    if not isinstance(kernel := request.options.kernel, str) or kernel not in KERNELS:
-        raise ArgumentError("kernel", f"{kernel!r:.60}", f"one of {', '.join(KERNELS)}", "Leave it out for 'auto'.")
-    if kernel == "auto":
+    if (kernel := request.options.kernel) == "auto":
         return request
     if kernel not in Compiled.of(request.reduction).cpu_kernels:
         remedy = "Leave it out. Only attention, statistics and log_sum_exp have both kernels."

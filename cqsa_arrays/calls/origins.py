@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from ..durable import KnownInput, describe_inputs
 from ..engine import Inputs
@@ -16,14 +17,10 @@ from .request import Job
 def input_paths(inputs: Inputs) -> list[str]:
     """Return the paths of all input files, with those whose links led to them."""
     paths = []
-    for identity in (source.identity for source in inputs.named.values()):
-        linked_from = identity.get("linked_from", [])
-        paths += [
-            identity.get("path"),
-            identity.get("opened_as"),
-            *(linked_from if isinstance(linked_from, list) else []),
-        ]
-    return [path for path in paths if isinstance(path, str)]
+    for source in inputs.named.values():
+        identity: Mapping[str, Any] = source.identity
+        paths += [identity.get("path"), identity.get("opened_as"), *identity.get("linked_from", ())]
+    return [path for path in paths if path is not None]
 
 
 def known_inputs(job: Job, check: Check = never_stop) -> dict[str, KnownInput]:

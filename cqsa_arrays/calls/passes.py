@@ -37,25 +37,17 @@ def check_call(request: Request, stack: ExitStack, folder: str | None = None, *,
     return _check_passes(request, stack, folder, weighs)
 
 
-def reductions_of(request: Request) -> list[Reduction]:
-    """Return the passes that make the inputs which the caller has not given, in order, and then the call's own."""
-    order: list[Reduction] = []
-    _add_passes(request.reduction, request, order)
-    return order
-
-
-def _add_passes(reduction: Reduction, request: Request, order: list[Reduction]) -> None:
-    for one in reduction.inputs:
-        if one.made_by and one.made_by not in order and request.argument(one.name) is None:
-            _add_passes(one.made_by, request, order)
-    order.append(reduction)
+def reductions_of(reduction: Reduction, request: Request) -> list[Reduction]:
+    """Return the passes that make the inputs which the caller has not given, in order, and then ``reduction``."""
+    makers = (one.made_by for one in reduction.inputs if one.made_by and request.argument(one.name) is None)
+    return [*dict.fromkeys(earlier for maker in makers for earlier in reductions_of(maker, request)), reduction]
 
 
 def _check_passes(
     request: Request, stack: ExitStack, folder: str | None, weighs: bool, *, on_cpu: bool = False
 ) -> list[Pass]:
     """Return the passes; none if they must be ``on_cpu``, but a GPU computes."""
-    reductions, outs, passes = reductions_of(request), given_arrays(request.out), list[Pass]()
+    reductions, outs, passes = reductions_of(request.reduction, request), given_arrays(request.out), list[Pass]()
     pending, earlier_bytes, device = dict[str, Pending](), 0, (request.device, request.device_reason)
     returned, device_bytes = request.reduction.returns if request.out is None else (), 0
     for number, reduction in enumerate(reductions):

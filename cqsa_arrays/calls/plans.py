@@ -36,7 +36,7 @@ def plan_for(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, lanes: int, *, begun: bool = False
 ) -> Plan:
     """Choose a plan. That of a job that was ``begun`` is known: what was tuned since then does not count."""
-    chunks = arguments.resolve_chunks(options)
+    chunks = None if options.chunks is None else int(options.chunks)
     plan_on = partial(
         choose, problem, budget, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
         durable=options.durable, lanes=lanes, interval_s=_interval_s(options) if gpu else None,
@@ -113,19 +113,16 @@ def _divided(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
         return plan
     rates = arguments.machine(options, gpu).rates
     plan = replace(plan, durability=durability(plan.problem, plan.chosen, rates, lanes, _interval_s(options)))
-    return plan if gpu is None or not options.cpu_lanes else _with_cpu_lanes(plan, options.cpu_lanes)
+    if gpu is None or not options.cpu_lanes:
+        return plan
+    if options.cpu_lanes >= lanes:
+        found, expected = f"{options.cpu_lanes} of {lanes} lanes", "fewer than there are lanes"
+        raise ArgumentError("cpu_lanes", found, expected, "Ask for more lanes.")
+    return replace(plan, cpu_lanes=options.cpu_lanes, cpu_arithmetic=this_instruction_set())
 
 
 def _interval_s(options: Options) -> float | None:
     return None if options.checkpoint_s is None else parse_seconds(options.checkpoint_s, "checkpoint_s")
-
-
-def _with_cpu_lanes(plan: Plan, cpu_lanes: int) -> Plan:
-    """Return ``plan`` with some lanes for processors like this one."""
-    if cpu_lanes >= plan.lanes:
-        found, expected = f"{cpu_lanes} of {plan.lanes} lanes", "fewer than there are lanes"
-        raise ArgumentError("cpu_lanes", found, expected, "Ask for more lanes.")
-    return replace(plan, cpu_lanes=cpu_lanes, cpu_arithmetic=this_instruction_set())
 
 
 def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gpu | None) -> Plan:

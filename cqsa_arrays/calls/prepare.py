@@ -15,7 +15,7 @@ from ..planner import Plan, Problem
 from ..planner.reduction import Scored
 from ..storage import check_name, target_of, unconverted
 from ..system.devices import Gpu
-from ..system.errors import BudgetError
+from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
@@ -48,10 +48,8 @@ def prepared(request: Request) -> Iterator[Job]:
 def checked_request(request: Request) -> Request:
     """Check what needs no input, and return the request with the true path of its output. Raises ArgumentError."""
     if request.options is not DEFAULTS:
-        arguments.check_options(request.options)
+        arguments.check_options(request.options, request.out)
         request = with_kernel_device(request)
-        arguments.check_durable(request.options, request.out)
-        arguments.check_trace(request.options.trace, request.out)
     arguments.check_layout(request.layout)
     if request.out is not None and isinstance(request.out, (str, os.PathLike)):
         arguments.check_out_path(request.out)
@@ -87,8 +85,10 @@ def problem_of(one: Pass) -> Problem:
     if not one.gpus:
         arguments.share_threads(one.inputs, request.memory, request.options, begun=is_begun(request))
     problem = arguments.build_problem(request.reduction, one.inputs, result, one.attention, one.gpu)
-    if Scored.of(request.reduction).needs_pairs:
-        arguments.check_visible(problem)
+    has_tokens = all(problem.rows.shape) and problem.key_tokens
+    if Scored.of(request.reduction).needs_pairs and has_tokens and not problem.pairs:
+        remedy = "Check its offset: 0 aligns the first query with the first key."
+        raise ArgumentError("mask", f"{problem.definition}, which hides all keys", "one that shows some", remedy)
     return problem if one.gpus else with_cpu_kernel(request, problem)
 
 

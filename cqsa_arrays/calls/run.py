@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -29,7 +29,7 @@ from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
 from .request import Job, Request
 from .results import file_outputs, handed_back, result_arrays, stored_results, uploaded
-from .resumable.share import NO_SIGNALS, require_ended, run_share
+from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import announced, may_skip, seems_to_skip, skipping
 from .whole import plan_whole
@@ -55,7 +55,7 @@ def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]]
         if results is None:
             jobs = plan_passes(request, passes, opened)
             if request.options.durable:
-                require_ended(request.out, _run_durable(jobs, opened, Share(), None, NO_SIGNALS)[0])
+                require_ended(request.out, _run_durable(jobs, opened, Share(), None)[0])
                 return stored_results(request.out, request.reduction, request.locking)
             results = _run_jobs(jobs, opened)
         if len(passes) > 1 and (outs := given_arrays(request.out)):  # the last pass has filled only its own
@@ -75,9 +75,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
         return tuple(map(announced, plan_passes(request, check_call(request, opened), opened)))
 
 
-def work_on(
-    request: Request, share: Share, stop: Stop | None = None, signals: Mapping[int, str] = NO_SIGNALS
-) -> tuple[Ended, Plan]:
+def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[Ended, Plan]:
     """Compute a share of a durable call, for commands and workers; see ``run_share``.
 
     Also return the plan of the last pass that it has met.
@@ -85,7 +83,7 @@ def work_on(
     request = checked_request(request)
     with ExitStack() as opened:
         jobs = plan_passes(request, check_call(request, opened), opened)
-        return _run_durable(jobs, opened, share, stop, signals)
+        return _run_durable(jobs, opened, share, stop)
 
 
 def run_job(job: Job, stop: Stop | None = None) -> tuple[dict[str, Any], RunReport]:
@@ -96,13 +94,11 @@ def run_job(job: Job, stop: Stop | None = None) -> tuple[dict[str, Any], RunRepo
     return stored_results(job.request.out, job.request.reduction, job.request.locking), ended.report
 
 
-def _run_durable(
-    jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None, signals: Mapping[int, str]
-) -> tuple[Ended, Plan]:
+def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
     if len(jobs) > 1:  # on the disk, they have a record of the call besides their own
         opened.close()
-        return run_durable_passes(jobs, share, stop, signals)
-    ended = run_share(jobs[0], share, stop, signals)
+        return run_durable_passes(jobs, share, stop)
+    ended = run_share(jobs[0], share, stop)
     return ended, replace(ended.plan or jobs[0].plan, device=jobs[0].plan.device)
 
 
@@ -147,34 +143,29 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
     A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` is that
     of the call, if the job is one of its passes.
     """
-    if watch is None:
-        with ExitStack() as stack:
-            return compute(job, ChangeWatch(stack))
-    watch.add(job.inputs)
-    with skipping(job) as job:
-        return _compute(job, watch)
-
-
-def _compute(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
-    request, result = job.request, job.plan.problem.result
-    make_ready(job.plan)
-    if (scratch := job.plan.budget.scratch) is not None:
-        remove_abandoned(scratch)
-    if result.place == "file":
-        with OutputFile.create(
-            request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
-            overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
-        ) as file:  # fmt: skip
-            report = _execute(job, file)
-            watch.check()
-            file.finish()
-        return stored_results(request.out, request.reduction, request.locking), report
-    with gpu_scope(job.gpus[0].index) if result.on_device else nullcontext():
-        arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
-    sink = ArraySink(views)
-    report = _execute(job, sink, sink.first if result.holds_states else None)
-    watch.check()
-    return {output.name: handed_back(job, output, arrays[output.name]) for output in job.outputs}, report
+    with ExitStack() as stack:
+        watch = watch or ChangeWatch(stack)
+        watch.add(job.inputs)
+        job = stack.enter_context(skipping(job))
+        request, result = job.request, job.plan.problem.result
+        make_ready(job.plan)
+        if (scratch := job.plan.budget.scratch) is not None:
+            remove_abandoned(scratch)
+        if result.place == "file":
+            with OutputFile.create(
+                request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
+                overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
+            ) as file:  # fmt: skip
+                report = _execute(job, file)
+                watch.check()
+                file.finish()
+            return stored_results(request.out, request.reduction, request.locking), report
+        with gpu_scope(job.gpus[0].index) if result.on_device else nullcontext():
+            arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
+        sink = ArraySink(views)
+        report = _execute(job, sink, sink.first if result.holds_states else None)
+        watch.check()
+        return {output.name: handed_back(job, output, arrays[output.name]) for output in job.outputs}, report
 
 
 def _execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
@@ -182,15 +173,13 @@ def _execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
     results = OutputResults.of_plan(job.plan, sink, accumulator)
     progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
     with closing(progress), closing(results):
-        plan = job.plan
+        plan, report = job.plan, None
         wait_for_inputs(job)
-        while True:
+        while report is None:
             try:
                 report = run_lanes(plan, job.inputs, results, progress)
             except DeviceMemoryError as error:  # raised before anything is computed
                 plan = smaller_plan(plan, error, job.request.options, job.gpu)
-            else:
-                break
     learn(plan, job.gpu, report, job.cpu_s)
     if problem.order is not None:
         problem.order.restore(sink)

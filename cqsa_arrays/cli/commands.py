@@ -20,10 +20,9 @@ from ..calls.arguments import resolve_dtype
 from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.results import stored_results
-from ..calls.resumable.control import finished
+from ..calls.resumable.control import finished, lane_of, take_lane
 from ..calls.resumable.control import status as job_status
 from ..calls.resumable.share import processes, require_ended, resumed
-from ..calls.resumable.workers import lane_of, take_lane
 from ..calls.run import plan_call, work_on
 from ..diagnostics.doctor import examine
 from ..diagnostics.reading import reading_cost
@@ -90,7 +89,7 @@ def resume(arguments: Namespace) -> None:
 
 def _prepare(arguments: Namespace) -> None:
     """Begin the job, and compute nothing."""
-    ended, first = work_on(request_of(arguments), BEGIN, _stop(arguments), REASONS)
+    ended, first = work_on(request_of(arguments), BEGIN, _stop(arguments))
     if arguments.json:
         print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first.to_dict()}))
     elif not arguments.quiet:
@@ -103,7 +102,7 @@ def _prepare(arguments: Namespace) -> None:
 def lane(arguments: Namespace) -> str | None:
     """Run a lane of a job, and print how many are left."""
     share = Share(1, arguments.lane)
-    ended = take_lane(arguments.out, share, **_changes(arguments), stop=_stop(arguments), signals=REASONS)
+    ended = take_lane(arguments.out, share, **_changes(arguments), stop=_stop(arguments))
     done = lane_of(ended, arguments.lane)
     if arguments.json:
         print(json.dumps({"out": arguments.out, "lane": done, "left": ended.left, **asdict(ended.report)}))
@@ -138,7 +137,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
 
 def _stop(arguments: Namespace) -> Stop:
     """Return what stops a job: the time limit, or a signal, which may have arrived already."""
-    stop = Stop(arguments.max_time_s, arguments.began)
+    stop = Stop(arguments.max_time_s, arguments.began, REASONS)
     if arguments.termination.reason is not None:
         stop.ask(arguments.termination.reason)
     return stop
@@ -146,7 +145,7 @@ def _stop(arguments: Namespace) -> Stop:
 
 def _run(request: Request, arguments: Namespace) -> None:
     """Run a durable job and print a summary. A signal or the time limit makes it commit its progress and stop."""
-    ended, last = work_on(request, Share(), _stop(arguments), REASONS)
+    ended, last = work_on(request, Share(), _stop(arguments))
     require_ended(arguments.out, ended)
     if arguments.json:
         print(json.dumps({"out": arguments.out, **asdict(ended.report), "plan": last.to_dict()}))

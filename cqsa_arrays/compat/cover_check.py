@@ -1,6 +1,6 @@
 """Proof that a cover holds every visible (query, key) pair exactly once, counted through its public interface.
 
-The test is signed, so that a pair held twice can never hide one that is missing. Each key border t has a fixed 64-bit
+The test is signed, so that a pair held twice can never hide one that is missing. Each key border t has a random 64-bit
 hash h(t), and each query range adds up h(stop) - h(start) over the key ranges that it meets. If those ranges touch end
 to end, all inner borders cancel and h(last) - h(first) remains. A gap or an overlap leaves other terms, which sum to
 the same number with probability about 2^-64. Visible pairs are counted as well. If either sum is wrong, the key ranges
@@ -9,16 +9,18 @@ of that query range are counted one by one.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
+from random import Random
 from typing import NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..cover import Cover, CqsCover, Step, Task
+from ..cover import Cover, CqsCover, Step
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
 from ..system.errors import CqsaError
@@ -32,10 +34,7 @@ class CoverError(CqsaError):
 
     def __init__(self, problem: str, pair: tuple[int, int] | None = None) -> None:
         self.problem, self.pair = problem, pair
-        super().__init__(problem, pair)
-
-    def __str__(self) -> str:
-        return self.problem
+        super().__init__(problem)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,20 +67,25 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
     finished = _finishing_tasks(cover)
     if rows is None and isinstance(cover, CqsCover) and cover.task_count > COUNTED_CHUNKS:
         return check_residues(cover)
-    rows = Range(0, cover.queries.tokens) if rows is None else rows
-    tallies = {queries: _Tally() for queries in sorted(finished) if len(queries & rows)}
-    hashes = _BorderHashes()
-    finishing = set(finished.values())
-    for task in _tasks(cover):
-        finishing.discard(task.index)
-        for step in _declared_steps(task):
-            if finished.get(step.queries, -1) < task.index:
-                raise CoverError(f"task {task.index} uses rows {step.queries}, which are finished earlier or never")
-            if step.queries in tallies:
-                tallies[step.queries].add(step, cover, hashes)
-    if finishing:
-        raise CoverError(f"task {min(finishing)} completes rows, but `tasks` does not return it")
-    return _report(cover, tallies, hashes)
+    tallies = {queries: _Tally() for queries in finished if len(queries if rows is None else queries & rows)}
+    hashes = defaultdict[int, int](partial(Random(0).getrandbits, 64))
+    for step in _checked_steps(cover, finished):
+        if (tally := tallies.get(step.queries)) is None:
+            continue
+        for keys in step.keys:
+            if not (pairs := cover.mask.work(step.queries, keys)):
+                raise CoverError(f"rows {step.queries} see none of the keys {keys} that a step lists")
+            tally.pairs += pairs
+            tally.balance += hashes[keys.stop] - hashes[keys.start]
+            tally.first, tally.last = min(tally.first, keys.start), max(tally.last, keys.stop)
+    visible, counted = 0, sum(tally.pairs for tally in tallies.values())
+    for queries, tally in tallies.items():
+        visible += (pairs := cover.mask.work(queries, Range(0, cover.keys.tokens)))
+        if tally.pairs != pairs or (pairs and tally.balance != hashes[tally.last] - hashes[tally.first]):
+            _count_each_key(cover, queries)
+    if counted != visible:
+        raise CoverError(f"the mask contradicts itself: {visible} pairs over all keys, {counted} over their parts")
+    return CoverReport(cover.name, cover.task_count, cover.task_count, visible, counted)
 
 
 @dataclass(slots=True)
@@ -92,26 +96,6 @@ class _Tally:
     balance: int = 0
     first: int = 1 << 63
     last: int = 0
-
-    def add(self, step: Step, cover: Cover, hashes: _BorderHashes) -> None:
-        for keys in step.keys:
-            pairs = cover.mask.work(step.queries, keys)
-            if pairs == 0:
-                raise CoverError(f"rows {step.queries} see none of the keys {keys} that a step lists")
-            self.pairs += pairs
-            self.balance += hashes[keys.stop] - hashes[keys.start]
-            self.first, self.last = min(self.first, keys.start), max(self.last, keys.stop)
-
-
-class _BorderHashes(dict[int, int]):
-    """A fixed 64-bit hash for each border (the finalizer of splitmix64)."""
-
-    def __missing__(self, border: int) -> int:
-        bits = (border + 1) * 0x9E3779B97F4A7C15 % (1 << 64)
-        bits = (bits ^ bits >> 30) * 0xBF58476D1CE4E5B9 % (1 << 64)
-        bits = (bits ^ bits >> 27) * 0x94D049BB133111EB % (1 << 64)
-        self[border] = bits ^ bits >> 31
-        return self[border]
 
 
 def _finishing_tasks(cover: Cover) -> dict[Range, int]:
@@ -124,42 +108,26 @@ def _finishing_tasks(cover: Cover) -> dict[Range, int]:
     return dict(finished)
 
 
-def _tasks(cover: Cover) -> Iterator[Task]:
-    """Yield the tasks that a run would execute. Raise CoverError if they are out of order."""
-    last = -1
+def _checked_steps(cover: Cover, finished: Mapping[Range, int]) -> Iterator[Step]:
+    """Yield the steps that a run would execute. Raise CoverError unless their tasks are in order and as declared."""
+    last, finishing = -1, set(finished.values())
     for task in cover.tasks():
         if not last < task.index < cover.task_count:
             raise CoverError(f"task {task.index} comes after task {last} of {cover.task_count}")
-        last = task.index
-        yield task
-
-
-def _declared_steps(task: Task) -> Iterator[Step]:
-    """Yield the steps of a task. Raise CoverError if they do not use exactly the ranges that the task declares."""
-    queries: set[Range] = set()
-    keys: set[Range] = set()
-    for step in task.steps():
-        queries.add(step.queries)
-        keys.update(step.keys)
-        yield step
-    for declared, used in ((task.query_ranges(), queries), (task.key_ranges(), keys)):
-        if sorted(declared) != sorted(used):
-            ranges = f"{len(declared)} declared, {len(used)} used"
-            raise CoverError(f"task {task.index} does not declare the ranges that its steps use: {ranges}")
-
-
-def _report(cover: Cover, tallies: dict[Range, _Tally], hashes: _BorderHashes) -> CoverReport:
-    visible = 0
-    for queries, tally in tallies.items():
-        pairs = cover.mask.work(queries, Range(0, cover.keys.tokens))
-        seamless = tally.pairs == 0 or tally.balance == hashes[tally.last] - hashes[tally.first]
-        if tally.pairs != pairs or not seamless:
-            _count_each_key(cover, queries)
-        visible += pairs
-    counted = sum(tally.pairs for tally in tallies.values())
-    if counted != visible:
-        raise CoverError(f"the mask contradicts itself: {visible} pairs over all keys, {counted} over their parts")
-    return CoverReport(cover.name, cover.task_count, cover.task_count, visible, counted)
+        finishing.discard(last := task.index)
+        queries, keys = set[Range](), set[Range]()
+        for step in task.steps():
+            if finished.get(step.queries, -1) < task.index:
+                raise CoverError(f"task {task.index} uses rows {step.queries}, which are finished earlier or never")
+            queries.add(step.queries)
+            keys.update(step.keys)
+            yield step
+        for declared, used in ((task.query_ranges(), queries), (task.key_ranges(), keys)):
+            if sorted(declared) != sorted(used):
+                ranges = f"{len(declared)} declared, {len(used)} used"
+                raise CoverError(f"task {task.index} does not declare the ranges that its steps use: {ranges}")
+    if finishing:
+        raise CoverError(f"task {min(finishing)} completes rows, but `tasks` does not return it")
 
 
 def _count_each_key(cover: Cover, queries: Range) -> None:
@@ -168,7 +136,7 @@ def _count_each_key(cover: Cover, queries: Range) -> None:
     Key ranges may have gaps or overlap where no row sees a key.
     """
     change = Counter({0: 0, cover.keys.tokens: 0})
-    for task in _tasks(cover):
+    for task in cover.tasks():
         for step in task.steps():
             for keys in step.keys if step.queries == queries else ():
                 change[keys.start] += 1

@@ -33,7 +33,7 @@ MOVED = {
     "jobs.durable_passes": "calls.resumable.work",
     "jobs.passes": "calls.run",
     "jobs.resumable": "calls.resumable.share",
-    "jobs.workers": "calls.resumable.workers",
+    "jobs.workers": "calls.resumable.control",
     "operations.column_sums": "operations.backward",
     "operations.column_sums.api": "operations.backward.api",
     "operations.column_sums.reduction": "operations.backward.column_sums",

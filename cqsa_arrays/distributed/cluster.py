@@ -15,8 +15,7 @@ from typing import Any
 from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.results import stored_results
-from ..calls.resumable.control import finished, output_path, status
-from ..calls.resumable.workers import take_lane
+from ..calls.resumable.control import finished, output_path, status, take_lane
 from ..calls.run import plan_call, work_on
 from ..durable import Share, Stop
 from ..durable.call_record import is_unfinished

@@ -19,10 +19,13 @@ class Stop:
 
     The limit of ``max_time_s`` seconds counts from ``began`` (``time.monotonic()``), by default from now. It includes
     the time before the first part of the work. Unless the limit is 0, a run computes at least one part, so that a job
-    resumed repeatedly with a very short limit still finishes.
+    resumed repeatedly with a very short limit still finishes. ``signals`` maps signal numbers to reasons to stop.
     """
 
-    def __init__(self, max_time_s: float | None = None, began: float | None = None) -> None:
+    def __init__(
+        self, max_time_s: float | None = None, began: float | None = None, signals: Mapping[int, str] | None = None
+    ) -> None:
+        self.signals = signals or {}
         self._reason: str | None = None
         self._deadline = None if max_time_s is None else (time.monotonic() if began is None else began) + max_time_s
         self.worked = max_time_s == 0

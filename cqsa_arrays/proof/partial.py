@@ -278,7 +278,7 @@ def _verify_finished_rows(
     request: Request, rows: int, seed: int, tolerance: float | None, progress: bool
 ) -> OutputsReport:
     """Check rows that the current pass of an operation has finished, and the outputs of the passes before it."""
-    call = unfinished_passes(request.out) if len(reductions_of(request)) > 1 else None
+    call = unfinished_passes(request.out) if len(reductions_of(request.reduction, request)) > 1 else None
     paths, current = (call.outputs, call.current_pass) if call else ([request.out], 0)
     passes = planned_passes(request, request.out + PASSES_SUFFIX)
     with ExitStack() as stack:

@@ -22,9 +22,9 @@ def home(tmp_path, monkeypatch):
     """An empty folder for what is measured."""
     monkeypatch.setattr(calibration, "FOLDER", str(tmp_path))
     monkeypatch.setattr(arguments, "processors", lambda: 2)
-    calibration.speeds.cache_clear()
+    calibration.stored.cache_clear()
     yield tmp_path
-    calibration.speeds.cache_clear()
+    calibration.stored.cache_clear()
 
 
 def runs_take(monkeypatch, busy_s: float, processors: float = 2) -> None:
@@ -62,7 +62,7 @@ def test_measured_rates_correct_expected_times_and_no_choice(home, capsys, monke
     assert (after.chosen, after.alternative, after.identity) == (before.chosen, before.alternative, before.identity)
     assert after.to_dict() == before.to_dict()  # what output files keep
     assert str(after) != str(before)
-    calibration.speeds.cache_clear()  # as another process finds it
+    calibration.stored.cache_clear()  # as another process finds it
     assert cqsa.plan(x, x, x, device="cpu", memory="64MiB") == after
 
 
@@ -83,7 +83,7 @@ def test_a_damaged_file_counts_as_none(home) -> None:
     calibration.remember({"x float32": 2.0})
     (file,) = home.rglob("speeds.json")
     file.write_bytes(file.read_bytes()[:-3])
-    calibration.speeds.cache_clear()
+    calibration.stored.cache_clear()
     assert calibration.speeds() == {}
 
 

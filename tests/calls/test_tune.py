@@ -20,13 +20,13 @@ def inputs(tmp_path, monkeypatch):
     monkeypatch.setattr(calibration, "home_folder", lambda path: [tmp_path / "cache"])
     monkeypatch.setattr(arguments, "processors", lambda: 2)  # the plans that fit depend on it
     monkeypatch.setattr(tuning, "ENOUGH_S", 0.0)
-    calibration._tuned.cache_clear()
+    calibration.stored.cache_clear()
     path = tmp_path / "qkv.h5"
     with h5py.File(path, "w") as file:
         for number, name in enumerate("qkv"):
             file[name] = np.random.default_rng(number).standard_normal((4, 2000, 8), "f4")
     yield str(path)
-    calibration._tuned.cache_clear()
+    calibration.stored.cache_clear()
 
 
 def fastest_is(monkeypatch, wanted: int) -> list:

@@ -26,7 +26,7 @@ from support.cases.durable_cases import (
 from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.resumable import workers as lanes_module
+from cqsa_arrays.calls.resumable import control as lanes_module
 from cqsa_arrays.durable import lanes as running_lanes
 from cqsa_arrays.system.errors import DeviceMemoryError
 

@@ -24,9 +24,9 @@ H200 = Gpu(0, "NVIDIA H200", 139 * GIB, (9, 0))
 @pytest.fixture(autouse=True)
 def nothing_measured(tmp_path, monkeypatch):
     monkeypatch.setattr(calibration, "FOLDER", str(tmp_path))
-    calibration.speeds.cache_clear()
+    calibration.stored.cache_clear()
     yield
-    calibration.speeds.cache_clear()
+    calibration.stored.cache_clear()
 
 
 def planned(model, dtype="float16", dim=64, tokens=1 << 20, heads=1, rows=None, **more):

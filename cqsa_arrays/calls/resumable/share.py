@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -50,8 +49,6 @@ JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes"
 # A message names at most this many other processes that work on a job.
 MOST_PROCESSES_NAMED = 4
 
-NO_INPUTS: Mapping[str, Any] = MappingProxyType({})
-NO_SIGNALS: Mapping[int, str] = {}
 CTRL_C = {int(signal.SIGINT): "interrupted"}
 
 
@@ -62,63 +59,47 @@ def require_ended(out: str, ended: Ended) -> None:
         raise JobBusyError(f"{out}: this process has finished its share; {others}; the last process finishes the file")
 
 
-def run_share(
-    job: Job,
-    share: Share,
-    stop: Stop | None = None,
-    signals: Mapping[int, str] = NO_SIGNALS,
-    call: PassesRecord | None = None,
-) -> Ended:
-    """Compute a share of a durable job, and record its timeline if the options name a file for it.
+def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesRecord | None = None) -> Ended:
+    """Compute a share of a durable job, which may be a pass of a ``call``.
 
     After an error, the job keeps its committed progress. It commits and raises JobStopped when ``stop`` asks for it, or
-    when one of ``signals`` arrives; these map signal numbers to reasons. Without ``stop``, the time limit of the
-    request stops the job, and so does Ctrl-C, which then raises KeyboardInterrupt. It may be a pass of a ``call``.
+    when one of its signals arrives; see ``supervised``.
     """
-    with recorded(job.request.options.trace), skipping(job) as job:
+    with supervised(job.request, job.began, stop) as stop, skipping(job) as job:
         make_ready(job.plan)
         if (scratch := job.plan.budget.scratch) is not None:
             remove_abandoned(scratch)
-        with stopping(job.request, job.began, stop, signals) as how:
-            return _run_durable(job, share, *how, call)
+        if share != Share():  # a worker that takes one lane uses one GPU
+            job = _on(job, job.gpus[:1])
+        wait_for_inputs(job)
+        with stopped_by(stop.signals, stop):
+            setup = replace(setup_of(job, stop, call), share=share)
+            if len(job.gpus) < 2:
+                ended = durable.run_durable(setup, stop)
+            else:
+                each = (_on(job, (gpu,)) for gpu in job.gpus)
+                setups = [replace(setup, plan=one.plan, adopt_plan=partial(plan_of, one)) for one in each]
+                ended = durable.run_together(setups, stop)
+        learn(job.plan, job.gpu, ended.report, job.cpu_s)
+        return ended
 
 
 @contextmanager
-def stopping(
-    request: Request, began: float, stop: Stop | None, signals: Mapping[int, str]
-) -> Iterator[tuple[Stop, Mapping[int, str]]]:
-    """Yield ``stop`` and ``signals``, or without a ``stop`` those for the request's time limit and Ctrl-C."""
-    if stop is not None:
-        yield stop, signals
-        return
-    limit = request.options.max_time_s
-    default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[Stop]:
+    """Record the timeline of a run if the options name a file for it, and yield its ``stop``.
+
+    By default the time limit of the request stops it, and so does Ctrl-C, which then raises KeyboardInterrupt.
+    """
+    limit, is_default = request.options.max_time_s, signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    limit_s = None if limit is None else parse_seconds(limit, "max_time_s")
     try:
-        yield (
-            Stop(None if limit is None else parse_seconds(limit, "max_time_s"), began),
-            CTRL_C if default else NO_SIGNALS,
-        )
+        with recorded(request.options.trace):
+            yield stop or Stop(limit_s, began, CTRL_C if is_default else None)
     except JobStopped as error:
-        if str(error) != CTRL_C[signal.SIGINT]:
+        if stop is not None or str(error) != CTRL_C[signal.SIGINT]:
             raise
         text = f"progress is committed; to continue, repeat the call or use cqsa.resume({os.fspath(request.out)!r})"
         raise KeyboardInterrupt(text) from None
-
-
-def _run_durable(job: Job, share: Share, stop: Stop, signals: Mapping[int, str], call: PassesRecord | None) -> Ended:
-    if share != Share():  # a worker that takes one lane uses one GPU
-        job = _on(job, job.gpus[:1])
-    wait_for_inputs(job)
-    with stopped_by(signals, stop):
-        setup = replace(setup_of(job, stop, call), share=share)
-        if len(job.gpus) < 2:
-            ended = durable.run_durable(setup, stop)
-        else:
-            each = (_on(job, (gpu,)) for gpu in job.gpus)
-            setups = [replace(setup, plan=one.plan, adopt_plan=partial(plan_of, one)) for one in each]
-            ended = durable.run_together(setups, stop)
-    learn(job.plan, job.gpu, ended.report, job.cpu_s)
-    return ended
 
 
 def _on(job: Job, gpus: tuple[Gpu, ...]) -> Job:
@@ -149,11 +130,8 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     watch = InputWatch(inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
     at_start = {}
     if call:  # every pass must read what the call was begun with, and names it as the call did
-        at_start = {
-            name: one
-            for name, one in read_known_inputs(call.inputs, call.out, call.request).items()
-            if name in watch.known
-        }
+        of_call = read_known_inputs(call.inputs, call.out, call.request)
+        at_start = {name: one for name, one in of_call.items() if name in watch.known}
         watch.require_same(at_start, call.out)
 
     def smaller(plan: Plan, error: DeviceMemoryError) -> Plan:
@@ -174,18 +152,14 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
 def _request_record(job: Job) -> dict[str, object]:
     """Return the request for JSON, without its inputs. ``resumed`` restores it."""
     request, problem, options = job.request, job.plan.problem, job.request.options
+    kept = {name: _python_number(getattr(options, name)) for name in (*JOB_OPTIONS, "reads", "skip")}
+    scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     return {
         **problem.facts,
         "memory": _python_number(request.memory),
         "device": job.plan.device,
         "dtype": problem.result.dtype,
-        "options": {name: _python_number(getattr(options, name)) for name in JOB_OPTIONS}
-        | {
-            "scratch": None if options.scratch is None else os.path.abspath(options.scratch),
-            "locking": request.locking,
-            "reads": options.reads,
-            "skip": bool(options.skip),
-        },
+        "options": {**kept, "scratch": scratch, "locking": request.locking},
     }
 
 
@@ -205,7 +179,7 @@ def resumed(
     device: str | None,
     memory: int | str | None,
     options: Options,
-    named: Mapping[str, Any] = NO_INPUTS,
+    named: Mapping[str, Any] | None = None,
     depth: Depth = "sampled",
     moves: bool | None = None,
 ) -> Request:
@@ -222,13 +196,12 @@ def resumed(
     stored, known, overwrite = stored_request(out := target_of(out))
     moves = device is not None if moves is None else moves
     try:
-        named = durable.named_inputs(named, known)
+        named = durable.named_inputs(named or {}, known)
         if any(one.dataset is None and name not in named for name, one in known.items()):
             remedy = "Repeat the call that started it, with the same arrays."
             raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
-        alike = device is None or (device == "cpu") == (
-            stored["device"] == "cpu"
-        )  # budgets of GPUs say nothing of hosts
+        # Budgets of GPUs say nothing of hosts.
+        alike = device is None or (device == "cpu") == (stored["device"] == "cpu")
         locking = stored["options"].get("locking") if options.locking is None else options.locking
         finder = Finder(out, "resume", locking, depth)
         arrays = {name: finder.find(name, one, named.get(name)) for name, one in known.items()}

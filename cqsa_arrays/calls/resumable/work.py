@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
@@ -24,11 +23,10 @@ from ...planner import Plan
 from ...storage import dataset_in
 from ...storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
 from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
-from ...system.trace import recorded
 from ..origins import input_paths
 from ..prepare import prepared
 from ..request import Job, Pending, Request
-from .share import JOB_OPTIONS, run_share, setup_of, stopping
+from .share import JOB_OPTIONS, run_share, setup_of, supervised
 
 # How often a waiting worker looks for the output of a pass. It looks ever more rarely for lanes that others have left,
 # because that opens and hashes the inputs.
@@ -36,18 +34,16 @@ POLL_S, MAX_WAIT_S = 0.5, 60.0
 KEPT_OPTIONS = (*JOB_OPTIONS, "scratch")
 
 
-def run_durable_passes(
-    passes: list[Job], share: Share, stop: Stop | None, signals: Mapping[int, str]
-) -> tuple[Ended, Plan]:
+def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
     """Compute a share of a call of several ``passes``, whose inputs are closed; see ``run.work_on``."""
     request, out = passes[-1].request, passes[-1].request.out
     try:
-        with recorded(request.options.trace), stopping(request, passes[0].began, stop, signals) as (stop, signals):
-            with stopped_by(signals, stop):
+        with supervised(request, passes[0].began, stop) as stop:
+            with stopped_by(stop.signals, stop):
                 record, last = _join(passes, stop)
             ended = Ended(NO_WORK)
             if record is not None:
-                ended, number = _Worker(record, passes, last, stop, signals).work(share)
+                ended, number = _Worker(record, passes, last, stop).work(share)
                 if not record.has_ended:
                     return ended, passes[number].plan
         JobFolder(out).refresh()
@@ -70,7 +66,6 @@ class _Worker:
     passes: list[Job]
     last: Setup
     stop: Stop
-    signals: Mapping[int, str]
 
     def work(self, share: Share) -> tuple[Ended, int]:
         """Compute ``share``, and also return the number of the pass that the call has reached."""
@@ -116,7 +111,7 @@ class _Worker:
     def _wait(self, number: int, seconds: float, wait: Wait) -> None:
         self.stop.worked = True  # waiting counts against the time limit
         until = time.monotonic() + seconds
-        with stopped_by(self.signals, self.stop):
+        with stopped_by(self.stop.signals, self.stop):
             while time.monotonic() < until and not self._is_over(number):
                 wait.sleep(POLL_S)
                 if reason := self.stop.reason_within(0.0):
@@ -142,11 +137,8 @@ class _Worker:
         if share.lane is not None and (job := read_job_record(folder)) and share.lane in range(job.lanes, most_lanes):
             share = BEGIN  # this pass has fewer lanes
         ended = self._run(request, share)
-        if (
-            folder.out == self.record.out
-            and not (folder.exists or request.options.overwrite)
-            and is_result_of(self.last)
-        ):
+        is_last = folder.out == self.record.out
+        if is_last and not (folder.exists or request.options.overwrite) and is_result_of(self.last):
             self.record.mark_published()  # perhaps by an equal call, which ended as this one began
         return ended
 
@@ -169,7 +161,7 @@ class _Worker:
     def _run(self, request: Request, share: Share) -> Ended:
         options = replace(request.options, progress=request.options.progress and share != BEGIN)
         with prepared(replace(request, options=options)) as job:
-            return run_share(job, share, self.stop, self.signals, self.record)
+            return run_share(job, share, self.stop, self.record)
 
 
 def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
