@@ -35,7 +35,7 @@ from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
 from ..storage.layout import PAIR_INPUTS
 from ..storage.source import content_key
-from ..system.devices import Gpu, resolve_devices
+from ..system.devices import Gpu
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from ..system.limits import machine_bytes, processors, room_bytes
@@ -151,14 +151,6 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
             return resolved
         found = str(resolved)
     raise ArgumentError("dtype", found, f"one of {', '.join(FLOATS)}", "Leave it out for the default.")
-
-
-def computing_devices(device: object, inputs: Inputs, out: Any, *, dry_run: bool) -> tuple[Gpu, ...]:
-    """Return the GPUs that compute, none for the CPU. By default it is the GPU that holds ``out``, or else inputs.
-
-    In a ``dry_run`` it may be a GPU model that this machine lacks.
-    """
-    return resolve_devices(device, gpu_of_arrays(inputs, out), planned=dry_run)
 
 
 def gpu_of_arrays(inputs: Inputs, out: Any) -> int | None:

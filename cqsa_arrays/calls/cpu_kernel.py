@@ -6,8 +6,6 @@ import logging
 from dataclasses import replace
 from functools import lru_cache
 
-from ..durable import JobFolder
-from ..durable.job_record import read_job_record
 from ..planner import Problem
 from ..planner.kernel import NUMBA, VECTOR
 from ..planner.reduction import Compiled
@@ -15,7 +13,7 @@ from ..planner.symmetry import SYMMETRIC
 from ..storage import is_on_gpu
 from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError
 from ..system.wording import Choice, Phrase
-from .request import Request, is_begun
+from .request import Request, unfinished_job
 
 logger = logging.getLogger("cqsa_arrays")
 _REPORT = "Please report this with the output of cqsa doctor."
@@ -69,11 +67,8 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
 
 def _kernel_of_job(request: Request) -> str | None:
     """Return the kernel with which the unfinished job of the request computes on the CPU, if there is one."""
-    if request.options.restart or NUMBA not in Compiled.of(request.reduction).cpu_kernels or not is_begun(request):
-        return None
-    if (folder := JobFolder(request.out)).is_old:
-        return VECTOR
-    if (job := read_job_record(folder)) is None or (job.device != "cpu" and not job.cpu_lanes):
+    job = unfinished_job(request) if NUMBA in Compiled.of(request.reduction).cpu_kernels else None
+    if job is None or (job.device != "cpu" and not job.cpu_lanes):
         return None
     return next((kernel for kernel in (NUMBA, SYMMETRIC) if kernel in job.arithmetic.split()), VECTOR)
 

@@ -8,11 +8,9 @@ from math import prod
 from typing import Any
 
 from ..durable.call_record import unfinished_passes
-from ..engine import Inputs
 from ..planner.reduction import OnGpu
 from ..planner.whole import Stateless
 from ..system import devices
-from ..system.devices import Gpu
 from ..system.errors import ArgumentError, DeviceError
 from ..system.gpu_health import cublas_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
@@ -33,8 +31,9 @@ def device_for(request: Request, first: Pass) -> tuple[Any, str]:
         return request.device, request.device_reason
     if not _has_cupy(sys.modules.get("cupy")):
         return "cpu", ""
-    if (stored := _stored_device(request)) is not None:
-        return ("cpu", BEGUN_THERE) if stored == "cpu" else ("auto", "")
+    continues = request.options.durable and not request.options.restart
+    if continues and (record := unfinished_passes(request.out) or unfinished_job(request)):
+        return ("cpu", BEGUN_THERE) if record.request.get("device") == "cpu" else ("auto", "")
     out, reduction = next(iter(given_arrays(request.out)), None), first.request.reduction
     if request.options.cpu_lanes or arguments.gpu_of_arrays(first.inputs, out) is not None:
         return "auto", ""
@@ -62,34 +61,20 @@ def _has_cupy(imported: object) -> bool:
     return has_cupy()
 
 
-def _stored_device(request: Request) -> str | None:
-    """Return the device of the unfinished job that ``request`` continues, if there is one."""
-    if not request.options.durable or request.options.restart:
-        return None
-    if (call := unfinished_passes(request.out)) is not None:
-        return call.request.get("device")
-    job = unfinished_job(request)
-    return None if job is None else job.device
-
-
 def place(one: Pass, device: object, reason: str) -> None:
     """Give a pass the GPUs of ``device``. Raises ArgumentError or DeviceError if they cannot compute it."""
-    one.device, one.device_reason = device, reason
-    if (device, one.request.device) != ("cpu", "auto"):  # else no array is on a GPU
-        one.gpus = _gpus(one.request, one.inputs, device)
-
-
-def _gpus(request: Request, inputs: Inputs, device: object) -> tuple[Gpu, ...]:
-    out = next(iter(given_arrays(request.out)), None)
+    one.device, one.device_reason, request = device, reason, one.request
+    if (device, request.device) == ("cpu", "auto"):  # no array is on a GPU
+        return
     if not isinstance(request.reduction, OnGpu):
         if device not in ("auto", "cpu"):
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
-    gpus = arguments.computing_devices(device, inputs, out, dry_run=request.dry_run)
-    needs_cublas = gpus and gpus[0].index is not None and OnGpu.of(request.reduction).uses_cublas
+    holder = arguments.gpu_of_arrays(one.inputs, next(iter(given_arrays(request.out)), None))
+    one.gpus = devices.resolve_devices(device, holder, planned=request.dry_run)
+    needs_cublas = one.gpu and one.gpu.index is not None and OnGpu.of(request.reduction).uses_cublas
     if needs_cublas and (obstacle := cublas_obstacle()):
-        if device != "auto" or arguments.gpu_of_arrays(inputs, out) is not None:
-            raise DeviceError(f"{gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
+        if device != "auto" or holder is not None:
+            raise DeviceError(f"{one.gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
         devices.warn_of_cpu(obstacle)
-        return ()
-    return gpus
+        one.gpus = ()

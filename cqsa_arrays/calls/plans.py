@@ -35,7 +35,7 @@ MAX_UPGRADE_THREADS = 8
 def plan_for(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, lanes: int, *, begun: bool = False
 ) -> Plan:
-    """Choose a plan. That of a job that was ``begun`` is known: what was tuned since then does not count."""
+    """Choose a plan of up to ``lanes``. That of a job that was ``begun`` is known: later tuning does not count."""
     chunks = None if options.chunks is None else int(options.chunks)
     plan_on = partial(
         choose, problem, budget, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
@@ -47,7 +47,6 @@ def plan_for(
         if free and not Compiled.of(problem.reduction).uses_numba and (choices := tuned(problem, budget, machine, gpu)):
             reason = "the fastest that cqsa tune has tried"
             plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)
-        return with_kernel(calibrated(plan, machine, gpu), gpu)
     except BudgetError as error:
         # The result could go to a file instead, but statistics cannot.
         if problem.result.place != "new array" or StateOutputs.of(problem.reduction).returns_state:
@@ -61,6 +60,7 @@ def plan_for(
         advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")
         advised.needed_bytes = error.needed_bytes
         raise advised from None
+    return _completed(plan, machine, options, gpu, lanes_of(problem, plan.chosen, int(lanes)))
 
 
 def _with_threads(
@@ -85,11 +85,6 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {kernel.source}")
 
 
-def with_lanes(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
-    """Return ``plan`` divided into ``lanes``, and with commits if it is durable."""
-    return _divided(plan, options, gpu, lanes_of(plan.problem, plan.chosen, int(lanes)))
-
-
 def adopted_plan(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord
 ) -> Plan:
@@ -99,20 +94,19 @@ def adopted_plan(
     allowance = threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
     plan_on = partial(adopt_plan, problem, budget, device=device, stored=job.chosen, allowance_bytes=allowance)
     plan, machine = _with_threads(plan_on, options, gpu, job.lanes)
-    plan = calibrated(plan, machine, gpu)
-    return _divided(with_kernel(replace(plan, deal=job.deal), gpu), options, gpu, job.lanes)
+    return _completed(replace(plan, deal=job.deal), machine, options, gpu, job.lanes)
 
 
-def _divided(plan: Plan, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
-    plan = replace(plan, reads=options.reads)
+def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
+    """Return ``plan`` with its times and kernel, divided into ``lanes``, and with commits if it is durable."""
+    plan = replace(with_kernel(calibrated(plan, machine, gpu), gpu), reads=options.reads)
     if lanes == 1 and not options.durable:
         return plan
     # Only some devices cut the first and the last group of heads: all workers of a job must divide it alike.
     plan = replace(plan, lanes=lanes, chosen=replace(plan.chosen, edge_tiles=1))
     if not options.durable:
         return plan
-    rates = arguments.machine(options, gpu).rates
-    plan = replace(plan, durability=durability(plan.problem, plan.chosen, rates, lanes, _interval_s(options)))
+    plan = replace(plan, durability=durability(plan.problem, plan.chosen, machine.rates, lanes, _interval_s(options)))
     if gpu is None or not options.cpu_lanes:
         return plan
     if options.cpu_lanes >= lanes:
@@ -135,6 +129,5 @@ def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gp
         smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
     except BudgetError:  # its advice, a larger budget, would not help
         raise BudgetError(f"{error} No smaller plan fits {budget.origin}. Free memory there. ", USE_THE_CPU) from None
-    smaller = replace(smaller, lanes=plan.lanes, device=plan.device, reads=plan.reads)
     logger.info("%s Going on with a smaller plan of %s.", error, format_bytes(smaller.memory_bytes))
-    return smaller
+    return replace(smaller, device=plan.device)

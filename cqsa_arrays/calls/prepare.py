@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from ..compat.format1 import require_hdf5_name
-from ..durable import JobFolder, require_job
 from ..planner import Plan, Problem
 from ..planner.reduction import Scored
 from ..storage import check_name, target_of, unconverted
@@ -21,9 +20,9 @@ from . import arguments
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .options import DEFAULTS
 from .placement import place
-from .plans import adopted_plan, plan_for, with_lanes
+from .plans import adopted_plan, plan_for
 from .request import Job as Job
-from .request import Pass, Request, is_begun, open_inputs
+from .request import Pass, Request, earlier_job, is_begun, open_inputs
 from .results import checked_outputs, describe_result
 
 logger = logging.getLogger("cqsa_arrays")
@@ -111,12 +110,10 @@ def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
     if len(gpus) > 1:
         problem = arguments.shared_problem(inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
-    begun = is_begun(request)
     try:
-        plan = with_lanes(plan_for(problem, budget, options, gpu, lanes, begun=begun), options, gpu, lanes)
+        plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
     except BudgetError:  # the budget may have been enough for the release that began the job
-        record = require_job(JobFolder(request.out)) if begun and not options.restart else None
-        if record is None or not record.is_of_another_release:
+        if (record := earlier_job(request)) is None:
             raise
         plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:

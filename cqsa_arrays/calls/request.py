@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ..compat.earlier_masks import adopt_mask
-from ..durable import JobFolder
-from ..durable.job_record import JobRecord, read_job_record
+from ..durable import JobFolder, JobRecord
+from ..durable.opening import read_job
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS, Plan
 from ..planner.groups import ROWS, WHOLE
@@ -142,19 +142,16 @@ class Request:
 
 def is_begun(request: Request) -> bool:
     """Whether a durable job of this output is unfinished."""
-    if not request.options.durable:
-        return False
-    return JobFolder(os.path.realpath(request.out)).exists
+    return request.options.durable and JobFolder(os.path.realpath(request.out)).exists
 
 
 def unfinished_job(request: Request) -> JobRecord | None:
     """Return the record of the job that the request continues. Raises StorageError if it is damaged."""
-    if request.options.restart or not is_begun(request):
-        return None
-    return read_job_record(JobFolder(target_of(os.fspath(request.out))))
+    continues = is_begun(request) and not request.options.restart
+    return read_job(JobFolder(target_of(os.fspath(request.out)))) if continues else None
 
 
-def _earlier_job(request: Request) -> JobRecord | None:
+def earlier_job(request: Request) -> JobRecord | None:
     """Return that record, if another release began the job."""
     record = unfinished_job(request)
     return record if record is not None and record.is_of_another_release else None
@@ -283,7 +280,7 @@ def _open_pairs(
     if bias is not None or mask_arrays:
         inputs = inputs.updated(bias=bias, **dict(zip(MASKS, map(opened_mask, mask_arrays), strict=False)))
     resolved = masks.resolve_mask(request.causal, mask, inputs)
-    if request.mask is not None and (record := _earlier_job(request)) is not None:
+    if request.mask is not None and (record := earlier_job(request)) is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
     if mask_arrays or request.mask_arrays:
         request = replace(request, mask_arrays=tuple(one.array for one in mask_arrays))
@@ -305,7 +302,7 @@ def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tupl
 
 def _in_float64(request: Request, unpromoted: Inputs, inputs: Inputs) -> tuple[Request, Inputs]:
     """Return the request and inputs for scores whose numbers float32 cannot hold. The result keeps its type."""
-    record = _earlier_job(request)
+    record = earlier_job(request)
     if inputs.q.dtype == np.float64 or (record is not None and record.problem["q"][1] != "float64"):
         return request, inputs
     if request.dtype is None and not (hasattr(request.out, "dtype") or isinstance(request.out, tuple)):

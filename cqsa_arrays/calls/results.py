@@ -55,19 +55,13 @@ def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list
         zarr_output.check_writable(os.fspath(request.out), outputs[0].dtype)
         scalars = Layout(rows.layout.of_result.lse_name)  # they have the axes of the vectors beside them
         return [one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs]
-    elif outputs[0].dtype != unconverted(rows).dtype and reduction.keeps_library:  # the library holds its own type
-        _check_library(request.row_array, outputs[0], unconverted(rows).device_index)
+    elif (dtype := outputs[0].dtype) != unconverted(rows).dtype and reduction.keeps_library:
+        model, gpu = request.row_array, unconverted(rows).device_index
+        if type(model) is not np.ndarray and not is_cupy(model) and dtype_name(dtype) in FLOATS:
+            sample = Output("", (1, 1, 1, 1), dtype, Layout("bhnd"))  # the library of the rows may lack its type
+            with nullcontext() if gpu is None else gpu_scope(gpu):
+                check_like(result_arrays([sample], None, gpu is not None, model)[1][""], model)
     return outputs
-
-
-def _check_library(model: Any, output: Output, gpu: int | None) -> None:
-    """Raise ArgumentError if the library of ``model`` could not hold the floats of a new ``output``."""
-    if type(model) is not np.ndarray and not is_cupy(model) and dtype_name(output.dtype) in FLOATS:
-        with nullcontext() if gpu is None else gpu_scope(gpu):
-            _, views = result_arrays(
-                [Output("", (1, 1, 1, 1), output.dtype, Layout("bhnd"))], None, gpu is not None, model
-            )
-            check_like(views[""], model)
 
 
 def _fields(

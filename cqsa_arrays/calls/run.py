@@ -18,7 +18,6 @@ from ..storage.changes import ChangeWatch
 from ..system.errors import DeviceMemoryError, StorageError
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded
-from .arguments import resolve_budget
 from .batches import merged_batches
 from .calibration import learn
 from .call_cache import describe_call, remember, run_cached
@@ -86,14 +85,6 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
         return _run_durable(jobs, opened, share, stop)
 
 
-def run_job(job: Job, stop: Stop | None = None) -> tuple[dict[str, Any], RunReport]:
-    """Run a prepared job as ``compute`` does. Raises JobBusyError if others compute the rest of a durable one."""
-    if not job.request.options.durable:
-        return compute(job)
-    require_ended(job.request.out, ended := run_share(job, Share(), stop))
-    return stored_results(job.request.out, job.request.reduction, job.request.locking), ended.report
-
-
 def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
     if len(jobs) > 1:  # on the disk, they have a record of the call besides their own
         opened.close()
@@ -114,7 +105,13 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
                 paths = [path for job in jobs for path in input_paths(job.inputs)]
                 check_target(request.out, paths, overwrite=request.options.overwrite, of_job=False)
             opened.close()
-            folder = jobs[0].request.out and _temporary_folder(request, opened)
+            try:
+                if jobs[0].request.out is not None:
+                    scratch = jobs[-1].plan.budget.scratch or tempfile.gettempdir()
+                    folder = opened.enter_context(temporary_folder(scratch))
+            except OSError as error:
+                remedy = "Choose a writable directory for the results of passes."
+                raise StorageError(f"scratch: {error}. {remedy}") from error
         for job in jobs:
             own = job.request.with_arrays(made)
             if in_file := bool(folder) and job is not jobs[-1]:
@@ -127,14 +124,6 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
                     results[output.name] = dataset_in(own.out, f"/{output.name}", locking=False, argument=output.name)
                 made[output.name] = MatchedArray(results[output.name], output.layout, {})
     return results
-
-
-def _temporary_folder(request: Request, stack: ExitStack) -> str:
-    scratch = resolve_budget(request.memory, request.options, request.out, ()).scratch
-    try:
-        return stack.enter_context(temporary_folder(scratch or tempfile.gettempdir()))
-    except OSError as error:
-        raise StorageError(f"scratch: {error}. Choose a writable directory for the results of passes.") from error
 
 
 def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any], RunReport]:

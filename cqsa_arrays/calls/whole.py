@@ -181,17 +181,14 @@ def _room_bytes(one: Pass, threads: int) -> float:
 def _kernel(one: Pass, threads: int) -> WholeKernel | None:
     reduction, gpu = one.request.reduction, one.gpu
     if isinstance(reduction, Stateless) and one.request.options.kernel != NUMBA:
-        if gpu and _device_s(reduction, one) > DEVICE_PART_S:
-            return None  # the executor launches parts, between which it can be interrupted
+        if gpu:
+            pairs, pair_flops = reduction.max_work(one.inputs, one.attention)
+            if pairs * _RATES.device_s(dtype_name(one.rows.dtype), pair_flops) > DEVICE_PART_S:
+                return None  # the executor launches parts, between which it can be interrupted
         kernel = reduction.whole_kernel(one.inputs, one.attention, threads, gpu=gpu is not None)
         if kernel or gpu:
             return kernel
     return _step(problem_of(one), threads, gpu is not None)
-
-
-def _device_s(reduction: Stateless, one: Pass) -> float:
-    pairs, pair_flops = reduction.max_work(one.inputs, one.attention)
-    return pairs * _RATES.device_s(dtype_name(one.rows.dtype), pair_flops)
 
 
 @lru_cache(maxsize=256)

@@ -26,7 +26,7 @@ MOVED = {
     "cover.report": "compat.cover_check",
     "cover.residues": "compat.cover_check",
     "demo.mask_plot": "plotting.masks",
-    "demo.plots": "compat.plots",
+    "demo.plots": "plotting.cover",
     "demo.timeline_plot": "plotting.timeline",
     "jobs": "calls.resumable",
     "jobs.control": "calls.resumable.control",
@@ -38,7 +38,7 @@ MOVED = {
     "operations.column_sums.api": "operations.backward.api",
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
-    "plots": "compat.plots",
+    "plots": "plotting.cover",
     "ranges": "scoring.ranges",
     "reference": "compat.reference",
     "proof.reference": "operations.attention.reference.rows",
@@ -74,7 +74,7 @@ MOVED = {
     "system.moved": "compat.moved",
     "verification": "proof.verification",
 }
-# Names that a package exported and no longer imports: the module that has them, and the attribute if it is another.
+# Names that a module exported and no longer imports: the module that has them, and the attribute if it is another.
 NAMES = {
     "cover": dict.fromkeys(("CoverError", "CoverReport", "check_cover"), "compat.cover_check"),
     "durable": {
@@ -99,6 +99,7 @@ NAMES = {
         "priced_on": ".gpu_rates:estimated_on",
         "take_over": ".choose:adopt_plan",
     },
+    "plotting.cover": {"FAINT": "plotting.figures", "SECOND": "plotting.figures", "plot_demo": "demo.picture"},
     "proof.comparison": dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
     "storage": {
         **dict.fromkeys(("ComputedPairs", "NewDataset", "PartFile", "output_staging_bytes"), "compat.retired"),
@@ -112,8 +113,8 @@ DEPRECATED = {
 }
 
 
-class _PackageLoader(SourceFileLoader):
-    """Loads a package whose ``NAMES`` are imported at their first use."""
+class _NamesLoader(SourceFileLoader):
+    """Loads a module whose ``NAMES`` are imported at their first use."""
 
     def exec_module(self, module: ModuleType) -> None:
         names = NAMES[self.name.removeprefix(_PREFIX)]
@@ -136,7 +137,7 @@ class _AliasImporter:
     def find_spec(self, name: str, path: Any, target: object = None) -> ModuleSpec | None:
         inner = name.removeprefix(_PREFIX) if name.startswith(_PREFIX) else ""
         if inner in NAMES and (spec := PathFinder.find_spec(name, path)) and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _PackageLoader(name, spec.loader.path)
+            spec.loader = _NamesLoader(name, spec.loader.path)
             return spec
         return ModuleSpec(name, self) if inner in MOVED else None  # type: ignore[arg-type]
 
@@ -149,10 +150,10 @@ class _AliasImporter:
         sys.modules[module.__name__] = import_module(_PREFIX + MOVED[name])
 
     def get_code(self, name: str) -> Any:
-        """Return the code that ``python -m`` runs."""
-        import_module(name)  # warns
-        spec = sys.modules[name].__spec__
-        return spec.loader.get_code(spec.name)  # type: ignore[union-attr]
+        """Return the code that ``python -m`` runs: that of the module, within its present package."""
+        if (inner := name.removeprefix(_PREFIX)) in DEPRECATED:
+            warn_deprecated(name, DEPRECATED[inner])
+        return compile(f"import runpy; runpy.run_module({_PREFIX + MOVED[inner]!r}, None, '__main__')", name, "exec")
 
 
 def install() -> None:

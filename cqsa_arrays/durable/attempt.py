@@ -36,13 +36,19 @@ class Attempt:
         self._ended, self._is_successor = ended, False
         self._number, self._is_named, self._at_end = 0, False, False
         self.journal = Journal(paths.journal(self.name), self.name)
-        self._before, self._path = record, paths.states(record.lane, self.name)
+        self._before, self._path_before = record, paths.states(record.lane, record.attempt)
+        self._path = paths.states(record.lane, self.name)
 
     def __enter__(self) -> Self:
         with ExitStack() as undo:
             undo.callback(self._remove_states)
-            self.states = self._adopt_states() or self._copy_states()
+            lane, adopted = self.record.lane, self._adopt_states()
+            self.states = adopted or make_states(self._path, self._plan, lane)
             undo.callback(self.states.close)
+            if self.record.versions and not adopted:
+                with closing(open_states(self._path_before, self._plan, lane)) as before:
+                    self.states.copy_from(before, self.record.versions)
+                self.states.sync()  # the next checkpoint may refer to copied states
             self.states.restore(self.record.versions)
             undo.pop_all()
         return self
@@ -54,7 +60,7 @@ class Attempt:
         """
         if not (self.record.attempt in self._ended and self.record.versions):
             return None
-        before = self._paths.states(self.record.lane, self.record.attempt)
+        before = self._path_before
         try:
             # Only one attempt can create this link, so the file has one writer. (If the reply is lost, copy the file.)
             os.link(before, f"{before}.heir")
@@ -84,18 +90,6 @@ class Attempt:
             return True  # stop here: renaming another successor's file would leave two names for one file
         return False
 
-    def _copy_states(self) -> StateFile:
-        states = make_states(self._path, self._plan, self.record.lane)
-        with ExitStack() as undo:
-            undo.callback(states.close)
-            if self.record.versions:
-                path = self._paths.states(self.record.lane, self.record.attempt)
-                with closing(open_states(path, self._plan, self.record.lane)) as before:
-                    states.copy_from(before, self.record.versions)
-                states.sync()  # the next checkpoint may refer to copied states
-            undo.pop_all()
-        return states
-
     def __exit__(self, *_error: object) -> None:
         self.states.close()
         self.journal.close()
@@ -107,8 +101,7 @@ class Attempt:
 
     def _remove_states(self) -> None:
         """Remove the states of this attempt, which has committed nothing, so that another can adopt the old file."""
-        link = f"{self._paths.states(self._before.lane, self._before.attempt)}.heir"
-        remove_if_present(self._path, *([link] if self._is_successor else []))
+        remove_if_present(self._path, *([f"{self._path_before}.heir"] if self._is_successor else []))
 
     def journals(self, extent: Extent) -> tuple[Extent, ...]:
         """The journals that a checkpoint must list if ``extent`` of this attempt's own journal is committed."""

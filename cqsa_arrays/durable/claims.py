@@ -19,7 +19,7 @@ from typing import NamedTuple, Self
 
 from ..system.errors import StorageError
 from .folder import NAME, WORKER, JobFolder, Listing
-from .record_file import GONE, NO_LINKS, Fields, failed, gone_or_failed
+from .record_file import GONE, Fields, failed, link_once, read_file
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
 BEAT_S, STALE_S = 2.0, 20.0
@@ -108,11 +108,7 @@ class WorkerFile(NamedTuple):
     @classmethod
     def read(cls, path: str) -> Self:
         """Raises FileNotFoundError if the file is gone, and StorageError."""
-        try:
-            with open(path, "rb") as file:
-                content = cls(file.read(_MAX_FILE_BYTES))
-        except OSError as error:
-            raise gone_or_failed(path, error) from error
+        content = cls(read_file(path, _MAX_FILE_BYTES))
         with suppress(StorageError, ValueError, AttributeError, RecursionError):
             fields = Fields(json.loads(content.text), path)
             content = content._replace(name=fields.text("name", NAME), mount=fields.found.get("mount"))
@@ -123,12 +119,50 @@ class WorkerFile(NamedTuple):
         return str(self.process or "another process")
 
 
+@dataclass(slots=True)
+class Observer:
+    """Tells which workers are gone, by the changes of their counters on this process's own clock."""
+
+    folder: JobFolder
+    clock: Callable[[], float] = time.monotonic
+    # By worker: its file, since when that has not changed, and whether it has changed at all.
+    _seen: dict[str, tuple[WorkerFile, float, bool]] = field(default_factory=dict)
+
+    def is_gone(self, name: str) -> bool:
+        """Whether the worker has ended, is dead, or has not changed its counter for STALE_S ("": unknown worker)."""
+        try:
+            file = WorkerFile.read(os.path.join(self.folder.path, f"worker-{name}")) if name else WorkerFile()
+        except FileNotFoundError:
+            return True
+        if file.process is not None and file.process.is_dead:
+            return True
+        now = self.clock()
+        before, since, _ = self._seen.setdefault(name, (file, now, False))
+        if before.text != file.text:
+            self._seen[name] = file, now, True
+            return False
+        return now - since >= STALE_S
+
+    def is_known_alive(self, name: str) -> bool:
+        """Whether the worker's counter has changed since this observer first read it."""
+        return name in self._seen and self._seen[name][2]
+
+    def last_seen(self, name: str) -> WorkerFile:
+        """The file of a worker that ``is_gone`` has found."""
+        return self._seen[name][0]
+
+    def live_workers(self) -> list[str]:
+        """The names of the workers that are not known to be gone."""
+        matches = map(WORKER.fullmatch, self.folder.names())
+        return [match[1] for match in matches if match and not self.is_gone(match[1])]
+
+
 class Worker:
     """This process as other workers see it: a file in the job's folder with a counter that a thread increments."""
 
-    def __init__(self, folder: JobFolder) -> None:
-        self.folder, self.name = folder, secrets.token_hex(4)
-        self.path = os.path.join(folder.path, f"worker-{self.name}")
+    def __init__(self, observer: Observer) -> None:
+        self.observer, self.folder, self.name = observer, observer.folder, secrets.token_hex(4)
+        self.path = os.path.join(self.folder.path, f"worker-{self.name}")
         self._who, self._beats, self._end = this_process(), 0, threading.Event()
         self._thread = threading.Thread(target=self._beat, name="cqsa-heartbeat", daemon=True)
         self._last, self._gap_s, self._mount = time.monotonic(), 0.0, UNKNOWN
@@ -185,83 +219,27 @@ class Worker:
         finally:
             os.close(descriptor)
 
+    def claim(self, directory: str, what: str, listing: Listing) -> int:
+        """Claim "begin", "lane-<i>", "merge-<i>" or "finish" by a file in ``directory``, and return its number.
 
-@dataclass(slots=True)
-class Observer:
-    """Tells which workers are gone, by the changes of their counters on this process's own clock."""
-
-    folder: JobFolder
-    clock: Callable[[], float] = time.monotonic
-    # By worker: its file, since when that has not changed, and whether it has changed at all.
-    _seen: dict[str, tuple[WorkerFile, float, bool]] = field(default_factory=dict)
-
-    def is_gone(self, name: str) -> bool:
-        """Whether the worker has ended, is dead, or has not changed its counter for STALE_S ("": unknown worker)."""
-        try:
-            file = WorkerFile.read(os.path.join(self.folder.path, f"worker-{name}")) if name else WorkerFile()
-        except FileNotFoundError:
-            return True
-        if file.process is not None and file.process.is_dead:
-            return True
-        now = self.clock()
-        before, since, _ = self._seen.setdefault(name, (file, now, False))
-        if before.text != file.text:
-            self._seen[name] = file, now, True
-            return False
-        return now - since >= STALE_S
-
-    def is_known_alive(self, name: str) -> bool:
-        """Whether the worker's counter has changed since this observer first read it."""
-        return name in self._seen and self._seen[name][2]
-
-    def last_seen(self, name: str) -> WorkerFile:
-        """The file of a worker that ``is_gone`` has found."""
-        return self._seen[name][0]
-
-    def live_workers(self) -> list[str]:
-        """The names of the workers that are not known to be gone."""
-        matches = map(WORKER.fullmatch, self.folder.names())
-        return [match[1] for match in matches if match and not self.is_gone(match[1])]
-
-
-@dataclass(frozen=True, slots=True)
-class Claims:
-    """Claims parts of a job for a ``worker``: "begin", "lane-<i>" or "finish". Claim files are in ``directory``."""
-
-    directory: str
-    worker: Worker
-    observer: Observer
-
-    def take(self, what: str, listing: Listing) -> int:
-        """Claim ``what``, and return the number of the claim; 0 if another worker holds it that may not be gone."""
+        Return 0 if another worker holds it that is not known to be gone.
+        """
         highest = listing.claims.get(what, 0)
-        holder = read_claim(self.directory, what, highest).name if highest else self.worker.name
-        is_free = holder == self.worker.name or self.observer.is_gone(holder)
-        return highest + 1 if is_free and self._create(claim_path(self.directory, what, highest + 1)) else 0
+        holder = read_claim(directory, what, highest).name if highest else self.name
+        is_free = holder == self.name or self.observer.is_gone(holder)
+        return highest + 1 if is_free and self._link(claim_path(directory, what, highest + 1)) else 0
 
-    def _create(self, path: str) -> bool:
+    def _link(self, path: str) -> bool:
         """Create a claim: a hard link to the worker's file, or a copy of it on disks without links."""
         try:
-            os.link(self.worker.path, path)
+            return link_once(self.path, path, lambda _, target: self.write(target, os.O_CREAT | os.O_EXCL))
         except FileExistsError:
-            with suppress(FileNotFoundError):
-                return os.path.samefile(self.worker.path, path)  # the link was created, but its reply was lost
             return False
         except OSError as error:
-            if error.errno in GONE and not os.path.exists(self.worker.path):
-                self.worker.make_file()  # others have removed it while this process was paused
-                return False
-            if error.errno not in NO_LINKS:
+            if error.errno not in GONE or os.path.exists(self.path):
                 raise
-            try:
-                self.worker.write(path, os.O_CREAT | os.O_EXCL)
-            except FileExistsError:
-                return False
-        return True
-
-    def is_mine(self, what: str, number: int) -> bool:
-        """Whether claim ``number`` is still the newest one."""
-        return not os.path.exists(claim_path(self.directory, what, number + 1))
+        self.make_file()  # others have removed it while this process was paused
+        return False
 
 
 def claim_path(directory: str, what: str, number: int) -> str:

@@ -18,7 +18,7 @@ from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Phrase
 from .folder import JobFolder
 from .inputs import KnownInput, describe_input, differences, naming_argument
-from .job_record import read_job_record
+from .opening import read_job
 from .watch import other_input_error, samples_only_error
 
 logger = logging.getLogger("cqsa_arrays")
@@ -97,9 +97,7 @@ class Finder:
         if self.command == "verify":
             attributes = describe(self.out, locking=self.locking).attributes
             return ignored_encodings(str(attributes.get("versions", attributes.get("creator"))))
-        if (folder := JobFolder(self.out)).is_old:
-            return True
-        return (job := read_job_record(folder)) is not None and ignored_encodings(job.package)
+        return (job := read_job(JobFolder(self.out))) is not None and ignored_encodings(job.package)
 
     def _named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""

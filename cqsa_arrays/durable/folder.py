@@ -146,7 +146,12 @@ class JobFolder:
 
 
 def _in_directory(name: str) -> Any:
-    return property(lambda paths: os.path.join(paths.directory, name))
+    """A property with the path of ``name``, or a method that fills in the fields of ``name``."""
+
+    def path(paths: JobPaths, *fields: int | str) -> str:
+        return os.path.join(paths.directory, name.format(*fields))
+
+    return path if "{}" in name else property(path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,25 +170,12 @@ class JobPaths:
     dropped = _in_directory("dropped")  # the output of a job that is being dropped
     ended = _in_directory("ended")  # the record of a job that is being removed
     store = _in_directory(NEW_STORE)  # the folder of a Zarr output, from the job's beginning until it is published
-
-    def moved(self, number: int) -> str:
-        return os.path.join(self.directory, f"moved-{number}")
-
-    def version(self, number: int) -> str:
-        return os.path.join(self.directory, f"version-{number}")
-
-    def checkpoint(self, lane: int, attempt: str, number: int) -> str:
-        return os.path.join(self.directory, f"lane-{lane}.{attempt}.{number}")
-
-    def done(self, lane: int) -> str:
-        return os.path.join(self.directory, f"lane-{lane}.done")
-
-    def merged(self, part: int) -> str:
-        """The record of a range of rows that was merged."""
-        return os.path.join(self.directory, f"merge-{part}.done")
-
-    def journal(self, attempt: str) -> str:
-        return os.path.join(self.directory, f"{attempt}.rows")
+    moved = _in_directory("moved-{}")
+    version = _in_directory("version-{}")
+    checkpoint = _in_directory("lane-{}.{}.{}")  # lane, attempt, number
+    done = _in_directory("lane-{}.done")
+    merged = _in_directory("merge-{}.done")  # the record of a range of rows that was merged
+    journal = _in_directory("{}.rows")  # of an attempt
 
     def states(self, lane: int, attempt: str) -> str:
         return os.path.join(self.scratch, f"{self.key}-{lane}-{attempt}.states")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 
@@ -11,8 +12,9 @@ from ..planner import Plan
 from ..system.disks import sync_directory
 from ..system.errors import ArgumentError
 from ..system.units import counted
-from .attempt import Attempt, newest_checkpoint, remove_attempts, remove_unneeded_states
+from .attempt import Attempt, newest_checkpoint, newest_checkpoint_now, remove_attempts, remove_unneeded_states
 from .checkpoint import LaneCheckpoint
+from .claims import claim_path
 from .ending import JobEnded, require_active
 from .folder import MAX_RETRIES, Listing
 from .open_job import HeldByOthers, OpenJob
@@ -66,7 +68,7 @@ def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
         except HeldByOthers as held:
             others = held.args
         left = len(set(range(opened.plan.lanes)) - opened.list_files().done)
-    if not others and share.lane is None and len(lanes) != share.most_lanes:
+    if left and not others and share.lane is None and len(lanes) != share.most_lanes:
         others = (f"{counted(left, 'lane')} left for {'GPUs' if own.start else 'processors'}",)
     return Ended(report, others if left else (), tuple(lanes), left, opened.plan)
 
@@ -102,7 +104,7 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> Run
             try:
                 attempt = stack.enter_context(Attempt(paths, plan, record, claim, ended))
             except OSError:
-                if opened.newest_checkpoint(lane, opened.list_afresh()) == record:
+                if newest_checkpoint_now(paths, plan, lane, opened.list_afresh(), opened.list_afresh) == record:
                     raise
                 continue  # the files that it names are gone, because its writer has committed a newer one
             return _run_attempt(opened, attempt, progress)
@@ -115,11 +117,11 @@ def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunRe
     def check() -> None:
         setup.watch.check()
         # If this process was not paused, its claim holds, and no other process can have ended the job.
-        require_active(setup.folder, opened.job, opened.output, waits=opened.claims.worker.was_paused)
+        require_active(setup.folder, opened.job, opened.output, waits=opened.worker.was_paused)
         check_mine()
 
     def check_mine() -> None:
-        if not opened.claims.is_mine(f"lane-{before.lane}", attempt.claim):
+        if os.path.exists(claim_path(opened.paths.directory, f"lane-{before.lane}", attempt.claim + 1)):
             raise ClaimLost
 
     checkpoint = LaneCheckpoint(plan, attempt, opened.output, check, opened.stop)

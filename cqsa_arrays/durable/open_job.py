@@ -10,8 +10,7 @@ from ..engine import OutputResults
 from ..planner import Plan
 from ..storage import OutputFile, RawFile
 from ..system.errors import StorageError
-from .attempt import newest_checkpoint_now
-from .claims import Claims, read_claim
+from .claims import Worker, read_claim
 from .committed import CommittedOutput
 from .ending import require_active
 from .folder import JobPaths, Listing, list_files
@@ -37,7 +36,7 @@ class OpenJob:
     setup: Setup
     stop: Stop
     paths: JobPaths
-    claims: Claims
+    worker: Worker
     output: OutputFile
     job: JobRecord
     plan: Plan
@@ -72,7 +71,7 @@ class OpenJob:
             for item in items:  # by one listing: a new one for each would cost time quadratic in the lanes
                 self.stop.check()
                 with self.detecting_end():
-                    claim = self.claims.take(item, listing)
+                    claim = self.worker.claim(self.paths.directory, item, listing)
                 if claim:
                     yield item, claim
                     wait = None
@@ -82,19 +81,12 @@ class OpenJob:
 
     def _raise_if_held(self, items: list[str], listing: Listing) -> None:
         names = [read_claim(self.paths.directory, item, listing.claims.get(item, 1)).name for item in items]
-        holders, observer = set(names), self.claims.observer
-        if self.claims.worker.name in holders or any(map(observer.is_gone, holders)):
+        holders, observer = set(names), self.worker.observer
+        if self.worker.name in holders or any(map(observer.is_gone, holders)):
             return
         if all(map(observer.is_known_alive, holders)):
             tasks = (_ITEMS[kind].format(number) for kind, _, number in (item.partition("-") for item in items))
             raise HeldByOthers(*map("{} is computed by {}".format, tasks, map(observer.last_seen, names)))
-
-    def newest_checkpoint(self, lane: int, listing: Listing) -> LaneRecord:
-        """The newest checkpoint of a lane. If it is removed meanwhile, there is a newer one: look again."""
-        record = newest_checkpoint_now(self.paths, self.plan, lane, listing, self.list_afresh)
-        if record is None:
-            raise self.unstable_files_error(lane)
-        return record
 
     def unstable_files_error(self, lane: int) -> StorageError:
         """Return the error for files that keep changing. Raises JobEnded if that is why."""

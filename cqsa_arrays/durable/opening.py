@@ -23,7 +23,7 @@ from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
 from . import ending
 from .call_record import unfinished_passes
-from .claims import Claims
+from .claims import Worker
 from .ending import JobEnded, remove_other_jobs, was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, list_files
 from .inputs import KnownInput, read_known_inputs
@@ -50,18 +50,22 @@ def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], boo
     return job.request, ledger.inputs() if ledger else read_known_inputs(job.inputs, out, job.request), job.overwrite
 
 
+def read_job(folder: JobFolder) -> JobRecord | None:
+    """Read the folder's job of any format; None if there is none. Raises StorageError if its record is invalid."""
+    ledger = format1.unmigrated(folder)
+    return ledger.job if ledger else read_job_record(folder)
+
+
 def require_job(folder: JobFolder) -> JobRecord:
     """Read the job of the folder. Raises ArgumentError if there is none, StorageError if its record is invalid."""
     for _ in range(MAX_RETRIES):
         folder.require()
-        if (ledger := format1.unmigrated(folder)) is not None:
-            return ledger.job
-        if (job := read_job_record(folder)) is not None:  # else it has just ended, and another may begin
+        if (job := read_job(folder)) is not None:  # else it has just ended, and another may begin
             return job
     raise StorageError(f"{folder.record} keeps changing while it is read. Check the disk.")
 
 
-def open_job(setup: Setup, claims: Claims, stop: Stop) -> OpenJob:
+def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
     """Open the job of ``setup``, or begin it. Close its output with ``keep``.
 
     Raises JobEnded if another process has finished it.
@@ -74,14 +78,18 @@ def open_job(setup: Setup, claims: Claims, stop: Stop) -> OpenJob:
         if (job := read_job_record(folder)) is None:
             if setup.resumes:
                 ending.raise_no_job(folder)
-            if claims.take("begin", list_files(folder.path)):
+            if worker.claim(folder.path, "begin", list_files(folder.path)):
                 _create_job(setup)
             else:
                 wait.sleep()
         elif (paths := job.paths(folder)).find_output():
-            return _open_output(setup, job, replace(claims, directory=paths.directory), stop)
+            return _open_output(setup, job, worker, stop)
         elif _has_ended(folder, job, stop):
-            finished = not os.path.exists(paths.dropped) and was_finished(setup.out, job) and _is_same(setup, job)
+            finished = False
+            if not os.path.exists(paths.dropped) and was_finished(setup.out, job):
+                with suppress(ArgumentError, StorageError):  # it was the job of another call
+                    _check_same(setup, job)
+                    finished = True
             if finished:
                 setup.mark_published()
             ending.remove_job(folder, job)
@@ -125,7 +133,7 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
     return True
 
 
-def _open_output(setup: Setup, job: JobRecord, claims: Claims, stop: Stop) -> OpenJob:
+def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> OpenJob:
     job.require_scratch(setup.folder)
     # Another process may link the output to its final name at any moment, or was killed after it had done so.
     setup.check_target(overwrite=job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job))
@@ -135,7 +143,7 @@ def _open_output(setup: Setup, job: JobRecord, claims: Claims, stop: Stop) -> Op
     if (excess := max(host_excess, plan.memory_bytes - plan.budget.memory_bytes)) > 0:
         logger.warning("in this version, the plan of the job takes %s more than its budget", format_bytes(excess))
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
-        ending.require_idle(setup.folder, stop, "device", plan.device, claims.worker.name)
+        ending.require_idle(setup.folder, stop, "device", plan.device, worker.name)
         job = job.moved(plan, setup.request)
         if not write_record_once(paths.moved(job.moves), job.to_dict()):
             raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
@@ -146,7 +154,7 @@ def _open_output(setup: Setup, job: JobRecord, claims: Claims, stop: Stop) -> Op
     output = _reopen_output(setup, job, paths, paths.output)
     with suppress(OSError):  # no hard links on this disk, or the link exists
         os.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
-    return OpenJob(setup, stop, paths, claims, output, job, plan)
+    return OpenJob(setup, stop, paths, worker, output, job, plan)
 
 
 def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> OutputFile:
@@ -232,15 +240,6 @@ def _new_job_record(setup: Setup) -> JobRecord:
         pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(), cpu_lanes=plan.cpu_lanes,
         cpu_arithmetic=plan.cpu_arithmetic, deal=plan.deal,
     )  # fmt: skip
-
-
-def _is_same(setup: Setup, job: JobRecord) -> bool:
-    """Whether the job that has ended has the problem and inputs of this call."""
-    try:
-        _check_same(setup, job)
-    except (ArgumentError, StorageError):
-        return False
-    return True
 
 
 def _check_same(setup: Setup, job: JobRecord) -> None:

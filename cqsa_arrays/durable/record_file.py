@@ -16,6 +16,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+
 from ..system.errors import START_OVER, StorageError
 
 FORMAT = 4
@@ -53,7 +55,7 @@ def write_record_once(path: str, facts: Mapping[str, Any]) -> bool:
 @contextmanager
 def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]:
     """Write a record to a temporary file, which is removed at the end; yield its path and its content."""
-    text = json.dumps({"format": FORMAT, **facts}, separators=(",", ":"))
+    text = json.dumps({"format": FORMAT, **facts}, separators=(",", ":"), default=np.generic.item)
     data = f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
     temporary = f"{path}.new-{secrets.token_hex(4)}"
     try:
@@ -83,12 +85,7 @@ def create_own(path: str) -> int:
 
 def read_record(path: str) -> Fields:
     """Read a record of ``write_record``. Raises FileNotFoundError, or StorageError if it is not valid."""
-    try:
-        with open(path, "rb") as file:
-            data = file.read(min(os.fstat(file.fileno()).st_size, _MAX_RECORD_BYTES))
-    except OSError as error:
-        raise gone_or_failed(path, error) from error
-    text, _, checksum = data.removesuffix(b"\n").rpartition(b"\n")
+    text, _, checksum = read_file(path, _MAX_RECORD_BYTES).removesuffix(b"\n").rpartition(b"\n")
     if checksum != b"%08x" % zlib.crc32(text):
         raise damaged(path, "its checksum does not match its content")
     try:
@@ -105,11 +102,15 @@ def read_record(path: str) -> Fields:
     return Fields(found, path)
 
 
-def gone_or_failed(path: str, error: OSError) -> OSError:
-    """Return FileNotFoundError if another process has removed the file, even while it was read; else StorageError."""
-    if error.errno in GONE:
-        return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-    return StorageError(f"{path}: {error.strerror}.")
+def read_file(path: str, most_bytes: int) -> bytes:
+    """Raises FileNotFoundError if another process has removed the file, even while it was read; else StorageError."""
+    try:
+        with open(path, "rb") as file:
+            return file.read(min(os.fstat(file.fileno()).st_size, most_bytes))
+    except OSError as error:
+        if error.errno in GONE:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path) from error
+        raise StorageError(f"{path}: {error.strerror}.") from error
 
 
 def failed(path: str, error: OSError) -> StorageError:
@@ -123,11 +124,11 @@ def damaged(path: str, what: str) -> StorageError:
     return StorageError(f"{path}: damaged: {what}. The job cannot be resumed. ", START_OVER)
 
 
-def link_once(source: str, target: str) -> bool:
+def link_once(source: str, target: str, instead: Callable[[str, str], None] | None = None) -> bool:
     """Create the hard link ``target`` to ``source``; return False if another file has that name.
 
-    On disks without hard links ``source`` is renamed, which is safe unless two processes do so at the same moment.
-    Raises FileNotFoundError if ``source`` or the directory is gone.
+    On disks without hard links, call ``instead`` or else rename ``source``, which is safe unless two processes do so at
+    the same moment. Raises FileNotFoundError if ``source`` or the directory is gone.
     """
     try:
         os.link(source, target)
@@ -140,7 +141,7 @@ def link_once(source: str, target: str) -> bool:
             raise
         if os.path.exists(target):
             return False
-        os.rename(source, target)
+        (instead or os.rename)(source, target)
     return True
 
 

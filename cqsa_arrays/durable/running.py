@@ -13,9 +13,9 @@ from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError
 from . import ending
-from .attempt import read_checkpoint
+from .attempt import newest_checkpoint_now, read_checkpoint
 from .call_record import other_job_error, unfinished_passes
-from .claims import Claims, Observer, Worker
+from .claims import Observer, Worker
 from .ending import JobEnded, is_complete, publish_output, remove_job
 from .finished import is_result_of
 from .folder import Listing, list_files
@@ -106,9 +106,9 @@ def _prepare_output_path(setup: Setup, stop: Stop) -> None:
 def _join_job(setup: Setup, stop: Stop) -> Ended:
     with ExitStack() as stack:
         stack.callback(ending.remove_unused_folder, observer := Observer(setup.folder))
-        worker = stack.enter_context(Worker(setup.folder))
+        worker = stack.enter_context(Worker(observer))
         observer.live_workers()  # start observing now: by the end, paused workers are known to be gone
-        opened = open_job(setup, Claims(setup.folder.path, worker, observer), stop)
+        opened = open_job(setup, worker, stop)
         stack.callback(opened.output.keep)
         progress = setup.progress(done_pairs := _done_pairs(opened))
         with opened.detecting_end(), nullcontext() if setup.share.has_siblings else closing(progress):
@@ -129,7 +129,8 @@ def _done_pairs(opened: OpenJob) -> int:
     with opened.detecting_end():
         for lane in {*listing.done, *listing.checkpoints}.intersection(range(opened.plan.lanes)):
             opened.stop.check()
-            pairs += opened.newest_checkpoint(lane, listing).last.pairs
+            if record := newest_checkpoint_now(opened.paths, opened.plan, lane, listing, opened.list_afresh):
+                pairs += record.last.pairs
     return pairs
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ..engine.schedule import Schedule
-from ..engine.statefile import Places, StateFile, by_rows
+from ..engine.statefile import StateFile, by_rows
 from ..planner import Plan, state_rows
 from ..storage import RawFile, reserve
 from ..system.disks import remove_if_present
@@ -24,8 +24,7 @@ from .record_file import create_own
 
 def require_space(directory: str, plan: Plan) -> None:
     """Raise StorageError if the disk has no space for states: of all lanes if these are merged, else of one."""
-    saved = plan.durability
-    needed = 0 if saved is None else saved.disk_bytes
+    needed = plan.durability.disk_bytes if plan.durability else 0
     try:
         if shutil.disk_usage(directory).free < needed:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -119,17 +118,10 @@ def remove_states_of(paths: JobPaths, lane: int, attempt: str) -> None:
 
 def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:
     row_bytes = plan.chosen.residency.state_row_bytes
-    if plan.lanes_share_rows:
-        rows, place = _chunk_rows(plan, lane)
-        return StateFile(file, rows, row_bytes, place, all_groups=True)
-    place = by_rows if plan.cover_name == "cqs" else lambda group, start: 0  # a single tile
-    return StateFile(file, state_rows(plan.problem, plan.chosen), row_bytes, place)
-
-
-def _chunk_rows(plan: Plan, lane: int) -> tuple[int, Places]:
-    """The number of rows in all query chunks of a lane, and a function that returns the first row of a chunk's slot."""
-    places: dict[tuple[int, int], int] = {}
-    rows = 0
+    if not plan.lanes_share_rows:
+        first_row = by_rows if plan.cover_name == "cqs" else lambda group, start: 0  # a single tile
+        return StateFile(file, state_rows(plan.problem, plan.chosen), row_bytes, first_row)
+    places, rows = {}, 0  # the first row of the slot of each query chunk of the lane
     for work in Schedule.of(plan, lane).works():
         if work.step is not None and (key := (work.group.index, work.step.queries.start)) not in places:
             places[key] = rows
@@ -142,7 +134,7 @@ def _chunk_rows(plan: Plan, lane: int) -> tuple[int, Places]:
             )
         return places[group, start]
 
-    return rows, place
+    return StateFile(file, rows, row_bytes, place, all_groups=True)
 
 
 def _no_space_error(path: str, size_bytes: int, error: OSError) -> StorageError:

@@ -52,7 +52,8 @@ def stopped_by(signals: Mapping[int, str], stop: Stop) -> Iterator[None]:
 
     Ignored signals stay ignored. Does nothing outside the main thread, where Python does not allow signal handlers.
     """
-    before = {number: signal.getsignal(number) for number in signals}
+    is_allowed = threading.current_thread() is threading.main_thread()
+    before = {number: signal.getsignal(number) for number in signals if is_allowed}
 
     def ask(number: int, frame: FrameType | None) -> None:
         stop.ask(signals[number])
@@ -62,9 +63,6 @@ def stopped_by(signals: Mapping[int, str], stop: Stop) -> Iterator[None]:
         for number, handler in before.items():
             signal.signal(number, handler)
 
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
     for number, handler in before.items():
         if handler is not signal.SIG_IGN:
             signal.signal(number, ask)

@@ -6,9 +6,10 @@ import logging
 import os
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from itertools import compress
 
 from ..system.errors import DeviceMemoryError, JobStopped
 from .lanes import Ended
@@ -33,19 +34,32 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
         logger.warning("only %d of %d GPUs compute: the job has too few unfinished lanes", begun.left, len(setups))
     before, share = first.inputs.bytes_read, Share(has_siblings=True)
     reports, errors = [begun.report], list[BaseException]()
-    with closing(first.progress(begun.done_pairs)) as bar:
+
+    def work(worker: Setup) -> Ended | None:
+        try:
+            return run_durable(worker, stop)
+        except BaseException as error:  # noqa: BLE001  # raised below, unless the others finish the job
+            errors.append(error)
+            if len(errors) < len(setups) and not isinstance(error, JobStopped):
+                logger.warning("%s has left the job to the others: %s", worker.plan.device, error)
+            return None
+
+    with closing(first.progress(begun.done_pairs)) as bar, ThreadPoolExecutor(len(setups), "cqsa-device") as pool:
         workers = [
             replace(one, progress=lambda _: bar, share=share, restart=False, moves=False, resumes=True)
             for one in setups
         ]
-        while True:
-            ended, failed = _run_each(workers, stop)
-            reports += [one.report for one in ended]
-            errors += failed.values()
-            workers = [worker for number, worker in enumerate(workers) if number not in failed]
-            finished = any(not one.others and not one.left for one in ended)
-            if finished or not failed or not workers:
-                break  # else the others have not waited for what has failed: they take it over
+        try:
+            while True:
+                results = list(pool.map(work, workers))
+                workers, ended = list(compress(workers, results)), list(filter(None, results))
+                reports += [one.report for one in ended]
+                finished = any(not one.others and not one.left for one in ended)
+                if finished or all(results) or not workers:
+                    break  # else the others have not waited for what has failed: they take it over
+        except BaseException:
+            stop.ask("interrupted")
+            raise
     if stopped := [error for error in errors if isinstance(error, JobStopped)]:
         raise stopped[0]
     if errors and not finished:
@@ -56,24 +70,5 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
         return run_together([replace(smaller, plan=plan) for plan in plans], stop)
     elapsed_s, read = time.monotonic() - start, first.inputs.bytes_read - before
     report = replace(sum(reports[1:], reports[0]), elapsed_s=elapsed_s, input_read_bytes=read)
-    others, left = ((), 0) if finished else (ended[-1].others, ended[-1].left)
-    return Ended(report, others, left=left, plan=next((one.plan for one in ended if one.plan), None))
-
-
-def _run_each(workers: Sequence[Setup], stop: Stop) -> tuple[list[Ended], dict[int, BaseException]]:
-    """Run all ``workers`` to their ends; return these in their order, and the errors by the number of the worker."""
-    ended, failed = list[Ended](), dict[int, BaseException]()
-    with ThreadPoolExecutor(len(workers), "cqsa-device") as pool:
-        tasks = {pool.submit(run_durable, worker, stop): number for number, worker in enumerate(workers)}
-        try:
-            for task in as_completed(tasks):
-                if (error := task.exception()) is None:
-                    ended.append(task.result())
-                else:
-                    failed[tasks[task]] = error
-                    if len(failed) < len(workers) and not isinstance(error, JobStopped):
-                        logger.warning("%s has left the job to the others: %s", workers[tasks[task]].plan.device, error)
-        except BaseException:
-            stop.ask("interrupted")
-            raise
-    return ended, failed
+    last = min(ended, key=lambda one: (one.left, len(one.others)))
+    return Ended(report, last.others, left=last.left, plan=next((one.plan for one in ended if one.plan), None))

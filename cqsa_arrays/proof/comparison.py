@@ -21,7 +21,7 @@ from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gp
 from ..system.errors import ArgumentError
 from ..system.forks import preload
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .tolerance import Tolerance, allowance, row_scale, tolerance_of, without_scores
+from .tolerance import Tolerance, allowance, row_scale, tolerance_of
 
 # Number of float64 elements of a block: 8 MiB each for the result, the reference and a few temporaries.
 _BLOCK_ELEMENTS = 1 << 20
@@ -90,11 +90,8 @@ def compare_rows(
     RowError(index=(0, 0, 7), error=1.0, inherent=0.0)
     """
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
-    limits = tolerance_of(name)
-    if tolerance is not None:
-        limits = Tolerance(tolerance, limits.lse)
-        reference = without_scores(reference)
-    allowed = allowance(reference, name, limits)
+    limits = tolerance_of(name) if tolerance is None else Tolerance(tolerance, tolerance_of(name).lse)
+    allowed = allowance(reference, name, limits, with_scores=tolerance is None)
     got, expected = as_numpy(_array(out, "out"), "out").astype(np.float64), reference.out
     _check_shape("out", got.shape, expected.shape)
     difference, mismatch = differences(got, as_flushed(expected, got))
@@ -105,9 +102,8 @@ def compare_rows(
         _check_shape("lse", lse.shape, reference.lse.shape)
         errors, lse_mismatch = differences(lse, reference.lse)
         errors = np.where(allowed.lse_determined | lse_mismatch, errors, 0.0)
-        lse_error = _worst_row(
-            errors / np.maximum(1, abs(finite(reference.lse))), allowed.lse, limits.lse, reference.rows
-        )
+        errors /= np.maximum(1.0, np.abs(finite(reference.lse)))
+        lse_error = _worst_row(errors, allowed.lse, limits.lse, reference.rows)
         determined = determined & allowed.lse_determined
     row_norms, element = norms(difference), _argmax(difference)
     size = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 import numpy as np
 
 from ..calls.options import Options
-from ..calls.prepare import prepared
 from ..calls.request import Request
+from ..calls.results import stored_results
 from ..calls.resumable.share import resumed
-from ..calls.run import plan_call, run_call, run_job
-from ..diagnostics.doctor import examine
-from ..durable import Stop
+from ..calls.run import plan_call, run_call, work_on
+from ..diagnostics.doctor import MachineReport, examine
+from ..durable import Share, Stop
 from ..operations import Case, collect
 from ..storage import as_numpy, is_on_gpu
 from ..system.devices import Gpu, usable_gpus
@@ -26,7 +27,6 @@ from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStoppe
 from ..system.gpu_health import NO_CUPY, cupy_obstacle
 from ..system.gpu_scope import gpu_scope, synchronize
 from .comparison import compare
-from .device_report import CaseResult, DeviceReport, Measurement
 from .error_report import ErrorReport
 from .in_memory import verify_result
 
@@ -34,6 +34,82 @@ logger = logging.getLogger("cqsa_arrays")
 # For its rate, a problem is doubled until it takes this long, or until an input has this size.
 RATE_S, MAX_INPUT_BYTES = 0.05, 128 << 20
 CASES: tuple[Case, ...] = tuple(collect("check", "CASES"))
+_LEGEND = "Errors are relative Frobenius norms against float64; GPU-CPU is that of one device against the other."
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """One case on one device: its ``error`` against float64, operations per second, and why it failed, if it did."""
+
+    device: str
+    kernel: str = ""
+    error: float | None = None
+    allowed_error: float | None = None
+    rate: float | None = None
+    failure: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CaseResult:
+    """One case on the CPU and on a GPU, with the relative ``difference`` of their outputs."""
+
+    case: str
+    dtype: str
+    cpu: Measurement
+    gpu: Measurement | None = None
+    difference: float | None = None
+
+    @property
+    def failures(self) -> list[str]:
+        """A line for each device that failed."""
+        failed = (one for one in (self.gpu, self.cpu) if one is not None and one.failure)
+        return [f"{self.case}, {self.dtype}, on {one.device}: {one.failure}" for one in failed]
+
+    def cells(self) -> dict[str, str]:
+        """Return its row of the table, by heading; "" for what was not measured."""
+        gpu, cpu = self.gpu or Measurement(""), self.cpu
+        errors = {"GPU error": gpu.error, "CPU error": cpu.error, "allowed": cpu.allowed_error}
+        errors["GPU-CPU"] = self.difference
+        rates = {"GPU GFLOP/s": gpu.rate, "CPU GFLOP/s": cpu.rate}
+        return {
+            "case": self.case,
+            "dtype": self.dtype,
+            "kernel": f"{gpu.device} {gpu.kernel.rpartition(' ')[2]}".strip(),
+            **{name: "" if error is None else f"{error:.1e}" for name, error in errors.items()},
+            **{name: "" if rate is None else f"{rate / 1e9:,.1f}" for name, rate in rates.items()},
+            "result": "FAILED" if self.failures else "ok",
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceReport:
+    """The machine and all results. ``gpu_unusable``: CuPy is installed, but no GPU can compute."""
+
+    machine: MachineReport
+    results: tuple[CaseResult, ...]
+    gpu_unusable: bool
+
+    @property
+    def passed(self) -> bool:
+        """Whether every device that should compute did so within the allowed errors."""
+        return not self.gpu_unusable and not any(result.failures for result in self.results)
+
+    def __str__(self) -> str:
+        rows = [result.cells() for result in self.results]
+        columns = [[name, *(row[name] or "-" for row in rows)] for name in rows[0] if any(row[name] for row in rows)]
+        padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
+        table = ["  ".join(line).rstrip() for line in zip(*padded, strict=True)]
+        failures = [line for result in self.results for line in result.failures]
+        good = sum(not result.failures for result in self.results)
+        verdict = f"{'PASSED' if self.passed else 'FAILED'}: {good} of {len(rows)} cases agree with float64."
+        if not any(result.gpu for result in self.results):
+            verdict += " No GPU was checked; the top of this report says why."
+        return "\n".join([str(self.machine), "", *table, "", _LEGEND, *failures, verdict])
+
+    def to_json(self) -> str:
+        """Return the report as strict JSON, in which NaN and infinities are text."""
+        fields = {"passed": self.passed, **asdict(self.machine), "results": [asdict(one) for one in self.results]}
+        return json.dumps(json.loads(json.dumps(fields), parse_constant=str))
 
 
 def check_devices(*, measure: bool = True) -> DeviceReport:
@@ -105,13 +181,13 @@ def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
     with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
         request = _through_files(request, folder)
         if case.route == "resume":
-            with suppress(JobStopped), prepared(request) as job:
-                run_job(job, Stop(1e-9))  # computes one part, and commits it
+            with suppress(JobStopped):
+                work_on(request, Share(), Stop(1e-9))  # computes one part, and commits it
             request = resumed(request.out, device=None, memory=None, options=request.options)
-        with prepared(request) as job:
-            stored, report = run_job(job)
-            outputs = tuple(as_numpy(one[...], "out") for one in stored.values())
-            return _Run(outputs, job.plan.arithmetic, report.elapsed_s, report.rate)
+        ended, plan = work_on(request, Share())
+        stored = stored_results(request.out, request.reduction, None).values()
+        outputs = tuple(as_numpy(one[...], "out") for one in stored)
+        return _Run(outputs, plan.arithmetic, ended.report.elapsed_s, ended.report.rate)
 
 
 def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:

@@ -22,12 +22,13 @@ from ..planner.kernel import NUMBA
 from ..planner.reduction import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
+from ..storage.converted import RepeatedHeads
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
-from .sources import exact_sources, given_sources
+from .sources import exact_sources
 
 # Memory budget for plans that only tell what was computed, and are not run.
 NO_LIMIT = 1 << 60
@@ -64,10 +65,12 @@ def verify_result(
 
 
 def computation_of(job: Job) -> Computation:
-    """Return what the call computes whose last pass is ``job``."""
+    """Return what the call computes whose last pass is ``job``, with the shapes that the caller gave its inputs."""
     reduction = job.request.reduction
     made = {one.name: None for one in reduction.inputs if one.made_by}
-    return Computation(reduction, given_sources(job.inputs.updated(**made)), job.plan.problem.definition, "cpu")
+    given = job.inputs.updated(**made).named
+    inputs = Inputs(**{name: one.original if isinstance(one, RepeatedHeads) else one for name, one in given.items()})
+    return Computation(reduction, inputs, job.plan.problem.definition, "cpu")
 
 
 def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:
@@ -105,17 +108,11 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
     if len(parts) != len(names):
         found, expected = f"a result of {len(parts)} arrays", f"{len(names)}: {', '.join(names)}"
         raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
-    arrays = list(map(_unlabelled, parts))
+    arrays = [one.to_numpy() if hasattr(one, "to_numpy") else one for one in parts]  # of xarray or pandas
+    arrays = [one if isinstance(one, DiskArray) or is_sliced(one) else as_array(one, "path") for one in arrays]
     for array in filter(is_on_gpu, arrays):
         synchronize(array)
     return dict(zip(names, arrays, strict=True))
-
-
-def _unlabelled(array: Any) -> Any:
-    """Return the elements of an array of any library. Those of a file stay there."""
-    if hasattr(array, "to_numpy"):  # of xarray or pandas
-        return array.to_numpy()
-    return array if isinstance(array, DiskArray) or is_sliced(array) else as_array(array, "path")
 
 
 def _source(array: Any, name: str, output: Output, request: Request) -> TokenSource:

@@ -9,7 +9,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import LazyArray, TokenSource, as_source
-from ..storage.converted import ConvertedSource, RepeatedHeads
+from ..storage.converted import ConvertedSource
 from ..storage.dtypes import BFLOAT16, SUPPORTED
 from ..storage.inputs import Inputs
 
@@ -33,13 +33,6 @@ class _ExactSource(ConvertedSource):
 def exact_sources(inputs: Inputs) -> Inputs:
     """Return ``inputs`` as sources that are read by ``read_exactly``."""
     return Inputs(**{name: _ExactSource(one, one.dtype) for name, one in inputs.named.items()})
-
-
-def given_sources(inputs: Inputs) -> Inputs:
-    """Return the inputs of a job with the shapes that the caller gave them."""
-    return Inputs(
-        **{name: one.original if isinstance(one, RepeatedHeads) else one for name, one in inputs.named.items()}
-    )
 
 
 class Patch(NamedTuple):

@@ -17,7 +17,7 @@ import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass
 from numbers import Real
 from typing import Any, Literal, TypeAlias
 
@@ -86,7 +86,7 @@ def _for_json(value: Any) -> Any:
     if isinstance(value, Tolerance):
         value = {"frobenius": value.frobenius, "row": value.row, "lse": value.lse}
     elif is_dataclass(value):
-        names = ["passed", "verdict"] if isinstance(value, Report) else []
+        names: list[str] = ["passed", "verdict"] if isinstance(value, Report) else []
         value = {name: getattr(value, name) for name in (*names, *(field.name for field in fields(value)))}
     if isinstance(value, Mapping):
         return {key: _for_json(item) for key, item in value.items()}
@@ -170,8 +170,11 @@ class Allowance:
     lse_determined: np.ndarray
 
 
-def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance) -> Allowance:
-    """Return the errors that a result in ``dtype`` may have in addition to ``tolerance``, row by row."""
+def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance, *, with_scores: bool) -> Allowance:
+    """Return the errors that a result in ``dtype`` may have in addition to ``tolerance``, row by row.
+
+    Those that rounded scores cause in the output count only ``with_scores``.
+    """
     own = norms(finite(reference.out))
     dim, rounding = reference.out.shape[-1], reference.rounding
     short = tolerance.row_of(dim) - tolerance.row
@@ -183,7 +186,8 @@ def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance) -> All
     # Rounding of the output is relative to its norm, that of the weights to the spread: take the root mean square.
     size = np.maximum(np.hypot(own, rounding.spread) / math.sqrt(2), sums * rounding.running)
     size = np.where(np.isfinite(size), size, own)
-    lost = rounding.out + np.where(natural > 0, math.sqrt(dim) * _smallest(dtype) / 2, 0.0)
+    underflow = math.sqrt(dim) * float(ml_dtypes.finfo(np.dtype(dtype)).smallest_subnormal) / 2
+    lost = (rounding.out if with_scores else 0.0) + np.where(natural > 0, underflow, 0.0)
     determined = lost <= UNDETERMINED * natural
     lse_size = np.maximum(1.0, np.abs(finite(reference.lse)))
     scale = np.where(size > 0, size, row_scale(own))
@@ -195,13 +199,6 @@ def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance) -> All
         out_determined=determined,
         lse_determined=rounding.lse <= UNDETERMINED * lse_size,
     )
-
-
-def without_scores(reference: ReferenceRows) -> ReferenceRows:
-    """Return ``reference`` without the errors that rounded scores may cause in the output."""
-    if reference.rounding is None:
-        return reference
-    return replace(reference, rounding=replace(reference.rounding, out=np.zeros(reference.lse.shape)))
 
 
 def _allowed_frobenius(own: np.ndarray, size: np.ndarray, lost: np.ndarray, tolerance: float) -> float:
@@ -229,8 +226,3 @@ def row_scale(sizes: np.ndarray) -> np.ndarray:
     middle = np.minimum((zeros + ordered.shape[-1]) // 2, ordered.shape[-1] - 1)
     scale = np.maximum(sizes, np.take_along_axis(ordered, middle, axis=-1)).reshape(sizes.shape)
     return np.where((scale == 0) | np.isinf(scale), 1.0, scale)
-
-
-def _smallest(dtype: str) -> float:
-    """Return the smallest positive number of ``dtype``."""
-    return float(ml_dtypes.finfo(np.dtype(dtype)).smallest_subnormal)

@@ -26,8 +26,6 @@ from .checks import Computation, sampled
 from .error_report import ErrorReport
 from .in_memory import request_of, verify_result
 
-_CHANGED = "It has changed: compute it again."
-
 
 def verify(
     path: Any,
@@ -146,26 +144,11 @@ class StoredCall:
     attention: Attention
     inputs: Mapping[str, KnownInput]
     records: Mapping[str, Any]
-    plan: Mapping[str, Any]
+    device: str  # that computed it, or "" if the file does not say
+    by_numba: bool
+    dtype: np.dtype  # of the inputs
     locking: Locking
     arrays: Mapping[str, DiskArray] = field(default_factory=dict)
-
-    @property
-    def device(self) -> str:
-        """The device that computed it, or "" if the file does not say."""
-        return str(self.plan.get("device", ""))
-
-    @property
-    def by_numba(self) -> bool:
-        return self.plan.get("arithmetic") == NUMBA
-
-    @property
-    def dtype(self) -> np.dtype:
-        """The type of the inputs."""
-        try:
-            return SUPPORTED[self.plan["problem"][self.reduction.inputs[0].name]["dtype"]]
-        except (KeyError, TypeError):
-            return SUPPORTED["float64"]
 
     def array(self, name: str) -> DiskArray:
         """Open an array of the file."""
@@ -178,13 +161,13 @@ class StoredCall:
 
     def outputs(self, computation: Computation, stack: ExitStack) -> tuple[Inputs, dict[str, DiskArray]]:
         """Open the arrays of the file, also as sources. Raises ArgumentError if they do not fit the inputs."""
-        arrays = {}
-        for name, expected in computation.output_shapes().items():
-            arrays[name] = self.array(name)
+        shapes, remedy = computation.output_shapes(), "It has changed: compute it again."
+        arrays = {name: self.array(name) for name in shapes}
+        for name, expected in shapes.items():
             shape = arrays[name].stored.logical_shape
             if shape != expected and not (expected[1] == 1 and shape == (1, expected[0], *expected[2:])):
                 found = f"{arrays[name].stored.label} of logical shape {shape}"
-                raise ArgumentError("path", found, f"{expected}, as its inputs give", _CHANGED)
+                raise ArgumentError("path", found, f"{expected}, as its inputs give", remedy)
         return _sources(arrays, stack), arrays
 
 
@@ -207,10 +190,12 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
-    plan = {}
-    with suppress(ValueError, TypeError, RecursionError):  # without it, the tolerances are those of any device
-        plan = {**json.loads(str(attributes.get("plan")))}
-    return StoredCall(path, reduction, attention, known, stored, plan, locking)
+    plan, dtype = {}, SUPPORTED["float64"]
+    with suppress(KeyError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
+        plan = {**json.loads(str(attributes["plan"]))}
+        dtype = SUPPORTED[plan["problem"][reduction.inputs[0].name]["dtype"]]
+    device, by_numba = str(plan.get("device", "")), plan.get("arithmetic") == NUMBA
+    return StoredCall(path, reduction, attention, known, stored, device, by_numba, dtype, locking)
 
 
 def opened_inputs(

@@ -17,9 +17,9 @@ from support.command_line import environment, run_without_trial
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.run import run_job
-from cqsa_arrays.durable import Stop
-from cqsa_arrays.durable.claims import Claims
+from cqsa_arrays.calls.resumable.share import run_share
+from cqsa_arrays.durable import Share, Stop
+from cqsa_arrays.durable.claims import Worker
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.storage.libraries import overlap
 
@@ -119,7 +119,7 @@ def test_a_job_is_found_through_its_link(capsys):
     options = Options(durable=True, checkpoint_s=0, cover="cqs", chunks=3)
     request = Request(q="in.h5:/q", k="in.h5:/k", v="in.h5:/v", out="link.h5", options=options)
     with prepared(request) as job, pytest.raises(JobStopped):
-        run_job(job, StopSoon(None))
+        run_share(job, Share(), StopSoon(None))
     assert {"disk/new.h5.job", "disk/new.h5.part"} <= set(names())
     assert run_without_trial(capsys, "status", "link.h5").code == 0
     assert run_without_trial(capsys, "verify", "--partial", "link.h5").code == 0
@@ -214,7 +214,7 @@ def test_a_job_that_cannot_be_claimed_leaves_no_folder(monkeypatch):
     def refused(*_arguments, **_options):
         raise OSError(errno.EROFS, os.strerror(errno.EROFS), "out.h5.job/begin.claim-1")
 
-    monkeypatch.setattr(Claims, "take", refused)
+    monkeypatch.setattr(Worker, "claim", refused)
     with pytest.raises(StorageError, match=r"out.h5.job/begin.claim-1: Read-only file system"):
         cqsa.attention(X, X, X, out="out.h5", options=Options(durable=True))
     assert names() == ["in.h5"]

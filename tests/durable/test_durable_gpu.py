@@ -15,9 +15,8 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import resumed
-from cqsa_arrays.calls.run import run_job
-from cqsa_arrays.durable import Stop
+from cqsa_arrays.calls.resumable.share import resumed, run_share
+from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.storage import InputSpec, make_inputs
@@ -109,7 +108,7 @@ class StopAt(Stop):
 
 def run(common: dict, options: Options, stop: object | None = None) -> None:
     with prepared(Request(**common, options=options)) as job:
-        run_job(job, Stop() if stop is None else stop)
+        run_share(job, Share(), Stop() if stop is None else stop)
 
 
 @by_plan(seed=0, fast="cqs")
@@ -167,7 +166,7 @@ def test_an_error_of_the_device_stops_it_and_it_goes_on(gpu, call, monkeypatch) 
             run({**common, "device": "cpu", "memory": None}, durable(options))
         request = resumed("out.h5", device="cpu", memory=None, options=Options())
         with prepared(request) as job:
-            run_job(job)
+            run_share(job, Share())
         assert cqsa.verify("out.h5", rows=64).passed
 
 

@@ -28,8 +28,8 @@ from support.cases.input_cases import (
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.run import run_job
-from cqsa_arrays.durable import Stop
+from cqsa_arrays.calls.resumable.share import run_share
+from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.storage.content import BLOCKS
 
 
@@ -330,5 +330,5 @@ def test_a_long_look_at_the_inputs_can_be_stopped(here) -> None:
     q, k, v = (f"qkv.h5:/{name}" for name in "qkv")
     request = Request(q=q, k=k, v=v, out="out.h5", device="cpu", options=options)
     with prepared(request) as job, pytest.raises(cqsa.JobStopped, match="interrupted"):
-        run_job(job, Late())
+        run_share(job, Share(), Late())
     assert os.listdir() == ["qkv.h5"]

@@ -45,8 +45,8 @@ def test_a_lane_is_done_by_the_record_that_was_looked_at(here, case) -> None:
 
     def second() -> None:
         of_machine("another")
-        take, link = claims.Claims.take, attempt.link_once
-        claims.Claims.take = lambda self, what, picture: what in ("lane-0", "begin") and take(self, what, picture)
+        take, link = claims.Worker.claim, attempt.link_once
+        claims.Worker.claim = lambda *arguments: arguments[2] in ("lane-0", "begin") and take(*arguments)
 
         def killed(source, target):
             if target.endswith("lane-0.done"):

@@ -132,8 +132,7 @@ def test_a_file_that_is_removed_while_it_is_read_is_gone_and_not_damaged(here, m
     def gone(path, *_arguments):
         raise OSError(number, os.strerror(number), path)
 
-    for module in (claims, record_file):
-        monkeypatch.setattr(module, "open", gone, raising=False)
+    monkeypatch.setattr(record_file, "open", gone, raising=False)
     with pytest.raises(FileNotFoundError):
         record_file.read_record("out.h5.job/job")
     assert claims.Observer(JobFolder("out.h5")).is_gone("01234567")

@@ -126,7 +126,7 @@ def test_late_pages_of_a_killed_worker_do_not_reach_the_states_of_the_next(tmp_p
 def test_a_heartbeat_goes_on_after_an_error(here, monkeypatch) -> None:
     monkeypatch.setattr(claims, "BEAT_S", 0.001)
     tries = threading.Semaphore(0)
-    with claims.Worker(JobFolder("out.h5")) as worker:
+    with claims.Worker(claims.Observer(JobFolder("out.h5"))) as worker:
         monkeypatch.setattr(worker, "write", lambda *_: broken(tries.release()))
         assert all(tries.acquire(timeout=60) for _ in range(3))
 

@@ -38,7 +38,7 @@ from support.cases.durable_steps import at_commit, expire_claims, held
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
 from cqsa_arrays.durable import claims, ending, opening, running, waiting
-from cqsa_arrays.durable.claims import STALE_S, Claims, Observer, Worker, this_process
+from cqsa_arrays.durable.claims import STALE_S, Observer, Worker, this_process
 from cqsa_arrays.durable.ending import require_idle
 from cqsa_arrays.durable.folder import JobFolder, list_files
 from cqsa_arrays.durable.stop import Stop
@@ -62,15 +62,16 @@ def another(folder: JobFolder, name: str = "0000abcd", **facts) -> Path:
 
 
 def test_a_claim_is_taken_once_and_free_when_its_worker_ends(folder) -> None:
-    with Worker(folder) as one:
-        mine = Claims(folder.path, one, Observer(folder))
-        assert mine.take("lane-0", list_files(folder.path))
-        with Worker(folder) as two:
-            theirs = Claims(folder.path, two, Observer(folder))
-            assert not theirs.take("lane-0", list_files(folder.path))
-            assert theirs.take("lane-1", list_files(folder.path))
-            assert mine.is_mine("lane-0", 1)
-        assert mine.take("lane-1", list_files(folder.path))
+    def take(worker: Worker, what: str) -> int:
+        return worker.claim(folder.path, what, list_files(folder.path))
+
+    with Worker(Observer(folder)) as one:
+        assert take(one, "lane-0") == 1
+        with Worker(Observer(folder)) as two:
+            assert not take(two, "lane-0")
+            assert take(two, "lane-1") == 1
+            assert list_files(folder.path).claims["lane-0"] == 1
+        assert take(one, "lane-1") == 2
         assert claims.read_claim(folder.path, "lane-1", 2).name == one.name
 
 

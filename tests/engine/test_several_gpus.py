@@ -18,8 +18,9 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls import prepare as jobs
-from cqsa_arrays.calls.run import run_job
-from cqsa_arrays.durable import claims, lanes, together
+from cqsa_arrays.calls.resumable.share import run_share
+from cqsa_arrays.calls.run import compute
+from cqsa_arrays.durable import Share, claims, lanes, together
 from cqsa_arrays.engine import lanes as in_memory
 from cqsa_arrays.planner import lanes_read_bytes
 
@@ -216,7 +217,7 @@ def test_the_bytes_read_are_counted_once_as_the_plan_does(gpus, files, durable) 
     np.save("x.npy", qkv(heads=1, tokens=2048)[0])
     options = Options(durable=durable, cover="rectangular")
     with jobs.prepared(jobs.Request(q="x.npy", k="x.npy", v="x.npy", out="out.h5", device=TWO, options=options)) as job:
-        read = run_job(job)[1].input_read_bytes
+        read = (run_share(job, Share()).report if durable else compute(job)[1]).input_read_bytes
     assert read == 5 * 2048 * 8 * 4, "each GPU reads half of the queries, and all keys and values"
     assert read == lanes_read_bytes(job.plan.problem, job.plan.chosen, 2)
 

@@ -12,9 +12,8 @@ from support.cases.gpu_cases import least_bytes, qkv, sized
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import resumed
-from cqsa_arrays.calls.run import run_job
-from cqsa_arrays.durable import Stop
+from cqsa_arrays.calls.resumable.share import resumed, run_share
+from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.proof.partial import verify_partial
 
@@ -35,7 +34,7 @@ class StopAt(Stop):
 
 def run(call: dict, stop: Stop) -> None:
     with prepared(Request(**call)) as job:
-        run_job(job, stop)
+        run_share(job, Share(), stop)
 
 
 def data() -> tuple[bytes, bytes]:
@@ -92,5 +91,5 @@ def test_a_job_of_files_goes_on_on_the_cpu(folder, moving) -> None:
         run({**files, "device": "cuda", "out": "out.h5", "options": moving}, StopAt(4))
     assert verify_partial("out.h5", rows=64).passed
     with prepared(resumed("out.h5", device="cpu", memory=None, options=Options())) as job:
-        run_job(job)
+        run_share(job, Share())
     assert cqsa.verify("out.h5", rows=64).passed

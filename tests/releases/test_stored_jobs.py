@@ -19,6 +19,7 @@ from support.cases.durable_cases import Killed, log, run, start, wait
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import placement
 from cqsa_arrays.compat import format1
 from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
@@ -95,6 +96,14 @@ def test_the_call_that_began_a_job_migrates_it_and_then_finds_it_finished(unpack
         os.utime("out.h5", ns=(0, os.stat("qkv.h5").st_ctime_ns + 10**9))  # whatever the resolution of the disk's times
     assert caplog.text.count("the last bits may differ") == 1
     assert caplog.text.count("q, k, v: not the files that the job began with") == 1
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_job_of_the_cpu_stays_there_beside_a_gpu(unpack, monkeypatch, release):
+    unpack(release, "cqs-1")
+    monkeypatch.setattr(placement, "_has_cupy", lambda _: True)
+    plan = cqsa.plan(*INPUTS, causal=True, out="out.h5", options=cqsa.Options(durable=True))
+    assert (plan.device, plan.device_reason) == ("cpu", "the job was begun there")
 
 
 @pytest.mark.slow

@@ -19,9 +19,8 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
 from cqsa_arrays.calls.prepare import Request, prepared
-from cqsa_arrays.calls.resumable.share import resumed
-from cqsa_arrays.calls.run import run_job
-from cqsa_arrays.durable import Stop
+from cqsa_arrays.calls.resumable.share import resumed, run_share
+from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.durable.ending import was_finished
 from cqsa_arrays.durable.folder import JobFolder
 from cqsa_arrays.durable.job_record import read_job_record
@@ -176,7 +175,7 @@ def test_an_unfinished_job_remembers(inputs, capsys, said_by):
     options = Options(durable=True, locking=locking, checkpoint_s=0, cover="cqs", chunks=7, threads=1)
     with locked(inputs):
         with prepared(Request(q=q, k=k, v=v, out="out.h5", options=options)) as job, pytest.raises(JobStopped):
-            run_job(job, StopSoon())
+            run_share(job, Share(), StopSoon())
         assert run_command(capsys, "status", "out.h5", "--json").code == 0
         with locked(Path("out.h5.part")):
             assert verify_partial("out.h5").passed

@@ -236,7 +236,7 @@ def test_it_is_the_plan_of_that_gpu(monkeypatch):
     here = planned("cuda:h100", memory="64MiB", options=cqsa.Options(host_memory="4GiB"))
     monkeypatch.undo()
     gpu = Gpu(0, "NVIDIA H100 80GB HBM3", MODELS["h100"].total_bytes, (9, 0))
-    monkeypatch.setattr(arguments, "resolve_devices", lambda *_, planned: (gpu,))
+    monkeypatch.setattr(devices, "resolve_devices", lambda *_, planned: (gpu,))
     there = planned("cuda", memory="64MiB", options=cqsa.Options(host_memory="4GiB"))
     assert (there.device, there.chosen, there.kernel) == ("cuda:0", here.chosen, here.kernel)
 

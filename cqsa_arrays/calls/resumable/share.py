@@ -10,8 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from ... import durable
 from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
 from ...durable.call_record import PassesRecord
@@ -27,7 +25,6 @@ from ...system.errors import (
     START_OVER,
     ArgumentError,
     CqsaError,
-    DeviceMemoryError,
     JobBusyError,
     JobStopped,
     StorageError,
@@ -37,7 +34,7 @@ from ...system.units import parse_seconds
 from ..calibration import learn
 from ..options import Options
 from ..origins import input_paths, known_inputs, output_attributes
-from ..plans import adopted_plan, smaller_plan, with_lanes
+from ..plans import adopted_plan, smaller_plan
 from ..prepare import wait_for_inputs
 from ..request import Job, Request
 from ..results import file_outputs
@@ -134,9 +131,6 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
         at_start = {name: one for name, one in of_call.items() if name in watch.known}
         watch.require_same(at_start, call.out)
 
-    def smaller(plan: Plan, error: DeviceMemoryError) -> Plan:
-        return with_lanes(smaller_plan(plan, error, options, job.gpu), options, job.gpu, plan.lanes)
-
     def progress(done_pairs: int) -> Progress:
         return ProgressBar(problem.pairs, problem.flops, done_pairs) if options.progress else Silent()
 
@@ -145,32 +139,27 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
         output=output_spec(job, output_attributes(job, watch.known | at_start)), request=_request_record(job),
         overwrite=options.overwrite, restart=options.restart, moves=request.moves, resumes=request.resumes and not call,
         scratch=None if options.scratch is None else os.fspath(options.scratch), adopt_plan=partial(plan_of, job),
-        smaller=smaller, progress=progress, lanes=options.lanes, call=call,
+        smaller=partial(smaller_plan, options=options, gpu=job.gpu), progress=progress, lanes=options.lanes, call=call,
     )  # fmt: skip
 
 
 def _request_record(job: Job) -> dict[str, object]:
     """Return the request for JSON, without its inputs. ``resumed`` restores it."""
     request, problem, options = job.request, job.plan.problem, job.request.options
-    kept = {name: _python_number(getattr(options, name)) for name in (*JOB_OPTIONS, "reads", "skip")}
+    kept = {name: getattr(options, name) for name in (*JOB_OPTIONS, "reads")}
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     return {
         **problem.facts,
-        "memory": _python_number(request.memory),
+        "memory": request.memory,
         "device": job.plan.device,
         "dtype": problem.result.dtype,
-        "options": {**kept, "scratch": scratch, "locking": request.locking},
+        "options": {**kept, "scratch": scratch, "locking": request.locking, "skip": bool(options.skip)},
     }
 
 
 def _device_here(name: str) -> str:
     """Return the device of a job, or any GPUs if the machine lacks one of them: equal ones give the same bits."""
     return "cuda" if name != "cpu" and not set(name.split(",")) <= {gpu.name for gpu in gpus()} else name
-
-
-def _python_number(value: Any) -> Any:
-    """Return NumPy numbers as Python numbers, for JSON, and other values unchanged."""
-    return value.item() if isinstance(value, np.generic) else value
 
 
 def resumed(

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ...calls.arguments import FLOATS, compute_dtype, computing_devices
+from ...calls.arguments import FLOATS, compute_dtype, gpu_of_arrays
 from ...calls.batches import merged_batches
 from ...calls.out_arrays import given_arrays
 from ...calls.prepare import checked_request
@@ -29,7 +29,7 @@ from ...scoring.state_layout import Field, State
 from ...storage import INTEGERS, is_on_gpu, unconverted
 from ...storage.inputs import Inputs
 from ...system.blas import single_threaded_blas, single_threaded_blas_here
-from ...system.devices import Gpu
+from ...system.devices import Gpu, resolve_devices
 from ...system.errors import ArgumentError
 from ...system.forks import preload
 from ...system.gpu_scope import gpu_scope, to_host
@@ -178,7 +178,8 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         request = replace(request, device="cpu")
     with ExitStack() as stack:
         inputs = open_inputs(checked_request(merged_batches(request)[0]), stack)[1]
-        gpu = next((gpu.index for gpu in computing_devices(request.device, inputs, out, dry_run=True)), None)
+        gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
+        gpu = gpus[0].index if gpus else None
         samples, xp = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS)), np if gpu is None else preload("cupy")
         with single_threaded_blas(), single_threaded_blas_here(), nullcontext() if gpu is None else gpu_scope(gpu):
             result = to_host(reduction.call(list(map(xp.asarray, samples)), xp))
