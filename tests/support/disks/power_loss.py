@@ -38,7 +38,7 @@ class Recording:
         kept, data = rng.choice((0.0, 0.5, 1.0)), {number: bytearray() for number, _ in names.values()}
         for i, (kind, number, *what) in enumerate(self.events[:cut]):
             if kind == "size" and number in data:
-                data[number].extend(bytes(what[0] - len(data[number])))
+                data[number].extend(bytes(max(0, what[0] - len(data[number]))))
             if kind != "write" or number not in data:
                 continue
             part, position = what
