@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -107,6 +107,7 @@ def pack_call(
     mask: Any | None = None,
     mask_start: int = 0,
     regroup: bool = True,
+    batch: int | None = None,
 ) -> np.ndarray:
     """Return the argument, an array of one ``CALL``, for at most ``MAX_PIECES`` blocks of equal strides.
 
@@ -114,44 +115,51 @@ def pack_call(
     ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
     ``mask_start`` on. ``scale`` is that of the products, or 1 if ``numbers`` say what becomes of them.
 
-    Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. ``heads.py`` says
-    when blocks may have fewer heads. Without ``queries`` and ``blocks``, it only finishes the rows of ``state``.
-    Without ``regroup``, the kernel finds the key head of each query head itself.
+    Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. The launch has all
+    batch entries, or the one ``batch``; see ``batch_entries``. Without ``queries`` and ``blocks``, it only finishes the
+    rows of ``state``. Without ``regroup``, the kernel finds the key head of each query head itself.
     """
+
+    def address(array: Any) -> int:
+        return array.data.ptr + (batch or 0) * array.strides[0]
+
     entry, aligned = _Fields(), queries is None or is_aligned(queries)
     arrays: dict[str, Any] = {}
     if queries is not None:
-        entry.queries, entry.head_dim, arrays["query"] = queries.data.ptr, queries.shape[3], queries
+        entry.queries, entry.head_dim, arrays["query"] = address(queries), queries.shape[3], queries
     if (
         len(blocks) > 1
         and len({(block.keys.strides, block.values.shape[3] and block.values.strides) for block in blocks}) > 1
     ):
         raise ValueError("the key blocks of one launch must have equal strides")
     for block, piece in zip(blocks, entry.pieces, strict=False):
-        piece.keys, piece.values = block.keys.data.ptr, block.values.data.ptr
+        piece.keys, piece.values = address(block.keys), address(block.values)
         piece.start, piece.tokens = block.start, block.keys.shape[2]
         arrays["key"], arrays["value"] = block.keys, block.values
         aligned = aligned and is_aligned(block.keys) and is_aligned(block.values)
     if state is not None:
-        entry.acc, entry.m, entry.l = (part.data.ptr for part in (state.acc, state.m, state.l))
+        entry.acc, entry.m, entry.l = (address(part) for part in (state.acc, state.m, state.l))
         arrays |= {"acc": state.acc, "stat": state.m}
     if finish is not None:
-        entry.out, entry.out_kind = finish.out.data.ptr, _KIND_OF_DTYPE[finish.out.dtype]
+        entry.out, entry.out_kind = address(finish.out), _KIND_OF_DTYPE[finish.out.dtype]
         arrays["out"] = finish.out
         if finish.lse is not None:
-            entry.lse, arrays["lse"] = finish.lse.data.ptr, finish.lse
+            entry.lse, arrays["lse"] = address(finish.lse), finish.lse
     if numbers is not None:
-        _set_numbers(entry, numbers)
-        arrays["number"] = numbers.heads
+        entry.numbers, arrays["number"] = address(numbers.heads), numbers.heads
+        entry.factors, entry.tables = numbers.factors.data.ptr, numbers.tables.data.ptr
+        entry.table_length = numbers.tables.shape[1]
+        entry.bias_first, entry.bias_last = numbers.bias_first, numbers.bias_last
+        np.frombuffer(entry.constants, numbers.constants.dtype)[: len(numbers.constants)] = numbers.constants
     if pairs is not None:
-        entry.pairs, entry.pair_keys, arrays["pair"] = pairs.data.ptr, pairs.shape[3], pairs
+        entry.pairs, entry.pair_keys, arrays["pair"] = address(pairs), pairs.shape[3], pairs
     if mask is not None:
-        entry.mask, entry.mask_start, entry.mask_keys = mask.data.ptr, mask_start, mask.shape[3]
+        entry.mask, entry.mask_start, entry.mask_keys = address(mask), mask_start, mask.shape[3]
         arrays["mask"] = mask
     rows = arrays.get("query", arrays.get("acc"))
     assert rows is not None, "pass queries or a state"
     entry.query_tokens = rows.shape[2]
-    _lay_out(entry, rows.shape, arrays, regroup)
+    _lay_out(entry, rows.shape if batch is None else (1, *rows.shape[1:]), arrays, regroup)
     entry.value_dim = arrays["value" if blocks else "acc"].shape[3]
     entry.query_start = query_start
     if isinstance(seen, Diagonals):
@@ -163,14 +171,17 @@ def pack_call(
     return np.ndarray(1, CALL, entry)
 
 
-def _set_numbers(entry: Any, numbers: ScoreNumbers) -> None:
-    """Set the fields of ``entry`` that score.cuh reads, but for the strides."""
-    for name in ("heads", "factors", "tables"):
-        setattr(entry, "numbers" if name == "heads" else name, getattr(numbers, name).data.ptr)
-    entry.table_length = numbers.tables.shape[1]
-    entry.bias_first, entry.bias_last = numbers.bias_first, numbers.bias_last
-    constants = numbers.constants
-    np.frombuffer(entry.constants, constants.dtype)[: len(constants)] = constants
+def batch_entries(queries: Any, blocks: Sequence[KeyBlock], others: Iterable[Any]) -> Sequence[int | None]:
+    """Return the argument ``batch`` of each launch for these arrays; ``others`` may include None.
+
+    Every shared key head becomes a batch entry of a launch. Therefore one stride must lead from each key head to the
+    next, also from the last of a batch entry to the first of the next, or else each entry needs a launch.
+    """
+    if len(queries) == 1 or blocks[0].keys.shape[1] in (1, queries.shape[1]):
+        return (None,)
+    arrays = [queries, *(one for block in blocks for one in block[1:]), *(one for one in others if one is not None)]
+    is_even = all(len(array) == 1 or array.strides[0] == array.shape[1] * array.strides[1] for array in arrays)
+    return (None,) if is_even else range(len(queries))
 
 
 def _lay_out(entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], regroup: bool) -> None:

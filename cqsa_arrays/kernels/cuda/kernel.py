@@ -26,11 +26,10 @@ from ...system.devices import describe_gpu
 from ..base import KeyBlock, in_token_order, live_layers
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from .bounds import Diagonals, diagonals_of
-from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call
+from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, batch_entries, fields_of, pack_call
 from .capabilities import RESIDENT_WARPS
 from .cubin import load
 from .few import merge_variant
-from .heads import LaunchArrays
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, layout_of, numbers_of
 from .tensor_maps import tensor_maps
@@ -189,21 +188,21 @@ class CudaKernel:
             pieces = [one.part(keys) for one in in_token_order(blocks) for keys in one.tokens.split(PIECE_TOKENS)]
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
-        pairs = (None if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
+        bias, mask = (a if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
         seen, bounds = zip(
             *(seen_keys(layer, rows, self._bounds) for layer in live_layers(attention.mask, rows, blocks)), strict=True
         )
         # With numbers, the kernel is told how to scale products.
         scale = 1.0 if numbers is not None or not isinstance(attention.score, DotProduct) else attention.score.scale
         launches = list(product(seen, range(0, len(pieces), MAX_PIECES)))
+        others = state and state.acc, state and state.m, finish and finish.out, finish and finish.lse
         calls = [
             pack_call(
-                part.queries, query_start, part.blocks[first : first + MAX_PIECES], part.state,
-                part.finish if number == len(launches) else None,
-                seen=keys, scale=scale, span_keys=self.variant.span_keys, fresh=fresh and number == 1,
-                numbers=part.numbers, pairs=part.pairs, mask=part.mask, mask_start=mask_start,
+                queries, query_start, pieces[first : first + MAX_PIECES], state,
+                finish if number == len(launches) else None, seen=keys, scale=scale, span_keys=self.variant.span_keys,
+                fresh=fresh and number == 1, numbers=numbers, pairs=bias, mask=mask, mask_start=mask_start, batch=batch,
             )
-            for part in LaunchArrays(queries, pieces, state, finish, numbers, *pairs).launches()
+            for batch in batch_entries(queries, pieces, (*others, numbers and numbers.heads, bias, mask))
             for number, (keys, first) in enumerate(launches, 1)
         ]  # fmt: skip
         return calls, (*bounds, copied)

@@ -93,13 +93,8 @@ class DeviceWhole:
             acc = out if in_out else cupy.empty((*q.shape[:3], self.value_dim), self._real)
             fields = [acc, *cupy.empty((2, *q.shape[:3]), self._real)]
         state = BlockStatistics(*fields) if fields else None
-        calls, host_arrays = kernel.calls(
-            q, 0, [KeyBlock(0, k, v)], state, attention=attention, bias=bias, mask=booleans, fresh=True,
-            finish=None if fields else Finish(out, None),
-        )  # fmt: skip
-        copied += host_arrays
-        for call in calls:
-            for launch in kernel.launches(call):
-                launch.start()
+        masks, finish = () if booleans is None else (booleans,), None if fields else Finish(out, None)
+        named = {"attention": attention, "bias": bias, "masks": masks, "finish": finish}
+        copied.append(kernel.accumulate(q, 0, [KeyBlock(0, k, v)], state, **named, fresh=True))
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)
