@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 
-from ..engine.checkpoint import Saving
+from ..engine.resident import Resident
 from ..engine.schedule import Position, Schedule, Work
 from ..engine.statefile import Version
 from ..planner import Plan, Rates
@@ -50,7 +50,7 @@ class LaneCheckpoint:
     def finished(self, group: int, rows: Range) -> None:
         """Nothing to do: the journal has recorded the rows."""
 
-    def reached(self, position: Position, resident: Saving) -> None:
+    def reached(self, position: Position, resident: Resident) -> None:
         """Commit if the interval has passed or the lane has ended. To stop the run, commit and raise JobStopped."""
         if self._pending is not None and self._pending.done():
             self._wait()
@@ -68,7 +68,7 @@ class LaneCheckpoint:
             raise JobStopped(reason)
         self._reached = time.perf_counter()
 
-    def _save(self, position: Position, resident: Saving) -> None:
+    def _save(self, position: Position, resident: Resident) -> None:
         """Write the states and the journal to the page cache, and begin their commit."""
         self._wait()
         resident.synchronize()  # not counted as waiting: the device finishes queued work meanwhile

@@ -5,18 +5,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from ..scoring.ranges import Range
+from .resident import Resident
 from .schedule import BEGIN, Position, Work
 from .statefile import StateFile
-
-
-class Saving(Protocol):
-    """The part of ``Resident`` that a checkpoint needs: wait for pending work, then save the states."""
-
-    def synchronize(self) -> None:
-        """Wait until all submitted work is computed and all finished rows are written."""
-
-    def save(self) -> None:
-        """Write the states that have changed since the last save to the job's state file."""
 
 
 class Checkpoint(Protocol):
@@ -30,7 +21,7 @@ class Checkpoint(Protocol):
     def states(self) -> StateFile | None:
         """The file in which states are saved, or None."""
 
-    def reached(self, position: Position, resident: Saving) -> None:
+    def reached(self, position: Position, resident: Resident) -> None:
         """Record that all work before ``position`` was submitted. May save the run, and may raise to stop it."""
 
     def done(self, work: Work) -> None:
@@ -46,7 +37,7 @@ class NoCheckpoint:
     start = BEGIN
     states: StateFile | None = None
 
-    def reached(self, position: Position, resident: Saving) -> None:
+    def reached(self, position: Position, resident: Resident) -> None:
         """Nothing to do."""
 
     def done(self, work: Work) -> None:

@@ -24,9 +24,10 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import State
 from ..storage.inputs import Inputs
 from ..system.maps import allocate
-from .checkpoint import NoCheckpoint, Saving
+from .checkpoint import NoCheckpoint
 from .executor import RunReport, run
 from .progress import Progress
+from .resident import Resident
 from .results import OutputResults
 from .schedule import Position
 from .statefile import StateFile
@@ -42,7 +43,7 @@ class _Lane(NoCheckpoint):
     def __init__(self, states: StateFile | None, cancelled: threading.Event) -> None:
         self.states, self._cancelled = states, cancelled
 
-    def reached(self, position: Position, resident: Saving) -> None:
+    def reached(self, position: Position, resident: Resident) -> None:
         if self._cancelled.is_set():
             raise CancelledError
 
