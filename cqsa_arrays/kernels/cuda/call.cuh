@@ -117,6 +117,17 @@ struct BlockView {
 __device__ __forceinline__ int64 least(int64 a, int64 b) { return a < b ? a : b; }
 __device__ __forceinline__ int64 most(int64 a, int64 b) { return a > b ? a : b; }
 
+// The keys that a row sees, counted from the first of a tile.
+struct Seen {
+    int low, high;
+};
+
+// The tile has `width` keys from the token `first` on, of which `count` exist. The last row stands in for those behind it.
+__device__ __forceinline__ Seen seen_in_tile(const Call& call, int64 row, int64 first, int count, int width) {
+    const Interval keys = visible_keys(call, least(row, call.query_tokens - 1));
+    return {int(most(0, least(keys.low - first, width))), int(most(0, least(keys.high - first, count)))};
+}
+
 __device__ __forceinline__ BlockView joined(const BlockView& a, const BlockView& b) {
     return {{most(a.inner.low, b.inner.low), least(a.inner.high, b.inner.high)},
             {least(a.outer.low, b.outer.low), most(a.outer.high, b.outer.high)}};

@@ -161,16 +161,11 @@ __device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 blo
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block_row + made_here(first_row() + 8 * i + threadIdx.x % 32 / 4);
-        Interval seen = visible_keys(call, least(row, call.query_tokens - 1));
-        int low = int(most(0, least(seen.low - first, STEP_KEYS)));
-        int high = int(most(0, least(seen.high - first, count)));
+        const auto [low, high] = seen_in_tile(call, row, first, count, STEP_KEYS);
 #pragma unroll
-        for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 2; ++e) {
-                int key = n * 8 + threadIdx.x % 4 * 2 + e;
-                double& score = scores[n][2 * i + e];
-                score = key >= low && key < high ? score : negative_infinity(0.0);
-            }
+        for (int n = 0; n < 2 * SCORE_TILES; ++n)
+            if (int key = n / 2 * 8 + threadIdx.x % 4 * 2 + n % 2; key < low || key >= high)
+                scores[n / 2][2 * i + n % 2] = negative_infinity(0.0);
     }
 }
 

@@ -78,8 +78,7 @@ __device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 blo
     int thread = thread_now();
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        Interval seen = visible_keys(call, least(block_row + row_of(thread, i), call.query_tokens - 1));
-        int low = int(most(0, least(seen.low - first, BLOCK_KEYS))), high = int(most(0, least(seen.high - first, count)));
+        const auto [low, high] = seen_in_tile(call, block_row + row_of(thread, i), first, count, BLOCK_KEYS);
         // The same twice, for registers: with few rows one comparison a key, where keys before `low` wrap around.
         uint32 width = max(high - low, 0), before = low - thread % 4 * 2;
 #pragma unroll

@@ -154,9 +154,7 @@ struct Block {
         if (tile.full(call, view)) return;
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            const Interval seen = visible_keys(call, row(i));
-            const int low = int(most(0, least(seen.low - token, BLOCK_KEYS)));
-            const int high = int(most(0, least(seen.high - token, tile.count(call) - first_key())));
+            const auto [low, high] = seen_in_tile(call, row(i), token, tile.count(call) - first_key(), BLOCK_KEYS);
 #pragma unroll
             for (int n = 0; n < KEYS; ++n)
                 if (key_step(n) < low || key_step(n) >= high) x[i][n] = negative_infinity(REAL(0));
