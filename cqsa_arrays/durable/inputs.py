@@ -85,7 +85,7 @@ class KnownInput:
 
     @property
     def record(self) -> dict[str, object]:
-        """The fields that a job's record stores, for JSON and ``read_known``."""
+        """The fields that a job's record stores, for JSON and ``read_inputs``."""
         path = {} if self.path is None else {"path": self.path}
         return self.attributes | path | (asdict(self.hints) if self.hints else {})
 
