@@ -14,7 +14,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import cpu_kernel
 from cqsa_arrays.cli import main
-from cqsa_arrays.kernels.cpu import code, self_test
+from cqsa_arrays.kernels.cpu import code, descriptor, self_test
 from cqsa_arrays.kernels.plain import loops
 from cqsa_arrays.system.errors import KernelError
 
@@ -167,6 +167,15 @@ def test_the_numba_kernel_takes_over_with_one_warning(fault, cause, break_kernel
     [warning] = caplog.messages
     assert cause in warning
     assert "The Numba kernel computes instead" in warning
+
+
+def test_a_kernel_that_has_failed_is_not_compiled_again(break_kernel, monkeypatch):
+    break_kernel(refuse)
+    compiled = []
+    monkeypatch.setattr(descriptor, "address_of", lambda *arguments: compiled.append(arguments) or refuse())
+    for _ in range(3):
+        cqsa.attention(Q, K, V)
+    assert len(compiled) == 1
 
 
 def test_an_error_of_the_compiler_is_a_kernel_error(monkeypatch):

@@ -20,7 +20,7 @@ from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
 from ...kernels.cpu.finalize import finalize_rows
 from ...kernels.cpu.reader import KeyStream
 from ...kernels.cpu.rows import suits
-from ...kernels.cpu.scores import score_block
+from ...kernels.cpu.scores import score_block, variant_of
 from ...kernels.cpu.thread_pool import load_queue
 from ...kernels.cpu.tiles import GROUP_PANELS, LEAST_KEYS, group_panels, room_panels, segment_keys
 from ...planner import Problem
@@ -198,11 +198,11 @@ class HostWhole:
         if not q.strides[3] == k.strides[3] == v.strides[3] == out.strides[3] == q.itemsize:
             q, k, v, acc = (x if x.shape[3] < 2 or x.strides[3] == x.itemsize else x.copy() for x in (q, k, v, out))
         dtype, max_panels, bias, booleans = DTYPE_NAMES[q.dtype], 0, inputs.get("bias"), inputs.get("mask1")
-        is_biased = bias is not None or booleans is not None or attention.bias is not None
+        variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
         is_possible = not self.needs_panels and attention.score.is_product
-        single_rows = is_possible and suits(dtype, rows, head_dim, value_dim, keys, is_biased)
+        single_rows = is_possible and suits(dtype, rows, head_dim, value_dim, keys, variant.is_biased)
+        self_test.require_sound(dtype, single_rows, variant)  # first, because it remembers a failure to compile
         launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows)
-        self_test.require_sound(dtype, single_rows, launch.variant)
         if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
             tile, row_keys = host_tile(dtype), 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
             max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * row_keys * (head_dim + value_dim))
