@@ -7,7 +7,7 @@
     acc[i]       = sum_j weight[i, j] * values[j]
 
 Arrays are C-contiguous, and no row depends on another. The loops release the GIL, so callers share rows or keys among
-threads. With ``NUMBA_DISABLE_JIT=1`` they run as Python.
+threads. With ``NUMBA_DISABLE_JIT=1`` they run as Python. NumPy finds m, as fast as a loop would.
 """
 
 from __future__ import annotations
@@ -91,18 +91,6 @@ def transposed(keys: np.ndarray) -> np.ndarray:
 
 @cached_on_disk
 @njit(nogil=True)
-def row_maxima(scores: np.ndarray, m: np.ndarray) -> None:
-    """Raise ``m`` (R,) to the largest of ``scores`` (R, n). It ignores NaN, which reaches the weights anyway."""
-    for i in range(len(scores)):
-        largest = m[i]
-        for j in range(scores.shape[1]):
-            if scores[i, j] > largest:
-                largest = scores[i, j]
-        m[i] = largest
-
-
-@cached_on_disk
-@njit(nogil=True)
 def exponentials(scores: np.ndarray, m: np.ndarray, weights: np.ndarray, l: np.ndarray) -> None:  # noqa: E741
     """Write ``exp(score - m)`` to ``weights`` (R, n), and add them to ``l`` (R,)."""
     for i in range(len(scores)):
@@ -178,6 +166,5 @@ def _call_all() -> None:
     matrix, vector = np.zeros((1, 1)), np.zeros(1)
     products(matrix, matrix, matrix)
     squared_distances(matrix, matrix, vector, matrix)
-    row_maxima(matrix, vector)
     exponentials(matrix, vector, matrix, vector)
     weighted_sums(matrix, np.ones((1, 1), bool), matrix, matrix[None])

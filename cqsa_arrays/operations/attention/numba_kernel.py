@@ -79,8 +79,7 @@ class _Totals:
 
     def add(self, scores: np.ndarray, visible: np.ndarray, values: np.ndarray) -> None:
         """Merge a tile, whose ``scores`` are -inf where they are not ``visible``."""
-        largest, weights = np.full_like(self.m, -np.inf), np.empty_like(scores)
-        loops.row_maxima(scores, largest)
+        largest, weights = np.fmax.reduce(scores, axis=1, initial=-np.inf), np.empty_like(scores)  # NaN reaches l
         m = np.maximum(self.m, largest)
         base = np.where(m == -np.inf, 0.0, m)
         earlier = self.l * np.exp(self.m - base)

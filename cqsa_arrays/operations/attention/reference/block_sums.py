@@ -74,10 +74,6 @@ class BlockSums(threading.local):
         sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
         return key_unit * query_unit * (np.sqrt(products) + sums)
 
-    def largest(self, scores: np.ndarray) -> np.ndarray:
-        """Return the largest score of each row."""
-        return scores.max(axis=2)
-
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the weights ``exp(score - shift)``, their sums, and those of values (n / MEASURE_TOKENS, g, R, Dv)."""
         weights = np.exp(np.subtract(pairs.scores, shift[..., None], order="C"))

@@ -51,11 +51,6 @@ class NumbaSums(BlockSums):
         product_sizes(rows, keys, out)
         return out.reshape(base.shape)
 
-    def largest(self, scores: np.ndarray) -> np.ndarray:
-        largest = np.full(scores.shape[:2], -np.inf)
-        loops.row_maxima(_matrix(scores), largest.ravel())
-        return largest
-
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         weights, visible = self.buffer("weights", shift.size, len(values)), np.ones(pairs.scores.shape, bool)
         if pairs.visible is not None:

@@ -105,7 +105,7 @@ class HeadReference:
                     first_hashes, hashes = hashes[:REPEAT_TOKENS], hashes[REPEAT_TOKENS:]
                 if self.steps.has_repeats(hashes, first_hashes):
                     repeats = True
-            return np.hstack([self.steps.largest(pairs.scores) for _, pairs in self._scores(block, keys, 0.0)])
+            return np.hstack([pairs.scores.max(axis=2) for _, pairs in self._scores(block, keys, 0.0)])
 
         def take(block: KeyBlock, maxima: np.ndarray) -> None:
             largest[:, block.rows] = np.maximum(largest[:, block.rows], maxima)
