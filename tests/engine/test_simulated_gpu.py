@@ -5,6 +5,8 @@ from __future__ import annotations
 import importlib
 import os
 import re
+import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -618,3 +620,20 @@ def test_code_is_made_for_the_device_or_an_older_one_whose_code_it_runs(capabili
 
         assert architecture(capability) == expected
         assert architecture((12, 0)) is None
+
+
+def test_arrays_on_a_gpu_need_no_compiler_for_the_cpu() -> None:
+    """Importing it takes host memory that no plan counts."""
+    program = """
+import sys
+import numpy as np
+from support.simulated_gpu.simulated_cuda import simulated_gpu
+import cqsa_arrays as cqsa
+with simulated_gpu(0):
+    x = sys.modules["cupy"].asarray(np.ones((1, 1, 300, 16), "f2"))
+    cqsa.attention(x, x, x, options=cqsa.Options(chunks=3))
+assert "llvmlite" not in sys.modules
+"""
+    subprocess.run(
+        [sys.executable, "-c", program], env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}, check=True
+    )

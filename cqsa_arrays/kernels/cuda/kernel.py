@@ -71,7 +71,7 @@ class Launch:
 
 
 class CudaKernel:
-    """Like ``CpuKernel``, for CuPy arrays of one type; states are float32, or float64 for float64 elements.
+    """Attention of CuPy arrays of one type; states are float32, or float64 for float64 elements.
 
     ``bounds`` are device arrays (2, rows) int64: ``BOUND_SLOTS`` for each layer of the mask that needs bounds per row.
     ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states, and ``tiles``
@@ -127,7 +127,7 @@ class CudaKernel:
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
     ) -> object:
-        """Queue what ``CpuKernel.accumulate`` does. Return the host arrays that must live until that is done.
+        """Queue the merge of ``blocks`` into ``state``. Return the host arrays that must live until that is done.
 
         ``fresh``: the state is not initialised yet. ``finish``: the blocks hold all keys of the rows, and finished rows
         are written there; then a state is needed only if there are several launches, at least one for each layer of the

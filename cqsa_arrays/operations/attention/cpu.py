@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ...kernels.base import KeyBlock, StoredBlock
+from ...kernels.base import StoredBlock
 from ...kernels.cpu import driver, join, self_test, symmetric
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
@@ -210,8 +210,3 @@ class HostWhole:
         driver.compute(launch, (acc, m, normalizer), self.threads, (rows, keys), None, max_panels)
         if acc is not out:
             out[...] = acc
-
-
-def key_blocks(part: Part) -> list[KeyBlock]:
-    """Return the keys and values of ``part``."""
-    return [block.key_block for block in part.columns]

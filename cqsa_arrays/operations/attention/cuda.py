@@ -12,7 +12,6 @@ from ...planner import Problem
 from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
-from .cpu import key_blocks
 from .workspace import partial_buffer
 
 
@@ -31,8 +30,9 @@ class DeviceAttention(QueuedKernel):
 
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
         rows, statistics = part.rows, None if state is None else BlockStatistics(**state.fields)
+        blocks = [block.key_block for block in part.columns]
         return self._kernel.accumulate(
-            rows["q"], rows.tokens.start, key_blocks(part), statistics, attention=part.attention,
+            rows["q"], rows.tokens.start, blocks, statistics, attention=part.attention,
             bias=rows.arrays.get("bias"), masks=rows.masks, fresh=state is None or state.fresh,
             finish=None if out is None else Finish(out, None), loaded=loaded,
         )  # fmt: skip
