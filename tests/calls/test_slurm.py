@@ -105,7 +105,8 @@ def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, p
 
 
 def test_after_sigterm_a_task_waits_for_its_worker_and_sends_no_second_signal(stub) -> None:
-    stub("cqsa", "trap 'echo signal' TERM; kill -TERM 0; sleep 0.5; echo committed; exit 143")
+    waiting = "until grep -q '^State:.S' /proc/$PPID/status; do :; done"  # else the signal may precede the worker
+    stub("cqsa", f"trap 'echo signal' TERM; {waiting}; kill -TERM 0; sleep 0.5; echo committed; exit 143")
     script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
     with open("log", "w") as log:  # a pipe would wait for the worker itself
         task = subprocess.run(["bash", script], stdout=log, start_new_session=True, check=False)

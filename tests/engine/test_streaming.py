@@ -222,9 +222,9 @@ def test_a_commit_includes_the_tile_that_is_being_written(late_writes, tmp_path,
     expected = cqsa.attention(*arrays, mask=WINDOW, device="cpu", out=tmp_path / "whole.h5")
     assert cqsa.verify(tmp_path / "whole.h5").passed
 
-    def crash(self, pending):
-        write(self, pending)
-        if pending.position.task == 2:
+    def crash(self, record, *others):
+        write(self, record, *others)
+        if record.position.task == 2:
             raise ZeroDivisionError
 
     call = {"mask": WINDOW, "device": "cpu", "options": cqsa.Options(durable=True, checkpoint_s=0)}

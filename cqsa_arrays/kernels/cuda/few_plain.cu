@@ -49,17 +49,9 @@ struct Vector {
 #pragma unroll
         for (int word = 0; word < WORDS; ++word) {
             int column = (word * LANES + threadIdx.x % LANES) * WORD;
-            uint4 read = word_at(from + column, exists && column < dim);
-            memcpy_word(at[word], read);
+            const uint4 read = word_at(from + column, exists && column < dim);
+            memcpy(at[word], &read, sizeof(read));
         }
-    }
-    __device__ static __forceinline__ void memcpy_word(REAL (&to)[WORD], const uint4& from) {
-        union {
-            uint4 word;
-            REAL at[WORD];
-        } both = {from};
-#pragma unroll
-        for (int e = 0; e < WORD; ++e) to[e] = both.at[e];
     }
 };
 

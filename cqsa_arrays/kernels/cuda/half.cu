@@ -22,8 +22,7 @@
 //
 // Sources: Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); Shah et al., "FlashAttention-3", arXiv
 // 2407.08608 (groups that take turns); Zadouri et al., "FlashAttention-4" (rescaling only where a maximum grew much).
-// Defines: ELEMENT (FLOAT16 or BFLOAT16), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, BLOCKS (a multiprocessor),
-// SHARED_BYTES.
+// Defines: ELEMENT (FLOAT16 or BFLOAT16), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES.
 #include "half.cuh"
 
 // Query fragments stay in registers where they are few, and are read again for every tile where they are not.
@@ -112,7 +111,7 @@ __device__ __forceinline__ bool attend_stretch(
     if (GROUPS == 2 && group == 1) leave(group);
     enter(group);
     uint32 key_here = 0, value_here = 0, value_next = VALUE_TILE;
-    if (group == 0 && after > 0) streams.copy(call, KEY_TILE, VALUE_TILE);
+    if (group == 0 && after > 0) streams.copy_part(call, KEY_TILE, VALUE_TILE, 0, 1, true), copies_issued();
     Scores scores;
     Weights weights;
     score_tile(scores, operands, 0);
@@ -170,7 +169,7 @@ __device__ __forceinline__ Operands begin_block(const Call& call, const Place& b
     return operands;
 }
 
-extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __grid_constant__ Call call) {
+extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) char memory[];
     __shared__ __align__(8) char course_memory[sizeof(Course)];
     Course& course = *reinterpret_cast<Course*>(course_memory);

@@ -43,18 +43,7 @@ struct Stream {
         int thread = thread_now();
         from = tile + thread / LANES * stride + thread % LANES * 8;
     }
-    // The next tile, to `memory` bytes behind the first.
-    __device__ __forceinline__ void copy(uint32 memory, int64 stride, int columns) {
-#pragma unroll
-        for (int pass = 0; pass < PASSES; ++pass) {
-#pragma unroll
-            for (int j = 0; j < WORDS && takes_part(pass); j += LANES)
-                copy_word(memory + to + 2 * (pass * PASS * PITCH + j * 8), from + j * 8, column() + j * 8 < columns);
-            from += PASS * stride;
-        }
-        from -= (PASSES * PASS - BLOCK_KEYS) * stride;
-    }
-    // Part `part` of `parts` of it; nothing where `wanted` is 0.
+    // Part `part` of `parts` of the next tile, to `memory` bytes behind the first; nothing where `wanted` is 0.
     __device__ __forceinline__ void copy_part(uint32 memory, int64 stride, int columns, int part, int parts, int wanted) {
 #pragma unroll
         for (int pass = 0; pass < PASSES; ++pass) {
@@ -75,11 +64,6 @@ struct Streams {
     Stream<VALUE_DIM, VALUE_PITCH> values;
 
     __device__ __forceinline__ explicit Streams(const Shared& shared) : keys(shared.keys[0]), values(shared.values[0]) {}
-    __device__ __forceinline__ void copy(const Call& call, uint32 keys_to, uint32 values_to) {
-        keys.copy(keys_to, call.key_strides.token, call.head_dim);
-        values.copy(values_to, call.value_strides.token, call.value_dim);
-        copies_issued();
-    }
     __device__ __forceinline__ void copy_part(
         const Call& call, uint32 keys_to, uint32 values_to, int part, int parts, int wanted) {
         keys.copy_part(keys_to, call.key_strides.token, call.head_dim, part, parts, wanted);

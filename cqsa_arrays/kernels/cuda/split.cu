@@ -37,7 +37,7 @@
 // peak performance", arXiv 2203.03341; Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA,
 // "Matrix fragments for mma.m16n8k16" and "ldmatrix"; rescaling only when a maximum grew: Zadouri et al.,
 // "FlashAttention-4".
-// Defines: ELEMENT (FLOAT32), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, BLOCKS, SHARED_BYTES.
+// Defines: ELEMENT (FLOAT32), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES.
 #include "split.cuh"
 
 constexpr int GROUP = 4;  // value tiles of which P V is in temporary accumulators at once
@@ -186,7 +186,7 @@ __device__ __forceinline__ void attend_tile(
             add_values(rows, weights, values, back * power_of_two(-LIFT * times), factor);
 }
 
-extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __grid_constant__ Call call) {
+extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     __shared__ Largest largest[WARPS];

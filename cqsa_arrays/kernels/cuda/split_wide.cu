@@ -53,17 +53,6 @@ static_assert(ELEMENT == FLOAT32, "copied as it is");
 static_assert(16 * WARPS == BLOCK_ROWS && BLOCK_KEYS == 16, "one unit of rows and keys");
 static_assert(HEAD_DIM % 32 == 0 && VALUE_DIM % 32 == 0, "whole units, and rows that begin in the banks said above");
 
-// What all threads read where they need it, for registers are scarce.
-struct Tile {
-    int64 first;  // token of its first key
-    int count;    // keys that exist
-    bool full;    // every row sees every key
-};
-struct Notes {
-    Place block;
-    Tile tiles[2];
-};
-
 // The value column of a thread's accumulator n.
 __device__ __forceinline__ int column_of(int n) { return n / 8 * 32 + threadIdx.x % 4 * 8 + n % 2 * 4 + n / 2 % 4; }
 
@@ -172,14 +161,11 @@ __device__ __forceinline__ bool irregular(const Rows& rows) {
 }
 
 // Ask for the current tile of `walk`.
-__device__ __forceinline__ void fetch(
-    Shared& shared, Notes& notes, int stage, const Call& call, const BlockView& view, const Walk<BLOCK_KEYS>& walk) {
+__device__ __forceinline__ void fetch(Shared& shared, int stage, const Call& call, const Place& block, const Walk<BLOCK_KEYS>& walk) {
     const Piece& piece = call.pieces[walk.piece];
-    const float* key = static_cast<const float*>(piece.keys) + element_of(call.key_strides, notes.block, walk.offset);
-    const float* value =
-        static_cast<const float*>(piece.values) + element_of(call.value_strides, notes.block, walk.offset);
+    const float* key = static_cast<const float*>(piece.keys) + element_of(call.key_strides, block, walk.offset);
+    const float* value = static_cast<const float*>(piece.values) + element_of(call.value_strides, block, walk.offset);
     int count = walk.count(call);
-    if (threadIdx.x == 0) notes.tiles[stage] = {walk.token(call), count, walk.full(call, view)};
     copy_rows<BLOCK_KEYS, HEAD_DIM, KEY_PITCH, THREADS>(
         shared.keys[stage], key, call.key_strides.token, count, call.head_dim, call.aligned);
     copy_rows<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
@@ -190,13 +176,11 @@ __device__ __forceinline__ void fetch(
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
-    __shared__ Notes notes;
-    Place block = place_of<BLOCK_ROWS>(call);
-    if (threadIdx.x == 0) notes.block = block;
-    const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);  // has barriers
+    const Place block = place_of<BLOCK_ROWS>(call);
+    const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     Walk<BLOCK_KEYS> walk(call, view);
     copy_queries<BLOCK_ROWS, HEAD_DIM, KEY_PITCH, THREADS>(shared.queries, call, block);
-    if (walk.more(call)) fetch(shared, notes, 0, call, view, walk);
+    if (walk.more(call)) fetch(shared, 0, call, block, walk);
     copies_arrived();
     __syncthreads();
 
@@ -210,13 +194,14 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     int tile = 0, span = 0;  // tiles so far, and before the current span
     while (walk.more(call)) {
         for (; tile < span + span_tiles && walk.more(call); ++tile) {
-            int stage = tile % 2;
+            const int stage = tile % 2;
+            const Walk<BLOCK_KEYS> here = walk;
             walk.step(call, view);
-            if (walk.more(call)) fetch(shared, notes, stage ^ 1, call, view, walk);
+            if (walk.more(call)) fetch(shared, stage ^ 1, call, block, walk);
             Scores scores;
             score_tile(scores, call.head_dim, queries, shared.keys[stage] + g * KEY_PITCH + 4 * t);
-            if (SCORED) score(scores, call, notes.block, notes.tiles[stage].first);
-            if (!notes.tiles[stage].full) hide(scores, call, notes.block.row, notes.tiles[stage].first, notes.tiles[stage].count);
+            if (SCORED) score(scores, call, block, here.token(call));
+            if (!here.full(call, view)) hide(scores, call, block.row, here.token(call), here.count(call));
             float best[ROWS];
             raise_bases(scores, best, rows, totals, origins, c, 1);
             exponentiate<SPAN_BITS>(scores, rows, c);
@@ -224,9 +209,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             copies_arrived();
             __syncthreads();
         }
-        if (irregular(rows)) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, notes.block, view);
+        if (irregular(rows)) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         if (walk.more(call)) close_span(rows, totals, span == 0), span = tile;
     }
     close_last_span(rows, totals, span == 0);
-    end_block<SPAN_BITS>(rows, origins, call, notes.block, [](int n) { return column_of(n); });
+    end_block<SPAN_BITS>(rows, origins, call, block, [](int n) { return column_of(n); });
 }

@@ -42,7 +42,7 @@ _METHODS = {
 class Variant:
     """One kernel as it is compiled and launched.
 
-    ``blocks`` and ``stages`` are as in ``BlockShape``.
+    Registers are limited so that ``blocks`` thread blocks fit a multiprocessor. ``stages`` is as in ``BlockShape``.
     """
 
     source: str

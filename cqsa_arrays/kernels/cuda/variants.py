@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import lru_cache
 
 from ...scoring.attention import Attention
 from ...scoring.scores.score import Distance, DotProduct
@@ -35,15 +35,13 @@ _STATIC_BYTES, _WARP_BYTES = 328, 40
 class BlockShape:
     """The tile of a thread block of ``warps`` warps: ``rows`` query rows by ``keys`` keys.
 
-    Registers are limited so that ``blocks`` thread blocks fit a multiprocessor, and ``stages`` key tiles are in flight
-    through shared memory; 0 leaves either to the kernel. ``not_on`` lists the major compute capabilities for which the
-    compiler runs out of registers.
+    ``stages`` key tiles are in flight through shared memory; 0 leaves that to the kernel. ``not_on`` lists the major
+    compute capabilities for which the compiler runs out of registers.
     """
 
     rows: int
     keys: int
     warps: int
-    blocks: int = 0
     stages: int = 0
     not_on: tuple[int, ...] = ()
 
@@ -110,17 +108,13 @@ FAMILIES = {
         "half.cu",
         _half_bytes,
         {
-            64: (BlockShape(256, 64, 8, blocks=1),),
-            96: (BlockShape(128, 64, 8, blocks=1), BlockShape(64, 64, 4, blocks=1)),
-            128: (
-                BlockShape(256, 64, 8, blocks=1, not_on=(10,)),
-                BlockShape(128, 64, 8, blocks=1),
-                BlockShape(64, 32, 4, blocks=1),
-            ),
-            192: (BlockShape(128, 64, 8, blocks=1), BlockShape(64, 32, 4, blocks=1)),
-            256: (BlockShape(64, 48, 4, blocks=1), BlockShape(64, 32, 4, blocks=1)),
-            512: (BlockShape(64, 32, 4, blocks=1),),
-            1024: (BlockShape(64, 16, 4, blocks=1),),
+            64: (BlockShape(256, 64, 8),),
+            96: (BlockShape(128, 64, 8), BlockShape(64, 64, 4)),
+            128: (BlockShape(256, 64, 8, not_on=(10,)), BlockShape(128, 64, 8), BlockShape(64, 32, 4)),
+            192: (BlockShape(128, 64, 8), BlockShape(64, 32, 4)),
+            256: (BlockShape(64, 48, 4), BlockShape(64, 32, 4)),
+            512: (BlockShape(64, 32, 4),),
+            1024: (BlockShape(64, 16, 4),),
         },
     ),
     "hopper": Family("hopper.cu", _hopper_bytes, _HOPPER_TILES),
@@ -129,8 +123,8 @@ FAMILIES = {
         "split.cu",
         _split_bytes,
         {
-            64: (BlockShape(256, 32, 8, blocks=1), BlockShape(128, 32, 8, blocks=1)),
-            128: (BlockShape(128, 32, 8, blocks=1), BlockShape(64, 16, 4, blocks=1)),
+            64: (BlockShape(256, 32, 8), BlockShape(128, 32, 8)),
+            128: (BlockShape(128, 32, 8), BlockShape(64, 16, 4)),
         },
     ),
     "split_wide": Family(
@@ -216,32 +210,24 @@ def choose_variant(
 
     >>> choose_variant("float16", 80, 128, (9, 0))  # doctest: +NORMALIZE_WHITESPACE
     Variant(source='half.cu', element='float16', head_dim=96, value_dim=128, block_rows=256, block_keys=64, warps=8,
-            shared_bytes=132096, blocks=1, stages=0, hook=())
+            shared_bytes=132096, blocks=0, stages=0, hook=())
     """
     if capability < MIN_CAPABILITY:
         asked = ".".join(map(str, capability))
         raise ArgumentError("device", f"compute capability {asked}", "7.5 or newer", "Compute on the CPU instead.")
-    general = partial(forward_variant, dtype, head_dim, value_dim, capability)
-    value_dim = min(value_dim, value_slice(dtype, head_dim))
-    warp_groups = aligned and capability == HOPPER and head_dim % 8 == value_dim % 8 == 0
-    name = _family(dtype, max(head_dim, value_dim), warp_groups)
+    sliced_dim = min(value_dim, value_slice(dtype, head_dim))
+    dim, warp_groups = max(head_dim, sliced_dim), aligned and capability == HOPPER and not (head_dim | sliced_dim) % 8
+    name = _family(dtype, dim, warp_groups)
     family = FAMILIES["scored hopper" if scored and name == "hopper" else name]
-    if head_dim > max(family.tiles) or capability < AMPERE:
-        return general()
-    head, value = _padded(head_dim), _padded(value_dim)
-    if name == "hopper" and max(head_dim, value_dim) <= 16:
-        head = value = 16
-    tiles = next(tiles for limit, tiles in family.tiles.items() if max(head, value) <= limit)
-    sized = ((tile, family.shared_bytes(tile, head, value)) for tile in tiles)
-    limit = shared_limit_bytes(capability) - _STATIC_BYTES
-    fitting = (
-        (t, used) for t, used in sized if used + _WARP_BYTES * t.warps <= limit and capability[0] not in t.not_on
-    )
-    found = next(fitting, None)
-    if found is None:
-        return general()
-    tile, used = found
-    return Variant(family.source, dtype, head, value, tile.rows, tile.keys, tile.warps, used, tile.blocks, tile.stages)
+    if dim <= max(family.tiles) and capability >= AMPERE:
+        head, value = (16, 16) if name == "hopper" and dim <= 16 else (_padded(head_dim), _padded(sliced_dim))
+        for tile in next(tiles for limit, tiles in family.tiles.items() if dim <= limit):
+            used = family.shared_bytes(tile, head, value)
+            fits = used + _STATIC_BYTES + _WARP_BYTES * tile.warps <= shared_limit_bytes(capability)
+            if fits and capability[0] not in tile.not_on:
+                shape = tile.rows, tile.keys, tile.warps
+                return Variant(family.source, dtype, head, value, *shape, used, stages=tile.stages)
+    return forward_variant(dtype, head_dim, value_dim, capability)
 
 
 def _padded(dim: int) -> int:
