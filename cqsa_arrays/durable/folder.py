@@ -6,10 +6,9 @@ import os
 import re
 import shutil
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 from ..storage import JOB_SUFFIX, describe
 from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
@@ -145,13 +144,9 @@ class JobFolder:
         return [path for path in map(self.job_directory, names) if not os.path.islink(path)]  # jobs create no links
 
 
-def _in_directory(name: str) -> Any:
-    """A property with the path of ``name``, or a method that fills in the fields of ``name``."""
-
-    def path(paths: JobPaths, *fields: int | str) -> str:
-        return os.path.join(paths.directory, name.format(*fields))
-
-    return path if "{}" in name else property(path)
+def _named(name: str) -> Callable[..., str]:
+    """Return a method that fills in the fields of ``name``, and returns its path."""
+    return lambda paths, *fields: os.path.join(paths.directory, name.format(*fields))
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,20 +157,20 @@ class JobPaths:
     key: str = ""
     scratch: str = ""
 
-    record = _in_directory("job")
-    void = _in_directory("void")  # the record, once the job can no longer begin
-    output = _in_directory("output")  # while it is written
-    ordered = _in_directory("ordered")  # a complete copy in the caller's order, if the job computes it sorted in space
-    finished = _in_directory("finished")  # the output when it is complete but not yet published
-    dropped = _in_directory("dropped")  # the output of a job that is being dropped
-    ended = _in_directory("ended")  # the record of a job that is being removed
-    store = _in_directory(NEW_STORE)  # the folder of a Zarr output, from the job's beginning until it is published
-    moved = _in_directory("moved-{}")
-    version = _in_directory("version-{}")
-    checkpoint = _in_directory("lane-{}.{}.{}")  # lane, attempt, number
-    done = _in_directory("lane-{}.done")
-    merged = _in_directory("merge-{}.done")  # the record of a range of rows that was merged
-    journal = _in_directory("{}.rows")  # of an attempt
+    record = property(_named("job"))
+    void = property(_named("void"))  # the record, once the job can no longer begin
+    output = property(_named("output"))  # while it is written
+    ordered = property(_named("ordered"))  # a complete copy in the caller's order, if the job sorts it in space
+    finished = property(_named("finished"))  # the output when it is complete but not yet published
+    dropped = property(_named("dropped"))  # the output of a job that is being dropped
+    ended = property(_named("ended"))  # the record of a job that is being removed
+    store = property(_named(NEW_STORE))  # the folder of a Zarr output, from the job's beginning until it is published
+    moved = _named("moved-{}")
+    version = _named("version-{}")
+    checkpoint = _named("lane-{}.{}.{}")  # lane, attempt, number
+    done = _named("lane-{}.done")
+    merged = _named("merge-{}.done")  # the record of a range of rows that was merged
+    journal = _named("{}.rows")  # of an attempt
 
     def states(self, lane: int, attempt: str) -> str:
         return os.path.join(self.scratch, f"{self.key}-{lane}-{attempt}.states")

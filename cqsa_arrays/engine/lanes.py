@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from queue import SimpleQueue
 
 import numpy as np
@@ -84,7 +83,7 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
                 with closing(files.pop(lane)) as own:
                     _merge_lane(plan, total, own)
         if total is not None:
-            merge_lanes(plan, partial(_state_in, total), results)
+            merge_lanes(plan, lambda *chunk: repeat(None, _read_state(total, *chunk)), results)
     elapsed_s, read = time.perf_counter() - start, inputs.bytes_read - before
     return replace(summed, elapsed_s=elapsed_s, flops=plan.problem.flops, input_read_bytes=read)
 
@@ -111,8 +110,8 @@ def _scratch_states(plan: Plan) -> StateFile:
 def _merge_lane(plan: Plan, total: StateFile, own: StateFile) -> None:
     """Merge ``own``, the states of one lane, into ``total``, the merged states of the lanes before it."""
     for (group, chunk, state, flat), (*_, merged, merged_flat) in zip(_chunks(plan), _chunks(plan), strict=True):
-        for _ in _state_in(own, group, chunk, flat):
-            for _ in _state_in(total, group, chunk, merged_flat):
+        if _read_state(own, group, chunk, flat):
+            if _read_state(total, group, chunk, merged_flat):
                 for name, array in plan.problem.reduction.merge(merged, state).items():
                     state[name][...] = array
             total.write(chunk, (flat,))
@@ -143,12 +142,12 @@ def merge_lanes(
         results.take(group, chunk, merged or state, in_place=False)
 
 
-def _state_in(file: StateFile, group: Group, chunk: Range, flat: np.ndarray) -> Iterator[None]:
-    """The ``StatesOf`` a single file."""
+def _read_state(file: StateFile, group: Group, chunk: Range, flat: np.ndarray) -> bool:
+    """Fill ``flat`` with the state of a chunk, and return whether ``file`` has one."""
     file.begin(group.index)
-    if file.rows_of(chunk):
+    if has_state := bool(file.rows_of(chunk)):
         file.read(chunk, flat)
-        yield
+    return has_state
 
 
 def _chunks(plan: Plan, part: int | None = None) -> Iterator[tuple[Group, Range, State, np.ndarray]]:

@@ -154,7 +154,7 @@ class CudaKernel:
             for number, (block, shown) in enumerate(chain([next(tiles, nothing)], tiles)):
                 slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
                 cupy.cuda.get_current_stream().synchronize()  # the next tile overwrites this one on the host
-                calls, copied = self.calls(
+                calls, copied = self.calls(  # ``copied`` lives until the next wait
                     queries[:, :, at], some.start, [block], part, attention=attention, fresh=fresh and not number,
                     bias=None if bias is None else part_of(bias, at), mask=slot.reshape(shown.shape),
                     mask_start=block.start,
