@@ -38,6 +38,7 @@ MOVED = {
     "operations.column_sums.api": "operations.backward.api",
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
+    "planner.problem": "planner",
     "plots": "plotting.cover",
     "ranges": "scoring.ranges",
     "reference": "compat.reference",

@@ -9,8 +9,9 @@ from .groups import Group
 from .lanes import LANES_OF_WORKER, MAX_LANES, lanes_of, lanes_read_bytes, longest_lane, shared_rows
 from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
+from .operands import INPUTS, MASKS, Operand, Result
 from .plan import Budget, Plan
-from .problem import INPUTS, MASKS, Operand, Problem, Result
 from .reads import READS
+from .reduction import Problem
 from .sizes import DISK, HOST, MEMORY, Buffer
 from .threads import fit_threads

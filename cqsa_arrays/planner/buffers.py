@@ -11,8 +11,8 @@ from ..kernels.cuda.parts import kept_scores, part_keys
 from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS, tile_keys
 from ..scoring.masking.condition import is_computed
 from .groups import COLUMNS, ROWS, WHOLE
-from .problem import MASKS, Problem
-from .reduction import Reshaping, StateOutputs
+from .operands import MASKS
+from .reduction import Problem, Reshaping, StateOutputs
 from .sizes import DISK, HOST, MEMORY, Buffer, Residency, aligned
 
 # Size and number of the page-locked staging of memory through which data is copied between host and device. Where

@@ -20,8 +20,7 @@ from .lanes import lanes_of, shared_rows, shared_s
 from .machine import DEVICE_TILE_TOKENS, Machine
 from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
-from .problem import Problem
-from .reduction import Blocked
+from .reduction import Blocked, Problem
 from .sizes import DISK, HOST, MEMORY
 from .symmetry import is_symmetric
 from .whole import whole_candidate

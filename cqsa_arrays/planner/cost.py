@@ -10,8 +10,7 @@ from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Machine, Rates
-from .problem import Problem
-from .reduction import Compiled
+from .reduction import Compiled, Problem
 from .sizes import DISK, HOST, Residency
 from .symmetry import TIME_SHARE, is_symmetric
 

@@ -17,8 +17,7 @@ from .candidates import DEVICE_PART_S, Candidate
 from .choose import expected_s
 from .kernel import GpuCode
 from .machine import Machine, Rates
-from .problem import Problem
-from .reduction import OnGpu
+from .reduction import OnGpu, Problem
 
 REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of

@@ -9,7 +9,8 @@ from .candidates import Candidate
 from .cost import kernel_s
 from .groups import COLUMNS, ROWS
 from .machine import Rates
-from .problem import Operand, Problem
+from .operands import Operand
+from .reduction import Problem
 
 READS = ("auto", "mapped", "positioned")
 # Beside the reference ``Rates``: copies from a map of the page cache, and mapping and releasing one window.

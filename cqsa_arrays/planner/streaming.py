@@ -10,8 +10,7 @@ from ..scoring.ranges import Cut, Range
 from ..system.lazy import plan_cache
 from .groups import COLUMNS, ROWS
 from .machine import Machine
-from .problem import Problem
-from .reduction import Blocked
+from .reduction import Blocked, Problem
 
 # Kernels compute whole tiles, so this many keys are read on both sides of the visible ones.
 MARGIN_KEYS = 512

@@ -7,8 +7,7 @@ from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..storage.inputs import Inputs
 from ..storage.source import content_key
-from .problem import Problem
-from .reduction import Compiled
+from .reduction import Compiled, Problem
 from .sizes import CHUNK_TABLE_BYTES, Residency
 
 # Its name among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.

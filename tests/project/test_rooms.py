@@ -73,5 +73,4 @@ def test_no_modules_import_each_other() -> None:
                 for name in (alias.name for alias in node.names):
                     places = (*base, name), (*base, name, "__init__"), base, (*base, "__init__")
                     graph[module].add(next(place for place in places if place in paths))
-    graph["planner", "reduction"].remove(("planner", "problem"))  # for annotations alone
     assert len(list(TopologicalSorter(graph).static_order())) == len(paths)

@@ -1,0 +1,70 @@
+"""The inputs and the result of a problem in numbers: shapes and element types. No arrays and no files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ..compat.pickles import defaults_for_new_fields
+from ..scoring.state_layout import Field
+from ..storage.inputs import MASKS as MASKS
+
+# The inputs that commands and functions can name, if they have moved.
+INPUTS = ("q", "k", "v", "bias")
+
+
+@defaults_for_new_fields
+@dataclass(frozen=True, slots=True)
+class Operand:
+    """One input array as the planner sees it; ``storage.TokenSource`` explains the flags."""
+
+    shape: tuple[int, int, int, int]
+    dtype: str
+    itemsize: int
+    in_place: bool
+    token_major: bool
+    staging_bytes: int
+    held_bytes: int
+    description: str
+    on_disk: bool = True
+    touched_bytes: int = 0
+    same_as: str = ""  # an earlier input with the same elements
+    # For contiguous data in a file: the size of a window of its map (0 if it has none), and what speaks against a map.
+    window_bytes: int = 0
+    map_obstacle: str = ""
+
+    @property
+    def file_bytes(self) -> int:
+        """Bytes to read for one pass over the input; 0 for an array that is used in place."""
+        batch, heads, tokens, dim = self.shape
+        return 0 if self.in_place else batch * heads * tokens * dim * self.itemsize
+
+
+@defaults_for_new_fields
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result: its element type and its place ("new array", "array" for one of the caller's, or "file").
+
+    ``outputs`` are its arrays. ``holds_states``: unfinished rows may be accumulated in the memory of the first.
+    ``on_device``: they are arrays on the computing device.
+    """
+
+    dtype: str
+    itemsize: int
+    place: str
+    outputs: tuple[Field, ...]
+    staging_bytes: int
+    description: str
+    holds_states: bool = False
+    on_device: bool = False
+    earlier_bytes: int = 0  # results of earlier passes in host memory
+    column_outputs: tuple[Field, ...] = ()
+    earlier_device_bytes: int = 0  # results on a GPU that the call does not return, up to those of this pass
+
+    @property
+    def row_scalars(self) -> int:
+        """Number of outputs with one number for each row."""
+        return sum(output.width is None for output in self.outputs)
+
+    @property
+    def row_bytes(self) -> int:
+        return sum(output.row_bytes for output in self.outputs)
