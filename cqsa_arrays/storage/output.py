@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import secrets
+import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from copy import copy
@@ -12,11 +14,12 @@ from typing import Any, Protocol, Self
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.disks import mark_in_use
-from ..system.errors import ArgumentError
+from ..system.disks import mark_in_use, sync_directory
+from ..system.errors import ArgumentError, StorageError, as_storage_error
 from .creation import contiguous_offsets, create_contiguous, extension_of
 from .dtypes import NAMES, SUPPORTED, copy_elements
-from .partfile import PART_SUFFIX, UnfinishedFile, check_target, remove_leftover
+from .partfile import PART_SUFFIX, check_target, remove_leftover
+from .rawfile import RawFile
 from .rows import Rows, paged_pieces
 from .stored_array import Output
 from .zarr import output as zarr_output
@@ -53,7 +56,7 @@ class ArraySink:
         copy_elements(self.arrays[name][batch.slice, heads.slice, tokens.slice], block)
 
 
-class OutputFile(UnfinishedFile):
+class OutputFile:
     """A Sink over an HDF5, .npy or safetensors file with a contiguous array for each output.
 
     The whole file is allocated as ``path + ".part"``. Blocks are then written by position, without changes to the
@@ -64,7 +67,9 @@ class OutputFile(UnfinishedFile):
     def __init__(
         self, path: str, part: str, outputs: Sequence[Output], offsets: list[int], *, overwrite: bool, write: bool
     ) -> None:
-        super().__init__(path, part, overwrite=overwrite, write=write)
+        self.path, self.part, self._overwrite = path, part, overwrite
+        self.file = RawFile(part, os.path.basename(path), write=write)
+        self.file.flushes_early = True
         self.offsets = offsets
         self._rows = {one.name: one.rows(offset) for one, offset in zip(outputs, offsets, strict=True)}
         self.data_sets = tuple(self._rows[one.name] for one in outputs if one.source is None)  # the computed rows
@@ -141,6 +146,73 @@ class OutputFile(UnfinishedFile):
     def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
         vectors = block if block.ndim == 4 else block[..., None]
         write_rows(self._writer, self._rows[name], (batch, heads, tokens), vectors)
+
+    def keep(self) -> None:
+        """Close the unfinished file, so that another run can continue it. Does nothing if it is finished."""
+        self.file.close()
+
+    def sync(self) -> None:
+        """Return once everything written so far would survive a power failure."""
+        self.file.sync()
+
+    def finish(self) -> None:
+        """Flush the file to disk and rename it to ``path``, or copy it there if that names a Zarr store.
+
+        Raises StorageError, leaving the ``.part`` file, if another run has replaced that file, or if ``path`` exists by
+        now and must not be overwritten.
+        """
+        self.file.sync()
+        self._require_own_part()
+        if zarr_output.is_zarr_name(self.path):
+            self._finish_store()
+            return
+        if os.path.exists(self.path) and not self._overwrite:
+            self.file.close()
+            raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
+        with as_storage_error(f"{self.part} cannot be renamed to {self.path}"):
+            os.replace(self.part, self.path)
+        self.file.close()
+        if not self.file.is_temporary:
+            sync_directory(os.path.dirname(self.path))
+
+    def _require_own_part(self) -> None:
+        if not self.file.is_at(self.part):
+            raise StorageError(f"{self.part} was replaced during the run. Do two runs have the same output?")
+
+    def _finish_store(self) -> None:
+        """Copy the file to a Zarr store, publish that, and remove the file. It stays if the disk fails or is full."""
+        staging = f"{self.part}.new-{secrets.token_hex(4)}"
+        try:
+            os.makedirs(os.path.join(staging, zarr_output.NEW_STORE))
+            zarr_output.write_store(self.part, staging)
+            self._require_own_part()
+            if not zarr_output.publish_store(staging, self.path, overwrite=self._overwrite):
+                raise StorageError("something else was put there during the run")
+            sync_directory(os.path.dirname(self.path))
+        except OSError as error:
+            self._require_own_part()
+            self.file.close()
+            remedy = f"The result is {self.part}, an .npy file: rename it."
+            raise StorageError(f"{self.path} cannot be written: {error.strerror or error}. {remedy}") from error
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Close and remove the unfinished file. Does nothing if it is finished or abandoned already."""
+        if not self.file.closed:
+            mine = self.file.is_at(self.part)
+            try:
+                self.file.close()
+            finally:  # the wait for a flush may be interrupted
+                if mine:
+                    os.remove(self.part)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.abandon()
 
 
 def copy_output(output: Output, sink: Sink) -> None:

@@ -1,20 +1,17 @@
-"""Files that are written as ``path + ".part"`` and renamed once they are complete and on disk."""
+"""The names of an output and of its unfinished files, and the checks of a place where one is to be written."""
 
 from __future__ import annotations
 
 import glob
 import os
-import secrets
 import shutil
 import stat
 from collections.abc import Sequence
-from typing import Self
 
-from ..system.disks import is_in_use, sync_directory
-from ..system.errors import ArgumentError, StorageError, as_storage_error
+from ..system.disks import is_in_use
+from ..system.errors import ArgumentError
 from ..system.wording import Call, Choice, Phrase
 from .creation import FLAT_FORMATS, extension_of
-from .rawfile import RawFile
 from .zarr import output as zarr_output
 from .zarr.output import is_zarr_name
 from .zarr.store import enclosing_store
@@ -24,82 +21,6 @@ PART_SUFFIX = ".part"
 JOB_SUFFIX = ".job"
 # Likewise for the earlier passes of a call that has several.
 PASSES_SUFFIX = ".passes"
-
-
-class UnfinishedFile:
-    """The open ``file`` at ``part`` that is to become ``path``. As a context manager it is removed unless finished."""
-
-    def __init__(self, path: str, part: str, *, overwrite: bool, write: bool) -> None:
-        self.path, self.part, self._overwrite = path, part, overwrite
-        self.file = RawFile(part, os.path.basename(path), write=write)
-        self.file.flushes_early = True
-
-    def keep(self) -> None:
-        """Close the unfinished file, so that another run can continue it. Does nothing if it is finished."""
-        self.file.close()
-
-    def sync(self) -> None:
-        """Return once everything written so far would survive a power failure."""
-        self.file.sync()
-
-    def finish(self) -> None:
-        """Flush the file to disk and rename it to ``path``, or copy it there if that names a Zarr store.
-
-        Raises StorageError, leaving the ``.part`` file, if another run has replaced that file, or if ``path`` exists by
-        now and must not be overwritten.
-        """
-        self.file.sync()
-        self._require_own_part()
-        if is_zarr_name(self.path):
-            self._finish_store()
-            return
-        if os.path.exists(self.path) and not self._overwrite:
-            self.file.close()
-            raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
-        with as_storage_error(f"{self.part} cannot be renamed to {self.path}"):
-            os.replace(self.part, self.path)
-        self.file.close()
-        if not self.file.is_temporary:
-            sync_directory(os.path.dirname(self.path))
-
-    def _require_own_part(self) -> None:
-        if not self.file.is_at(self.part):
-            raise StorageError(f"{self.part} was replaced during the run. Do two runs have the same output?")
-
-    def _finish_store(self) -> None:
-        """Copy the file to a Zarr store, publish that, and remove the file. It stays if the disk fails or is full."""
-        staging = f"{self.part}.new-{secrets.token_hex(4)}"
-        try:
-            os.makedirs(os.path.join(staging, zarr_output.NEW_STORE))
-            zarr_output.write_store(self.part, staging)
-            self._require_own_part()
-            if not zarr_output.publish_store(staging, self.path, overwrite=self._overwrite):
-                raise StorageError("something else was put there during the run")
-            sync_directory(os.path.dirname(self.path))
-        except OSError as error:
-            self._require_own_part()
-            self.file.close()
-            remedy = f"The result is {self.part}, an .npy file: rename it."
-            raise StorageError(f"{self.path} cannot be written: {error.strerror or error}. {remedy}") from error
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
-        self.abandon()
-
-    def abandon(self) -> None:
-        """Close and remove the unfinished file. Does nothing if it is finished or abandoned already."""
-        if not self.file.closed:
-            mine = self.file.is_at(self.part)
-            try:
-                self.file.close()
-            finally:  # the wait for a flush may be interrupted
-                if mine:
-                    os.remove(self.part)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.abandon()
 
 
 _OTHER_FORMATS = {
