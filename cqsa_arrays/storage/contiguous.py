@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from copy import copy
 
@@ -14,7 +15,7 @@ from .converted import ConvertedSource, unconverted
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
 from .mapped import can_map, read_mapped, suits_maps
 from .rawfile import RawFile, coalesce
-from .rows import Run
+from .rows import Rows, Run
 from .source import PlainRuns, TokenSource
 from .stored_array import StoredArray
 from .strides import compact_slices
@@ -41,18 +42,19 @@ class ContiguousSource(TokenSource):
     """
 
     def __init__(self, stored: StoredArray) -> None:
+        assert stored.offset is not None
         member = stored.compressed_member
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
         self._window_bytes = 0  # of a map; 0 for positioned reads
-        self._rows = stored.rows
         self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
+        self._rows = Rows(self.shape, self.dtype, stored.offset, self.token_major)
         self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
         self.identity, self.content_key = stored.identity, stored.content_key
         form = "unpacked to a temporary file" if member else "contiguous"
         self.description = f"{stored.description}, {form}"
 
     @property
-    def bytes_read(self) -> int:
+    def bytes_read(self) -> int:  # type: ignore[override]
         return self._file.bytes_read
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
@@ -118,7 +120,9 @@ class TransposedSource(ContiguousSource):
 
     def __init__(self, stored: StoredArray) -> None:
         super().__init__(stored)
-        self._strides = stored.logical_strides
+        shape = stored.shape
+        inner = (shape[:axis] if stored.fortran else shape[axis + 1 :] for axis in range(len(shape)))
+        self._strides = self.layout.logical_shape(tuple(math.prod(lengths) * self.dtype.itemsize for lengths in inner))
         self.description += ", transposed block by block"
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

@@ -41,7 +41,7 @@ class ConvertedSource(TokenSource):
         return None if key is None else (key, self.dtype)
 
     @property
-    def bytes_read(self) -> int:
+    def bytes_read(self) -> int:  # type: ignore[override]
         return self.original.bytes_read
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

@@ -27,6 +27,7 @@ class TokenSource(ABC):
     identity: dict[str, object]  # what distinguishes this input from others, ready for JSON
     in_place = False  # whether ``view`` works: native float32, float64 or booleans in memory, with contiguous vectors
     device_index: int | None = None  # the GPU on which it can be used in place
+    bytes_read = 0  # from the file or array so far, including gaps between the wanted elements
     held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
 
@@ -34,11 +35,6 @@ class TokenSource(ABC):
     def token_major(self) -> bool:
         """Whether tokens come before heads, so that blocks should be (batch, tokens, heads, head_dim)."""
         return self.layout.tokens_outside_heads and self.shape[1] > 1
-
-    @property
-    def bytes_read(self) -> int:
-        """Bytes read from the file or array so far, including gaps between the wanted elements."""
-        return 0
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """Maximum bytes that one ``read`` into a ``compute_dtype`` block uses besides that block and held_bytes."""
@@ -72,7 +68,6 @@ class MemorySource(TokenSource):
     """A source over a NumPy or CuPy ``array`` of logical shape. What only plans and records need is computed late."""
 
     array: Any
-    bytes_read: int = 0
 
     @lazy_attribute
     def cell(self) -> Shape4:
@@ -81,6 +76,11 @@ class MemorySource(TokenSource):
     @lazy_attribute
     def identity(self) -> dict[str, object]:
         return {"shape": list(self.layout.order(self.shape)), "dtype": dtype_name(self.dtype)}
+
+    def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
+        if not self.in_place:
+            return super().view(batch, heads, tokens)
+        return self.array[batch.slice, heads.slice, tokens.slice]
 
 
 class PlainRuns(NamedTuple):

@@ -101,27 +101,10 @@ class StoredArray:
         """(batch, heads, tokens, head_dim)."""
         return self.layout.logical_shape(self.shape)
 
-    @property
-    def logical_strides(self) -> Shape4:
-        """Bytes between neighbours along (batch, heads, tokens, head_dim), if the elements are contiguous."""
-        inner = (self.shape[:axis] if self.fortran else self.shape[axis + 1 :] for axis in range(len(self.shape)))
-        return self.layout.logical_shape(tuple(math.prod(lengths) * self.dtype.itemsize for lengths in inner))
-
-    @property
-    def token_major(self) -> bool:
-        """Whether the token axis comes before a head axis with several heads."""
-        return self.layout.tokens_outside_heads and self.logical_shape[1] > 1
-
     def check_readable(self) -> None:
         """Raise StorageError if the elements cannot be read here."""
         if self.unreadable is not None:
             raise StorageError(f"{self.label} cannot be read: {self.unreadable}.")
-
-    @property
-    def rows(self) -> Rows:
-        """Positions of the rows in the file. Requires an ``offset``."""
-        assert self.offset is not None
-        return Rows(self.logical_shape, self.dtype, self.offset, self.token_major)
 
     @property
     def on_disk(self) -> bool:

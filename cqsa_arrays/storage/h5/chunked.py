@@ -34,20 +34,18 @@ CHUNKS_PER_BATCH = 512
 class ChunkedSource(TokenSource):
     """A TokenSource over an open h5py ``dataset``, described by ``stored``. Closes its file if ``owns_file``."""
 
-    bytes_read = 0
-
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
         self._dataset, self._stored, self._owns_file = dataset, stored, owns_file
+        self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
         chunk = stored.layout.logical_shape(stored.chunks) if stored.chunks else None
-        self._grid = ChunkGrid(stored.logical_shape, chunk, stored.dtype.itemsize, token_major=stored.token_major)
+        self._grid = ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
         self._file = RawFile(stored.path, stored.label) if stored.on_disk else None
         self._map: ChunkMap | None = None
         self._inflater, self._threads = chunk_inflater(dataset, stored.dtype), 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
-        self.layout, self.is_writable = stored.layout, not owns_file and dataset.file.mode != "r"
+        self.cell, self.is_writable = self._grid.cell, not owns_file and dataset.file.mode != "r"
         self.identity, self.content_key = stored.identity, stored.content_key
-        self.shape, self.dtype, self.cell = stored.logical_shape, stored.dtype, self._grid.cell
         self.held_bytes, self.touched_bytes = LIBRARY_BYTES, CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
             chunk_cache_bytes = dataset.id.get_access_plist().get_chunk_cache()[1]

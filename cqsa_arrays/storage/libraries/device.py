@@ -54,9 +54,6 @@ class DeviceSource(MemorySource):
         """Whether tokens follow each other in memory and do not overlap, so that other GPUs can copy them."""
         return self.array.shape[2] == 1 or self.array.strides[2] >= self.array.shape[3] * self.array.itemsize
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> Any:
-        return self.array[batch.slice, heads.slice, tokens.slice]
-
     def overlaps(self, array: Any) -> bool:
         return is_cupy(array) and share_elements(self.array, array)
 

@@ -61,11 +61,6 @@ class HostSource(MemorySource):
     def _count_read(self, size_bytes: int) -> None:
         self.bytes_read += size_bytes
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        if not self.in_place:
-            return super().view(batch, heads, tokens)
-        return self.array[batch.slice, heads.slice, tokens.slice]
-
     def overlaps(self, array: np.ndarray) -> bool:
         return isinstance(array, np.ndarray) and share_elements(self.array, array)
 
@@ -77,8 +72,6 @@ class MemmapSource(TokenSource):
     that the map can be much larger than memory. Pages of a copy-on-write map (mode "c") are kept: they may hold changes
     that are stored nowhere else. If the file is truncated while it is mapped, the system ends the process.
     """
-
-    bytes_read = 0
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str, owner: np.memmap) -> None:
         self.layout, self.shape, self.dtype = layout, layout.logical_shape(array.shape), array.dtype

@@ -137,8 +137,6 @@ class SlicedSource(TokenSource):
     pandas: it has the indices to read, by the letter of the axis.
     """
 
-    bytes_read = 0
-
     def __init__(
         self,
         array: Any,
