@@ -10,7 +10,7 @@ from .adapters import is_dataset
 from .conventions import library_of
 from .disk_array import DiskArray
 from .layout import Layout
-from .libraries.frames import is_frame
+from .libraries.sliced import is_frame
 from .source import TokenSource
 from .zarr import store as zarr_store
 

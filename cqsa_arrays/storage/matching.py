@@ -23,7 +23,7 @@ from .coordinates import stored_coordinates
 from .dimensions import dimension_names
 from .labels import check_positions, first_difference, has_same_labels, permutation, warn_of_moved_labels
 from .layout import PAIR_INPUTS, Layout
-from .libraries.frames import is_frame
+from .libraries.sliced import is_frame
 from .parameters import read_whole
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.

@@ -1,4 +1,4 @@
-"""Arrays of any other library that are read by slicing: of dask, xarray, zarr, netCDF4, tensorstore and others."""
+"""Arrays of any other library that are read by slicing: of dask, xarray, pandas, zarr, netCDF4 and others."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from ..conventions import check_zero_fill, decode_missing, library_of, missing_m
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
 from ..source import TokenSource
-from .frames import FrameArray, is_frame
 
 # Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
 # threads rarely have so many at once.
@@ -59,6 +58,35 @@ def is_sliced(array: Any) -> bool:
 def _is_sparse(array: object) -> bool:
     sparse = sys.modules.get("scipy.sparse")
     return sparse is not None and sparse.issparse(array)
+
+
+def is_frame(array: object) -> bool:
+    """Whether ``array`` is a DataFrame or a Series. Does not import pandas."""
+    pandas = sys.modules.get("pandas")
+    return pandas is not None and isinstance(array, (pandas.DataFrame, pandas.Series))
+
+
+class FrameArray:
+    """The values of ``frame`` in the common type of its columns. Raises ArgumentError for a column without numbers."""
+
+    def __init__(self, frame: Any, argument: str) -> None:
+        self._frame, self.shape = frame, frame.shape
+        dtypes = {np.dtype(bool)}
+        for name, declared in frame.dtypes.items() if frame.ndim == 2 else [(frame.name, frame.dtype)]:
+            dtype = getattr(declared, "numpy_dtype", getattr(declared, "subtype", declared))  # nullable, or sparse
+            if declared.kind not in "biuf":
+                remedy = "Leave it out, or convert it to numbers: labels with pandas.factorize, times with a unit."
+                raise ArgumentError(argument, f"the column {name!r} of type {declared}", "numbers", remedy)
+            dtypes.add(dtype)
+        self.dtype = np.result_type(*dtypes)
+
+    def __getitem__(self, key: tuple[Any, ...]) -> np.ndarray:
+        block = self._frame.iloc[key[0]]  # rows first: selecting columns may copy them whole
+        block = block.iloc[:, key[1]] if len(key) > 1 else block
+        missing = block.isna().to_numpy()
+        if not missing.any():
+            return block.to_numpy(self.dtype)
+        return np.ma.MaskedArray(block.to_numpy(np.float64, na_value=0).astype(self.dtype), missing)
 
 
 def _sliceable(array: Any, argument: str) -> Any:
