@@ -47,11 +47,10 @@ class ChangeWatch:
                     self._watch_samples(name, str(path or "its file"), source)
                 elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:
                     self._watch_name(name, os.path.dirname(path))
-                elif isinstance(path, str) and path.lower().endswith(ARCHIVES):
-                    self._watch_open_file(name, path, source)
-                    self._watch_name(name, path)
                 elif isinstance(path, str):
                     self._watch_open_file(name, path, source)
+                    if path.lower().endswith(ARCHIVES):
+                        self._watch_name(name, path)
                 else:
                     for path in filter(os.path.exists, _files_of(array)):
                         self._watch_name(name, os.path.abspath(path))

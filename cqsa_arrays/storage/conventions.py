@@ -17,7 +17,7 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
-from .layout import default_layout
+from .layout import DEFAULT_LAYOUTS
 
 if TYPE_CHECKING:
     import h5py
@@ -189,7 +189,7 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
         program, attribute = "Octave", "OCTAVE_NEW_FORMAT"
     else:
         return
-    if (usual := default_layout(len(shape := dataset.shape or ()))) is None:  # ``parse_layout`` reports that
+    if (usual := DEFAULT_LAYOUTS.get(len(shape := dataset.shape or ()))) is None:  # ``parse_layout`` reports that
         return
     stored, seen = (" x ".join(map(str, axes)) for axes in (shape, shape[::-1]))
     found = f"{location} with the attribute {attribute}: stored as {stored}, shown by {program} as {seen}"

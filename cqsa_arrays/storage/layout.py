@@ -111,7 +111,7 @@ class Layout:
         return self.name
 
 
-_BY_RANK = {4: Layout("bhnd"), 3: Layout("hnd"), 2: Layout("nd")}
+DEFAULT_LAYOUTS = {4: Layout("bhnd"), 3: Layout("hnd"), 2: Layout("nd")}
 
 
 @cache
@@ -119,11 +119,6 @@ def _to_logical(name: str) -> tuple[tuple[int, ...], Any]:
     """The transposition that orders the axes of a layout, and what picks the logical shape from ``(*shape, 1)``."""
     places = [name.find(axis) for axis in LOGICAL_AXES]
     return tuple(place for place in places if place >= 0), itemgetter(*places)
-
-
-def default_layout(rank: int) -> Layout | None:
-    """The layout of a ``rank``-dimensional array if none is named; None for ranks other than 2, 3 and 4."""
-    return _BY_RANK.get(rank)
 
 
 def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
@@ -134,8 +129,8 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     >>> parse_layout(None, 3, "q").name
     'hnd'
     """
-    if text is None and rank in _BY_RANK:
-        return _BY_RANK[rank]
+    if text is None and rank in DEFAULT_LAYOUTS:
+        return DEFAULT_LAYOUTS[rank]
     if isinstance(text, Layout):
         if len(text.name) == rank:
             return text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import stat
+from contextlib import suppress
 
 from ..system.errors import StorageError
 
@@ -27,13 +27,10 @@ _TEXT_TABLES = (".csv", ".tsv", ".txt")
 
 def first_bytes(path: str) -> bytes | None:
     """The first bytes of a file; None if ``path`` is not a file that can be read."""
-    try:
-        if not stat.S_ISREG(os.stat(path).st_mode):
-            return None
-        with open(path, "rb") as file:
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, "rb") as file:
             return file.read(_START_BYTES)
-    except (OSError, ValueError):  # ValueError: a null character in the path
-        return None
+    return None
 
 
 def refuse_other_format(path: str) -> None:

@@ -91,10 +91,7 @@ def record_text(attributes: Mapping[str, object], arrays: Mapping[str, FlatArray
 
 def read_record(text: str | bytes) -> tuple[dict[str, object], dict[str, str]]:
     """Return the attributes and the layout of each array. Raises ValueError for any other text."""
-    found = json.loads(text)
-    if not isinstance(found, dict) or found.keys() != {"attributes", "layouts"}:
-        raise ValueError("not a record of an output")
-    attributes, layouts = found["attributes"], found["layouts"]
-    if not (isinstance(attributes, dict) and isinstance(layouts, dict)):
-        raise ValueError("not a record of an output")
-    return attributes, {name: layout for name, layout in layouts.items() if isinstance(layout, str)}
+    match json.loads(text):
+        case {"attributes": dict(attributes), "layouts": dict(layouts), **others} if not others:
+            return attributes, {name: layout for name, layout in layouts.items() if isinstance(layout, str)}
+    raise ValueError("not a record of an output")
