@@ -259,4 +259,4 @@ def test_an_error_is_reported_with_file_and_line(name, tmp_path, monkeypatch):
     with (files / name).open("a") as file:
         file.write("int broken = missing;\n")
     with pytest.raises(CompileError, match=rf'(?m)^{name}\({line}\): error: identifier "missing" is undefined'):
-        compile_variant(SMALL, "sm_90")
+        compile_variant(SMALL, "sm_90", text=flattened(SMALL.source))

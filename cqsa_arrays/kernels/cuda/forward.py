@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
-from pathlib import Path
 
 import numpy as np
 
@@ -23,7 +22,7 @@ _LONGEST_PLAIN = 128
 class ForwardVariant(TiledVariant):
     """The kernel; its ``value_dim`` is 0 without values."""
 
-    file = Path(FORWARD)
+    file = FORWARD
 
     @property
     def span_keys(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,9 +64,9 @@ class Variant:
         return f"{self.source}, {method}, {self.block_rows} rows x {self.block_keys} keys at once"
 
     @property
-    def path(self) -> str | Path:
-        """The argument of ``source.flattened``."""
-        return self.source
+    def path(self) -> Path:
+        """The ``source`` file, which lies beside the module of its class."""
+        return Path(inspect.getfile(type(self))).with_name(self.source)
 
     @property
     def span_keys(self) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 
@@ -26,7 +25,7 @@ _MAX_RECOMPUTED_DIM = 512
 class GradientsVariant(TiledVariant):
     """Sums dq and delta or, if ``transposed``, dk and dv."""
 
-    file = Path(__file__).with_name("gradients.cu")
+    file = "gradients.cu"
     pair_tiles = 2
     chunk_shapes = (128, 1), (64, 1), (32, 1)  # long chunks need fewer slices
     max_group_dim = 128
@@ -69,7 +68,7 @@ class GradientsVariant(TiledVariant):
 class ColumnSumsVariant(TiledVariant):
     """Sums the weights of each key. It is always ``transposed``."""
 
-    file = Path(__file__).with_name("column_sums.cu")
+    file = "column_sums.cu"
 
     def struct_bytes(self) -> int:
         return self.stages * self.vector_bytes(self.head_dim) + 4 * self.block_keys * self.real.itemsize

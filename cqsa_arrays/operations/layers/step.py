@@ -5,7 +5,6 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -33,10 +32,6 @@ class StepVariant(Variant):
     step: str = "add"
     given: str = ""
     result: str = ""
-
-    @property
-    def path(self) -> Path:
-        return Path(__file__).with_name(self.source)
 
     @property
     def options(self) -> tuple[str, ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache
-from pathlib import Path
 
 import numpy as np
 
@@ -24,10 +23,6 @@ class ChunksVariant(Variant):
     feature_map: str = "identity"
     normalize: bool = False
     tensor: bool = False
-
-    @property
-    def path(self) -> Path:
-        return Path(__file__).with_name(self.source)
 
     @property
     def options(self) -> tuple[str, ...]:

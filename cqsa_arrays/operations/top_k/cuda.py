@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import product
-from pathlib import Path
 
 import numpy as np
 
@@ -24,7 +23,7 @@ MIN_SCREENED_DIM = 32
 class TopKVariant(TiledVariant):
     """top_k.cu, which scores every pair exactly."""
 
-    file = Path(__file__).with_name("top_k.cu")
+    file = "top_k.cu"
     divides_columns = True
     probe_count = 37  # keys that the self-test keeps: more than a warp moves at once
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import product
-from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
@@ -37,7 +36,7 @@ class TiledVariant(Variant):
     """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source."""
 
     # The file of the kernel, its tiles of pairs in registers, and the length and stages of chunks, best first.
-    file: ClassVar[Path]
+    file: ClassVar[str]
     pair_tiles: ClassVar[int] = 1
     chunk_shapes: ClassVar[tuple[tuple[int, int], ...]] = (64, 2), (64, 1)
     # Whether thread blocks can share the columns of a row, each with a state of its own that a second launch merges.
@@ -53,10 +52,6 @@ class TiledVariant(Variant):
     def __str__(self) -> str:
         method = "products on tensor cores" if self.tensor else "plain arithmetic"
         return f"{self.source}, {method}, {self.block_rows} rows x {self.block_keys} columns at once"
-
-    @property
-    def path(self) -> str | Path:
-        return self.file
 
     @property
     def architecture(self) -> str | None:
@@ -150,7 +145,7 @@ def tiled_variant(
     """Return the first variant that fits registers and shared memory. ``attention`` is that of rows over columns."""
     hook = family.hook_for(attention, pairs)
     tensor = has_products(element, capability) and "SQUARES" not in hook
-    kind = family(family.file.name, element, *dims, 0, 0, 0, 0, hook=hook, transposed=transposed, tensor=tensor)
+    kind = family(family.file, element, *dims, 0, 0, 0, 0, hook=hook, transposed=transposed, tensor=tensor)
     if tensor and capability == HOPPER and max(dims) <= family.max_group_dim:
         return _for_warp_groups(kind)
     return with_tiles(kind.refined(attention, pairs), shared_limit_bytes(capability))
