@@ -10,7 +10,7 @@ from typing import cast
 import numpy as np
 
 from ..scoring.masking import algebra
-from ..scoring.masking.base import Mask
+from ..scoring.masking.base import ANY, Mask
 from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, Window
 from ..scoring.masking.patterns import of_intervals, runs_of
@@ -181,7 +181,7 @@ class PointPass(FirstPass):
                 return None
             held_bytes, checksum = held_bytes + run_bytes * runs.shape[1], zlib.crc32(runs.data, checksum)
             firsts, starts = runs_of(runs[0])
-            live = of_intervals(starts, np.diff(firsts, append=runs.shape[1]), runs[1], runs[2])
+            live = of_intervals(starts, np.diff(firsts, append=runs.shape[1]), runs[1], runs[2], (ANY, ANY))
             mask, is_exact = algebra.combined("and", live, self.attention.mask.of(*head))
             assert is_exact, "the mask has few layers"
             masks.append(mask)

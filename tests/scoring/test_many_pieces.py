@@ -40,7 +40,7 @@ def test_a_mask_that_does_not_fit_in_memory_is_refused_by_name(monkeypatch):
         raise MemoryError("Unable to allocate 381. MiB")
 
     segments = cqsa.segments([0, 0, 1])
-    monkeypatch.setattr(tables, "_simplify", refuse)
+    monkeypatch.setattr(tables, "simplified", refuse)
     for build in (
         lambda: cqsa.segments([0, 0, 1]),
         lambda: cqsa.block_sparse(np.eye(3, dtype=bool), 4),

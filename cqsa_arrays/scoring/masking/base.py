@@ -138,10 +138,16 @@ class Mask(ABC):
     def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return ``runs`` of many ranges of rows, each from ``borders[0]`` to ``borders[1]``: (runs, 2, ranges).
 
-        Ranges with fewer runs than others are filled up with empty ones; a range without rows has only those. Runs may
-        overlap.
+        Ranges with fewer runs than others are filled up with empty ones; a range without rows has only those.
         """
-        return np.concatenate([layer.runs_of_each(borders) for layer in self.layers])
+        if len(layers := self.layers) == 1 and layers[0] is not self:  # a band computes all ranges at once
+            return layers[0].runs_of_each(borders)
+        runs = [self.runs(Range(*rows)) if rows[0] < rows[1] else () for rows in borders.T.tolist()]
+        found = np.zeros((max(map(len, runs), default=0), 2, len(runs)), np.int64)
+        for number, runs_of_one in enumerate(runs):
+            for run, slot in zip(runs_of_one, found, strict=False):
+                slot[:, number] = run.start, run.stop
+        return found
 
     def pairs(self, queries: Range, keys: Range) -> int:
         """Return the number of visible (row, key) pairs of the rectangle."""
@@ -202,25 +208,12 @@ class IntervalMask(Mask):
     def runs(self, rows: Range) -> tuple[Range, ...]:
         """See ``Mask.runs``."""
 
-    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
-        return runs_of_ranges(self, borders)
-
     def pairs(self, queries: Range, keys: Range) -> int:
         total = 0
         for rows in queries.split(_ROWS_AT_ONCE):
             low, high = np.clip(self.bounds(rows), keys.start, keys.stop)
             total += int(np.maximum(high - low, 0).sum())
         return total
-
-
-def runs_of_ranges(mask: Mask, borders: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return ``mask.runs_of_each(borders)``, by asking for the runs of one range after the other."""
-    runs = [mask.runs(Range(*rows)) if rows[0] < rows[1] else () for rows in borders.T.tolist()]
-    found = np.zeros((max(map(len, runs), default=0), 2, len(runs)), np.int64)
-    for number, runs_of_one in enumerate(runs):
-        for run, slot in zip(runs_of_one, found, strict=False):
-            slot[:, number] = run.start, run.stop
-    return found
 
 
 def joined(ranges: Iterable[Range]) -> tuple[Range, ...]:

@@ -89,9 +89,6 @@ class Condition(Mask):
     def runs(self, rows: Range) -> tuple[Range, ...]:
         return self.intervals.runs(rows)
 
-    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
-        return self.intervals.runs_of_each(borders)
-
     def work(self, queries: Range, keys: Range) -> int:
         return self.intervals.work(queries, keys)
 

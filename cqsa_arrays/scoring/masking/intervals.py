@@ -14,7 +14,7 @@ from ...system.lazy import lazy_attribute
 from ..ranges import Range
 from . import tables
 from .band import Band, Line
-from .base import ANY, FAR, IntervalMask, Mask, Sizes, runs_of_ranges
+from .base import ANY, FAR, IntervalMask, Mask, Sizes
 from .tables import END, Table
 
 # The largest width and offset of a window, so that its bounds fit 64 bits at every row.
@@ -203,9 +203,6 @@ class Layers(Mask):
 
     def runs(self, rows: Range) -> tuple[Range, ...]:
         return tables.runs(self.tables, rows)
-
-    def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
-        return runs_of_ranges(self, borders)
 
     def pairs(self, queries: Range, keys: Range) -> int:
         return tables.pairs(self.tables, queries, keys)

@@ -51,7 +51,7 @@ def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
     tokens = Range(len(query_ids), len(query_ids) + 1), Range(len(key_ids), len(key_ids) + 1)
     if counts.max() <= min(MAX_LAYERS, FEW_LAYERS * len(query_ids) // len(row_starts)):  # few pieces for each token
         seen = _ranges(first, counts)
-        return Outline(_layers(row_starts, counts, low[seen], high[seen], tokens), True)
+        return Outline(of_intervals(row_starts, counts, low[seen], high[seen], tokens), True)
     groups = runs_of(row_starts // TILE)[0]
     low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
     high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
@@ -74,7 +74,8 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], dep
         low, high = bridged(np.stack([low, high], 1)[low < high], 0).T
         counts = np.bincount(low // len(edges), minlength=len(starts))
         if counts.max() <= MAX_LAYERS:
-            return Outline(_layers(starts, counts, edges[low % len(edges)], edges[high % len(edges)], tokens), True)
+            low, high = edges[low % len(edges)], edges[high % len(edges)]
+            return Outline(of_intervals(starts, counts, low, high, tokens), True)
     return Outline(everything(tokens), False)
 
 
@@ -92,12 +93,7 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
         Range((number - 1) * length + 1, number * length + 1) for number, length in zip(blocks, size, strict=True)
     ]
     bounds = (first % width * size[1], end % width * size[1])
-    return _layers(np.arange(blocks[0]) * size[0], counts, *bounds, tuple(tokens))
-
-
-def of_intervals(starts: Integers, counts: Integers, low: Integers, high: Integers) -> Mask:
-    """Return the mask in which rows from ``starts[i]`` on see the next ``counts[i]`` of the intervals low to high."""
-    return _layers(starts, counts, low, high, (ANY, ANY))
+    return of_intervals(np.arange(blocks[0]) * size[0], counts, *bounds, tuple(tokens))
 
 
 def runs_of(ids: Integers) -> tuple[Integers, Integers]:
@@ -111,7 +107,7 @@ def _ranges(first: Integers, counts: Integers) -> Integers:
     return np.arange(counts.sum()) + np.repeat(first - np.cumsum(counts) + counts, counts)
 
 
-def _layers(starts: Integers, counts: Integers, low: Integers, high: Integers, tokens: tuple[Range, ...]) -> Mask:
+def of_intervals(starts: Integers, counts: Integers, low: Integers, high: Integers, tokens: tuple[Range, ...]) -> Mask:
     """Return the mask in which rows from ``starts[i]`` on see the next ``counts[i]`` of the intervals low to high."""
     before, layers = np.cumsum(counts) - counts, []
     for number in range(max(1, counts.max(initial=0))):

@@ -32,16 +32,11 @@ def table_of(starts: NDArray[np.int64], low: NDArray[np.int64], high: NDArray[np
     flat = np.broadcast_to(np.int64(0), starts.shape)
     table = np.stack([starts, low, flat, high, flat])
     table[START, :1] = -END
-    return _simplify(table) if len(starts) else np.array([(-END, *NOTHING)], np.int64).T
+    return simplified(table) if len(starts) else np.array([(-END, *NOTHING)], np.int64).T
 
 
 def simplified(table: Table) -> Table:
-    """Return the table without pieces that continue the one before; pieces without keys are all equal."""
-    return _simplify(table.copy())
-
-
-def _simplify(table: Table) -> Table:
-    """Return ``simplified(table)``, and overwrite ``table``."""
+    """Return ``table``, which is overwritten, without pieces that continue the one before. Empty ones are all equal."""
     ends = _ends(table)
     for some in Range(0, len(ends)).split(SLICE_PIECES):
         start, end = _rows_with_keys(pieces := table[:, some.slice], ends[some.slice])
@@ -182,7 +177,7 @@ def common(one: Table, other: Table) -> Table:
         return _common_of_pieces(one[:, 0].tolist(), other[:, 0].tolist())
     starts = distinct(one[START], other[START])
     ends, slices = np.append(starts[1:], MAX_TOKENS), Range(0, len(starts)).split(SLICE_PIECES)
-    return _simplify(np.concatenate([_common(one, other, starts[s.slice], ends[s.slice]) for s in slices], axis=1))
+    return simplified(np.concatenate([_common(one, other, starts[s.slice], ends[s.slice]) for s in slices], axis=1))
 
 
 def _common(one: Table, other: Table, starts: Table, ends: Table) -> Table:
