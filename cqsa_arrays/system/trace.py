@@ -43,21 +43,9 @@ class Recorder:
         self.spans.append((name, key, start, end))
 
 
-class _Active:
-    """The recorders that record now: several calls may do so at the same time.
-
-    The tuple is replaced as a whole, so that those who only read it need no lock.
-    """
-
-    recorders: tuple[Recorder, ...] = ()
-    changing = threading.Lock()
-
-
-def _forget_after_fork() -> None:
-    _Active.recorders, _Active.changing = (), threading.Lock()
-
-
-os.register_at_fork(after_in_child=_forget_after_fork)
+# Several calls may record at the same time. Readers iterate over a copy, so nobody needs a lock.
+_recorders: set[Recorder] = set()
+os.register_at_fork(after_in_child=_recorders.clear)
 
 
 @contextmanager
@@ -67,19 +55,19 @@ def span(name: str) -> Iterator[None]:
     try:
         yield
     finally:
-        for recorder in _Active.recorders:
+        for recorder in _recorders.copy():
             recorder.add(name, start, now(), None)
 
 
 def add_span(name: str, start: int, track: str, end: int | None = None) -> None:
     """Record what ``track``, such as a GPU, has done from ``start`` until ``end`` or now. Times are from ``now``."""
-    for recorder in _Active.recorders:
+    for recorder in _recorders.copy():
         recorder.add(name, start, end or now(), track)
 
 
 def is_recording() -> bool:
     """Whether spans are recorded."""
-    return bool(_Active.recorders)
+    return bool(_recorders)
 
 
 @contextmanager
@@ -92,13 +80,11 @@ def recorded(path: str | os.PathLike[str] | None) -> Iterator[None]:
         yield
         return
     recorder = Recorder()
-    with _Active.changing:
-        _Active.recorders += (recorder,)
+    _recorders.add(recorder)
     try:
         yield
     finally:
-        with _Active.changing:
-            _Active.recorders = tuple(one for one in _Active.recorders if one is not recorder)
+        _recorders.discard(recorder)
         try:
             write_atomically(Path(path), json.dumps(_timeline(recorder)).encode())
         except OSError as error:

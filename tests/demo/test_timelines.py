@@ -51,7 +51,7 @@ def test_nothing_is_recorded_without_a_file_and_afterwards(folder) -> None:
     cqsa.attention(x, x, x, options=cqsa.Options(trace="trace.json"))
     before = (folder / "trace.json").read_bytes()
     cqsa.attention(x, x, x)
-    assert not trace._Active.recorders
+    assert not trace.is_recording()
     assert (folder / "trace.json").read_bytes() == before
 
 
@@ -94,7 +94,7 @@ def test_calls_that_record_at_the_same_time(folder) -> None:
 
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(call, range(16)))
-    assert not trace._Active.recorders
+    assert not trace.is_recording()
 
 
 def test_statistics_have_a_timeline_too(folder) -> None:
