@@ -32,7 +32,9 @@ def perfect_order(c: int) -> int | None:
     >>> perfect_order(1), perfect_order(57), perfect_order(43), perfect_order(100)
     (0, 7, None, None)
     """
-    q = (isqrt(4 * _checked(c) - 3) - 1) // 2
+    if c < 1:
+        raise ArgumentError("c", c, "a number of chunks of at least 1", "Cut the tokens into one chunk or more.")
+    q = (isqrt(4 * c - 3) - 1) // 2
     return q if q * q + q + 1 == c and (q < 2 or prime_power(q)) else None
 
 
@@ -129,9 +131,3 @@ def _ruler(marks: int) -> NDArray[np.int64]:
     r, s = _ruler_shape(marks)
     gaps = np.repeat([1, r + 1, 2 * r + 1, 4 * r + 3, 2 * r + 2, 1], [r, 1, r, s, r + 1, r])
     return np.concatenate([[0], np.cumsum(gaps)])
-
-
-def _checked(c: int) -> int:
-    if c < 1:
-        raise ArgumentError("c", c, "a number of chunks of at least 1", "Cut the tokens into one chunk or more.")
-    return c

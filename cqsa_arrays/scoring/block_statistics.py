@@ -204,21 +204,17 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     with scope_of(a.acc):
         if _place(b.acc) != _place(a.acc):  # through the host: that follows the current streams of both GPUs
             b = BlockStatistics(*(xp.asarray(to_host(part)) for part in (b.acc, b.m, b.l)))
-        return _merged(a, b, xp)
-
-
-def _merged(a: BlockStatistics, b: BlockStatistics, xp: ModuleType) -> BlockStatistics:
-    with np.errstate(all="ignore"):  # -inf - -inf of rows that saw no key, which are replaced below; NaN rows
-        m, l, weight_a, weight_b = _merged_scalars(a, b, xp)  # noqa: E741
-        acc = xp.multiply(a.acc, weight_a[..., None], out=xp.empty_like(a.acc))
-        acc += xp.multiply(b.acc, weight_b[..., None], out=xp.empty_like(b.acc))
-    # Selected, not multiplied by 0 and added: that would turn -0.0 into 0.0, and -inf - -inf into NaN.
-    only_a, only_b = b.saw_no_key, a.saw_no_key
-    return BlockStatistics(
-        acc=xp.where(only_b[..., None], b.acc, xp.where(only_a[..., None], a.acc, acc)),
-        m=xp.where(only_b, b.m, xp.where(only_a, a.m, m)),
-        l=xp.where(only_b, b.l, xp.where(only_a, a.l, l)),
-    )
+        with np.errstate(all="ignore"):  # -inf - -inf of rows that saw no key, which are replaced below; NaN rows
+            m, l, weight_a, weight_b = _merged_scalars(a, b, xp)  # noqa: E741
+            acc = xp.multiply(a.acc, weight_a[..., None], out=xp.empty_like(a.acc))
+            acc += xp.multiply(b.acc, weight_b[..., None], out=xp.empty_like(b.acc))
+        # Selected, not multiplied by 0 and added: that would turn -0.0 into 0.0, and -inf - -inf into NaN.
+        only_a, only_b = b.saw_no_key, a.saw_no_key
+        return BlockStatistics(
+            acc=xp.where(only_b[..., None], b.acc, xp.where(only_a[..., None], a.acc, acc)),
+            m=xp.where(only_b, b.m, xp.where(only_a, a.m, m)),
+            l=xp.where(only_b, b.l, xp.where(only_a, a.l, l)),
+        )
 
 
 def _merged_scalars(a: BlockStatistics, b: BlockStatistics, xp: ModuleType) -> tuple[Array, Array, Array, Array]:

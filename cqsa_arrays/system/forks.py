@@ -26,15 +26,13 @@ os.register_at_fork(before=_LOADING.acquire, after_in_parent=_LOADING.release, a
 
 def once(load: Callable[..., Answer]) -> Callable[..., Answer]:
     """Wrap ``load`` so that it runs once for the same arguments, one call at a time. Later calls take no lock."""
-    loaded: dict[tuple[Any, ...], Answer] = {}
+    cached = cache(load)
 
     @wraps(load)
     @cache  # by itself, it would let two threads load at once
     def load_once(*arguments: Any) -> Answer:
         with _LOADING:
-            if arguments not in loaded:
-                loaded[arguments] = load(*arguments)
-        return loaded[arguments]
+            return cached(*arguments)
 
     return load_once
 

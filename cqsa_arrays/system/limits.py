@@ -64,8 +64,6 @@ def own_limits() -> dict[str, int]:
     if sys.platform != "linux":  # elsewhere they are not enforced, or usage is not reported
         return {}
     size, data = resource.getrlimit(resource.RLIMIT_AS)[0], resource.getrlimit(resource.RLIMIT_DATA)[0]
-    if size == data == resource.RLIM_INFINITY:
-        return {}
     return {field: limit for field, limit in (("VmSize", size), ("VmData", data)) if limit != resource.RLIM_INFINITY}
 
 

@@ -55,9 +55,9 @@ class Layer(BlockReduction):
     join_heads: bool = False
     tokens_first: bool = False
 
-    @abstractmethod
     def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
         """Return the shapes that the weights must have."""
+        return {}
 
     @abstractmethod
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:

@@ -49,9 +49,6 @@ class Rotary(Layer, Verified):
     def _head_dim(self, named: Shaped) -> int:
         return self.out_width(named) // (self.split_heads or (named["x"].shape[1] if self.join_heads else 1))
 
-    def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
-        return {}
-
     def checked(self, inputs: Inputs) -> Inputs:
         dim = self._head_dim(super().checked(inputs).named)
         if (count := len(self.frequencies_for(dim))) > dim // 2:
