@@ -34,7 +34,6 @@ from ..storage.adapters import is_plain
 from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
 from ..storage.layout import PAIR_INPUTS
-from ..storage.source import content_key
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
@@ -306,7 +305,7 @@ def build_problem(
     operands, first_names = [], dict[object, str]()
     for name in filter(reduction.axis_of, inputs.named):
         operand = _operand(inputs[name], compute, gpu)
-        if gpu is None and not operand.in_place and (key := content_key(inputs[name])) is not None:
+        if gpu is None and not operand.in_place and (key := inputs[name].content_key) is not None:
             operand = replace(operand, same_as=first_names.get(key, ""))
             first_names.setdefault(key, name)
         operands.append((name, operand))

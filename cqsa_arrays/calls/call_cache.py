@@ -22,7 +22,6 @@ from ..storage.converted import RepeatedHeads
 from ..storage.inputs import Inputs
 from ..storage.libraries.device import with_usual_strides
 from ..storage.libraries.host import base_memmap
-from ..storage.source import content_key
 from ..system.devices import MIN_GPU_FLOPS
 from ..system.limits import processors
 from .options import DEFAULTS
@@ -128,9 +127,7 @@ def remember(
     for place, source in sources.items():
         name, stored = str(place[0] if isinstance(place, tuple) else place), unconverted(source)
         inputs[place] = one = _Input(name, stored.layout, source.dtype, source.shape[1] // stored.shape[1])
-        if name not in arrays or (
-            name != place and content_key(unconverted(one.source(arrays))) != content_key(stored)
-        ):
+        if name not in arrays or (name != place and unconverted(one.source(arrays)).content_key != stored.content_key):
             return
     if type(scored := Scored.of(request.reduction)).needs_float64 is not Scored.needs_float64:
         q, k = (next(one for one in inputs.values() if one.name == name) for name in "qk")

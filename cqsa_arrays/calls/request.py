@@ -53,7 +53,7 @@ _SCORED, _FULL, _CAUSAL = frozenset("qk"), Full(), Causal()
 class Pending(HostSource):
     """The ``output`` of a pass that has not run. Later passes are checked and planned with it, and read zeros."""
 
-    content_key = None  # type: ignore[assignment]
+    content_key = None
 
     def __init__(self, output: Output, in_file: bool, device_index: int | None) -> None:
         shape, zeros = output.physical_shape, np.zeros(output.shape[3], output.dtype)

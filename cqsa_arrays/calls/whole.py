@@ -26,7 +26,7 @@ from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconver
 from ..storage.converted import RepeatedHeads
 from ..storage.dtypes import SLICE_BYTES, dtype_name
 from ..storage.halves import load_conversions
-from ..storage.source import MemorySource, content_key
+from ..storage.source import MemorySource
 from ..system.errors import DeviceError, DeviceMemoryError, KernelError
 from ..system.forks import preload
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
@@ -213,7 +213,7 @@ def _host_arrays(sources: Mapping[Hashable, TokenSource], real: np.dtype) -> dic
     inputs: dict[Hashable, Any] = {
         key: cast("MemorySource", source).array for key, source in sources.items() if isinstance(key, str)
     }
-    contents = {key: content_key(source) or key for key, source in sources.items() if key not in inputs}
+    contents = {key: source.content_key or key for key, source in sources.items() if key not in inputs}
     if copies := {content: sources[key] for key, content in contents.items()}:
         load_conversions()
         block = np.empty(sum([math.prod(source.shape) for source in copies.values()]), real)

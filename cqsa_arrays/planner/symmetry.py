@@ -6,7 +6,6 @@ from ..scoring.attention import Attention
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..storage.inputs import Inputs
-from ..storage.source import content_key
 from .reduction import Compiled, Problem
 from .sizes import CHUNK_TABLE_BYTES, Residency
 
@@ -20,7 +19,7 @@ TIME_SHARE = 0.65
 
 def q_is_k(inputs: Inputs) -> bool:
     """Whether q and k are the same array or data set. Their elements are not read."""
-    q, k = (content_key(inputs[name]) if name in inputs.named else None for name in "qk")
+    q, k = (inputs[name].content_key if name in inputs.named else None for name in "qk")
     return q is not None and q == k
 
 

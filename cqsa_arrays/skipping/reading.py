@@ -11,7 +11,6 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import TokenSource
-from ..storage.source import content_key
 from ..system.workers import reusable_workers
 
 T = TypeVar("T")
@@ -107,7 +106,7 @@ class Side:
 
 def identity(source: TokenSource) -> Hashable:
     """Return what is equal for sources that are known to have the same elements."""
-    return content_key(source) or id(source)
+    return source.content_key or id(source)
 
 
 def read_block(source: TokenSource, head: tuple[int, int], tokens: Range, dtype: str | np.dtype) -> np.ndarray:

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from typing import Any, cast
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
+from ..system.lazy import lazy_attribute
 from ..system.maps import allocate
 from .chunk_grid import ChunkGrid
 from .conventions import decode_missing
 from .dtypes import SLICE_BYTES, copy_elements, dtype_name
 from .layout import Layout
 from .libraries.device import DeviceSource
-from .source import TokenSource, content_key
+from .source import TokenSource
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -34,10 +35,10 @@ class ConvertedSource(TokenSource):
         self.description = f"{how}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
         self._grid = ChunkGrid(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
 
-    @property
-    def content_key(self) -> tuple[object, ...] | None:
+    @lazy_attribute
+    def content_key(self) -> Hashable | None:
         """None for subclasses, which change the elements in other ways."""
-        key = content_key(self.original) if type(self) is ConvertedSource else None
+        key = self.original.content_key if type(self) is ConvertedSource else None
         return None if key is None else (key, self.dtype)
 
     @property

@@ -25,6 +25,7 @@ class TokenSource(ABC):
     cell: Shape4
     description: str  # the name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"
     identity: dict[str, object]  # what distinguishes this input from others, ready for JSON
+    content_key: Hashable | None = None  # what only sources with the same elements have in common, if it is known
     in_place = False  # whether ``view`` works: native float32, float64 or booleans in memory, with contiguous vectors
     device_index: int | None = None  # the GPU on which it can be used in place
     bytes_read = 0  # from the file or array so far, including gaps between the wanted elements
@@ -93,8 +94,3 @@ class PlainRuns(NamedTuple):
     descriptor: int
     runs: list[tuple[int, np.ndarray]]
     count_read: Callable[[int], None]
-
-
-def content_key(source: TokenSource) -> Hashable | None:
-    """Return a key that only sources with the same elements have in common; None if the source offers none."""
-    return getattr(source, "content_key", None)

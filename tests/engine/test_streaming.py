@@ -23,7 +23,6 @@ from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.planner import choose, streaming
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import InputSpec, as_source, make_inputs
-from cqsa_arrays.storage.source import content_key
 
 TOKENS, WINDOW = 40_000, cqsa.window(20, 9)
 
@@ -112,7 +111,7 @@ def test_only_equal_elements_are_shared(tmp_path) -> None:
 
     def key(array, layout=None):
         with closing(as_source(array, "q", layout)) as source:
-            return content_key(source)
+            return source.content_key
 
     arrays = x, x.copy(), x[::-1], x.swapaxes(1, 2), x.view("i2"), archive.q, archive.k, *stored(tmp_path, False, 6)
     assert len({*map(key, arrays), key(x, "nhd")}) == len(arrays) + 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 
 import numpy as np
 
@@ -39,8 +39,8 @@ class HostSource(MemorySource):
     def description(self) -> str:
         return f"{self._label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
 
-    @property
-    def content_key(self) -> tuple[object, ...]:
+    @lazy_attribute
+    def content_key(self) -> Hashable | None:
         return self.array.ctypes.data, self.array.strides, self.shape, self.dtype, self.token_major
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:

@@ -45,6 +45,7 @@ class FakeSource:
         self.fail_at, self.error = fail_at, error or OSError(f"{name} is gone")
         self.shape, self.dtype, self.layout = array.shape, array.dtype, Layout("bhnd")
         self.description, self.identity = f"fake {name}", {"name": name}
+        self.content_key = None
         self.bytes_read, self.reads, self.strides = 0, 0, []
 
     def staging_bytes(self, compute_dtype) -> int:
