@@ -100,7 +100,8 @@ def plan_pass(one: Pass) -> Job:
     plan = plan_problem(one, problem, used := gpus[:1] if alone else gpus)
     if request.device == "cuda" and len(gpus) > 1 and not as_statistics and plan.expected_s > WORTH_SHARING_S:
         plan = plan_problem(one, problem, used := gpus)
-    return Job(request, one.inputs, one.rows, one.attention, one.outputs, one.began, used, plan=plan)
+    placed = used, one.device, one.device_reason
+    return Job(request, one.inputs, one.rows, one.attention, one.outputs, one.began, *placed, plan=plan)
 
 
 def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:

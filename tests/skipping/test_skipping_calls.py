@@ -14,6 +14,8 @@ from support.fresh_process import in_fresh_process
 from support.peak import added_by
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.prepare import prepared
+from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.masking import patterns
 from cqsa_arrays.skipping import first_pass, order, points, sorting, window
 
@@ -205,3 +207,10 @@ def test_the_first_pass_keeps_the_budget(tmp_path, mebibytes, width, method):
     with h5py.File(f"{path}.out.h5") as file:
         assert f'"method": "{method}"' in file.attrs["plan"]
     assert cqsa.verify(f"{path}.out.h5", rows=8).passed
+
+
+def test_the_plan_that_skips_still_says_why_the_cpu_computes(verdicts):
+    request = replace(cqsa.top_k.request(X, X, 3, score=NARROW, device="cpu"), device_reason="little work")
+    with prepared(request) as job, skipping(job) as decided:
+        assert decided.plan.problem.skipping is not None
+        assert decided.plan.device_reason == job.plan.device_reason == "little work"
