@@ -116,4 +116,5 @@ def test_scores(gpu, source, name, dtype, rows, dim, monkeypatch) -> None:
 
 
 def test_no_kernel_is_left_out() -> None:
-    assert {source for source, *_ in SCORED} == {path.name for path in HERE.glob("*.cu")} - {"merge.cu"}
+    without_hook = {"merge.cu", "symmetric.cu"}  # test_gpu_symmetric.py has both distances
+    assert {source for source, *_ in SCORED} == {path.name for path in HERE.glob("*.cu")} - without_hook
