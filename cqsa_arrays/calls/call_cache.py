@@ -13,7 +13,6 @@ import numpy as np
 
 from ..engine.whole import HostStep
 from ..planner.reduction import Scored
-from ..planner.symmetry import MIN_DEVICE_TOKENS
 from ..planner.whole import Stateless
 from ..scoring.masking.intervals import Causal, Window
 from ..scoring.scores.score import Distance
@@ -24,7 +23,6 @@ from ..storage.inputs import Inputs
 from ..storage.libraries.device import with_usual_strides
 from ..storage.libraries.host import base_memmap
 from ..system.devices import MIN_GPU_FLOPS
-from ..system.gpu_scope import is_cupy
 from ..system.limits import processors
 from .options import DEFAULTS
 from .request import Pass, Request
@@ -92,16 +90,9 @@ def describe_call(request: Request) -> tuple[Hashable, dict[str, Any]] | None:
             length = "keys" if shape[axis] == keys else shape[axis]  # any other must be 1, however many keys there are
             shape = shape[:axis], keys.bit_length(), length, shape[axis:][1:]
         key += name, kind, shape, array.dtype, array.strides[-1], on_host or ("cuda", array.data.device_id)
-    if r.score is not None and _may_be_symmetric(arrays.get("q"), arrays.get("k")):
-        return None
     if out is not None and arrays:
         key += out.shape, out.dtype, out.strides, out.flags.num
     return tuple(key), arrays
-
-
-def _may_be_symmetric(q: Any, k: Any) -> bool:
-    """Whether a GPU may compute these in symmetric mode, unlike others of their shapes."""
-    return all(map(is_cupy, (q, k))) and q.data.ptr == k.data.ptr and max(q.shape) >= MIN_DEVICE_TOKENS
 
 
 def run_cached(request: Request, key: Hashable, arrays: Mapping[str, Any]) -> dict[str, Any] | None:

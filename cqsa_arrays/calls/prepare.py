@@ -10,10 +10,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from ..compat.format1 import require_hdf5_name
-from ..kernels.cuda.variant import SYMMETRIC_SOURCE
-from ..planner import Budget, Plan, Problem
+from ..planner import Plan, Problem
 from ..planner.reduction import Scored
-from ..planner.symmetry import device_variant, q_is_k
 from ..storage import check_name, target_of, unconverted
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
@@ -24,7 +22,7 @@ from .options import DEFAULTS
 from .placement import place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
-from .request import Pass, Request, earlier_job, is_begun, open_inputs, unfinished_job
+from .request import Pass, Request, earlier_job, is_begun, open_inputs
 from .results import checked_outputs, describe_result
 
 logger = logging.getLogger("cqsa_arrays")
@@ -114,8 +112,7 @@ def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
         problem = arguments.shared_problem(inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
     try:
-        plan = _symmetric_plan(one, problem, budget, gpu, lanes) if gpu else None
-        plan = plan or plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
+        plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
     except BudgetError:  # the budget may have been enough for the release that began the job
         if (record := earlier_job(request)) is None:
             raise
@@ -123,23 +120,6 @@ def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
     return replace(plan, device_reason=one.device_reason)
-
-
-def _symmetric_plan(one: Pass, problem: Problem, budget: Budget, gpu: Gpu, lanes: int) -> Plan | None:
-    """Return the plan in symmetric mode, which has one chunk, if it gains and fits. A job continues as it began."""
-    options = one.request.options
-    if not q_is_k(one.inputs) or device_variant(problem := replace(problem, q_is_k=True)) is None:
-        return None
-    if (record := unfinished_job(one.request)) is not None:
-        is_symmetric = SYMMETRIC_SOURCE in record.arithmetic
-        return adopted_plan(problem, budget, options, gpu, gpu.name, record) if is_symmetric else None
-    if lanes > 1 or options.cover != "auto" or options.chunks is not None:
-        return None
-    try:
-        plan = plan_for(problem, budget, replace(options, chunks=1), gpu, lanes)
-    except BudgetError:
-        return None
-    return replace(plan, reason="symmetric mode needs all points at once")
 
 
 def wait_for_inputs(job: Pass) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..kernels.cuda.tiled.variants import TiledVariant
-from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, SYMMETRIC_SOURCE, Variant
+from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
 from ..system.lazy import plan_cache
@@ -18,7 +18,6 @@ from .choose import expected_s
 from .kernel import GpuCode
 from .machine import Machine, Rates
 from .reduction import OnGpu, Problem
-from .symmetry import TIME_SHARE
 
 REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of
@@ -33,7 +32,7 @@ MEASURED = {
     "split_wide.cu": ("mma", 37.5),
 }
 # Kernels that were never timed count as one with the same arithmetic.
-UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "fma.cuh", ROWS: "fma.cuh", SYMMETRIC_SOURCE: "fma.cuh"}
+UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "fma.cuh", ROWS: "fma.cuh"}
 # Assumed shares of a peak: of the memory bandwidth, and of tensor cores, by major compute capability, where their full
 # rate takes newer instructions than ``mma.sync``.
 BANDWIDTH_SHARE, MMA_SHARE = 0.8, {9: 0.62, 10: 0.31}
@@ -87,7 +86,6 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     else:
         exp_s = Rates().device_pair_s * _peak_flops(REFERENCE, "loads") / _peak_flops(model, "loads")
     compute_s = slices * padding * max(2 * (head_dim + value_dim) / rate + score_s, exp_s)
-    compute_s *= TIME_SHARE if kernel.source == SYMMETRIC_SOURCE else 1
     read_bytes = (problem.head_dim + problem.value_dim) * problem.k.itemsize / rows
     return max(compute_s, read_bytes / bandwidth)
 

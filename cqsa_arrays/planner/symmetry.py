@@ -1,10 +1,7 @@
-"""Which plans are computed in symmetric mode, where one weight serves the pairs (i, j) and (j, i)."""
+"""Which plans the CPU computes in symmetric mode, where one weight serves the pairs (i, j) and (j, i)."""
 
 from __future__ import annotations
 
-from ..kernels.cuda.call import PIECE_TOKENS
-from ..kernels.cuda.symmetric import symmetric_variant
-from ..kernels.cuda.variant import Variant
 from ..scoring.attention import Attention
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
@@ -16,8 +13,6 @@ from .sizes import CHUNK_TABLE_BYTES, Residency
 SYMMETRIC = "symmetric"
 # It gains less than 1.3 times with fewer points, and with long values, which each direction multiplies for itself.
 MIN_TOKENS, MIN_CHUNK_TOKENS = 6144, 1536
-# A GPU needs more points to hide the further launches.
-MIN_DEVICE_TOKENS = 49152
 # Its time, as a share of that for the same keys in another order.
 TIME_SHARE = 0.65
 
@@ -54,17 +49,3 @@ def is_symmetric(problem: Problem, sizes: Residency) -> bool:
     """Whether this plan is: each task must have (b, a) with (a, b). An even number of chunks has pairs without."""
     has_quorums = sizes.cover_bytes // CHUNK_TABLE_BYTES % 2 == 1 and sizes.key_chunk >= MIN_CHUNK_TOKENS
     return may_be_symmetric(problem) and (has_quorums or min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens)
-
-
-def gaining_variant(attention: Attention, dtype: str, shape: tuple[int, ...], value_dim: int) -> Variant | None:
-    """Return the CUDA kernel of symmetric mode, if that is right and faster for points of ``shape``."""
-    gains = MIN_DEVICE_TOKENS <= shape[2] <= PIECE_TOKENS and gains_by_symmetry(attention, shape, value_dim)
-    return symmetric_variant(dtype, shape[3], value_dim, attention) if gains else None
-
-
-def device_variant(problem: Problem, sizes: Residency | None = None) -> Variant | None:
-    """Return that kernel if a plan of these ``sizes`` uses it on a GPU, or without them, if one can."""
-    is_one_chunk = sizes is None or min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens
-    if not (is_one_chunk and may_be_symmetric(problem)):
-        return None
-    return gaining_variant(problem.attention, problem.q.dtype, problem.q.shape, problem.value_dim)

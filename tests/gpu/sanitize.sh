@@ -31,7 +31,6 @@ for tool in ${2:-memcheck synccheck racecheck}; do
   echo "check $tool layers 'test_activations or test_norms_of_any or test_types_and and (turned or partial)'"
   echo "check $tool linear_attention 'test_types_and or test_masks_and and (segments or decay)'"
   echo "check $tool wide 'share_their'"
-  echo "check $tool symmetric 'test_results or test_a_resumed'"
   # Every kernel with a score; rows.cu has no other use. And merge.cu.
   echo "check $tool 'variants few_rows' 'test_scores or test_parts_of_the_keys_are_merged and random-37'"
 done | xargs -d '\n' -P "${1:-8}" --process-slot-var=slot -I{} bash -c '{}'

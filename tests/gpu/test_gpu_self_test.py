@@ -15,7 +15,6 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.few import merge_variant
 from cqsa_arrays.kernels.cuda.source import flattened
-from cqsa_arrays.planner import symmetry
 from cqsa_arrays.proof import device_check
 
 cupy = pytest.importorskip("cupy")
@@ -183,18 +182,3 @@ def test_the_doctor_reports_a_broken_kernel_and_checks_the_others(probes, monkey
     assert outcome.code == 1
     assert "rows.cu for float16 fails its self-test" in broken["gpu"]["failure"]
     assert [(one["gpu"]["failure"], 0 < one["difference"] < 1e-3) for one in others] == [("", True)] * 2
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        ("(lane + 1) % 32", "(lane + 31) % 32"),
-        ("VALUE_DIM] = exists", "VALUE_DIM] = 1"),
-        ("total = stored", "total = {}"),
-    ],
-)
-def test_a_broken_symmetric_kernel_is_not_used(probes, monkeypatch, old, new):
-    sabotage(monkeypatch, old, new, "symmetric.cu")
-    x = cupy.zeros((symmetry.MIN_DEVICE_TOKENS, 2), "f4")
-    with pytest.raises(cqsa.DeviceError, match=r"symmetric\.cu for float32 fails its self-test"):
-        cqsa.log_sum_exp(x, x, score=cqsa.gaussian(1.0), options=cqsa.Options(skip=False))

@@ -116,5 +116,4 @@ def test_scores(gpu, source, name, dtype, rows, dim, monkeypatch) -> None:
 
 
 def test_no_kernel_is_left_out() -> None:
-    without_hook = {"merge.cu", "symmetric.cu"}  # test_gpu_symmetric.py has both distances
-    assert {source for source, *_ in SCORED} == {path.name for path in HERE.glob("*.cu")} - without_hook
+    assert {source for source, *_ in SCORED} == {path.name for path in HERE.glob("*.cu")} - {"merge.cu"}

@@ -13,7 +13,6 @@ from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
 from cqsa_arrays.kernels.cuda.forward import forward_variant
 from cqsa_arrays.kernels.cuda.source import flattened
-from cqsa_arrays.kernels.cuda.symmetric import symmetric_variant
 from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
 from cqsa_arrays.kernels.cuda.variants import (
     choose_variant,
@@ -41,7 +40,6 @@ ODD_DIMS = ((32, 32), (64, 256), (192, 128))
 NARROW = ((TYPES[0], (256, 32)), (TYPES[0], (256, 96)), (TYPES[1], (192, 32)), (TYPES[1], (256, 96)))
 LONG = (512, 512)
 SMALL = forward_variant("float32", 8, 0, (9, 0))
-NEAR = Attention(Full(), cqsa.gaussian(0.5))
 FOR_HEADS, FOR_TOKENS = cqsa.table([1, 2]), cqsa.table([0.5, 1, 2])
 
 
@@ -67,7 +65,6 @@ def every_kernel_on_every_architecture():
     few_half = ((64, 64, 1), (40, 0, 9), (32, 32, 1), (64, 64, 32), (64, 64, 1), (128, 128, 16))
     few_plain = ((64, 64, 1), (64, 64, 1), (256, 8, 2), (64, 64, 16), (4, 0, 8), (64, 2, 8))
     short = ((3, 0), (2, 5), (8, 1), (3, 3), (1, 1), (2, 1))
-    mirrored = ((3, 0), (17, 0), (32, 4), (2, 1), (3, 4), (16, 1))
     general = ((2000, 0), (256, 64), (300, 8), (8, 8), (16, 0), (300, 0))
     halves, reals = ("bfloat16", "float16") * 3, ("float32", "float64") * 3
     dtypes = ("float16", "bfloat16", "float32", "float64", "float32", "float64")
@@ -77,13 +74,11 @@ def every_kernel_on_every_architecture():
         yield rows_variant(dtypes[i], *short[i]), arch
         yield forward_variant(dtypes[i], *general[i], capability(arch)), arch
         yield merge_variant(dtypes[i]), arch
-        yield symmetric_variant(dtypes[i], *mirrored[i], NEAR), arch
     yield forward_variant("float16", 64, 64, (7, 5)), "sm_75"
     yield few_variant("float16", 64, 64, 1), "sm_75"
     yield few_variant("float32", 64, 64, 1), "sm_75"
     yield rows_variant("bfloat16", 3, 0), "sm_75"
     yield merge_variant("bfloat16"), "sm_75"
-    yield symmetric_variant("float32", 12, 11, NEAR), "sm_75"
 
 
 def common_cases():
@@ -220,7 +215,7 @@ def test_the_common_cases_have_every_kernel_on_every_architecture():
         (path.name, arch)
         for path in source.HERE.glob("*.cu")
         for arch in (("sm_90",) if path.name == "hopper.cu" else ARCHITECTURES)
-    } | {(name, "sm_75") for name in ("forward.cu", "few.cu", "few_plain.cu", "rows.cu", "merge.cu", "symmetric.cu")}
+    } | {(name, "sm_75") for name in ("forward.cu", "few.cu", "few_plain.cu", "rows.cu", "merge.cu")}
     assert {(variant.source, arch) for variant, arch in common_cases()} == expected
 
 

@@ -58,7 +58,6 @@ class Case:
 def test_no_kernel_is_left_out() -> None:
     """``test_every_kernel`` runs ``VARIANTS``, and ``test_parts_of_the_keys_are_merged`` the kernel that merges."""
     emulated = {variant.source for variant in (*VARIANTS.values(), merge_variant("float32"))}
-    emulated.add("symmetric.cu")  # in test_emulated_symmetric.py
     assert emulated == {path.name for path in HERE.glob("*.cu")}  # tests/gpu runs those of operations/
 
 

@@ -25,7 +25,6 @@ def _two_cases_without_a_gpu(monkeypatch):
 
 def test_the_cases_reach_every_kernel():
     sources = {"merge.cu"}  # follows the kernels for few queries
-    sources.add("symmetric.cu")  # takes more points than float64 can check in a moment; it has its self-test
     for case in CASES:
         for dtype, model in [*product(case.dtypes, ["h200"]), (case.dtypes[0], "a100")]:
             plans = plan_call(replace(device_check._request(case, dtype, None), device=f"cuda:{model}"))

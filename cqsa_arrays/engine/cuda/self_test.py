@@ -20,14 +20,12 @@ from ...kernels.cuda.cubin import cache_file, load
 from ...kernels.cuda.few import merge_variant
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.parts import kept_scores
-from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe, symmetric_probe
+from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
-from ...kernels.cuda.symmetric import Schedule, symmetric_numbers
-from ...kernels.cuda.variant import SYMMETRIC_SOURCE, Variant
+from ...kernels.cuda.variant import Variant
 from ...planner import Problem
 from ...planner.buffers import keys_of_block
 from ...planner.sizes import Residency, aligned
-from ...planner.symmetry import device_variant
 from ...scoring.block_statistics import BlockStatistics
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceError
@@ -50,13 +48,11 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
 
     ``slots_of`` returns the device arrays for a buffer of the plan, by its name.
     """
-    variant, sums = device_variant(problem, size), slots_of("symmetric sums")
     return CudaKernel(
         problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
         pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
         tiles=slots_of("mask tiles"), scores=slots_of("kept scores"), check=partial(require_sound, problem),
-        variant=variant, schedule=Schedule(variant, sums[0].data.ptr) if variant and len(sums) else None,
     )  # fmt: skip
 
 
@@ -67,10 +63,7 @@ def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
 
     def trial() -> tuple[str, bool]:
         dims = problem.head_dim, problem.value_dim
-        if variant.source == SYMMETRIC_SOURCE:
-            probe, expected = symmetric_probe(variant, problem.attention)
-        else:
-            probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
+        probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
         return expected.mismatch(*_compute(probe, variant, merged)), expected.is_conclusive
 
     require_passed(problem, (variant, merge_variant(variant.element)) if merged else (variant,), trial)
@@ -145,19 +138,16 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
     def blank(*shape: int, dtype: np.dtype = probe.real) -> np.ndarray:
         return np.broadcast_to(np.array(np.nan, dtype), shape)  # what the kernel fails to write stays NaN
 
-    is_symmetric = variant.source == SYMMETRIC_SOURCE
-    q, k, v, bias, shown, bounds, numbers, parts, scores, sums, out, lse, *state = upload(
+    q, k, v, bias, shown, bounds, numbers, parts, scores, out, lse, *state = upload(
         probe.q, probe.k, probe.v, probe.bias, probe.shown, np.zeros((2, rows[2]), np.int64),
         blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]), blank(2 * HEADS * rows[2] * (value_dim + 2)),
         blank(kept_scores(variant.element, head_dim, value_dim, HEADS, rows[2], probe.k.shape[2])),
-        blank(symmetric_numbers(variant, 1, rows[2]) if is_symmetric else 0),
         blank(*rows, value_dim, dtype=probe.q.dtype), blank(*rows), blank(*rows, value_dim), blank(*rows), blank(*rows),
     )  # fmt: skip
     kernel = CudaKernel(
         variant.element, head_dim=head_dim, value_dim=value_dim, attention=probe.attention, variant=variant,
         bounds=[bounds], numbers=[numbers], part_keys=PART_UNIT if merged else None, partial=[parts],
         scores=[scores] if scores.size else (),
-        schedule=Schedule(variant, sums.data.ptr, side_tiles=2) if is_symmetric else None,
     )  # fmt: skip
     for keys, mask in probe.launches:
         calls, _copied = kernel.calls(

@@ -32,7 +32,6 @@ from .cubin import load
 from .few import merge_variant
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, layout_of, numbers_of
-from .symmetric import Schedule
 from .tensor_maps import tensor_maps
 from .variant import FORWARD, Variant
 from .variants import variant_for
@@ -44,14 +43,14 @@ _MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
 
 @dataclass(slots=True, eq=False)
 class Launch:
-    """A kernel with its grid and its arguments: an array of one ``CALL``, and tensor maps or a rectangle, if any."""
+    """A kernel with its grid and its arguments: an array of one ``CALL``, and the tensor maps if it takes any."""
 
     function: cupy.RawKernel
     blocks: int
     threads: int
     shared_bytes: int
     call: np.ndarray
-    others: tuple[np.ndarray, ...] = ()
+    maps: tuple[np.ndarray, ...] = ()
 
     @classmethod
     def of(cls, variant: Variant, device_index: int, call: np.ndarray) -> Launch:
@@ -68,7 +67,7 @@ class Launch:
     def start(self) -> None:
         """Put the launch on the current stream."""
         argument = self.call.view(_OPAQUE)
-        self.function((self.blocks,), (self.threads,), (argument, *self.others), shared_mem=self.shared_bytes)
+        self.function((self.blocks,), (self.threads,), (argument, *self.maps), shared_mem=self.shared_bytes)
 
 
 class CudaKernel:
@@ -81,7 +80,7 @@ class CudaKernel:
     they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
     states of all parts then, one for each stream, and ``scores`` likewise for ``parts.kept_scores``. ``variant``
     replaces the usual choice. ``check`` is called before a variant is launched, with whether the merging kernel
-    follows it, and may raise. symmetric.cu needs a ``schedule``, and a single stream.
+    follows it, and may raise.
     """
 
     def __init__(
@@ -101,7 +100,6 @@ class CudaKernel:
         scores: Sequence[Any] = (),
         variant: Variant | None = None,
         check: Callable[[Variant, bool], None] = lambda variant, merged: None,
-        schedule: Schedule | None = None,
     ) -> None:
         device = cupy.cuda.Device()
         problem = dtype, head_dim, value_dim, describe_gpu(device.id).capability, attention
@@ -110,7 +108,7 @@ class CudaKernel:
         self._unaligned_variant: Callable[[], Variant] = lambda: variant_for(*problem, pairs=pairs, aligned=False)
         self._device, self._check = device.id, check
         self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
-        self._part_keys, self._schedule = part_keys, schedule
+        self._part_keys = part_keys
         # By stream, for launches on different streams may run at the same time.
         self._partial: dict[int, Any] = defaultdict(list(partial).pop)
         self._scores: dict[int, Any] | None = defaultdict(list(scores).pop) if len(scores) else None
@@ -238,10 +236,6 @@ class CudaKernel:
 
     def _slices(self, variant: Variant, call: np.ndarray) -> list[Launch]:
         """Return a launch for each slice of the values that ``variant`` can compute at once."""
-        if self._schedule is not None:
-            function, block = load(variant, self._device).function, (variant.threads, variant.shared_bytes)
-            scheduled = self._schedule.launches(call)
-            return [Launch(function, blocks, *block, each, (rectangle,)) for blocks, each, rectangle in scheduled]
         if not 0 < variant.value_dim < (entry := fields_of(call)).value_dim:
             return [Launch.of(variant, self._device, call)]
         real, element = (8, 8) if variant.element == "float64" else (4, 4 if variant.element == "float32" else 2)

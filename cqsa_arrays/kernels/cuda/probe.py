@@ -19,7 +19,7 @@ from ...scoring.definitions import base_of
 from ...scoring.expressions.formula import evaluate
 from ...scoring.expressions.tree import FUNCTIONS, Node, of_tokens
 from ...scoring.masking.base import IntervalMask
-from ...scoring.masking.intervals import Full, Window, piecewise
+from ...scoring.masking.intervals import Window, piecewise
 from ...scoring.masking.tables import table_of
 from ...scoring.ranges import Range
 from ...scoring.scores.bias import DistanceBias
@@ -127,16 +127,6 @@ def make_probe(
                 return probe, expected
             fallback = fallback or (probe, expected)
     return fallback or (probe, expected)
-
-
-def symmetric_probe(variant: Variant, attention: Attention) -> tuple[Probe, Expected]:
-    """Return the probe of symmetric.cu, whose points end inside their third tile, and its result."""
-    rng, tokens, dim = np.random.default_rng(0), 2 * variant.block_keys + 7, variant.head_dim
-    attention = _like(attention, dim, has_one_factor=False)
-    x = (_spread(attention.score, dim) * rng.standard_normal((1, 1, tokens, dim))).astype(variant.element)
-    v = rng.standard_normal((1, 1, tokens, variant.value_dim)).astype(variant.element)
-    probe = Probe(x, x, v, None, attention, ((Range(0, tokens), Full()),), None)
-    return probe, _expected(probe)
 
 
 def _like(attention: Attention, head_dim: int, *, has_one_factor: bool) -> Attention:

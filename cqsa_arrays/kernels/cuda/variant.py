@@ -11,8 +11,6 @@ from .call import ELEMENT_KINDS
 # The kernel for any problem, the one with a row for each thread, those for few rows, and the second launch where keys
 # are divided.
 FORWARD, ROWS, FEW, FEW_PLAIN, MERGE = "forward.cu", "rows.cu", "few.cu", "few_plain.cu", "merge.cu"
-# The kernel for points that are their own keys.
-SYMMETRIC_SOURCE = "symmetric.cu"
 # The macro of a kernel for distances with the same bandwidth for all coordinates.
 ONE_FACTOR = "ONE_FACTOR=1"
 # Vectors are padded with zeros, in shared memory, to the next of these lengths.
@@ -35,7 +33,6 @@ _METHODS = {
     "split_wide.cu": "products on tensor cores by pairs of TF32",
     "double.cu": "products on tensor cores where they have float64",
     ROWS: "a row for each thread",
-    SYMMETRIC_SOURCE: "one weight serves both directions",
     FEW: "few rows against many keys",
     FEW_PLAIN: "few rows against many keys, by plain arithmetic",
     MERGE: "merges parts of the keys",

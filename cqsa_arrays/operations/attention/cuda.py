@@ -11,7 +11,6 @@ from ...kernels.cuda.call import Finish
 from ...planner import Problem
 from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
-from ...planner.symmetry import device_variant
 from ...scoring.block_statistics import BlockStatistics
 from .workspace import partial_buffer
 
@@ -28,7 +27,6 @@ class DeviceAttention(QueuedKernel):
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
         self._kernel = checked_kernel(problem, sizes, slots_of)
-        self.is_serial = device_variant(problem, sizes) is not None
 
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
         rows, statistics = part.rows, None if state is None else BlockStatistics(**state.fields)

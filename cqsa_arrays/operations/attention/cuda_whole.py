@@ -16,8 +16,6 @@ from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.parts import kept_scores, part_keys, value_slice
 from ...kernels.cuda.score import layout_of
-from ...kernels.cuda.symmetric import Schedule, symmetric_numbers
-from ...kernels.cuda.variant import Variant
 from ...planner.groups import COLUMNS, ROWS, Group, Groups
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
@@ -29,9 +27,7 @@ from ...storage.inputs import Inputs
 class DeviceWhole:
     """The ``WholeKernel`` of attention on a GPU: the launches that the executor would make."""
 
-    def __init__(
-        self, inputs: Inputs, attention: Attention, *, keeps_state: bool, symmetric: Variant | None = None
-    ) -> None:
+    def __init__(self, inputs: Inputs, attention: Attention, *, keeps_state: bool) -> None:
         (batch, heads, rows, self.head_dim), (_, key_heads, keys, _) = inputs.q.shape, inputs.k.shape
         self.attention, self.value_dim = attention, inputs.v.shape[3] if "v" in inputs.named else 0
         self.bias_dtype, mask = None if inputs.bias is None else dtype_name(inputs.bias.dtype), attention.mask
@@ -54,8 +50,6 @@ class DeviceWhole:
         self._real, itemsize = ("f8", 8) if dtype == "float64" else ("f4", 4)
         self._scores = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
         numbers = 2 * (self._partial + self._scores) + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
-        self._symmetric, self._sums = symmetric, symmetric_numbers(symmetric, batch * heads, rows) if symmetric else 0
-        numbers += self._sums
         self.size_bytes = numbers * itemsize + BOUND_SLOTS * self._bounds * aligned(16 * rows) + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
@@ -68,7 +62,6 @@ class DeviceWhole:
         elif lse is not None:
             out = lse[..., None]  # gets no element
         problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
-        sums: Any = cupy.empty(self._sums, self._real) if self._sums else None
         # Launches of one stream follow each other, so they share one slot of each kind.
         kernel = CudaKernel(
             self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
@@ -77,7 +70,6 @@ class DeviceWhole:
             numbers=[cupy.empty((1, self._numbers), self._real)] if self._numbers else (),
             partial=[cupy.empty(self._partial, self._real)] if self._partial else (),
             scores=[cupy.empty(self._scores, self._real)] if self._scores else (),
-            variant=self._symmetric, schedule=Schedule(self._symmetric, sums.data.ptr) if self._symmetric else None,
         )  # fmt: skip
         v = inputs["v"] if "v" in inputs else k[..., :0]
         arrays = q, k, v, inputs.get("bias"), inputs.get("mask1"), out, lse, *state

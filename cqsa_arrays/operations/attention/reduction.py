@@ -17,7 +17,7 @@ from ...planner.kernel import NUMBA, VECTOR, HostKernel, Slots
 from ...planner.reduction import Compiled, Input, OnGpu, Reduction, Scored, StateOutputs, Verified, visible_pairs
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
-from ...planner.symmetry import SYMMETRIC, device_variant, gaining_variant, gains_by_symmetry, is_symmetric, q_is_k
+from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k
 from ...planner.whole import Stateless, WholeKernel, overhead_bytes
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -27,7 +27,6 @@ from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import NORMALIZER, WEIGHTS, Relevance
-from ...storage.dtypes import dtype_name
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.forks import preload
@@ -132,14 +131,12 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
             return None
         if self.needs_pairs and not _shows_pairs(mask, q.shape, inputs.k.shape[2]):
             return None
-        value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
-        mirrors = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)
         if gpu:
-            mirrors &= inputs.bias is None and SYMMETRIC in self.cpu_kernels
-            symmetric = gaining_variant(attention, dtype_name(q.dtype), q.shape, value_dim) if mirrors else None
             kernel = preload(f"{__package__}.cuda_whole").DeviceWhole
-            return kernel(inputs, attention, keeps_state="out" not in self.returns, symmetric=symmetric)
-        if mirrors or max(q.shape[3], value_dim) > MAX_DIM:  # the CPU needs a plan for either
+            return kernel(inputs, attention, keeps_state="out" not in self.returns)
+        value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
+        is_symmetric = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)  # that needs a plan
+        if is_symmetric or max(q.shape[3], value_dim) > MAX_DIM:
             return None
         size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
         return preload(_CPU).HostWhole(attention, threads, self.needs_panels, size_bytes)
@@ -147,8 +144,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim
         rows = sizes.rows_per_key_head
-        usual = variant_for(*shape, gpu.capability, problem.attention, pairs=problem.bias_dtype, rows=rows)
-        return device_variant(problem, sizes) or usual
+        return variant_for(*shape, gpu.capability, problem.attention, pairs=problem.bias_dtype, rows=rows)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         from .cuda import DeviceAttention

@@ -5,12 +5,10 @@ from __future__ import annotations
 from ...kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
 from ...kernels.cuda.parts import value_slice
 from ...kernels.cuda.score import layout_of
-from ...kernels.cuda.symmetric import symmetric_numbers
 from ...kernels.selection import DEVICE_TILE_ROWS
 from ...planner import Problem
 from ...planner.buffers import keys_of_block, mask_tile_bytes, scores_of_launch
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
-from ...planner.symmetry import device_variant
 
 
 def device_workspace(problem: Problem, r: Residency) -> tuple[Buffer, ...]:
@@ -21,16 +19,12 @@ def device_workspace(problem: Problem, r: Residency) -> tuple[Buffer, ...]:
     tile = mask_tile_bytes(problem, r, DEVICE_TILE_ROWS)  # only one: a kernel waits for its last launch
     numbers = layout_of(problem.attention, r.query_heads, problem.head_dim).ends[-1]  # such as slopes and tables
     scores = scores_of_launch(problem, r)  # which the slices of long values share
-    sums = (
-        symmetric_numbers(variant, r.query_heads, problem.key_tokens) if (variant := device_variant(problem, r)) else 0
-    )
     return (
         Buffer("bounds", "bounds of the rows", MEMORY, (BOUND_SLOTS * layers, 2, rows), "int64"),
         Buffer("mask tiles", "mask tiles", MEMORY, (1 if tile else 0, 1, tile), "bool"),
         Buffer("numbers", "numbers of the scores", MEMORY, (BOUND_SLOTS if numbers else 0, 1, numbers), dtype),
         partial_buffer(problem, r),
         Buffer("kept scores", "kept scores", MEMORY, (2 if scores else 0, scores), dtype),
-        Buffer("symmetric sums", "symmetric sums", MEMORY, (1 if sums else 0, sums), dtype),
     )
 
 

@@ -30,7 +30,6 @@ class DeviceSource(MemorySource):
             remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
             raise ArgumentError(label, found, "contiguous vectors", remedy)
         self.description = f"{label}, on cuda:{self.device_index}"
-        self.content_key = self.array.data.ptr, self.array.strides, self.shape, self.dtype, self.device_index
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box on the host if the elements are converted. Otherwise nothing is read."""
