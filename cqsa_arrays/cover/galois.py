@@ -81,13 +81,21 @@ def primitive_matrix(p: int, n: int) -> Matrix:
     [[0.0, 0.0, 1.0], [1.0, 0.0, 1.0], [0.0, 1.0, 0.0]]
     """
     order = p**n - 1
-    primes, identity = prime_factors(order), np.eye(n)
+    primes = prime_factors(order)
     # Below p the polynomial is the binomial x**n - a0: no generator for n > 1, since x**n is then in GF(p).
     for number in count(p if n > 1 else 1):
-        matrix = np.eye(n, k=-1)
-        matrix[:, -1] = [number // p**i % p for i in range(n)]
-        if number % p == 0 or not np.array_equal(power(matrix, order, p), identity):  # the first: x divides f
-            continue
-        if not any(np.array_equal(power(matrix, order // prime, p), identity) for prime in primes):
-            return matrix
+        if number % p:  # else f is divisible by x
+            matrix = np.eye(n, k=-1)
+            matrix[:, -1] = [number // p**i % p for i in range(n)]
+            if _has_order(matrix, order, primes, p):
+                return matrix
     raise AssertionError("every finite field has a generator")
+
+
+def _has_order(matrix: Matrix, order: int, primes: list[int], p: int) -> bool:
+    """Whether ``order``, whose distinct primes are ``primes``, is the multiplicative order of ``matrix`` modulo p."""
+
+    def is_one(exponent: int) -> bool:
+        return bool((power(matrix, exponent, p) == np.eye(len(matrix))).all())
+
+    return is_one(order) and not any(is_one(order // prime) for prime in primes)

@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import islice, repeat
+from functools import partial
+from itertools import islice
 from queue import SimpleQueue
 
 import numpy as np
@@ -83,7 +84,7 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
                 with closing(files.pop(lane)) as own:
                     _merge_lane(plan, total, own)
         if total is not None:
-            merge_lanes(plan, lambda *chunk: repeat(None, _read_state(total, *chunk)), results)
+            merge_lanes(plan, partial(_states_of_file, total), results)
     elapsed_s, read = time.perf_counter() - start, inputs.bytes_read - before
     return replace(summed, elapsed_s=elapsed_s, flops=plan.problem.flops, input_read_bytes=read)
 
@@ -148,6 +149,12 @@ def _read_state(file: StateFile, group: Group, chunk: Range, flat: np.ndarray) -
     if has_state := bool(file.rows_of(chunk)):
         file.read(chunk, flat)
     return has_state
+
+
+def _states_of_file(file: StateFile, group: Group, chunk: Range, flat: np.ndarray) -> Iterator[None]:
+    """The ``StatesOf`` a single file."""
+    if _read_state(file, group, chunk, flat):
+        yield
 
 
 def _chunks(plan: Plan, part: int | None = None) -> Iterator[tuple[Group, Range, State, np.ndarray]]:

@@ -46,7 +46,7 @@ class Launcher:
         starts = np.maximum(stops - self.chunk, entry.starts[entry.starts.searchsorted(stops, "right") - 1])
         runs[:, 2], runs[:, 4] = starts - rows.start * self.chunk, np.arange(len(rows))
         runs[:, 3] = np.minimum(stops, entry.starts[-1]) - starts
-        self.launch_runs(runs, decays, None, k, v, sums, None)
+        self._launch_runs(runs, decays, decays.size, None, k, v, sums, None)
 
     def prefix_sums(
         self, entry: Segments, decays: np.ndarray, rows: Range, columns: Range, sums: Any, prefixes: Any, *, adds: bool
@@ -62,9 +62,13 @@ class Launcher:
         )  # fmt: skip
         _start(variant, -(-batch * heads * width // variant.threads), packed)
 
-    def launch_runs(self, runs: np.ndarray, decays: np.ndarray, q: Any, k: Any, v: Any, sums: Any, out: Any) -> None:
-        """Write the rows of ``out`` that are in ``runs``, from prefix ``sums``. Without ``q``, write the ``sums``."""
-        heads = decays.size if q is None else q.shape[1]
+    def outputs(self, runs: np.ndarray, decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any) -> None:
+        """Write the rows of ``out`` that are in ``runs``, a result of ``runs_of``."""
+        self._launch_runs(runs, decays, q.shape[1], q, k, v, prefixes, out)
+
+    def _launch_runs(
+        self, runs: np.ndarray, decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
+    ) -> None:
         (batch, key_heads, _, dim), value_dim, variant = k.shape, v.shape[3], self.variant
         slices, rows = -(-value_dim // variant.value_dim), 0 if out is None else out.shape[2]
         weights = 0 if self.weights is None else self.weights.data.ptr, heads * rows * slices, rows * slices, slices
@@ -150,4 +154,4 @@ class DevicePass(QueuedKernel):
         at = batch.within(part.group.batch)
         for own, block in zip(runs, part.columns, strict=True):
             prefixes = block["prefixes"][at] if "prefixes" in block.arrays else None
-            self._launcher.launch_runs(own, decays, part.rows["q"][at], block["k"][at], block["v"][at], prefixes, out)
+            self._launcher.outputs(own, decays, part.rows["q"][at], block["k"][at], block["v"][at], prefixes, out)

@@ -48,7 +48,7 @@ def _mismatch(variant: ChunksVariant, real: str, dim: int, value_dim: int) -> st
     launcher.chunk_sums(entry, DECAYS, chunks, given[1], given[2], sums)
     launcher.prefix_sums(entry, DECAYS, chunks, chunks, sums, prefixes, adds=False)
     runs = runs_of(entry, CHUNK, 0, rows, Range(0, KEYS))
-    launcher.launch_runs(runs, DECAYS, given[0], given[1], given[2], prefixes, result)
+    launcher.outputs(runs, DECAYS, given[0], given[1], given[2], prefixes, result)
 
     feature, distances = FEATURE_MAPS[variant.feature_map], np.subtract.outer(np.arange(QUERIES), np.arange(KEYS))
     pairs = feature(q.astype("f8")) @ feature(k.astype("f8")).swapaxes(2, 3)
