@@ -24,7 +24,7 @@ class PeakMemory:
         """Return the peak resident memory since creation, minus that at creation; None if it cannot be measured."""
         if self._before is None or (peak := _status_bytes("VmHWM")) is None:
             return None
-        return peak - self._before
+        return max(0, peak - self._before)  # Linux counts resident pages only roughly
 
 
 def _status_bytes(field: str) -> int | None:

@@ -74,10 +74,11 @@ def _draw_memory(axes: Axes, report: MemoryReport) -> None:
         sizes = {**sizes, "planned": report.planned_bytes}
     found = {name: size for name, size in sizes.items() if size is not None}
     texts = [format_bytes(size) for size in found.values()]
-    values = tuple(size / 2**20 for size in found.values())
+    left = min(1.0, *(size / 2**21 for size in found.values() if size))
+    values = tuple(max(left, size / 2**20) for size in found.values())  # a run in reused memory measures 0 bytes
     _draw_bars(axes, tuple(found), values, (SECOND, FAINT, ACCENT), texts)
     axes.set_xscale("log")
-    axes.set_xlim(min(1.0, min(values) / 2), max(values) * 12)
+    axes.set_xlim(left, max(values) * 12)
     axes.set_xlabel("memory (MiB, logarithmic)", color=INK)
 
 

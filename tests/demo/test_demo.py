@@ -154,6 +154,21 @@ def test_peak_ignores_what_was_before():
     assert size <= in_fresh_process(_peak_after_a_larger_one, size) + (1 << 20) < size + (8 << 20)
 
 
+@pytest.mark.parametrize("increase_bytes", [0, -4096])
+def test_a_run_in_memory_that_was_resident_is_reported_and_drawn(increase_bytes, tmp_path, monkeypatch):
+    """The heap of an older process has room for the run, and Linux counts resident pages only roughly."""
+    pytest.importorskip("matplotlib")
+    (tmp_path / "clear_refs").touch()
+    monkeypatch.setattr("cqsa_arrays.demo.peak._CLEAR", tmp_path / "clear_refs")
+    monkeypatch.setattr(
+        "cqsa_arrays.demo.peak._status_bytes", {"VmRSS": 1 << 28, "VmHWM": (1 << 28) + increase_bytes}.get
+    )
+    report = run_demo(tmp_path, samples=500)
+    assert report.memory.peak_bytes == 0
+    assert "0 B measured" in str(report)
+    assert report.plot == str(tmp_path / "cqsa_demo.png")
+
+
 def test_report_reads_and_is_json(demo):
     report = demo[1]
     text, fields = str(report), json.loads(report.to_json())
