@@ -111,9 +111,15 @@ def definitions():
 
 def exports():
     for found in walk_packages(cqsa.__path__, "cqsa_arrays."):
+        if found.name.endswith("__main__"):
+            continue
         with suppress(ImportError):  # of an optional package
-            module = found.name.endswith("__main__") or import_module(found.name)
-            yield from (f"{found.name}:{name}" for name in getattr(module, "__all__", ()))
+            module = import_module(found.name)
+            if not found.ispkg and "__all__" not in vars(module):  # compat lists all globals of such a module
+                continue
+            for name in getattr(module, "__all__", ()):
+                if not inspect.ismodule(getattr(module, name)):  # a submodule is listed only once it is imported
+                    yield f"{found.name}:{name}"
 
 
 def smallest_budget(plan):
@@ -172,6 +178,7 @@ def main(commit):
             with TemporaryDirectory() as folder, chdir(folder):
                 store_job(options)
                 archive.add(".", name)
+                archive.inodes.clear()  # or files of the next folder become links to these
 
 
 if __name__ == "__main__":

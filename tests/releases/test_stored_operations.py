@@ -15,7 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-ARCHIVE = "68f75de-operations"
+pytestmark = pytest.mark.parametrize("release", ["68f75de", "e334379"])
 
 
 def assert_finished(suffix):
@@ -27,15 +27,15 @@ def assert_finished(suffix):
     assert not [name for name in os.listdir() if name.endswith((".job", ".part", ".passes"))]
 
 
-def test_every_operation_is_stored():
-    released = json.loads((Path(__file__).parent / "stored" / "68f75de.json").read_text())
+def test_every_operation_is_stored(release):
+    released = json.loads((Path(__file__).parent / "stored" / f"{release}.json").read_text())
     operations = {name.removesuffix(".plan") for name in released if name.endswith(".plan") and name[0].islower()}
     assert {CALLS[name][0] for name, *_ in JOBS.values()} == operations | {"attention"}
 
 
 @pytest.mark.parametrize("job", [job for job in JOBS if job != "map_rows"])  # whose function is not stored
-def test_resume_and_verify(unpack, capsys, job):
-    unpack(ARCHIVE, job)
+def test_resume_and_verify(unpack, capsys, release, job):
+    unpack(f"{release}-operations", job)
     suffix = JOBS[job][1]
     assert cqsa.verify(f"finished{suffix}", rows=8).passed
     status = cqsa.status(out := f"out{suffix}")
@@ -50,12 +50,12 @@ def test_resume_and_verify(unpack, capsys, job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", [job for job in JOBS if job in CALLS])
-def test_the_released_call_continues_its_job_and_fits_its_smallest_budget(unpack, job):
+def test_the_released_call_continues_its_job_and_fits_its_smallest_budget(unpack, release, job):
     if this_instruction_set() != "avx2":
         pytest.skip("a repeated call does not move a job to another instruction set")
     if job == "map_rows" and sys.version_info[:2] != (3, 11):
         pytest.skip("the job knows its function by the bytecode of Python 3.11")
-    unpack(ARCHIVE, job)
+    unpack(f"{release}-operations", job)
     settings = {"memory": json.loads(Path("memory.json").read_text()), "options": options_of(job)}
     assert call(job, plan=True, out="new.h5", **settings)
     call(job, out="out.h5", **settings)

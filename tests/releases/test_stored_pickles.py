@@ -52,9 +52,10 @@ def test_arrays_in_files(release, tmp_path, monkeypatch):
     np.testing.assert_allclose(cqsa.attention(array, X, X, device="cpu"), attend("causal", False), atol=1e-13)
 
 
-def test_plans():
+@pytest.mark.parametrize("release", ["68f75de", "e334379"])
+def test_plans(release):
     """If this fails after a change of fields, see ``compat.pickles.defaults_for_new_fields``."""
-    values = values_of("68f75de")
+    values = values_of(release)
     assert "on cpu, 2 threads" in str(values["plan"])
     assert values["plan"].problem.attention.mask == cqsa.causal()
     for plan in (values["plan"], *values["plans"]):

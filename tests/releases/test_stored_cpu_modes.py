@@ -1,0 +1,45 @@
+"""Jobs of a release that skip pairs, are symmetric or use the Numba kernel continue in the same mode."""
+
+import json
+import os
+
+import h5py
+import numpy as np
+import pytest
+from store_cpu_modes import JOBS
+from support.command_line import run_command
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+
+ARCHIVE = "e334379-cpu-modes"
+
+
+def mode_of(file):
+    plan = json.loads(file.attrs["plan"])
+    if "skipped" in plan:
+        return plan["skipped"]["method"]
+    return plan["arithmetic"]
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_resume_and_verify(unpack, capsys, name):
+    unpack(ARCHIVE, name)
+    assert cqsa.verify("finished.h5", rows=8).passed
+    status = cqsa.status("out.h5")
+    assert 0 < status.done_pairs < status.pairs
+
+    moves = this_instruction_set() != "avx2"
+    device = ["--device", "cpu"] if moves else []
+    outcome = run_command(capsys, "resume", "out.h5", "--quiet", "--json", *device)
+    assert outcome.code == 0, outcome.err
+    if JOBS[name].is_one_pass:  # the status of several passes weighs each by all its pairs, also the skipped ones
+        assert json.loads(outcome.out)["computed_pairs"] == status.pairs - status.done_pairs
+    assert sorted(os.listdir()) == ["finished.h5", "out.h5", "x.h5"]
+
+    has_same_bits = not moves and JOBS[name].mode != "numba"  # Numba's bits follow its version
+    tolerance = 0 if has_same_bits else 1e-4
+    with h5py.File("out.h5") as resumed, h5py.File("finished.h5") as expected:
+        assert JOBS[name].mode in mode_of(resumed)
+        for array in expected:
+            np.testing.assert_allclose(resumed[array], expected[array], rtol=tolerance, atol=tolerance)
