@@ -9,6 +9,7 @@ from functools import partial
 
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
+from ..kernels.plain.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Compiled, StateOutputs
@@ -75,7 +76,7 @@ def _with_threads(
 def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     """Return ``plan`` with the name of the kernel that computes it on ``gpu``, or on the CPU."""
     if Compiled.of(plan.problem.reduction).uses_numba:
-        return replace(plan, kernel="plain Numba loops in float64", arithmetic=NUMBA)
+        return replace(plan, kernel="plain Numba loops in float64", arithmetic=f"{NUMBA} {numba_target()}")
     if gpu is None and is_symmetric(plan.problem, plan.chosen.residency):
         kernel_name = "symmetric: one weight serves both directions"
         return replace(plan, kernel=kernel_name, arithmetic=f"{this_instruction_set()} {SYMMETRIC}")

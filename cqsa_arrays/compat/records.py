@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..planner.assignment import CYCLIC
+from ..planner.kernel import NUMBA
 from ..storage.inputs import MASKS
 
 
@@ -18,6 +19,11 @@ def ignored_encodings(version: str) -> bool:
 def implied_fields(job_format: int) -> dict[str, Any]:
     """The fields of a job's record that ``job_format`` did not store."""
     return {"deal": CYCLIC, "cpu_lanes": 0, "cpu_arithmetic": ""} if job_format < 4 else {}
+
+
+def is_unbound(arithmetic: str) -> bool:
+    """Whether a job has the Numba kernel, but no record of its processor, as those of 0.3.0."""
+    return arithmetic == NUMBA
 
 
 def successor_of(arithmetic: str) -> str:

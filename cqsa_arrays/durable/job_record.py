@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from ..compat.records import implied_fields, successor_of, upgraded
+from ..compat.records import implied_fields, is_unbound, successor_of, upgraded
 from ..planner import DISK, HOST, MAX_LANES, MEMORY, Plan
 from ..planner.assignment import BALANCED, CYCLIC
 from ..storage import Locking
@@ -77,7 +77,8 @@ class JobRecord:
         """The lanes for workers with the device and arithmetic of ``plan``: equal GPUs give the same bits."""
         others = self.lanes - self.cpu_lanes
         is_same = self.arithmetic == plan.arithmetic
-        if self.device != "cpu" and self.is_of_another_release:  # it may have had another kernel for these shapes
+        may_change_kernel = self.device != "cpu" and self.is_of_another_release  # it may have had another one
+        if may_change_kernel or is_unbound(self.arithmetic):
             is_same = self.arithmetic.split()[:1] == plan.arithmetic.split()[:1]
         if self.device.partition(":")[0] == plan.device.partition(":")[0] and is_same:
             return range(others)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..compat import format1
+from ..compat.records import is_unbound
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.zarr import output as zarr_output
@@ -148,6 +149,8 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
         if not write_record_once(paths.moved(job.moves), job.to_dict()):
             raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
         sync_directory(paths.directory)
+    if is_unbound(job.arithmetic):
+        logger.warning("this job has not recorded its processor: on another model, the last bits may differ")
     # Outputs of format 1 name their inputs by absolute paths and times.
     is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})

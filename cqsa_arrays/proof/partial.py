@@ -244,7 +244,7 @@ class _Check:
             reference = reference_rows(
                 inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
                 only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
-                loops=self.saved.fact.arithmetic != NUMBA,
+                loops=NUMBA not in self.saved.fact.arithmetic.split(),
             )  # fmt: skip
         if SYMMETRIC in self.saved.fact.arithmetic and not place.finished:
             out, lse = _without_flushing(out, lse, reference, sum(map(len, place.keys)))

@@ -194,7 +194,8 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     with suppress(KeyError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
         plan = {**json.loads(str(attributes["plan"]))}
         dtype = SUPPORTED[plan["problem"][reduction.inputs[0].name]["dtype"]]
-    device, by_numba = str(plan.get("device", "")), plan.get("arithmetic") == NUMBA
+    device = str(plan.get("device", ""))
+    by_numba = NUMBA in str(plan.get("arithmetic", "")).split()
     return StoredCall(path, reduction, attention, known, stored, device, by_numba, dtype, locking)
 
 

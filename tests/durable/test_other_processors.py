@@ -8,6 +8,7 @@ import subprocess
 import sys
 from functools import partial
 
+import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
@@ -15,6 +16,7 @@ from cqsa_arrays import Options
 from cqsa_arrays.kernels.cpu.code import host_tile
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.storage import InputSpec, make_inputs
+from cqsa_arrays.system import llvm_target
 
 OPTIONS = Options(chunks=3, durable=True, max_time_s=1e-6)
 
@@ -54,3 +56,41 @@ def test_a_job_moves_to_another_instruction_set_only_when_asked(here, monkeypatc
         cqsa.resume("out.h5", device="cpu", max_time=1e-6)
     cqsa.resume("out.h5")  # it is one of this processor now
     assert cqsa.verify("out.h5", rows=64).passed
+
+
+def use_another_instruction_set(patch) -> None:
+    patch.setattr("cqsa_arrays.kernels.plain.processor.this_instruction_set", lambda: "other")
+
+
+def use_another_model(patch) -> None:
+    other = llvm_target.target()._replace(processor="other")
+    patch.setattr(llvm_target, "target", lambda: other)
+
+
+def use_another_llvm(patch) -> None:
+    patch.setattr("llvmlite.__version__", "0.1")
+
+
+def use_another_exp(patch) -> None:
+    exp = np.exp
+    patch.setattr(np, "exp", lambda x: np.nextafter(exp(x), 0))
+
+
+@pytest.mark.parametrize("change", [use_another_instruction_set, use_another_model, use_another_llvm, use_another_exp])
+def test_a_numba_job_is_bound_to_what_decides_its_bits(here, monkeypatch, change) -> None:
+    make_inputs("qkv.h5", InputSpec(tokens=200, heads=1, head_dim=8, seed=1))
+    options = Options(chunks=3, durable=True, max_time_s=1e-6, kernel="numba")
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention("qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v", out="out.h5", options=options)
+
+    with monkeypatch.context() as patch:
+        change(patch)
+        with pytest.raises(cqsa.ArgumentError, match=r"expected cpu with numba \S+, as in the unfinished job"):
+            cqsa.resume("out.h5")
+        with pytest.raises(cqsa.JobStopped):
+            cqsa.resume("out.h5", device="cpu", max_time=1e-6)
+
+    with pytest.raises(cqsa.ArgumentError, match="To move the job"):  # it now belongs to the other processor
+        cqsa.resume("out.h5")
+    cqsa.resume("out.h5", device="cpu")
+    assert cqsa.verify("out.h5", rows=16).passed

@@ -87,7 +87,7 @@ def break_kernel(monkeypatch):
 
 def stored_kernel(path):
     with h5py.File(path) as file:
-        return json.loads(file.attrs["plan"])["arithmetic"]
+        return json.loads(file.attrs["plan"])["arithmetic"].split()[0]
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -29,10 +29,11 @@ def test_resume_and_verify(unpack, capsys, name):
     status = cqsa.status("out.h5")
     assert 0 < status.done_pairs < status.pairs
 
-    moves = this_instruction_set() != "avx2"
+    moves = this_instruction_set() != "avx2" and JOBS[name].mode != "numba"
     device = ["--device", "cpu"] if moves else []
     outcome = run_command(capsys, "resume", "out.h5", "--quiet", "--json", *device)
     assert outcome.code == 0, outcome.err
+    assert ("has not recorded its processor" in outcome.err) == (JOBS[name].mode == "numba")
     if JOBS[name].is_one_pass:  # the status of several passes weighs each by all its pairs, also the skipped ones
         assert json.loads(outcome.out)["computed_pairs"] == status.pairs - status.done_pairs
     assert sorted(os.listdir()) == ["finished.h5", "out.h5", "x.h5"]
