@@ -19,7 +19,7 @@ from .stored_array import Output
 
 # The format of the unfinished file, by the extension of an output. All others are HDF5.
 FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
-_NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS)
+_NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM)  # the last from a sandbox
 _HDF5 = "cqsa_arrays.storage.h5.create"
 
 

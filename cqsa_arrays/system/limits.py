@@ -43,7 +43,10 @@ def _limited_bytes(process: Path, mounts: Path) -> int:
 
 def processors() -> int:
     """Processors that this process may use: those it is allowed, or the quota of its container, rounded up."""
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    try:
+        allowed = len(os.sched_getaffinity(0))
+    except (AttributeError, OSError):  # another system, or a sandbox
+        allowed = os.cpu_count() or 1
     return min(allowed, _quota(PROCESS, MOUNTS) or allowed)
 
 

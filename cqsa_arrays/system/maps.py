@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import mmap
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -27,9 +28,18 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     """
     count = int(math.prod(shape) if isinstance(shape, (tuple, list)) else shape)
     pages = _anonymous_map(max(1, count * np.dtype(dtype).itemsize), "memory", mmap.MAP_PRIVATE)
-    if hasattr(mmap, "MADV_HUGEPAGE"):  # one page fault per 2 MiB instead of 512
-        pages.madvise(mmap.MADV_HUGEPAGE)
+    advise(pages, "MADV_HUGEPAGE", 0, len(pages))  # one page fault per 2 MiB instead of 512
     return np.frombuffer(pages, dtype, count).reshape(shape)
+
+
+def advise(pages: mmap.mmap, advice: str, start: int, size_bytes: int) -> None:
+    """Give the system ``advice``, such as "MADV_WILLNEED", about some bytes of a map, if it takes any.
+
+    A kernel may be built without huge pages, a sandbox may forbid the call, and locked pages cannot be released.
+    """
+    if hasattr(mmap, advice):
+        with suppress(OSError):
+            pages.madvise(getattr(mmap, advice), start, size_bytes)
 
 
 def heap_bytes(count: int) -> np.ndarray:

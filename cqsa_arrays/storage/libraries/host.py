@@ -10,6 +10,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.lazy import lazy_attribute
+from ...system.maps import advise
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout
 from ..source import MemorySource, PlainRuns, TokenSource
@@ -100,13 +101,13 @@ class MemmapSource(TokenSource):
             copy_elements(out[where], elements)
             if self._is_shared:  # the page cache keeps the contents, including changes made through the map
                 pages = self._pages_of(elements, WINDOW_BYTES)
-                self._map.madvise(mmap.MADV_DONTNEED, pages.start, len(pages))
+                advise(self._map, "MADV_DONTNEED", pages.start, len(pages))
             self.bytes_read += elements.nbytes
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         for _, elements in self._slices(batch, heads, tokens):
             for pages in self._pages_of(elements, mmap.PAGESIZE).split(ADVICE_BYTES):
-                self._map.madvise(mmap.MADV_WILLNEED, pages.start, len(pages))
+                advise(self._map, "MADV_WILLNEED", pages.start, len(pages))
             yield
 
     def overlaps(self, array: np.ndarray) -> bool:
