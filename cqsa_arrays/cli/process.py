@@ -11,7 +11,9 @@ import threading
 from contextlib import suppress
 from types import FrameType
 
-# Reasons to stop a job. They are printed, and decide the exit code. A second signal ends it at once.
+from ..system.errors import JobStopped
+
+# Reasons to stop a job. They are printed, and decide the exit code. A second Ctrl-C ends it at once.
 INTERRUPTED_BY, TERMINATED_BY = "interrupted", "terminated"
 REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, signal.SIGTERM: TERMINATED_BY, signal.SIGHUP: TERMINATED_BY}
 # ulimit -d counts the whole stack that a thread reserves, by default 8 MiB. Our threads use 0.1 MiB of it.
@@ -26,7 +28,7 @@ class Termination:
     """Makes SIGTERM and SIGHUP raise SystemExit with ``code``, so that unfinished files are removed.
 
     A library may swallow the exception, in a callback or while it is imported. ``reason`` stays set, so that a job can
-    check it before it starts.
+    check it before it starts. A signal that arrives while the command is already ending does not interrupt that.
     """
 
     def __init__(self, code: int) -> None:
@@ -38,7 +40,18 @@ class Termination:
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         self.reason = REASONS[number]
-        raise SystemExit(self._code)
+        if not _is_ending():
+            raise SystemExit(self._code)
+
+
+def _is_ending() -> bool:
+    """Whether this thread is cleaning up after an earlier signal, or reporting that its job has stopped."""
+    error = sys.exception()
+    while error is not None:
+        if isinstance(error, (SystemExit, JobStopped)):
+            return True
+        error = error.__context__
+    return False
 
 
 def limit_reservations() -> None:

@@ -59,14 +59,20 @@ class TaskArray:
 
 _BODY = """\
 # Each task takes lanes of the job until none is free. Shortly before the time limit it commits and is queued again.
-trap 'again=yes; [ -z "$worker" ] || [ -n "$told" ] || kill -TERM $worker; told=yes' USR1
-# SLURM sends TERM to the worker too, and kills it once this script ends. A second TERM would cut its commit short.
-trap 'told=yes' TERM
+# SLURM may signal this script alone, so the script tells the worker. The worker ignores repeated signals.
+stop_worker() {{
+  stopping=yes
+  if [ -n "$worker" ]; then kill -TERM $worker 2>/dev/null; fi
+}}
+worker= stopping= again=
+trap 'again=yes; stop_worker' USR1
+trap stop_worker TERM
 cqsa resume {out} --quiet &
 worker=$!
-[ -z "$told" ] || kill -TERM $worker  # the signal came before the worker
+if [ -n "$stopping" ]; then stop_worker; fi  # the signal came before the worker
+# SLURM kills the worker once this script ends.
 wait $worker; code=$?
-while kill -0 $worker 2>/dev/null; do wait $worker; code=$?; done  # the signal has ended the first wait
+while kill -0 $worker 2>/dev/null; do wait $worker; code=$?; done  # each signal ends a wait
 if [ -n "$again" ] && [ $code -ne 0 ]; then
   scontrol requeue "${{SLURM_ARRAY_JOB_ID}}_${{SLURM_ARRAY_TASK_ID}}"
 fi

@@ -48,7 +48,10 @@ class Stop:
 
 @contextmanager
 def stopped_by(signals: Mapping[int, str], stop: Stop) -> Iterator[None]:
-    """Let the first of ``signals`` ask ``stop`` to stop, with its reason; then restore the previous handlers.
+    """Let each of ``signals`` ask ``stop`` to stop, with its reason. Restore the previous handlers at the end.
+
+    After the first signal, Ctrl-C does what it did before, so that a user can end the run at once. The others may be
+    repeated: a scheduler and a batch script can both send one, and the last commit must not be cut short.
 
     Ignored signals stay ignored. Does nothing outside the main thread, where Python does not allow signal handlers.
     """
@@ -57,11 +60,8 @@ def stopped_by(signals: Mapping[int, str], stop: Stop) -> Iterator[None]:
 
     def ask(number: int, frame: FrameType | None) -> None:
         stop.ask(signals[number])
-        restore()
-
-    def restore() -> None:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        if signal.SIGINT in before:
+            signal.signal(signal.SIGINT, before[signal.SIGINT])
 
     for number, handler in before.items():
         if handler is not signal.SIG_IGN:
@@ -69,4 +69,5 @@ def stopped_by(signals: Mapping[int, str], stop: Stop) -> Iterator[None]:
     try:
         yield
     finally:
-        restore()
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -104,13 +104,20 @@ def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, p
     assert (task.returncode == 0, task.stdout) == (succeeds, printed), task.stderr
 
 
-def test_after_sigterm_a_task_waits_for_its_worker_and_sends_no_second_signal(stub) -> None:
-    waiting = "until grep -q '^State:.S' /proc/$PPID/status; do :; done"  # else the signal may precede the worker
-    stub("cqsa", f"trap 'echo signal' TERM; {waiting}; kill -TERM 0; sleep 0.5; echo committed; exit 143")
+@pytest.mark.parametrize(
+    "signalling",
+    ["kill -TERM $PPID", "kill -TERM $PPID; kill -TERM $PPID", "kill -TERM 0"],
+    ids=["to the script, as with proctrack/cgroup", "twice", "to all, as with proctrack/linuxproc"],
+)
+def test_after_sigterm_a_task_tells_its_worker_and_waits_for_it(stub, signalling) -> None:
+    waiting = "n=0; while [ -z $stop ] && [ $n -lt 400 ]; do sleep 0.05; n=$((n + 1)); done"
+    ending = 'sleep 0.2; echo "stopped: $stop"; exit 143'
+    stub("cqsa", f"trap 'stop=yes' TERM; {signalling}; {waiting}; {ending}")
+    stub("scontrol", 'echo "$@"')
     script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
     with open("log", "w") as log:  # a pipe would wait for the worker itself
         task = subprocess.run(["bash", script], stdout=log, start_new_session=True, check=False)
-    assert (task.returncode, Path("log").read_text()) == (143, "signal\ncommitted\n")
+    assert (task.returncode, Path("log").read_text()) == (143, "stopped: yes\n")
 
 
 @pytest.mark.parametrize("out", ["a b.h5", "it's $(echo x).h5", "a\necho wrong\n#.h5"])

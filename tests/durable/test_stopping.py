@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import sys
 import threading
 import time
 from types import SimpleNamespace
@@ -251,16 +252,48 @@ def test_ctrl_c_is_left_to_those_who_handle_it(here) -> None:
     assert len(done) == 1
 
 
-def test_the_second_signal_does_what_it_did_before() -> None:
-    before = signal.getsignal(signal.SIGTERM)
-    stop, calls = Stop(), []
-    signal.signal(signal.SIGTERM, lambda *_: calls.append(1))
+@pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("second", [signal.SIGINT, signal.SIGTERM])
+def test_only_ctrl_c_as_a_second_signal_does_what_it_did_before(first, second) -> None:
+    reasons = {signal.SIGINT: "interrupted", signal.SIGTERM: "terminated"}
+    stop = Stop()
+    calls = []
+    before = {number: signal.signal(number, lambda number, _: calls.append(number)) for number in reasons}
     try:
-        with stopped_by({signal.SIGTERM: "terminated"}, stop):
-            signal.raise_signal(signal.SIGTERM)
-            assert stop.reason_within(0.0) == "terminated"
+        with stopped_by(reasons, stop):
+            signal.raise_signal(first)
             assert not calls
-            signal.raise_signal(signal.SIGTERM)
-            assert calls
+            signal.raise_signal(second)
+            assert calls == ([signal.SIGINT] if second == signal.SIGINT else [])
+        assert stop.reason_within(0.0) == reasons[first]
+        signal.raise_signal(signal.SIGTERM)
+        assert calls[-1] == signal.SIGTERM
     finally:
-        signal.signal(signal.SIGTERM, before)
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_repeated_signals_cut_neither_the_last_commit_nor_its_message_short(here, number) -> None:
+    make(CASE)
+
+    def signal_before(owner, name: str, is_due=lambda *_: True) -> None:
+        usual = getattr(owner, name)
+
+        def signalled(*arguments):
+            if is_due(*arguments):
+                signal.raise_signal(number)
+                signal.raise_signal(number)
+            return usual(*arguments)
+
+        setattr(owner, name, signalled)
+
+    def signalling() -> None:
+        signal.signal(number, signal.SIG_DFL)  # the tests may run under nohup
+        signal_before(checkpoint.LaneCheckpoint, "done", lambda _, work: work.step is not None)
+        signal_before(sys.modules["cqsa_arrays.cli.main"], "_print_error")
+
+    assert run([*command(CASE), "--checkpoint", "1h"], signalling) == 143
+    assert "terminated; committed work is kept" in log()
+    found = cqsa.status("out.h5")
+    assert 0 < found.done_pairs < found.pairs
