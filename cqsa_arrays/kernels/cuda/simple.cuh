@@ -63,7 +63,7 @@ __device__ void simple_keys(
         score = multiply_by(simple_score<KIND, REAL>(call, piece, place, row, first + lane), REAL(call.scale));
         score_pairs<REAL, 1, 1>(
             call, place, token, 1, REAL(1), [&](int) { return row - place.row; }, [](int) { return 0; },
-            [&](int, int) -> REAL& { return score; });
+            [to = &score](int, int) -> REAL& { return *to; });
         visible = score != nothing;
     }
     REAL best = score;
