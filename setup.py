@@ -55,7 +55,7 @@ setup(
     install_requires=NEEDS,
     extras_require={
         # "ctk" brings all of CUDA but the driver. The upper bound is for system/cupy_internals.py.
-        "cuda12": ["cupy-cuda12x[ctk]>=14,<15"],
+        "cuda12": ["cupy-cuda12x[ctk]>=14,<15", "cuda-toolkit>=12.4"],  # the oldest compiler that is tested
         "cuda13": ["cupy-cuda13x[ctk]>=14,<15"],
         "plot": PLOT,
         "zarr": ZARR,

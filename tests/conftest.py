@@ -43,6 +43,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mock-gpus", metavar="90,90", help="run CuPy on mock GPUs of these compute capabilities")
     parser.addoption("--mock-ci", action="store_true", help="only the tests marked mock_ci for the first mock GPU")
     parser.addoption("--tiles-of", metavar="86", help="run the kernels of this compute capability on a newer GPU")
+    parser.addoption(
+        "--nvrtc", metavar="12.4", help="tests/toolchain fails unless this compiler and CuPy are installed"
+    )
     parser.addoption("--native", action="store_true", help="compile for this processor's model, not for plain AVX2")
 
 

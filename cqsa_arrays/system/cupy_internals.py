@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from importlib import import_module
 from typing import Any, NamedTuple
 
 from .errors import DeviceError
@@ -68,22 +67,24 @@ def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[in
     Sums are float32 or float64, never TF32. ``cupy.matmul`` would follow ``CUPY_TF32``, let cuBLAS add partial sums in
     16 bits, and allow no wider result.
     """
-    cublas, handle, (count, rows, depth, columns) = import_module(_CUBLAS), _cuda().get_cublas_handle(), shape
+    library = cublas()
+    handle = _cuda().get_cublas_handle()
+    count, rows, depth, columns = shape
     real, compute = (ctypes.c_double, _COMPUTE_64F) if out.dtype == "float64" else (ctypes.c_float, _COMPUTE_32F)
-    alpha, beta, mode = real(1), real(adds), cublas.getMathMode(handle)
+    alpha, beta, mode = real(1), real(adds), library.getMathMode(handle)
     first, second, result = (
         (one.address, _DATA_TYPES[one.dtype], one.pitch, one.stride)[: 3 if count == 1 else 4] for one in (b, a, out)
     )
     # cuBLAS is column-major, so it computes the transposed product.
     product = 1, 0, columns, rows, depth, ctypes.addressof(alpha), *first, *second, ctypes.addressof(beta), *result
-    cublas.setMathMode(handle, _NO_REDUCED_PRECISION)
+    library.setMathMode(handle, _NO_REDUCED_PRECISION)
     try:
         if count == 1:
-            cublas.gemmEx(handle, *product, compute, _DEFAULT_ALGORITHM)
+            library.gemmEx(handle, *product, compute, _DEFAULT_ALGORITHM)
         else:
-            cublas.gemmStridedBatchedEx(handle, *product, count, compute, _DEFAULT_ALGORITHM)
+            library.gemmStridedBatchedEx(handle, *product, count, compute, _DEFAULT_ALGORITHM)
     finally:
-        cublas.setMathMode(handle, mode)
+        library.setMathMode(handle, mode)
 
 
 @contextmanager
@@ -116,15 +117,19 @@ def driver_error() -> Any:
     return _cuda().driver.CUDADriverError
 
 
-def cublas_error() -> Any:
-    """Return the exception class for a status of cuBLAS. Raises ImportError if the library is missing."""
-    return import_module(_CUBLAS).CUBLASError
+def cublas() -> Any:
+    """Return CuPy's binding of cuBLAS. Raises ImportError if the library is missing.
+
+    Only this attribute makes CuPy look for the library where pip has put it. Importing the binding by name does not.
+    """
+    return _cuda().cublas
 
 
 def library_errors() -> tuple[Any, ...]:
     """Return the exception classes of CUDA's runtime and driver, of CuPy's compiler, and of cuBLAS if it is loaded."""
-    cublas = (cublas_error(),) if _CUBLAS in sys.modules else ()
-    return runtime_error(), driver_error(), _cuda().compiler.CompileException, *cublas
+    classes = runtime_error(), driver_error(), _cuda().compiler.CompileException
+    binding = sys.modules.get(_CUBLAS)
+    return classes if binding is None else (*classes, binding.CUBLASError)
 
 
 def pool_error() -> Any:

@@ -16,6 +16,10 @@ from .errors import one_line
 MIN_CAPABILITY = (7, 5)
 # The requirements of the extras, by major version of CUDA. "ctk" brings the compiler, its headers and the libraries.
 CUPY_REQUIREMENTS = {13: "cupy-cuda13x[ctk]>=14,<15", 12: "cupy-cuda12x[ctk]>=14,<15"}
+# The oldest compiler that the tests use. The extra "cuda12" asks for it.
+MIN_NVRTC = (12, 4)
+# The first NVRTC that compiles for a major compute capability, where that is later.
+_FIRST_NVRTC = {10: (12, 8), 11: (13, 0), 12: (12, 8)}
 _INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
 _REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
 WRITABLE_CACHE = "CuPy needs a folder for its kernels: set CUPY_CACHE_DIR to one that you can write."
@@ -94,14 +98,25 @@ def kernel_obstacle(capability: tuple[int, int]) -> Obstacle | None:
             return None
     except (AttributeError, ImportError, OSError, RuntimeError) as error:
         return _missing("the compiler NVRTC", error)
-    return Obstacle(f"NVRTC {cupy_internals.nvrtc_version()} cannot compile for {shown}", _REINSTALL)
+    cause = f"NVRTC {cupy_internals.nvrtc_version()} cannot compile for {shown}"
+    if capability[0] not in _FIRST_NVRTC:
+        return Obstacle(cause, "This GPU is newer than the compiler: install the newest CuPy with its extra [ctk].")
+    return Obstacle(cause, f"This GPU is newer than the compiler. {newer_compiler_advice(_FIRST_NVRTC[capability[0]])}")
+
+
+def newer_compiler_advice(needed: tuple[int, int]) -> str:
+    """Say how to install NVRTC of the ``needed`` version or a later one."""
+    major, minor = needed
+    if not cupy_internals.nvrtc_version().startswith(f"{major}."):
+        return f"Install CUDA {major}: pip uninstall cupy cupy-cuda12x, then pip install '{CUPY_REQUIREMENTS[major]}'."
+    return f"Install a newer one: pip install '{CUPY_REQUIREMENTS[major]}' 'cuda-toolkit>={major}.{minor}'."
 
 
 @cache
 def cublas_obstacle() -> Obstacle | None:
     """Return why CuPy cannot multiply matrices, or None if it can."""
     try:
-        cupy_internals.cublas_error()
+        cupy_internals.cublas()
     except (ImportError, OSError, RuntimeError) as error:
         return _missing("cuBLAS, which this operation needs,", error)
     return None

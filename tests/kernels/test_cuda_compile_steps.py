@@ -30,7 +30,7 @@ MORE += [
     ],
 )
 def test_a_kernel_compiles_and_fits(variant, arch):
-    log = compile_cubin(flattened(variant.path), f"sm_{arch}", [*variant.options, "-ftz=true"]).log
+    log = compile_cubin(flattened(variant.path), f"sm_{arch}", variant.options).log
     assert "warning" not in log, log
     (report,) = kernel_reports(log)
     # A tile of plain arithmetic has thousands of instructions, beside which these are few.

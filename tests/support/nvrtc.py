@@ -53,6 +53,22 @@ def library() -> ctypes.CDLL:
     raise ModuleNotFoundError(f"none of the packages {', '.join(PACKAGES)} is installed")
 
 
+def version() -> str:
+    """The version of the compiler, such as "13.0"."""
+    major, minor = ctypes.c_int(), ctypes.c_int()
+    check(library().nvrtcVersion(ctypes.byref(major), ctypes.byref(minor)))
+    return f"{major.value}.{minor.value}"
+
+
+def architectures() -> list[int]:
+    """The architectures that it compiles for, such as 90."""
+    count = ctypes.c_int()
+    check(library().nvrtcGetNumSupportedArchs(ctypes.byref(count)))
+    numbers = (ctypes.c_int * count.value)()
+    check(library().nvrtcGetSupportedArchs(numbers))
+    return list(numbers)
+
+
 def compile_cubin(source: str, arch: str, options: Sequence[str] = ()) -> Compiled:
     """Machine code for ``arch`` ("sm_90") and what compiler and assembler said; CompileError with the log otherwise."""
     return Compiled(*_compile(source, "CUBIN", [f"--gpu-architecture={arch}", "--ptxas-options=-v", *options]))

@@ -139,7 +139,9 @@ def assert_the_cpu_computes(caplog, said, *, warns=True):
         ([], {"error": CUDARuntimeError(35), "driver": 11080}, "too old.*Update the NVIDIA driver", True),
         ([], {"error": CUDARuntimeError(999)}, "status 999.*nvidia-smi", True),
         ([(7, 0)], {}, r"compute capability 7\.0.*7\.5", True),
-        ([(12, 0)], {}, r"NVRTC 12\.0 cannot compile for compute capability 12\.0.*cuda13x", True),
+        ([(12, 0)], {}, r"NVRTC 12\.0 cannot compile for compute capability 12\.0.*'cuda-toolkit>=12\.8'", True),
+        ([(11, 0)], {}, r"capability 11\.0.*uninstall.*cuda13x", True),
+        ([(14, 0)], {}, r"capability 14\.0.*newest CuPy", True),
         ([(9, 0)], {"nvrtc": False}, r"libnvrtc\.so.\)\. Install it: pip install 'cupy-cuda12x\[ctk\]", True),
     ],
 )
@@ -287,6 +289,8 @@ def test_hints_name_packages_that_pip_finds():
     hints = re.findall(r"pip install ([^\s(]+)", "".join(path.read_text() for path in package.rglob("*.py")))
     assert set(hints) <= {
         "'{CUPY_REQUIREMENTS[13]}'",
+        "'{CUPY_REQUIREMENTS[major]}'",
+        "'{CUPY_REQUIREMENTS[major]}'.\"",
         "'{requirement}'.\"",
         "matplotlib",
         'matplotlib")',

@@ -44,7 +44,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
         logger.info("compiling %s for %s (once; later runs load it from disk)", variant.source, variant.element)
 
     arch = variant.architecture or architecture(describe_gpu(device_index).capability)
-    options = (*variant.options, "-ftz=true", f"-arch={arch}")  # CuPy also passes -ftz=true
+    options = (*variant.options, f"-arch={arch}")
     code = compiled(flattened(variant.path), options, log_compilation)
     digest = hashlib.sha256(code).hexdigest()
     for folder in _TEMPORARY_FOLDERS:

@@ -114,6 +114,8 @@ class Variant:
             defines |= {"STAGES": self.stages} if self.stages else {}
         return (
             "-std=c++17",
+            "-default-device",  # before 13.2, NVRTC takes a lambda with an ``auto`` parameter for a host function
+            "-ftz=true",  # as CuPy compiles
             *(f"-D{name}={value}" for name, value in defines.items()),
             *(f"-D{macro}" for macro in self.hook),
         )

@@ -29,6 +29,7 @@ LONGEST_ROW = {"float16": 32, "bfloat16": 32, "float32": 32, "float64": 16}
 MIN_SCALE = 2.0**-120
 # Static shared memory that a kernel uses besides, at most: for a block with its map of a mask, and for each warp.
 _STATIC_BYTES, _WARP_BYTES = 328, 40
+_ROWS_WARPS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +159,7 @@ def variant_for(
     pairs: str | None = None,
     aligned: bool = True,
     rows: int | None = None,
+    general: bool = False,
 ) -> Variant:
     """Return the kernel for a problem.
 
@@ -165,15 +167,16 @@ def variant_for(
     ``pairs``: the type of an array that is added to the scores, beside what ``attention`` adds.
     ``aligned``: every vector starts at a multiple of 16 bytes and is a multiple of 16 bytes long. That is certain only
     at the launch.
+    ``general``: take forward.cu, because the specialised kernel does not work on this GPU.
     """
     score, hook = attention.score, hook_of(attention, pairs)
     can_multiply = dtype in ("float32", "float64") or has_products(dtype, capability)
-    if isinstance(score, Distance) and max(head_dim, value_dim) <= LONGEST_ROW[dtype]:
-        variant = rows_variant(dtype, head_dim, value_dim)
+    if isinstance(score, Distance) and max(head_dim, value_dim) <= LONGEST_ROW[dtype] and not general:
+        variant = rows_variant(dtype, head_dim, value_dim, capability)
     elif isinstance(score, Distance):  # which tensor cores cannot compute
         variant = forward_variant(dtype, head_dim, value_dim, capability, distances=True)
         hook += (ONE_FACTOR,) * has_one_factor(score)
-    elif not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE:
+    elif general or (not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE):
         variant = forward_variant(dtype, head_dim, value_dim, capability)
     elif aligned and can_multiply and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:
         variant = few
@@ -182,16 +185,25 @@ def variant_for(
     return replace(variant, hook=hook) if hook else variant
 
 
-def rows_variant(dtype: str, head_dim: int, value_dim: int) -> Variant:
+def rows_variant(dtype: str, head_dim: int, value_dim: int, capability: tuple[int, int] = HOPPER) -> Variant:
     """Return the kernel for vectors of up to ``LONGEST_ROW`` numbers, which are compiled for these dimensions."""
-    numbers, itemsize = head_dim + value_dim, 8 if dtype == "float64" else 4
-    # Where registers allow it: two blocks a multiprocessor, two rows a thread. A thread copies up to 16 numbers of a
-    # tile.
-    few = numbers <= (8 if itemsize == 4 else 3)
-    keys = next(keys for keys in (256, 128, 64) if keys * numbers <= 4096)
-    word = 16 // itemsize
-    shared = 2 * keys * itemsize * sum(-(-dim // word) * word for dim in (head_dim, value_dim))
-    return Variant(ROWS, dtype, head_dim, value_dim, 64 if few and itemsize == 4 else 32, keys, 8, shared, 1 + few)
+    itemsize = 8 if dtype == "float64" else 4
+    numbers = head_dim + value_dim
+    # Shared memory holds two tiles, in which each vector is padded to 16 bytes.
+    key_bytes = 2 * sum(-(-dim * itemsize // 16) * 16 for dim in (head_dim, value_dim))
+    # A thread copies up to 16 numbers of a tile.
+    key_counts = (keys for keys in (256, 128, 64) if keys * numbers <= 16 * 32 * _ROWS_WARPS)
+    keys = next(keys for keys in key_counts if _fits(keys * key_bytes, _ROWS_WARPS, capability))
+    # Where registers allow it: two blocks on a multiprocessor, and in float32 two rows for a thread.
+    is_short = numbers <= (8 if itemsize == 4 else 3)
+    blocks = 2 if is_short else 1
+    rows = 64 if is_short and itemsize == 4 else 32
+    return Variant(ROWS, dtype, head_dim, value_dim, rows, keys, _ROWS_WARPS, keys * key_bytes, blocks)
+
+
+def _fits(dynamic_bytes: int, warps: int, capability: tuple[int, int]) -> bool:
+    """Whether a thread block may have this much dynamic shared memory beside its static one."""
+    return dynamic_bytes + _STATIC_BYTES + _WARP_BYTES * warps <= shared_limit_bytes(capability)
 
 
 @lru_cache
@@ -223,8 +235,7 @@ def choose_variant(
         head, value = (16, 16) if name == "hopper" and dim <= 16 else (_padded(head_dim), _padded(sliced_dim))
         for tile in next(tiles for limit, tiles in family.tiles.items() if dim <= limit):
             used = family.shared_bytes(tile, head, value)
-            fits = used + _STATIC_BYTES + _WARP_BYTES * tile.warps <= shared_limit_bytes(capability)
-            if fits and capability[0] not in tile.not_on:
+            if _fits(used, tile.warps, capability) and capability[0] not in tile.not_on:
                 shape = tile.rows, tile.keys, tile.warps
                 return Variant(family.source, dtype, head, value, *shape, used, stages=tile.stages)
     return forward_variant(dtype, head_dim, value_dim, capability)

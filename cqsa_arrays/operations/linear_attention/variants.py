@@ -7,6 +7,7 @@ from functools import cache, lru_cache
 
 import numpy as np
 
+from ...kernels.cuda.capabilities import has_products
 from ...kernels.cuda.variant import Variant
 
 TILE_TOKENS = 32
@@ -39,11 +40,18 @@ def slice_dims(element: str, dim: int, value_dim: int) -> tuple[int, int]:
 
 @lru_cache(maxsize=64)
 def chunks_variant(
-    element: str, dim: int, value_dim: int, feature_map: str, normalize: bool, capability: tuple[int, int]
+    element: str,
+    dim: int,
+    value_dim: int,
+    feature_map: str,
+    normalize: bool,
+    capability: tuple[int, int],
+    *,
+    general: bool = False,
 ) -> ChunksVariant:
-    """Return the kernel of the first and the last pass."""
+    """Return the kernel of the first and the last pass. The ``general`` one uses no tensor cores."""
     dim, value_dim = slice_dims(element, dim, value_dim)
-    tensor = element == "float16" or (element == "bfloat16" and capability >= (8, 0))
+    tensor = has_products(element, capability) and not general
     real, owners = max(4, np.dtype(element).itemsize), value_dim // 16 + normalize
     operands = TILE_TOKENS * ((2 * dim + 16 * owners + TILE_TOKENS) * (2 if tensor else real) + 4 * 16)
     variant = ChunksVariant(

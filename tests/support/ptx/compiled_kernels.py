@@ -12,5 +12,4 @@ from support.nvrtc import compile_ptx
 @functools.lru_cache(maxsize=32)
 def compiled_text(variant: Variant, text: str | None = None) -> str:
     """PTX of a kernel, or of another ``text`` with its options."""
-    options = *variant.options, "-ftz=true"
-    return compile_ptx(text or flattened(variant.path), variant.architecture or "sm_90", options)
+    return compile_ptx(text or flattened(variant.path), variant.architecture or "sm_90", variant.options)

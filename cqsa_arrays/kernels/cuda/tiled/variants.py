@@ -141,11 +141,17 @@ def tiled_variant(
     pairs: str | None = None,
     *,
     transposed: bool = False,
+    general: bool = False,
 ) -> TiledVariant:
-    """Return the first variant that fits registers and shared memory. ``attention`` is that of rows over columns."""
+    """Return the first variant that fits registers and shared memory. ``attention`` is that of rows over columns.
+
+    ``general``: take neither groups of warps nor a ``refined`` kernel, because these do not work on this GPU.
+    """
     hook = family.hook_for(attention, pairs)
     tensor = has_products(element, capability) and "SQUARES" not in hook
     kind = family(family.file, element, *dims, 0, 0, 0, 0, hook=hook, transposed=transposed, tensor=tensor)
+    if general:
+        return with_tiles(kind, shared_limit_bytes(capability))
     if tensor and capability == HOPPER and max(dims) <= family.max_group_dim:
         return _for_warp_groups(kind)
     return with_tiles(kind.refined(attention, pairs), shared_limit_bytes(capability))
