@@ -7,13 +7,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from ..durable.call_record import pass_path
+from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.reduction import Fusing, Reduction
 from ..storage import is_on_gpu
 from ..storage.partfile import PASSES_SUFFIX
-from ..system.errors import BudgetError
+from ..system.errors import BudgetError, GpuKernelError
 from ..system.gpu_scope import is_cupy
 from .out_arrays import check_arrays, dtype_of, given_arrays
-from .placement import BEGUN_THERE, device_for, place
+from .placement import BEGUN_THERE, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
 from .request import Job, Pass, Pending, Request
 from .results import gpu_of_results
@@ -91,10 +92,17 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
     """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most.
 
     Earlier results for which the budget has no room go from a GPU to the host, and beside ``out`` from there to files.
-    A call that is too small for a GPU goes there all the same if only its plan fits.
+    A call that is too small for a GPU goes there all the same if only its plan fits. One for which no kernel
+    works there goes to the CPU, if it may.
     """
     try:
         return _plan_each(passes)
+    except GpuKernelError as failure:
+        if not may_leave_gpu(request, passes[0]):
+            raise
+        warn_of_substitute(failure.cause, "The CPU")
+        request = replace(request, device="cpu", device_reason="no kernel works on the GPU")
+        passes = check_call(request, stack)
     except BudgetError as error:
         outs, first = given_arrays(request.out), passes[0]
         if passes[-1].request.earlier_device_bytes:

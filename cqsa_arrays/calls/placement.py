@@ -10,6 +10,7 @@ from typing import Any
 from ..durable.call_record import unfinished_passes
 from ..planner.reduction import OnGpu
 from ..planner.whole import Stateless
+from ..storage import is_on_gpu
 from ..system import devices
 from ..system.errors import ArgumentError, DeviceError
 from ..system.gpu_health import cublas_obstacle, has_cupy
@@ -53,6 +54,16 @@ def device_for(request: Request, first: Pass) -> tuple[Any, str]:
         f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
         f" {flops / copied_bytes:.2g}"
     )
+
+
+def may_leave_gpu(request: Request, first: Pass) -> bool:
+    """Whether the CPU may take over: neither the caller, nor an array, nor an unfinished job has chosen the GPU."""
+    if request.device != "auto" or not request.falls_back:
+        return False
+    if request.options.durable and not request.options.restart and unfinished_passes(request.out):
+        return False
+    arrays = (*request.arrays.values(), *given_arrays(request.out))
+    return not any(map(is_on_gpu, arrays)) and arguments.gpu_of_arrays(first.inputs, None) is None
 
 
 @lru_cache(maxsize=1)

@@ -11,7 +11,7 @@ from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..kernels.plain.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
-from ..planner.kernel import NUMBA
+from ..planner.kernel import GENERAL, NUMBA
 from ..planner.reduction import Compiled, StateOutputs
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
@@ -83,7 +83,8 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
     if gpu is None:
         return replace(plan, arithmetic=this_instruction_set())
     kernel, (major, minor) = kernel_of(plan.problem, plan.chosen, gpu), gpu.capability
-    return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {kernel.source}")
+    source = GENERAL + kernel.source if plan.problem.general_kernel else kernel.source
+    return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {source}")
 
 
 def adopted_plan(

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 
 from ..compat.format1 import require_hdf5_name
 from ..planner import Plan, Problem
@@ -18,6 +19,7 @@ from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
+from .gpu_kernel import plan_with_sound_kernel
 from .options import DEFAULTS
 from .placement import place
 from .plans import adopted_plan, plan_for
@@ -105,11 +107,20 @@ def plan_pass(one: Pass) -> Job:
 
 
 def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
+    """Return the plan, on a GPU with a kernel that works there. Raises BudgetError or DeviceError."""
+    if not gpus:
+        return _plan_on(one, gpus, problem)
+    return plan_with_sound_kernel(one.request, problem, gpus[0], partial(_plan_on, one, gpus))
+
+
+def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
     """Return the plan. Several GPUs share its lanes, of which each has at least one."""
-    request, inputs, gpu, options = one.request, one.inputs, gpus[0] if gpus else None, one.request.options
+    request = checked.request
+    options = request.options
+    gpu = gpus[0] if gpus else None
     lanes = max(options.lanes, len(gpus))
     if len(gpus) > 1:
-        problem = arguments.shared_problem(inputs, problem)
+        problem = arguments.shared_problem(checked.inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
     try:
         plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
@@ -119,7 +130,7 @@ def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
         plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
-    return replace(plan, device_reason=one.device_reason)
+    return replace(plan, device_reason=checked.device_reason)
 
 
 def wait_for_inputs(job: Pass) -> None:

@@ -102,6 +102,7 @@ class Request:
     # By output and axis, where each computed element belongs: its input is read in the order of other labels.
     result_positions: Mapping[tuple[str, str], np.ndarray] = field(default_factory=dict)
     dry_run: bool = False  # only the plan is wanted
+    falls_back: bool = True  # another kernel may take over from one that does not work on a GPU
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
 
     def __post_init__(self) -> None:

@@ -27,6 +27,7 @@ from ..storage.converted import RepeatedHeads
 from ..storage.dtypes import SLICE_BYTES, dtype_name
 from ..storage.halves import load_conversions
 from ..storage.source import MemorySource
+from ..system.cupy_internals import is_out_of_memory
 from ..system.errors import DeviceError, DeviceMemoryError, KernelError
 from ..system.forks import preload
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
@@ -77,7 +78,7 @@ class WholeCall:
         except (KernelError, MemoryError, DeviceMemoryError):
             return None
         except DeviceError as error:
-            if getattr(error.__cause__, "status", None) != preload("cqsa_arrays.engine.cuda.arena").OUT_OF_MEMORY:
+            if not is_out_of_memory(error.__cause__):
                 raise
             return None
         if self.waits:

@@ -74,7 +74,7 @@ def _host() -> Iterator[Finding]:
     slow = "" if vectors in _FAST else "Kernels are several times slower without AVX2."
     cores = processors()
     title = f"{processor_name()}, {_FAST.get(vectors, 'without AVX2')}"
-    yield Finding("package", f"cqsa_arrays {__version__}, Python {platform.python_version()}")
+    yield Finding("package", f"cqsa_arrays {__version__}, Python {platform.python_version()}, {platform.platform()}")
     yield Finding("processor", f"{title}, {cores} cores for this process", slow)
     room = room_bytes()
     free = "" if room is None else f", {format_bytes(room)} of it free"

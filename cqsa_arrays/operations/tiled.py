@@ -113,4 +113,5 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         return tiled_variant(
             self.cuda_family, problem.q.dtype, (problem.head_dim, problem.value_dim), gpu.capability,
             _attention(problem), problem.bias_dtype, transposed=problem.axes["q"] == COLUMNS,
+            general=problem.general_kernel,
         )  # fmt: skip

@@ -18,6 +18,8 @@ from .groups import Group
 Slots = Callable[[str], Sequence[Any]]
 # The kernels of the CPU.
 VECTOR, NUMBA = "vector", "numba"
+# In the ``arithmetic`` of a plan, it marks the kernel that a GPU takes because the specialised one does not work.
+GENERAL = "general-"
 
 
 @dataclass(frozen=True, slots=True)

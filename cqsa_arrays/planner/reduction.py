@@ -375,6 +375,7 @@ class Problem:
     # If pairs are skipped, the mask of the definition shows only the others.
     skipping: Verdict | None = None
     q_is_k: bool = False  # known to have the same elements
+    general_kernel: bool = False  # a GPU takes it in place of the specialised one
 
     @lazy_attribute
     def named(self) -> dict[str, Operand]:

@@ -20,6 +20,7 @@ from ..calls.resumable.share import resumed
 from ..calls.run import plan_call, run_call, work_on
 from ..diagnostics.doctor import MachineReport, examine
 from ..durable import Share, Stop
+from ..kernels.cuda.failures import REPORT, KernelFailure, failures_on, retry_advice
 from ..operations import Case, collect
 from ..storage import as_numpy, is_on_gpu
 from ..system.devices import Gpu, usable_gpus
@@ -83,16 +84,22 @@ class CaseResult:
 
 @dataclass(frozen=True, slots=True)
 class DeviceReport:
-    """The machine and all results. ``gpu_unusable``: CuPy is installed, but no GPU can compute."""
+    """The machine and all results. ``gpu_unusable``: CuPy is installed, but no GPU can compute.
+
+    ``kernel_failures`` are those of this check, and of earlier calls on a machine like this one.
+    """
 
     machine: MachineReport
     results: tuple[CaseResult, ...]
     gpu_unusable: bool
+    kernel_failures: tuple[KernelFailure, ...] = ()
 
     @property
     def passed(self) -> bool:
         """Whether every device that should compute did so within the allowed errors."""
-        return not self.gpu_unusable and not any(result.failures for result in self.results)
+        if self.gpu_unusable or self.kernel_failures:
+            return False
+        return not any(result.failures for result in self.results)
 
     def __str__(self) -> str:
         rows = [result.cells() for result in self.results]
@@ -102,6 +109,9 @@ class DeviceReport:
         failures = [line for result in self.results for line in result.failures]
         good = sum(not result.failures for result in self.results)
         verdict = f"{'PASSED' if self.passed else 'FAILED'}: {good} of {len(rows)} cases agree with float64."
+        if self.kernel_failures:
+            failures += [f"not used on {failure.machine}: {failure.cause}" for failure in self.kernel_failures]
+            verdict += f" Some kernels have failed here. {REPORT} {retry_advice()}".rstrip()
         if not any(result.gpu for result in self.results):
             verdict += " No GPU was checked; the top of this report says why."
         return "\n".join([str(self.machine), "", *table, "", _LEGEND, *failures, verdict])
@@ -109,6 +119,7 @@ class DeviceReport:
     def to_json(self) -> str:
         """Return the report as strict JSON, in which NaN and infinities are text."""
         fields = {"passed": self.passed, **asdict(self.machine), "results": [asdict(one) for one in self.results]}
+        fields["kernel_failures"] = [asdict(failure) for failure in self.kernel_failures]
         return json.dumps(json.loads(json.dumps(fields), parse_constant=str))
 
 
@@ -117,7 +128,8 @@ def check_devices(*, measure: bool = True) -> DeviceReport:
     models = sorted({gpu.kind: gpu for gpu in reversed(usable_gpus())}.values(), key=lambda gpu: gpu.name)
     results = [result for case in CASES for dtype in case.dtypes for result in _check(case, dtype, models, measure)]
     unusable = not models and cupy_obstacle() is not NO_CUPY
-    return DeviceReport(examine(measure=False), tuple(results), gpu_unusable=unusable)
+    kernel_failures = tuple(failure for gpu in models for failure in failures_on(gpu.index or 0))
+    return DeviceReport(examine(measure=False), tuple(results), unusable, kernel_failures)
 
 
 def _check(case: Case, dtype: str, models: list[Gpu], measure: bool) -> Iterator[CaseResult]:
@@ -199,7 +211,7 @@ def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
 
         with gpu_scope(gpu.index):
             request = request.with_arrays({name: cupy.asarray(array) for name, array in request.arrays.items()})
-    return replace(request, device=gpu.name if gpu else "cpu")
+    return replace(request, device=gpu.name if gpu else "cpu", falls_back=False)
 
 
 def _through_files(request: Request, folder: str) -> Request:

@@ -16,8 +16,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
-from .errors import DeviceError
+from .errors import KernelError
 
+_OUT_OF_MEMORY = 2  # the status, in both the runtime and the driver
 _CUBLAS = "cupy_backends.cuda.libs.cublas"
 _COMPUTE_DEFAULT = 1  # CuPy's COMPUTE_TYPE_DEFAULT
 # CuPy has one compute type for the process, so the last of several threads restores it.
@@ -40,14 +41,14 @@ def architecture(capability: tuple[int, int]) -> str | None:
 
 
 def compile_cubin(text: str, options: Sequence[str]) -> bytes:
-    """Return the machine code of the CUDA C++ ``text``. Raises DeviceError with the compiler's log."""
+    """Return the machine code of the CUDA C++ ``text``. Raises KernelError with the compiler's log."""
     nvrtc = _cuda().nvrtc
     program = nvrtc.createProgram(text, "attend.cu", (), ())
     try:
         nvrtc.compileProgram(program, tuple(options))
         return bytes(nvrtc.getCUBIN(program)) + b"\0"  # CuPy drops the last byte, as if it ended a string
     except nvrtc.NVRTCError as error:
-        raise DeviceError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
+        raise KernelError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
     finally:
         nvrtc.destroyProgram(program)
 
@@ -130,6 +131,11 @@ def library_errors() -> tuple[Any, ...]:
     classes = runtime_error(), driver_error(), _cuda().compiler.CompileException
     binding = sys.modules.get(_CUBLAS)
     return classes if binding is None else (*classes, binding.CUBLASError)
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Whether ``error`` is that of CUDA's runtime or driver for a lack of memory."""
+    return getattr(error, "status", None) == _OUT_OF_MEMORY
 
 
 def pool_error() -> Any:

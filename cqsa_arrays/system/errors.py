@@ -63,7 +63,13 @@ class DeviceError(CqsaError, RuntimeError):
 
 
 class KernelError(DeviceError):
-    """The vector kernel of the CPU does not compile, or fails its self-test. Calls catch it to use another kernel."""
+    """A kernel does not compile, or fails its self-test. Calls catch it to use another kernel."""
+
+
+class GpuKernelError(KernelError):
+    """The same for a kernel of a GPU, which may also fail to load or to launch."""
+
+    cause = ""  # the message without its advice
 
 
 class DeviceMemoryError(DeviceError, MemoryError):

@@ -11,7 +11,9 @@ from support import mock_cuda
 from support.mock_cuda.devices import device_at
 from support.our_threads import ours_alive
 
+from cqsa_arrays.kernels.cuda import failures
 from cqsa_arrays.system import devices
+from cqsa_arrays.system.codefiles import CodeFile
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
 
 
@@ -47,6 +49,27 @@ def small_calls_on_the_gpu(monkeypatch) -> None:
     """With "auto", the small problems of these tests would stay on the CPU."""
     monkeypatch.setattr(devices, "MIN_GPU_FLOPS", 0)
     monkeypatch.setattr(devices, "MIN_GPU_FLOPS_PER_BYTE", 0)
+
+
+@pytest.fixture(autouse=True)
+def no_kernel_fails(request, monkeypatch, tmp_path_factory):
+    """Each test has its own record of failed kernels. Unless it plants faults, no fallback may hide a failure."""
+    file = CodeFile([tmp_path_factory.mktemp("failures")], "failures", b"", "")
+    monkeypatch.setattr(failures, "failures_file", lambda: file)
+    monkeypatch.setattr(failures, "_UNSAVED", {})
+    failures.warn_of_substitute.cache_clear()
+    yield
+    assert file.load() is None or "sabotage" in request.fixturenames, file.load()
+
+
+@pytest.fixture
+def sabotage(gpu, monkeypatch, tmp_path_factory):
+    """A function that breaks kernels for this test; see ``Sabotage``."""
+    from support.sabotage import Sabotage
+
+    planted = Sabotage(monkeypatch, tmp_path_factory.mktemp("verdicts"))
+    yield planted
+    planted.undo()
 
 
 @pytest.fixture

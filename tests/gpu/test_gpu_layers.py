@@ -176,13 +176,13 @@ def test_verify_finds_a_wrong_row_of_a_16_bit_layer():
     assert cqsa.verify("out.h5", rows=40).verdict == "failed"
 
 
-def test_a_layer_that_fails_its_self_test_is_not_used(monkeypatch):
+def test_a_layer_that_fails_its_self_test_is_not_used(sabotage, monkeypatch):
     monkeypatch.setattr("cqsa_arrays.operations.layers.cuda.Launcher._address", lambda *_: 0)  # no weight is passed
     with pytest.raises(cqsa.DeviceError, match="norm fails its self-test"):
         cqsa.rms_norm(X, W[0], eps=0.123, device="cuda:0")
 
 
-def test_products_that_lose_digits_are_noticed_before_a_file_is_made(monkeypatch, folder):
+def test_products_that_lose_digits_are_noticed_before_a_file_is_made(sabotage, monkeypatch, folder):
     def as_tf32(self, x, name, out, **keywords):
         self._whole[name][...] = self._whole[name].astype("f2")
         return multiply(self, x, name, out, **keywords)

@@ -120,7 +120,7 @@ def test_verify_allows_for_16_bits_but_finds_a_wrong_row(dtype, feature_map):
     assert not check(out, cqsa.linear_attention, *arrays).passed
 
 
-def test_a_kernel_that_fails_its_self_test_is_not_used(monkeypatch):
+def test_a_kernel_that_fails_its_self_test_is_not_used(sabotage, monkeypatch):
     monkeypatch.setattr("cqsa_arrays.operations.linear_attention.cuda.Launcher.prefix_sums", lambda *_, adds: None)
     with pytest.raises(cqsa.DeviceError, match="linear attention fails its self-test"):
         cqsa.linear_attention(*inputs("float16", 5, 7), device="cuda:0")

@@ -5,7 +5,6 @@ import os
 import re
 import tempfile
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,53 +12,38 @@ from support.cases.gpu_cases import assert_close, exact, qkv
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.run import run_call
+from cqsa_arrays.kernels.cuda import failures
 from cqsa_arrays.kernels.cuda.few import merge_variant
-from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.proof import device_check
+from cqsa_arrays.system.codefiles import CodeFile
 
 cupy = pytest.importorskip("cupy")
-from cqsa_arrays.engine.cuda import self_test  # noqa: E402 - these import CuPy
+from support.sabotage import as_in_a_new_process  # noqa: E402 - these import CuPy
+
+from cqsa_arrays.engine.cuda import self_test  # noqa: E402
 from cqsa_arrays.kernels.cuda import cubin  # noqa: E402
+from cqsa_arrays.kernels.cuda.kernel import Launch  # noqa: E402
 
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
 ARRAYS = qkv(1, 2, 70, 64, dtype="f2")
 
 
-def as_in_a_new_process():
-    cubin.load.cache_clear()
-    for remembered in (self_test._CLEARED, self_test._MISMATCHES):
-        remembered.clear()
-
-
 @pytest.fixture
-def probes(monkeypatch, tmp_path_factory):
+def probes(sabotage, monkeypatch):
     """The sources of the kernels that compute a probe. No verdict is cached at first; compiled code is."""
-    sources, compute, cache = [], self_test._compute, tmp_path_factory.mktemp("verdicts")
+    sources, compute = [], self_test._compute
 
     def counted(probe, variant, merged):
         sources.append(variant.source)
         return compute(probe, variant, merged)
 
-    def cache_file(*key):
-        file = cubin.cache_file(*key)
-        return replace(file, folders=file.folders and [cache])
-
     monkeypatch.setattr(self_test, "_compute", counted)
-    monkeypatch.setattr(self_test, "cache_file", cache_file)
-    as_in_a_new_process()
-    yield sources
-    as_in_a_new_process()
+    return sources
 
 
-def sabotage(monkeypatch, old, new, source=None):
-    """Replace ``old`` in the text of ``source``, or of all kernels."""
-
-    def broken(path):
-        is_meant = source in (None, Path(path).name)
-        assert old in flattened(path) or not is_meant
-        return flattened(path).replace(old, new) if is_meant else flattened(path)
-
-    monkeypatch.setattr(cubin, "flattened", broken)
+def without_fallback(operation, *arguments, **keywords):
+    return run_call(replace(operation.request(*arguments, **keywords), falls_back=False))
 
 
 def test_a_raw_kernel_loads_without_a_temporary_folder(probes, monkeypatch, tmp_path):
@@ -76,7 +60,7 @@ def test_a_verdict_holds_for_one_model_and_driver(probes, monkeypatch, gpu):
         as_in_a_new_process()
     assert len(probes) == 1
     for name, other in (("driver_version", lambda: "newer"), ("describe_gpu", lambda _: replace(gpu, model="other"))):
-        monkeypatch.setattr(self_test, name, other)
+        monkeypatch.setattr(failures, name, other)
         cqsa.attention(*ARRAYS)
         as_in_a_new_process()
     assert len(probes) == 3
@@ -94,34 +78,34 @@ def test_a_verdict_holds_for_one_model_and_driver(probes, monkeypatch, gpu):
     ],
     ids=["diagonal", "ragged edge", "state", "score", "bias", "selection"],
 )
-def test_a_broken_kernel_computes_and_writes_nothing(probes, monkeypatch, folder, old, new, call):
-    sabotage(monkeypatch, old, new)
+def test_a_broken_kernel_computes_and_writes_nothing(probes, sabotage, folder, old, new, call):
+    sabotage(old, new)
     call = {**call, "out": "out.h5", "options": cqsa.Options(durable=True)}
     with pytest.raises(cqsa.DeviceError, match=r"fails its self-test .* rows differ from float64.*device='cpu'"):
-        cqsa.attention(*ARRAYS, **call)
+        cqsa.attention(*ARRAYS, **call, device="cuda:0")
     assert not os.listdir()
     assert np.isfinite(cqsa.attention(*ARRAYS, **call, device="cpu")[...]).all()
 
 
-def test_a_failure_is_remembered_until_its_file_is_deleted(probes, monkeypatch):
-    sabotage(monkeypatch, "call.fresh", "true")
-    for function, dim in ((cqsa.attention, 64), (cqsa.statistics, 56)):  # the same code serves both dimensions
+def test_a_failure_is_remembered_until_its_file_is_deleted(probes, sabotage, monkeypatch):
+    sabotage("call.fresh", "true")
+    for dim in (64, 56):  # the same code serves both
         as_in_a_new_process()
         with pytest.raises(cqsa.DeviceError, match="self-test") as caught:
-            function(*qkv(1, 2, 70, dim, dtype="f2"))
+            without_fallback(cqsa.attention, *qkv(1, 2, 70, dim, dtype="f2"))
     assert len(probes) == 1
     os.remove(re.search(r"delete (\S+)\. ", str(caught.value))[1])
-    monkeypatch.setenv("CUPY_CACHE_IN_MEMORY", "1")
+    monkeypatch.setattr(failures, "failures_file", lambda: CodeFile((), "", b"", ""))  # no folder can be written
     for _ in range(2):
         with pytest.raises(cqsa.DeviceError, match="self-test"):
-            cqsa.attention(*ARRAYS)
+            without_fallback(cqsa.attention, *ARRAYS)
     assert len(probes) == 2
 
 
-def test_the_code_for_long_rows_is_tested(probes, monkeypatch):
-    sabotage(monkeypatch, "span(rows, totals, first);", "span(rows, totals, true);", "split.cu")
+def test_the_code_for_long_rows_is_tested(probes, sabotage):
+    sabotage("span(rows, totals, first);", "span(rows, totals, true);", "split.cu")
     with pytest.raises(cqsa.DeviceError, match=r"split\.cu for float32 fails"):
-        cqsa.attention(*qkv(1, 2, 70, 64))
+        without_fallback(cqsa.attention, *qkv(1, 2, 70, 64))
 
 
 def test_the_stride_of_an_axis_of_length_one_does_not_change_the_kernel(probes):
@@ -135,18 +119,26 @@ def test_the_stride_of_an_axis_of_length_one_does_not_change_the_kernel(probes):
     assert probes == ["few.cu"]
 
 
-def test_the_kernel_that_merges_is_tested(probes, monkeypatch):
-    sabotage(monkeypatch, "call.merged", "(call.merged - 1)", "merge.cu")
+def test_the_kernel_that_merges_is_tested(probes, sabotage):
+    sabotage("call.merged", "(call.merged - 1)", "merge.cu")
     with pytest.raises(cqsa.DeviceError, match=r"few\.cu with merge\.cu"):
         cqsa.attention(*map(cupy.asarray, qkv(1, 1, 2, 64, keys=1600, dtype="f2")))
 
 
-def test_a_kernel_that_is_chosen_at_the_launch_is_tested(probes, monkeypatch):
-    sabotage(monkeypatch, "call.fresh", "true", "half.cu")
-    unaligned = [cupy.asarray(array)[..., 1:] for array in qkv(1, 1, 2, 65, keys=70, dtype="f2")]
-    with pytest.raises(cqsa.DeviceError, match=r"half\.cu for float16 fails"):
-        cqsa.attention(*unaligned)
-    assert probes == ["half.cu"]  # few.cu, which the plan names, is not launched
+def test_a_kernel_that_is_chosen_at_the_launch_is_tested_and_gets_spans_of_whole_tiles(probes, monkeypatch):
+    """With the spans of hopper.cu, whose tiles have 96 keys here, half.cu would hang."""
+    unaligned = [cupy.asarray(array)[..., 1:] for array in qkv(1, 1, 200, 65, keys=70, dtype="f2")]
+    launches, of = [], Launch.of
+
+    def recorded(variant, device, call):
+        launches.append((variant, int(call["span_keys"][0])))
+        return of(variant, device, call)
+
+    monkeypatch.setattr(Launch, "of", recorded)
+    assert_close(cqsa.attention(*unaligned), exact(*unaligned)[0])
+    variant, span_keys = launches[-1]
+    assert probes == [variant.source]  # hopper.cu, which the plan may name, is not launched
+    assert span_keys == variant.span_keys
 
 
 @pytest.mark.parametrize(
@@ -157,10 +149,10 @@ def test_a_kernel_that_is_chosen_at_the_launch_is_tested(probes, monkeypatch):
         ("top_k", "= moved.token", "= moved.token ^ 1", lambda q, k, v: cqsa.top_k(q, k, 3)),
     ],
 )
-def test_the_kernels_of_other_reductions_are_tested(probes, monkeypatch, source, old, new, call):
-    sabotage(monkeypatch, old, new, f"{source}.cu")
+def test_the_kernels_of_other_reductions_are_tested(probes, sabotage, source, old, new, call):
+    sabotage(old, new, f"{source}.cu")
     with pytest.raises(cqsa.DeviceError, match=rf"{source}\.cu for float16 fails its self-test"):
-        call(*ARRAYS)
+        call(*map(cupy.asarray, ARRAYS))
 
 
 def test_an_inconclusive_probe_warns_once_and_clears_no_other_numbers(probes, caplog):
@@ -171,12 +163,12 @@ def test_an_inconclusive_probe_warns_once_and_clears_no_other_numbers(probes, ca
     assert sum("inconclusive" in message for message in caplog.messages) == 1
 
 
-def test_the_doctor_reports_a_broken_kernel_and_checks_the_others(probes, monkeypatch, capsys):
+def test_the_doctor_reports_a_broken_kernel_and_checks_the_others(probes, sabotage, monkeypatch, capsys):
     cases = [
         replace(case, dtypes=("float16",)) for case in device_check.CASES if case.dim == 3 or case.route != "memory"
     ]
     monkeypatch.setattr(device_check, "CASES", cases)
-    sabotage(monkeypatch, "call.fresh", "true", "rows.cu")
+    sabotage("call.fresh", "true", "rows.cu")
     outcome = run_command(capsys, "doctor", "--check", "--quick", "--json")
     broken, *others = json.loads(outcome.out)["results"]
     assert outcome.code == 1

@@ -15,12 +15,11 @@ import numpy as np
 from ...planner import Buffer
 from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
-from ...system.cupy_internals import pool_error, runtime_error
+from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
 from ...system.errors import DeviceMemoryError
 from ...system.lazy import lazy_attribute
 from ...system.units import format_bytes
 
-OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
 # The driver allocates, too: the code of kernels, and the local memory of their threads.
 _DRIVER_BYTES = 1 << 30
 
@@ -48,7 +47,7 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
     try:
         return cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)
     except runtime_error() as error:
-        if error.status != OUT_OF_MEMORY:
+        if not is_out_of_memory(error):
             raise
     pool = max(_pools(), key=lambda pool: pool.free_bytes())
     if (idle := pool.free_bytes()) >= size_bytes:

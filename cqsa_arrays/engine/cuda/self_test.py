@@ -1,6 +1,6 @@
 """Each kernel proves itself on the user's GPU: it computes its probe before it computes anything else.
 
-The verdict is cached beside the machine code, for that code, GPU model and driver.
+The verdict is cached beside the machine code, for that code, GPU model, driver and compiler.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ import cupy
 import numpy as np
 
 from ...kernels.base import KeyBlock
+from ...kernels.cuda.cache import cache_file
 from ...kernels.cuda.call import PART_UNIT, Finish
-from ...kernels.cuda.cubin import cache_file, load
+from ...kernels.cuda.cubin import load
+from ...kernels.cuda.failures import describe_machine, record_failure, require_no_failure
 from ...kernels.cuda.few import merge_variant
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.parts import kept_scores
@@ -27,18 +29,13 @@ from ...planner import Problem
 from ...planner.buffers import keys_of_block
 from ...planner.sizes import Residency, aligned
 from ...scoring.block_statistics import BlockStatistics
-from ...system.devices import describe_gpu
-from ...system.errors import DeviceError
-from ...system.gpu_health import driver_version
-from ...system.gpu_scope import USE_THE_CPU
+from ...system.cupy_internals import is_out_of_memory, library_errors
 from ...version import __version__
 from .arena import allocate_device
 
 logger = logging.getLogger("cqsa_arrays")
-_REPORT = "Please report this with the output of cqsa doctor --check."
-# The kernels that this process may launch, and the failures that it could not cache on disk.
+# The kernels that this process may launch.
 _CLEARED: set[object] = set()
-_MISMATCHES: dict[object, str] = {}
 # Computes a probe. Returns what is wrong, or "", and whether the probe is conclusive.
 Trial = Callable[[], tuple[str, bool]]
 
@@ -53,11 +50,12 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
         pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
         tiles=slots_of("mask tiles"), scores=slots_of("kept scores"), check=partial(require_sound, problem),
+        general=problem.general_kernel,
     )  # fmt: skip
 
 
 def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
-    """Raise DeviceError unless ``variant`` passes on the current device; if ``merged``, with the merging kernel."""
+    """Raise GpuKernelError unless ``variant`` passes on the current device; if ``merged``, with the merging kernel."""
     if merged:
         require_sound(problem, variant, merged=False)
 
@@ -70,7 +68,7 @@ def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
 
 
 def require_passed(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> None:
-    """Raise DeviceError unless ``variants`` pass their ``trial`` on the current device, or have passed it before."""
+    """Raise GpuKernelError unless ``variants`` pass their ``trial`` on the current device, or have passed it before."""
     cache_key = cupy.cuda.runtime.getDevice(), variants, problem.head_dim, problem.value_dim
     # A probe that is inconclusive with these numbers in the score does not speak for other numbers.
     narrow_key = cache_key, problem.attention.score, problem.attention.bias
@@ -79,56 +77,56 @@ def require_passed(problem: Problem, variants: tuple[Variant, ...], trial: Trial
 
 
 def _self_test(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> bool:
-    """Compute the probe, unless the cache has a verdict. Return whether it is conclusive. Raises DeviceError.
+    """Compute the probe, unless the cache has a verdict. Return whether it is conclusive. Raises GpuKernelError.
 
     The same code serves several dimensions. It has to pass for each, and a failure counts for all.
     """
-    index, dims = cupy.cuda.runtime.getDevice(), (problem.head_dim, problem.value_dim)
-    variant = variants[0]
-    machine = f"{describe_gpu(index).model}, driver {driver_version()}"
-    subject = tuple(load(one, index).digest for one in variants), machine, __version__
-    failed, passed = cache_file(subject, "failed"), cache_file((subject, dims), "passed")
-    mismatch = _MISMATCHES.get(subject) or (failed.load() or b"").decode()
-    if not mismatch and passed.load() is None:
-        mismatch, is_conclusive = trial()
-        if mismatch:
-            _CLEARED.clear()
-            if not failed.save(mismatch.encode()):
-                _MISMATCHES[subject] = mismatch
-        elif is_conclusive:
-            passed.save(b"")
-        else:
-            logger.warning(
-                "the self-test of %s is inconclusive: the score is undefined or too sensitive for its random data."
-                " Compare some rows of the result with the CPU.", variant.source,
-            )  # fmt: skip
-            return False
-    if mismatch:
-        again = "" if subject in _MISMATCHES else f"To test it again, delete {failed.folders[0] / failed.name}. "
-        raise DeviceError(
-            f"cuda:{index}: the kernel {' with '.join(one.source for one in variants)} for {variant.element} fails its"
-            f" self-test on {machine}, and is not used: {mismatch}. {_REPORT} {again}", USE_THE_CPU,
+    index = cupy.cuda.runtime.getDevice()
+    code = tuple(load(variant, index).digest for variant in variants)
+    name = f"the kernel {' with '.join(variant.source for variant in variants)} for {variants[0].element}"
+    if not _run_trial(name, code, (problem.head_dim, problem.value_dim), variants[0].options, trial):
+        logger.warning(
+            "the self-test of %s is inconclusive: the score is undefined or too sensitive for its random data."
+            " Compare some rows of the result with the CPU.", variants[0].source,
         )  # fmt: skip
+        return False
     return True
 
 
 def require_cupy_passed(name: str, probe: object, trial: Callable[[], str]) -> None:
     """Like ``require_passed`` for the operation ``name``, which has a probe of its own.
 
-    ``trial`` computes what ``repr(probe)`` describes, and returns what is wrong or "". Only a pass is cached.
+    ``trial`` computes what ``repr(probe)`` describes, and returns what is wrong or "".
+    """
+    cache_key = cupy.cuda.runtime.getDevice(), name, probe
+    if cache_key not in _CLEARED:
+        _run_trial(name, (name, probe, cupy.__version__), (), [repr(probe)], lambda: (trial(), True))
+        _CLEARED.add(cache_key)
+
+
+def _run_trial(name: str, code: object, dims: tuple[int, ...], options: Sequence[str], trial: Trial) -> bool:
+    """Test ``code`` for ``dims``, unless the cache has a verdict. Return whether it is conclusive.
+
+    ``name`` and ``options`` describe the code in the record of a failure. Raises GpuKernelError.
     """
     index = cupy.cuda.runtime.getDevice()
-    if (cache_key := (index, name, probe)) in _CLEARED:
-        return
-    machine = f"{describe_gpu(index).model}, driver {driver_version()}, CuPy {cupy.__version__}"
-    if (passed := cache_file((name, probe, machine, __version__), "passed")).load() is None:
-        if mismatch := trial():
-            raise DeviceError(
-                f"cuda:{index}: {name} fails its self-test on {machine}, and is not used: {mismatch}. {_REPORT} ",
-                USE_THE_CPU,
-            )
+    require_no_failure(code, index)
+    passed = cache_file((code, dims, describe_machine(index), __version__), "passed")
+    if passed.load() is not None:
+        return True
+    cupy.cuda.get_current_stream().synchronize()  # a crash of earlier work must not be blamed on this kernel
+    try:
+        mismatch, is_conclusive = trial()
+    except library_errors() as error:
+        if is_out_of_memory(error):
+            raise
+        mismatch = f"CUDA reports {error}"
+    if mismatch:
+        _CLEARED.clear()  # the same code may have passed for other dimensions
+        raise record_failure(code, index, f"{name} fails its self-test ({mismatch})", options)
+    if is_conclusive:
         passed.save(b"")
-    _CLEARED.add(cache_key)
+    return is_conclusive
 
 
 def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, np.ndarray]:

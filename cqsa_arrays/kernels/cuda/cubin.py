@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import os
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
+from textwrap import shorten
 
 import cupy
 
-from ...system.codefiles import CodeFile, home_folder
-from ...system.cupy_internals import architecture, compile_cubin, nvrtc_version
+from ...system.cupy_internals import architecture, compile_cubin, is_out_of_memory, library_errors, nvrtc_version
 from ...system.devices import describe_gpu
-from ...system.errors import DeviceError
-from ...system.gpu_scope import USE_THE_CPU
+from ...system.errors import DeviceError, KernelError
+from ...system.gpu_health import MIN_NVRTC, newer_compiler_advice
 from ...version import __version__
+from .cache import cache_file
+from .failures import record_failure, require_no_failure
 from .source import flattened
 from .variant import Variant
 
@@ -38,37 +38,62 @@ class LoadedKernel:
 
 @cache  # without a bound, because CuPy never unloads a RawModule
 def load(variant: Variant, device_index: int) -> LoadedKernel:
-    """Return the kernel, loaded on the current device, whose number is ``device_index``."""
+    """Return the kernel, loaded on the current device, whose number is ``device_index``. Raises GpuKernelError."""
 
     def log_compilation() -> None:
         logger.info("compiling %s for %s (once; later runs load it from disk)", variant.source, variant.element)
 
     arch = variant.architecture or architecture(describe_gpu(device_index).capability)
     options = (*variant.options, f"-arch={arch}")
-    code = compiled(flattened(variant.path), options, log_compilation)
+    text = flattened(variant.path)
+    name = f"the kernel {variant.source} for {variant.element}"
+    cache_key = text, options
+    require_no_failure(cache_key, device_index)
+    try:
+        code = compiled(text, options, log_compilation)
+    except KernelError as error:
+        log = str(error.phrase)
+        cause = f"{name} does not compile: {_first_error(log)}{_old_compiler_advice()}"
+        raise record_failure(cache_key, device_index, cause, options, log) from error
     digest = hashlib.sha256(code).hexdigest()
+    try:
+        function = _raw_kernel(code, digest)
+        function.max_dynamic_shared_size_bytes = variant.shared_bytes
+    except library_errors() as error:
+        if is_out_of_memory(error):
+            raise
+        cupy.cuda.get_current_stream().synchronize()  # raises if earlier work has crashed, which is then to blame
+        raise record_failure(cache_key, device_index, f"{name} cannot be loaded: {error}", options) from error
+    # With fewer, warps would wait for ever for registers that the others cannot give up.
+    registers = _REGISTERS // variant.threads // 8 * 8
+    if variant.shares_registers and function.num_regs != registers:
+        cause = f"{name} is compiled for {function.num_regs} registers instead of {registers}, and would hang"
+        raise record_failure(cache_key, device_index, cause, options)
+    return LoadedKernel(function, digest)
+
+
+def _raw_kernel(code: bytes, digest: str) -> cupy.RawKernel:
+    """RawModule takes machine code only from a file, and knows modules by their paths."""
     for folder in _TEMPORARY_FOLDERS:
         try:
-            # RawModule takes machine code only from a file, and knows modules by their paths.
             with tempfile.NamedTemporaryFile(prefix=f"cqsa_{digest}_", suffix=".cubin", dir=folder) as file:
                 file.write(code)
                 file.flush()
-                function = cupy.RawModule(path=file.name).get_function("attend")
-                _require_registers(function, variant)
-                function.max_dynamic_shared_size_bytes = variant.shared_bytes
-                return LoadedKernel(function, digest)
+                return cupy.RawModule(path=file.name).get_function("attend")
         except OSError as error:
             reason = error
     raise DeviceError(f"CuPy loads kernels from temporary files: {reason}. Set TMPDIR to a writable directory.")
 
 
-def _require_registers(function: cupy.RawKernel, variant: Variant) -> None:
-    """Raise DeviceError if warps would wait for ever for registers that the others cannot give up."""
-    if variant.shares_registers and function.num_regs != (expected := _REGISTERS // variant.threads // 8 * 8):
-        raise DeviceError(
-            f"NVRTC {nvrtc_version()} has compiled {variant.source} for {function.num_regs} registers instead of"
-            f" {expected}, with which it would hang. Please report this. ", USE_THE_CPU,
-        )  # fmt: skip
+def _first_error(log: str) -> str:
+    lines = log.splitlines()
+    return shorten(next((line for line in lines if "error" in line), lines[0]), 200)
+
+
+def _old_compiler_advice() -> str:
+    if tuple(map(int, nvrtc_version().split("."))) >= MIN_NVRTC:
+        return ""
+    return f". This compiler is older than any that is tested. {newer_compiler_advice(MIN_NVRTC).removesuffix('.')}"
 
 
 def compiled(text: str, options: Sequence[str], compiling: Callable[[], None]) -> bytes:
@@ -80,16 +105,3 @@ def compiled(text: str, options: Sequence[str], compiling: Callable[[], None]) -
         code = compile_cubin(text, options)
         file.save(code)
     return code
-
-
-def cache_file(cache_key: object, extension: str) -> CodeFile:
-    """Return the file for ``repr(cache_key)`` in ``CUPY_CACHE_DIR``, or else in ``~/.cupy/kernel_cache``.
-
-    With ``CUPY_CACHE_IN_MEMORY=1`` it is neither loaded nor saved.
-    """
-    made_from = repr(cache_key).encode()
-    name = f"cqsa_{hashlib.sha256(made_from).hexdigest()[:40]}.{extension}"
-    if os.environ.get("CUPY_CACHE_IN_MEMORY", "").strip() == "1":
-        return CodeFile((), name, made_from, "")
-    named = os.environ.get("CUPY_CACHE_DIR")
-    return CodeFile([Path(named)] if named else home_folder("~/.cupy/kernel_cache"), name, made_from, "CUPY_CACHE_DIR")

@@ -7,6 +7,7 @@ on its group. Therefore the launches of a job begin at multiples of 32 rows of a
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -23,12 +24,14 @@ from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
 from ...system.devices import describe_gpu
+from ...system.errors import GpuKernelError
 from ..base import KeyBlock, in_token_order, live_layers
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from .bounds import Diagonals, diagonals_of
 from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, batch_entries, fields_of, pack_call
 from .capabilities import RESIDENT_WARPS
 from .cubin import load
+from .failures import warn_of_substitute
 from .few import merge_variant
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, layout_of, numbers_of
@@ -79,8 +82,8 @@ class CudaKernel:
     ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
     they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
     states of all parts then, one for each stream, and ``scores`` likewise for ``parts.kept_scores``. ``variant``
-    replaces the usual choice. ``check`` is called before a variant is launched, with whether the merging kernel
-    follows it, and may raise.
+    replaces the usual choice, and ``general`` is as for ``variant_for``. ``check`` is called before a variant is
+    launched, with whether the merging kernel follows it, and may raise GpuKernelError.
     """
 
     def __init__(
@@ -99,13 +102,14 @@ class CudaKernel:
         partial: Sequence[Any] = (),
         scores: Sequence[Any] = (),
         variant: Variant | None = None,
+        general: bool = False,
         check: Callable[[Variant, bool], None] = lambda variant, merged: None,
     ) -> None:
         device = cupy.cuda.Device()
         problem = dtype, head_dim, value_dim, describe_gpu(device.id).capability, attention
-        self.variant = variant or variant_for(*problem, pairs=pairs, rows=rows)
+        self._variant_for = functools.partial(variant_for, *problem, pairs=pairs)
+        self.variant = variant or self._variant_for(rows=rows, general=general)
         load(self.variant, device.id)  # before anything is computed
-        self._unaligned_variant: Callable[[], Variant] = lambda: variant_for(*problem, pairs=pairs, aligned=False)
         self._device, self._check = device.id, check
         self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
         self._part_keys = part_keys
@@ -222,7 +226,8 @@ class CudaKernel:
         variant, entry = self.variant, fields_of(call)
         is_usable = entry.aligned and not (variant.uses_maps and tensor_maps(entry, variant) is None)
         if variant.needs_alignment and not is_usable:
-            variant = self._unaligned_variant()
+            variant = self._unaligned_variant
+            entry.span_keys = variant.span_keys  # its tiles have another length
         keys, part = key_count(call), self._part_keys
         divided = part is not None and keys > part and is_one_run(call)
         # Of several slices that change a state, the second would find that m and l are changed already.
@@ -233,6 +238,18 @@ class CudaKernel:
         partial = self._partial[cupy.cuda.get_current_stream().ptr]
         first, second = in_parts(call, part if divided and part else keys, partial.data.ptr, partial.itemsize)
         return [*self._slices(variant, first), Launch.of(merge_variant(variant.element), self._device, second)]
+
+    @functools.cached_property
+    def _unaligned_variant(self) -> Variant:
+        """The kernel for arrays that ``variant`` cannot read. No plan has tested it, for only a launch knows them."""
+        variant = self._variant_for(aligned=False)
+        try:
+            self._check(variant, False)
+        except GpuKernelError as failure:
+            variant = self._variant_for(general=True)
+            self._check(variant, False)
+            warn_of_substitute(failure.cause, "The general GPU kernel")
+        return variant
 
     def _slices(self, variant: Variant, call: np.ndarray) -> list[Launch]:
         """Return a launch for each slice of the values that ``variant`` can compute at once."""

@@ -143,8 +143,10 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim
-        rows = sizes.rows_per_key_head
-        return variant_for(*shape, gpu.capability, problem.attention, pairs=problem.bias_dtype, rows=rows)
+        return variant_for(
+            *shape, gpu.capability, problem.attention, pairs=problem.bias_dtype, rows=sizes.rows_per_key_head,
+            general=problem.general_kernel,
+        )  # fmt: skip
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         from .cuda import DeviceAttention

@@ -105,7 +105,10 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
     def _variant(self, problem: Problem, gpu: Gpu | None = None) -> ChunksVariant:
         """Return the kernel of the chunks for ``gpu``, by default the current one."""
         capability = (gpu or describe_gpu(preload("cupy").cuda.runtime.getDevice())).capability
-        return chunks_variant(problem.rows.dtype, *self.shape[2:], self.feature_map, self.normalize, capability)
+        return chunks_variant(
+            problem.rows.dtype, *self.shape[2:], self.feature_map, self.normalize, capability,
+            general=problem.general_kernel,
+        )  # fmt: skip
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu and self.returns != ("prefixes",):  # the other passes test its kernel, too
