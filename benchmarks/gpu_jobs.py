@@ -2,8 +2,8 @@
 
     python benchmarks/gpu_jobs.py --directory DIR [--only dense billion] [--results benchmarks/results]
 
-dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It runs unbroken, then is killed after a
-commit and resumed, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
+dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It is killed after a commit and
+resumed, then runs unbroken, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
 billion: 2^30 tokens, D = 8, float16, with q = k = v: a window of 128, and 16 queries against all keys, on the GPU and
 on all cores. DIR needs 37 GiB. Inputs are in the page cache if RAM allows it.
 """
@@ -27,6 +27,8 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.system.devices import describe_gpu
 
 GPU = "--device cuda:0 --memory 1GiB"
+# A shorter job is only a trial. It needs more chunks and commits than it would get, or it could not be killed.
+MIN_TIMED_TOKENS = 1 << 22
 
 
 def resident(path: str) -> dict[str, object]:
@@ -39,15 +41,18 @@ def resident(path: str) -> dict[str, object]:
 
 
 def dense(tokens: int) -> Iterator[dict[str, object]]:
-    shape, job = "--heads 1 --head-dim 64 --dtype float16", f"--causal --cover cqs {GPU}"
+    is_trial = tokens < MIN_TIMED_TOKENS
+    shape = "--heads 1 --head-dim 64 --dtype float16"
+    job = f"--causal --cover cqs {GPU}" + " --chunks 7" * is_trial
     run(f"make tiny.h5 --tokens {min(tokens, 16384)} {shape}")
     run(f"attend tiny.h5 -o warm.h5 {job}")  # compiles
     run(f"make qkv.h5 --tokens {tokens} {shape}")
-    yield resident("qkv.h5")
-    yield run(f"attend qkv.h5 -o out.h5 {job}")
-    yield run(f"attend qkv.h5 -o killed.h5 {job} --checkpoint 10s", partial(has_committed, "killed.h5"))
+    interval = "0s" if is_trial else "10s"
+    yield run(f"attend qkv.h5 -o killed.h5 {job} --checkpoint {interval}", partial(has_committed, "killed.h5"))
     yield run("resume killed.h5")
     yield run("verify killed.h5")
+    yield resident("qkv.h5")
+    yield run(f"attend qkv.h5 -o out.h5 {job}")
     with h5py.File("out.h5") as unbroken, h5py.File("killed.h5") as resumed:
         if any(unbroken[name][...].tobytes() != resumed[name][...].tobytes() for name in ("out", "lse")):
             raise SystemExit("the resumed job has other bits than the unbroken one")
@@ -58,8 +63,8 @@ def billion(tokens: int) -> Iterator[dict[str, object]]:
     run(f"make q.h5 --tokens 16 --seed 1 {shape}")
     run(f"make tiny.h5 --tokens {min(tokens, 16384)} {shape}")
     yield run(f"make x.h5 --tokens {tokens} {shape}")
-    for out, job in ("window.h5", "--window 127,0"), ("few.h5", "--q q.h5:/q"):
-        for device in GPU, "--device cpu --memory 1GiB":
+    for device in GPU, "--device cpu --memory 1GiB":
+        for out, job in ("window.h5", "--window 127,0"), ("few.h5", "--q q.h5:/q"):
             run(f"attend tiny.h5 -o {out} {job} {device}")  # compiles
             os.remove(out)
             yield run(f"attend x.h5 -o {out} {job} {device}")

@@ -4,7 +4,8 @@
 
 Whole calls on resident arrays, from the call until the GPU is idle. After a first call, ours and the peers take turns,
 and the median of each counts. "ratio" is our speed over that of the fastest peer, and "difference" the relative
-difference from its result. It needs PyTorch; the packages fa3-fwd, pykeops and fla-core add peers.
+difference from its result. It needs PyTorch; the packages fa3-fwd, pykeops and fla-core add peers. A peer that fails
+is left out, and a call of ours that fails gets a row with its error. Rows are stored as they come.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -27,6 +29,7 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.system.devices import describe_gpu
 
 BF16, F16, F32, F64 = torch.bfloat16, torch.float16, torch.float32, torch.float64
 BACKENDS = {
@@ -34,6 +37,11 @@ BACKENDS = {
     "memory-efficient": SDPBackend.EFFICIENT_ATTENTION, "PyTorch": SDPBackend.MATH,
 }  # fmt: skip
 Peers = dict[str, Callable[[], Any]]
+COLUMNS = "call", "ms", "TFLOP/s", "fastest peer", "peer ms", "ratio", "difference", "peers"
+# On the mock of CUDA, PyTorch has no GPU.
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+IS_TRIAL = "--trial" in sys.argv
+TRIAL_TOKENS = 128  # at most, and as many numbers in a vector
 
 
 @dataclass(frozen=True)
@@ -44,33 +52,50 @@ class Case:
     flops: float = 0
 
 
+def length(tokens: int) -> int:
+    return min(tokens, TRIAL_TOKENS) if IS_TRIAL else tokens
+
+
 def normal(*shape: int, dtype: torch.dtype = BF16) -> torch.Tensor:
-    return torch.randn(*shape, device="cuda", dtype=dtype)
+    if IS_TRIAL and len(shape) > 1:
+        *leading, tokens, dim = shape
+        shape = *(min(count, 3) for count in leading), length(tokens), length(dim)
+    return torch.randn(*shape, device=DEVICE, dtype=dtype)
 
 
 def as_cupy(*tensors: torch.Tensor) -> list[cupy.ndarray]:
-    return [
-        cupy.from_dlpack(t.detach().view(torch.uint16)).view("bfloat16")
-        if t.dtype is BF16
-        else cupy.from_dlpack(t.detach())
-        for t in tensors
-    ]
+    arrays = []
+    for tensor in tensors:
+        bits = tensor.detach().view(torch.uint16) if tensor.dtype is BF16 else tensor.detach()
+        array = cupy.from_dlpack(bits) if bits.is_cuda else cupy.asarray(bits.numpy())
+        arrays.append(array.view("bfloat16") if tensor.dtype is BF16 else array)
+    return arrays
 
 
 def flat(result: Any) -> torch.Tensor:
     """Return the first array of a result as float64."""
     x = result[0] if isinstance(result, tuple) else result
     if isinstance(x, cupy.ndarray):
-        x = torch.from_dlpack(x.view("uint16")).view(BF16) if x.dtype == "bfloat16" else torch.from_dlpack(x)
+        bits = x.view("uint16") if x.dtype == "bfloat16" else x
+        tensor = torch.from_dlpack(bits if DEVICE == "cuda" else bits.get())
+        x = tensor.view(BF16) if x.dtype == "bfloat16" else tensor
     return x.detach().flatten().double()
 
 
 def seconds(call: Callable[[], Any]) -> float:
-    torch.cuda.synchronize()
+    cupy.cuda.Device().synchronize()
     began = time.perf_counter()
     call()
-    torch.cuda.synchronize()
+    cupy.cuda.Device().synchronize()
     return time.perf_counter() - began
+
+
+def row_of(case: Case, budget_s: float) -> dict[str, object]:
+    try:
+        return measured(case, budget_s) | {"error": None}
+    except Exception as error:  # noqa: BLE001 - the other cases are still measured
+        traceback.print_exc()
+        return dict.fromkeys(COLUMNS) | {"call": case.name, "error": repr(error)}
 
 
 def measured(case: Case, budget_s: float) -> dict[str, object]:
@@ -78,10 +103,9 @@ def measured(case: Case, budget_s: float) -> dict[str, object]:
     for name, call in case.peers.items():
         try:
             expected = flat(call())
-        except (ImportError, RuntimeError, ValueError) as error:  # not installed, or not for this shape
-            print(f"{case.name}: no {name}: {error!r:.200}", file=sys.stderr)
-        else:
             differences[name] = float((result - expected).norm() / expected.norm())
+        except Exception as error:  # noqa: BLE001 - not installed, not for this shape, or its compiler fails
+            print(f"{case.name}: no {name}: {error!r:.200}", file=sys.stderr)
     calls = {"ours": case.ours} | {name: case.peers[name] for name in differences}
     times, began = {name: [] for name in calls}, time.perf_counter()
     while (turn := len(times["ours"])) < 3 or (turn < 51 and time.perf_counter() - began < budget_s):
@@ -159,25 +183,27 @@ def variants() -> Iterator[Case]:
     compiled = torch.compile(flex_attention, dynamic=False)
 
     def flex(visible: Callable[..., Any], score: Callable[..., Any] | None = None) -> Peers:
-        blocks = create_block_mask(lambda b, h, i, j: visible(i, j), None, None, tokens, tokens)
-        return {"FlexAttention": partial(compiled, *tensors, block_mask=blocks, score_mod=score)}
+        blocks = cache(partial(create_block_mask, lambda b, h, i, j: visible(i, j), None, None, tokens, tokens, DEVICE))
+        return {"FlexAttention": lambda: compiled(*tensors, block_mask=blocks(), score_mod=score)}
 
     def case(name: str, peers: Peers, **keywords: Any) -> Case:
         return Case(f"{name}, N = {tokens}", partial(cqsa.attention, *as_cupy(*tensors), **keywords), peers)
 
-    tensors = list(normal(3, 1, 8, tokens := 32768, 128))
+    tokens = length(32768)
+    tensors = list(normal(3, 1, 8, tokens, 128))
     yield case("softcap, causal", flash3(tensors, causal=True, softcap=30.0), causal=True, softcap=30.0)
     yield case("window of 1024", flex(lambda i, j: (i >= j) & (i - j <= 1024)), mask=cqsa.window(1024, 0))
     peers = flex(lambda i, j: (i >= j) & (i // 2048 == j // 2048))
     yield case("16 segments, causal", peers, causal=True, mask=cqsa.segments(np.arange(tokens) // 2048))
     peers = flex(lambda i, j: i >= j, lambda score, b, h, i, j: score - 0.01 * (i - j))
-    yield case("ALiBi, causal", peers, causal=True, bias=cqsa.alibi([0.01] * 8))
-    shown = torch.rand(256, 256, device="cuda") < 0.125
+    yield case("ALiBi, causal", peers, causal=True, bias=cqsa.alibi([0.01] * tensors[0].shape[1]))
+    shown = (torch.rand(tokens // 128, tokens // 128, device=DEVICE) < 0.125).fill_diagonal_(True)
     peers = flex(lambda i, j: shown[i // 128, j // 128])
     yield case("1 block in 8", peers, mask=cqsa.block_sparse(shown.cpu().numpy(), 128))
-    tensors = list(normal(3, 1, 8, tokens := 8192, 128))
-    booleans, bias = torch.rand(tokens, tokens, device="cuda") < 0.5, normal(1, 1, tokens, tokens)
-    ids, backends = torch.randint(10, (tokens,), device="cuda"), ("cuDNN", "memory-efficient")
+    tokens = length(8192)
+    tensors = list(normal(3, 1, 8, tokens, 128))
+    booleans, bias = torch.rand(tokens, tokens, device=DEVICE) < 0.5, normal(1, 1, tokens, tokens)
+    ids, backends = torch.randint(10, (tokens,), device=DEVICE), ("cuDNN", "memory-efficient")
     yield case("boolean array", sdpa(tensors, *backends, attn_mask=booleans), mask=as_cupy(booleans)[0])
     yield case("bias array", sdpa(tensors, *backends, attn_mask=bias), bias=as_cupy(bias)[0])
     peers = flex(lambda i, j: (i - j) % 3 == 0)
@@ -187,18 +213,25 @@ def variants() -> Iterator[Case]:
 
 
 def backward() -> Iterator[Case]:
+    def our_gradients(arrays: list[cupy.ndarray], state: Callable[[], Any], causal: bool) -> Any:
+        return cqsa.attention_backward(*arrays, forward=state(), causal=causal)
+
+    def peer_gradients(out: Callable[[], Any], tensors: list[torch.Tensor], gradient: torch.Tensor) -> Any:
+        return torch.autograd.grad(out(), tensors, gradient, retain_graph=True)
+
     for dtype, tokens, dim, causal, backend in (
         (BF16, 32768, 64, True, "cuDNN"), (BF16, 32768, 128, False, "cuDNN"), (BF16, 4096, 64, True, "cuDNN"),
         (F32, 8192, 64, False, "memory-efficient"), (F64, 4096, 64, False, "PyTorch"),
         (BF16, 2048, 1536, False, "memory-efficient"),
     ):  # fmt: skip
         *tensors, gradient = (normal(1, 8, tokens, dim, dtype=dtype).requires_grad_() for _ in range(4))
-        arrays, out = as_cupy(*tensors, gradient), sdpa(tensors, backend, is_causal=causal)[backend]()
-        state = cqsa.statistics(*arrays[:3], causal=causal)
+        arrays = as_cupy(*tensors, gradient)
+        # The forward passes are not timed. They run in the first call, where a failure is caught.
+        state = cache(partial(cqsa.statistics, *arrays[:3], causal=causal))
+        out = cache(sdpa(tensors, backend, is_causal=causal)[backend])
         yield Case(
             f"gradients, {str(dtype).removeprefix('torch.')}, D = {dim}, N = {tokens}" + ", causal" * causal,
-            partial(cqsa.attention_backward, *arrays, forward=state, causal=causal),
-            {backend: partial(torch.autograd.grad, out, tensors, gradient, retain_graph=True)},
+            partial(our_gradients, arrays, state, causal), {backend: partial(peer_gradients, out, tensors, gradient)},
             80 * tokens**2 * dim / (1 + causal),
         )  # fmt: skip
     q, k = normal(2, 1, 8, 32768, 64)
@@ -253,7 +286,7 @@ def distances() -> Iterator[Case]:
         return torch.cat([(torch.cdist(a, x).square_() * (-0.5 / bandwidth**2)).logsumexp(1) for a in x.split(4096)])
 
     for points, dim, bandwidth in (262144, 3, 0.05), (131072, 16, 0.5), (65536, 64, 1.0), (8192, 384, 3.0):
-        x = torch.rand(points, dim, device="cuda")
+        x = torch.rand(length(points), length(dim), device=DEVICE)
         peers = {"KeOps": partial(keops, x, bandwidth)} if dim <= 64 else {}
         peers |= {"cdist": partial(cdist, x, bandwidth)} if dim > 16 else {}
         ours = partial(cqsa.log_sum_exp, *as_cupy(x, x), score=cqsa.gaussian(bandwidth))
@@ -282,14 +315,14 @@ def layers() -> Iterator[Case]:
     yield case("linear to 4096", cqsa.linear, functional.linear, x, up)
     yield case("linear to 4096", cqsa.linear, functional.linear, x.float(), up.float())
     yield case("feed-forward through 4096", cqsa.feed_forward, feed_forward, x, up, down)
-    yield case("layer norm", cqsa.layer_norm, partial(functional.layer_norm, normalized_shape=(1024,)), x)
-    yield case("linear to 4096 with a bias", cqsa.linear, functional.linear, x, up, normal(4096))
+    yield case("layer norm", cqsa.layer_norm, partial(functional.layer_norm, normalized_shape=x.shape[1:]), x)
+    yield case("linear to 4096 with a bias", cqsa.linear, functional.linear, x, up, normal(len(up)))
     yield case("SwiGLU through 4096", gated, swiglu, x, up, down, up.flip(0))
-    yield case("RMS norm", cqsa.rms_norm, lambda x, weight: functional.rms_norm(x, (1024,), weight, 1e-5), x, x[0])
-    steps = torch.arange(131072, device="cuda", dtype=F64)
+    yield case("RMS norm", cqsa.rms_norm, lambda x, weight: functional.rms_norm(x, x.shape[1:], weight, 1e-5), x, x[0])
+    steps = torch.arange(len(x), device=DEVICE, dtype=F64)
     angles = torch.outer(steps, 10000 ** (-steps[:64] / 64)).repeat(1, 2)
     cosines, sines = angles.cos().to(BF16), angles.sin().to(BF16)
-    yield case("rotary of 8 heads", cqsa.rotary, rotary, x.view(8, 131072, 128))
+    yield case("rotary of 8 heads", cqsa.rotary, rotary, x.view(-1, len(x), 128))
 
 
 def linear_attention() -> Iterator[Case]:
@@ -300,29 +333,35 @@ def linear_attention() -> Iterator[Case]:
 
     ours = partial(cqsa.linear_attention, causal=True, feature_map="identity", normalize=False, layout="bnhd")
     for dtype, tokens, heads, dim in (BF16, 32768, 8, 64), (BF16, 8192, 16, 128), (F32, 8192, 16, 128):
-        tensors = normal(3, 1, tokens, heads, dim, dtype=dtype)
+        tensors = normal(3, 1, heads, tokens, dim, dtype=dtype).transpose(2, 3).contiguous()
         name = f"linear attention, {str(dtype).removeprefix('torch.')}, {heads} x {tokens} x {dim}, causal"
         yield Case(name, partial(ours, *as_cupy(*tensors)), {"flash-linear-attention": partial(flash_linear, tensors)})
-    host = normal(3, 1, 1 << 18, 8, 64, dtype=F16).cpu()
+    host = normal(3, 1, 8, 1 << 18, 64, dtype=F16).transpose(2, 3).contiguous().cpu()
     streamed = partial(ours, *host.numpy(), device="cuda:0")
-    peers = {"its copies alone": lambda: host.cuda()[0].cpu()}
+    peers = {"its copies alone": lambda: host.to(DEVICE)[0].cpu()}
     yield Case("linear attention, float16, 8 x 262144 x 64, streamed", lambda: torch.from_numpy(streamed()), peers)
 
 
-def main() -> None:
+def main() -> int:
     every = forward, shapes, variants, backward, neighbours, general, distances, layers, linear_attention
     sections = {one.__name__: one for one in every}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=sections, default=list(sections))
     parser.add_argument("--seconds", type=float, default=0.5, help="of turns for each call; there are at least three")
     parser.add_argument("--results", type=Path, default=Path(__file__).with_name("results"))
+    parser.add_argument("--trial", action="store_true", help="tiny sizes under the same names, to see that it works")
     arguments = parser.parse_args()
-    origin = {"machine": machine(), "gpu": torch.cuda.get_device_name(), "peer": f"PyTorch {torch.__version__}"}
+    origin = {"machine": machine(), "gpu": describe_gpu(0).model, "peer": f"PyTorch {torch.__version__}"}
+    rows = []
     for name in arguments.only:
         torch.manual_seed(0)
-        rows = table(measured(case, arguments.seconds) for case in sections[name]())
-        store(arguments.results / f"gpu_{name}.json", origin | {"rows": rows})
+        path = arguments.results / f"gpu_{name}.json"
+        rows += table(
+            (row_of(case, arguments.seconds) for case in sections[name]()),
+            keep=lambda rows, path=path: store(path, origin | {"rows": rows}),
+        )
+    return int(any(row["error"] for row in rows))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

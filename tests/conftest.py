@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, settings
 from llvmlite.binding import get_host_cpu_features
 from support import mock_cuda, older_gpu
 from support.effort import ALL
+from support.journal import Journal
 
 # A shell starts background jobs with SIGINT ignored. Python then installs no handler and an interrupt would do nothing.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -46,6 +47,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--nvrtc", metavar="12.4", help="tests/toolchain fails unless this compiler and CuPy are installed"
     )
+    parser.addoption("--journal", metavar="FILE", help="record outcomes there, and leave out tests that have passed")
     parser.addoption("--native", action="store_true", help="compile for this processor's model, not for plain AVX2")
 
 
@@ -63,6 +65,8 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--mock-ci needs --mock-gpus")
     if architecture := config.getoption("--tiles-of"):
         older_gpu.pretend(int(architecture))
+    if config.getoption("--journal"):
+        config.pluginmanager.register(Journal(config))
 
 
 @pytest.hookimpl(tryfirst=True)  # before -k removes cases

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 from pathlib import Path
 
 import numpy as np
@@ -62,6 +63,27 @@ def no_kernel_fails(request, monkeypatch, tmp_path_factory):
     assert file.load() is None or "sabotage" in request.fixturenames, file.load()
 
 
+@pytest.fixture(autouse=True)
+def share_of_the_gpu(request):
+    """Tests that run side by side spoil no other: each has its share of the memory, and gives it back."""
+    worker = getattr(request.config, "workerinput", None)
+    if worker is None or "gpu" not in request.fixturenames or mock_cuda.enabled():  # a mock GPU is not shared
+        yield
+        return
+    total_bytes = request.getfixturevalue("gpu").total_bytes
+    import cupy
+
+    pool = cupy.get_default_memory_pool()
+    # The other half is for contexts, and for the buffers of plans.
+    pool.set_limit(total_bytes // (2 * worker["workercount"]))
+    yield
+    try:
+        cupy.cuda.Device().synchronize()
+    except cupy.cuda.runtime.CUDARuntimeError:
+        os._exit(1)  # after the crash of a kernel every call fails, so let xdist start a new process
+    pool.free_all_blocks()
+
+
 @pytest.fixture
 def sabotage(gpu, monkeypatch, tmp_path_factory):
     """A function that breaks kernels for this test; see ``Sabotage``."""
@@ -73,8 +95,9 @@ def sabotage(gpu, monkeypatch, tmp_path_factory):
 
 
 @pytest.fixture
-def large_device(gpu, monkeypatch) -> None:
+def large_device(request, gpu, monkeypatch) -> None:
     """A mock GPU has 32 GiB during the test. Only what is used takes RAM."""
+    assert request.node.get_closest_marker("whole_gpu"), "it would take the memory of the tests beside it"
     if mock_cuda.enabled():
         monkeypatch.setattr(device_at(0), "total_bytes", 32 << 30)
 

@@ -314,6 +314,7 @@ def test_one_head_of_keys_for_all_heads(family):
 
 @pytest.mark.parametrize("family", ["half", "hopper", "split", "double", "forward, float16", "forward, float32"])
 @pytest.mark.mock_ci(cases="hopper")
+@pytest.mark.whole_gpu
 def test_offsets_beyond_2_to_the_31_elements(family, large_device):
     """Every array of the call is spread over one large piece of memory: the last token is 1.2 * 2^31 elements off."""
     rows, dim, itemsize = 96, 64, np.dtype(state_dtype(family)).itemsize

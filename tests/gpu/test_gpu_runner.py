@@ -2,23 +2,96 @@
 
 import importlib
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 pytestmark = pytest.mark.mock_ci
+TESTS = Path(__file__).parents[1]
+HANGS = "import time; time.sleep(1e6)"
 
 
-def test_a_step_that_fails_is_recorded_and_the_others_run(gpu, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
-    runner = importlib.import_module("gpu_all")
-    steps = {"doctor": "print([]); exit('broken')", "gpu": "import cupy; print(cupy.cuda.runtime.getDeviceCount())"}
-    monkeypatch.setattr(runner, "STEPS", {name: (f'-c "{code}"', "") for name, code in steps.items()})
-    assert runner.main(["--results", str(tmp_path)]) == 1
-    (folder,) = tmp_path.iterdir()
-    files = {path.name: path.read_text() for path in folder.iterdir()}
-    run = json.loads(files.pop("run.json"))
-    assert files == {"doctor.json": "[]\n", "doctor.log": "broken\n", "gpu.log": "1\n"}
-    assert [step["exit_code"] for step in run["steps"].values()] == [1, 0]
-    assert (run["commit"], run["gpus"][0]["model"]) == (runner.commit(), gpu.model)
-    assert run["driver_cuda"] >= 12000
+@pytest.fixture
+def runner(gpu, monkeypatch):
+    monkeypatch.syspath_prepend(TESTS.parent / "benchmarks")
+    return importlib.import_module("gpu_all")
+
+
+@pytest.fixture
+def run(runner, tmp_path, monkeypatch):
+    """A function that runs stages of steps, and returns the exit code and the outcome of each step so far."""
+
+    def run_stages(stages, *flags):
+        monkeypatch.setattr(runner, "STAGES", stages)
+        exit_code = runner.main(["--results", str(tmp_path), *flags])
+        steps = json.loads((tmp_path / "run.json").read_text())["steps"]
+        return exit_code, {name: step["outcome"] for name, step in steps.items()}
+
+    return run_stages
+
+
+def step(name, code, **fields):
+    return importlib.import_module("gpu_stages").Step(name, f'-c "{code}"', **fields)
+
+
+def test_a_step_that_fails_or_hangs_is_recorded_and_the_others_run(run, runner, gpu, tmp_path):
+    steps = [
+        step("broken", "exit('broken')"),
+        step("hanging", HANGS, limit_s=0),
+        step("no tool", "pass", tool="no-such-tool", one_core=True),
+        step("counting", "import cupy; print(cupy.cuda.runtime.getDeviceCount())", one_core=True),
+    ]
+    outcomes = {"broken": "failed", "hanging": "failed", "no tool": "failed", "counting": "passed"}
+    assert run({"only": steps}) == (1, outcomes)
+    assert [(tmp_path / f"{name}.log").read_text() for name in ("broken", "counting")] == ["broken\n", "1\n"]
+    recorded = json.loads((tmp_path / "run.json").read_text())["steps"]["counting"]
+    assert recorded["commit"] == runner.commit()
+    assert gpu.model in recorded["gpus"][0]
+
+
+def test_a_run_continues_where_it_was_cut_off(run, runner, tmp_path, monkeypatch):
+    first = [step("good", "print('once')"), step("bad", "exit('again')")]
+    assert run({"first": first}) == (1, {"good": "passed", "bad": "failed"})
+    with monkeypatch.context() as patch:
+        patch.setattr(runner.Running, "outcome", lambda self, deadline: runner.CUT_OFF)
+        assert run({"first": first, "second": [step("long", HANGS)]})[1]["long"] == "cut off"
+    stages = {"first": first, "second": [step("long", "pass")]}
+    assert run(stages, "--only", "second") == (0, {"good": "passed", "bad": "failed", "long": "passed"})
+    assert run(stages, "--retry")[0] == 1
+    assert [(tmp_path / f"{name}.log").read_text() for name in ("good", "bad")] == ["once\n", "again\n" * 2]
+
+
+def test_a_step_is_cut_off_at_the_end_of_its_stage(runner):
+    with subprocess.Popen([sys.executable, "-c", HANGS], process_group=0) as process:
+        running = runner.Running(step("long", HANGS), process, set(), 0.0, None)
+        outcomes = [running.outcome(deadline) for deadline in (float("inf"), 0.0)]
+        runner.kill_group(process)
+    assert outcomes == [None, "cut off"]
+
+
+def test_a_journal_leaves_out_the_tests_that_have_passed(tmp_path):
+    (tmp_path / "conftest.py").write_text(
+        "from support.journal import Journal\n"
+        "def pytest_addoption(parser): parser.addoption('--journal')\n"
+        "def pytest_configure(config): config.pluginmanager.register(Journal(config))\n"
+    )
+    (tmp_path / "test_it.py").write_text(
+        "import os\n"
+        "def test_crashes(): os.path.exists('mended') or os._exit(1)\n"
+        "def test_passes(): open('runs', 'a').write('once')\n"
+    )
+
+    def exit_code(workers):
+        command = [sys.executable, "-m", "pytest", "-p", "no:zarr", "-n", workers, "--journal=journal.jsonl"]
+        return subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(TESTS)}).returncode
+
+    assert exit_code("1") == 1
+    with (tmp_path / "journal.jsonl").open("a") as journal:
+        journal.write('\n{"test": "cut by a ki')
+    (tmp_path / "mended").touch()
+    assert [exit_code("1"), exit_code("0")] == [0, 0]
+    assert (tmp_path / "runs").read_text() == "once"
+    assert (tmp_path / "journal.jsonl").read_text().count('test_crashes", ') == 2

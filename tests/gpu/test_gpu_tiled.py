@@ -286,6 +286,7 @@ def test_two_gpus(operation):
 
 
 @by_operation
+@pytest.mark.whole_gpu
 @pytest.mark.usefixtures("large_device")
 def test_offsets_beyond_32_bits(operation):
     arrays = inputs("f2", heads=(1, 1), tokens=(70, 70))

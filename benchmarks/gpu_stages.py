@@ -1,0 +1,131 @@
+"""The stages of ``gpu_all.py``, the most important first. In a command, {out} is the folder of the run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Step:
+    """A command of Python, perhaps under another ``tool``.
+
+    A ``trial`` adds these arguments; None leaves the step out of a trial. After ``limit_s`` the step has failed, so
+    that one that hangs cannot block the others. Steps with ``one_core`` run side by side, each on a core of its own.
+    """
+
+    name: str
+    command: str
+    trial: str | None = ""
+    limit_s: float | None = None
+    one_core: bool = False
+    tool: str = ""
+    all_gpus: bool = False  # else it sees only the first
+
+
+def pytest_step(name: str, arguments: str, trial: str, *, journal: str | None = None) -> Step:
+    """Return a step that skips the tests which have passed in its ``journal``."""
+    # A signal cannot end a test that waits for a hanging kernel.
+    robust = "--timeout=150 --timeout-method=thread --max-worker-restart=50 --dist worksteal"
+    command = f"-m pytest -q --tb=short -p no:cacheprovider {robust} --journal={{out}}/{journal or name}.jsonl"
+    return Step(name, f"{command} {arguments}", trial, all_gpus=True)
+
+
+def gpu_files(names: str) -> str:
+    return " ".join(f"tests/gpu/test_gpu_{name}.py" for name in names.split())
+
+
+def sanitizer_steps(tool: str) -> list[Step]:
+    """Return a step for each family of kernels: workers of pytest would each instrument all of them."""
+    tests = (
+        "(test_dimensions or test_short_spans or test_any_interval or test_any_strides or end_of_an_allocation"
+        " or test_what_is_not_finite)"
+    )
+    families = {
+        "hopper-float16": "hopper and not bfloat16",
+        "hopper-bfloat16": "hopper and bfloat16",
+        "half-float16": "half and not bfloat16",
+        "half-bfloat16": "half and bfloat16",
+        "few": "few and not float",
+        "few-float32": "few and float32",
+        "few-float64": "few and float64",
+        "split": "split",
+        "double": "double",
+        "forward-float32": "forward and float32",
+        "forward-float16": "forward and float16 and not bfloat16",
+    }
+    selections = {name: ("kernels special_values", f"{tests} and {family}") for name, family in families.items()}
+    for operation in ("backward", "sums", "top"):
+        selections[operation] = "tiled", f"(test_dimensions or test_masks_and_scores and hooks) and {operation}"
+    selections |= {
+        "screen": ("top_k", "test_the_screen and f4-32 or test_parts_span"),
+        "layers": ("layers", "test_activations or test_norms_of_any or test_types_and and (turned or partial)"),
+        "linear-attention": ("linear_attention", "test_types_and or test_masks_and and (segments or decay)"),
+        "wide": ("wide", "share_their"),
+        # Every kernel with a score; rows.cu has no other use. And merge.cu.
+        "scores": ("variants few_rows", "test_scores or test_parts_of_the_keys_are_merged and random-37"),
+    }
+    sanitizer = (
+        f"compute-sanitizer --tool {tool} --error-exitcode 3 --kernel-name kns=attend --report-api-errors no"
+        " --print-limit 3"
+    )
+    return [
+        Step(
+            f"{tool}-{name}", f"-m pytest -n 0 -q -x -p no:cacheprovider {gpu_files(files)} -k '{cases}'",
+            trial="--collect-only" if tool == "memcheck" else None, limit_s=300, one_core=True, tool=sanitizer,
+        )
+        for name, (files, cases) in selections.items()
+    ]  # fmt: skip
+
+
+def tiles_step(architecture: int) -> Step:
+    """Return the step in which this GPU runs the kernels of an older one."""
+    files = gpu_files("variants kernels few_rows tiled top_k linear_attention scores")
+    cases = "variants or test_dimensions or test_any_interval or test_the_screen or test_types_and or test_scores_"
+    arguments = f"-n {{cores}} --tiles-of={architecture} -m 'not whole_gpu' {files} -k '{cases}'"
+    return pytest_step(f"tiles-{architecture}", arguments, "-k 'test_any_interval and forward and float32'")
+
+
+def operations_step(section: str) -> Step:
+    command = f"benchmarks/gpu_operations.py --only {section} --results {{out}}"
+    return Step(section, command, "--trial --seconds 0", limit_s=150)
+
+
+SECTIONS = (
+    "forward", "shapes", "backward", "variants", "neighbours", "layers", "general", "linear_attention", "distances",
+)  # fmt: skip
+FEW_TESTS = "-k 'test_views_are_used or test_repeated_calls and top_k'"
+STAGES = {
+    "check": [
+        pytest_step("tests", "-n {cores} -m 'not whole_gpu' tests/gpu", FEW_TESTS),
+        Step("doctor", "-m cqsa_arrays doctor --check --quick --json", limit_s=400, all_gpus=True),
+        # Those that need all memory of the GPU, and again those that have failed beside others.
+        pytest_step("tests-alone", "-n 0 -m '' tests/gpu", FEW_TESTS, journal="tests"),
+    ],
+    "dense": [Step("dense", "benchmarks/gpu_jobs.py --only dense --results {out}", "--tokens 3072")],
+    "operations": [operations_step(section) for section in SECTIONS],
+    "sanitize": [step for tool in ("memcheck", "synccheck", "racecheck") for step in sanitizer_steps(tool)],
+    "tiles": [tiles_step(architecture) for architecture in (75, 80, 86)],
+    "billion": [Step("billion", "benchmarks/gpu_jobs.py --only billion --results {out}", "--tokens 4096")],
+}
+# These run only if they are named.
+FURTHER_STAGES = {
+    "streaming": [
+        Step("gpu", "benchmarks/gpu.py --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),
+        Step(
+            "masks", "benchmarks/masks.py --device cuda --dtype float16 --json {out}/masks_cuda.json",
+            "--tokens 1024 --repeats 1",
+        ),
+        Step("plans", "benchmarks/plans.py --device cuda --json {out}/plans_cuda.json", None),
+        Step(
+            "durability",
+            "benchmarks/durability.py --device cuda --tokens 4000000 --heads 2 --dtype float16 --results {out}",
+            "--tokens 1000 --repeats 1",
+        ),
+    ],
+    "many": [
+        Step(
+            "many", "benchmarks/gpu_many.py --results {out}",
+            "--only scaling sharing --tokens 512 --dims 64 --masks causal --rounds 1 --memory 1GiB", all_gpus=True,
+        )
+    ],
+}  # fmt: skip
