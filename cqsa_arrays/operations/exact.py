@@ -18,6 +18,8 @@ from ..storage import TokenSource
 
 # Pairs of a tile, elements of its queries or keys, and elements of a bias or mask array that are read at once.
 TILE_PAIRS, TILE_ELEMENTS, MAX_READ_ELEMENTS = 1 << 18, 1 << 21, 1 << 22
+# Kernels may take smaller weights for 0, by the type of their weights. Those of a row add up to 1.
+MIN_WEIGHTS = {"float16": 2.0**-24, "bfloat16": 2.0**-99, "float32": 2.0**-99, "float64": 2.0**-959}
 
 
 def unit_roundoff(dtype: str) -> float:
@@ -89,6 +91,7 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
     sizes = np.abs(base_of(score, np.abs(q)[None], np.abs(k))) if isinstance(score, DotProduct) else 2 * base
     sizes += np.sqrt(q.shape[1]) / 4 * np.abs(base)
     scores, sizes = scores_of(attention, Range(head, head + 1), base, sizes, queries, keys, unit)
+    sizes = np.where(np.isinf(base), 0.0, sizes)  # a cap makes a finite score of it, and nothing was rounded
     if inputs.bias is not None:
         bias = pairs(inputs.bias)
         scores, visible = scores + bias, visible & (bias != -np.inf)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -16,12 +16,13 @@ class Expected:
     """The exact ``values`` of the ``rows`` (R,) of an output, (batch, heads, R, width), and what errors they may have.
 
     ``allowed`` (batch, heads, R) bounds the norm of a row's error by the arithmetic. Rounding to the type of the output
-    is allowed besides.
+    is allowed besides. ``may_be_nan`` marks infinite values that are NaN in a kernel that takes a tiny weight for 0.
     """
 
     rows: np.ndarray
     values: np.ndarray
     allowed: np.ndarray
+    may_be_nan: np.ndarray | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -16,13 +16,12 @@ from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import ExpectedAttention, TokenBlocks, sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Scored, Verified
+from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Verified
 from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
-from ..skipping.verdict import WEIGHTS
 from ..storage import DiskArray
-from .comparison import as_flushed, compare_rows
+from .comparison import compare_rows
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
 
@@ -84,13 +83,15 @@ class Computation:
             if isinstance(expected, ExpectedAttention):
                 lse = _read(outputs, arrays, "lse", expected.rows)[..., 0] if "lse" in outputs.named else None
                 precision = tolerance_dtype(dtype, self.dtype, self.device)
-                return compare_rows(got, lse, expected.exact, precision, seed=seed, tolerance=tolerance)
+                return compare_rows(
+                    got, lse, expected.exact, precision, seed=seed, tolerance=tolerance,
+                    has_float16_weights=self.arithmetic == "float16",
+                )  # fmt: skip
             # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
             values, allowed = expected.values.reshape(got.shape), expected.allowed.reshape(got.shape[:3])
-            if Scored.of(self.reduction).relevance == WEIGHTS:
-                values = as_flushed(values, got)
+            may_be_nan = None if expected.may_be_nan is None else expected.may_be_nan.reshape(got.shape)
             counted = None if only is None else only[name](expected.rows)
-            shaped = Expected(expected.rows, values, allowed)
+            shaped = Expected(expected.rows, values, allowed, may_be_nan=may_be_nan)
             errors.append(output_errors(name, got, dtype, shaped, tolerance, self.arithmetic, counted))
         return OutputsReport(str(self.reduction), tuple(errors))
 

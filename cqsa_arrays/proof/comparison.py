@@ -7,45 +7,44 @@ or infinite in one array, and not the same in the other, counts as an infinite e
 
 from __future__ import annotations
 
-import math
 import os
-from itertools import product
 from typing import Any
 
 import numpy as np
 
 from ..operations.attention.reference.rows import ReferenceRows
-from ..operations.exact import finite, norms
-from ..scoring.ranges import Range
-from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
-from ..system.errors import ArgumentError
+from ..operations.exact import MIN_WEIGHTS, finite, norms
+from ..storage import as_numpy
 from ..system.forks import preload
+from .arrays import argmax, check_shape, comparable, compare_arrays, differences, ratio
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .tolerance import Tolerance, allowance, row_scale, tolerance_of
-
-# Number of float64 elements of a block: 8 MiB each for the result, the reference and a few temporaries.
-_BLOCK_ELEMENTS = 1 << 20
+from .tolerance import Tolerance, allowance, tolerance_of
+from .tuples import compare_tuples, has_several_arrays
 
 
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport | Any:
-    """Return the errors of ``out`` against ``reference``: two arrays of the same shape, or two output files.
+    """Return the errors of ``out`` against ``reference``: two arrays, two results of a call, or two output files.
 
     Parameters
     ----------
-    out, reference : array-like, str or path-like
+    out, reference : array-like, tuple of arrays, BlockStatistics, str or path-like
         NumPy or CuPy arrays, memory maps, h5py datasets, arrays of ``cqsa_arrays.open``, or any array with DLPack. They
         are read block by block, so they may be larger than memory. Rows are the vectors along the last axis. Of two
         output files of an operation, all results are compared. If they differ by more than the tolerance, the float64
-        reference of their inputs decides whether rounding explains that.
+        reference of their inputs decides whether rounding explains that. Tuples are compared array by array, and
+        statistics by their output and log-sum-exp. Of the scores and indices of ``top_k``, keys with nearly equal
+        scores may change places.
     tolerance : Tolerance or float, optional
         The relative Frobenius error that passes. The default depends on ``out.dtype`` and is for scores of moderate
-        size: arrays do not show how large their scores were. ``verify`` takes that into account.
+        size: arrays do not show how large their scores were. ``verify`` takes that into account. Integers must be
+        equal; a tolerance applies to them only outside tuples.
 
     Returns
     -------
     ErrorReport
         Print it to read it; ``report.passed`` is the verdict. The report on two output files has ``passed``,
-        ``verdict``, ``to_json()``, the ``differences`` of each array, and any ``checks`` against float64.
+        ``verdict``, ``to_json()``, the ``differences`` of each array, and any ``checks`` against float64. That on
+        tuples also has a report on each array, as ``arrays``.
 
     Raises
     ------
@@ -58,16 +57,15 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     >>> reference = np.linspace(1, 2, 12).reshape(3, 4)
     >>> compare((reference * (1 + 1e-7)).astype(np.float32), reference).passed
     True
+    >>> indices = np.arange(12).reshape(3, 4)
+    >>> [report.verdict for report in compare((reference, indices + 1), (reference, indices)).arrays]
+    ['passed', 'failed']
     """
     if isinstance(out, (str, os.PathLike)) or isinstance(reference, (str, os.PathLike)):
         return preload(f"{__package__}.two_outputs").compare_files(out, reference, tolerance=tolerance)
-    out, reference = _array(out, "out"), _array(reference, "reference")
-    if tolerance is None:
-        tolerance = tolerance_of(out.dtype)
-    elif not isinstance(tolerance, Tolerance):
-        tolerance = Tolerance(float(tolerance))
-    _check_shape("out", out.shape, reference.shape)
-    return _compare_blocks(out, reference, tolerance)
+    if has_several_arrays(out) or has_several_arrays(reference):
+        return compare_tuples(out, reference, tolerance)
+    return compare_arrays(comparable(out, "out"), comparable(reference, "reference"), tolerance)
 
 
 def compare_rows(
@@ -78,12 +76,15 @@ def compare_rows(
     *,
     seed: int | None = None,
     tolerance: float | None = None,
+    has_float16_weights: bool = False,
 ) -> ErrorReport:
     """Return the errors of chosen rows, ``out`` (B, H, R, Dv) and ``lse`` (B, H, R) or None, against ``reference``.
 
     The errors allowed are the tolerance of ``dtype``, in which the result was stored (a NumPy dtype or its name), and
     what ``reference.rounding`` adds for large scores. For the output, ``tolerance`` replaces both. Row indices in the
     report are token numbers. ``seed`` is only reported. Raises ArgumentError as ``compare`` does.
+
+    An infinite value of negligible weight may give its infinity or NaN. Kernels with float16 weights neglect more.
 
     >>> exact = ReferenceRows(np.array([7]), out=np.ones((1, 1, 1, 4)), lse=np.zeros((1, 1, 1)))
     >>> compare_rows(np.zeros((1, 1, 1, 4)), None, exact, "float32").worst_row
@@ -92,25 +93,31 @@ def compare_rows(
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
     limits = tolerance_of(name) if tolerance is None else Tolerance(tolerance, tolerance_of(name).lse)
     allowed = allowance(reference, name, limits, with_scores=tolerance is None)
-    got, expected = as_numpy(_array(out, "out"), "out").astype(np.float64), reference.out
-    _check_shape("out", got.shape, expected.shape)
-    difference, mismatch = differences(got, as_flushed(expected, got))
+    got, expected = as_numpy(comparable(out, "out"), "out").astype(np.float64), reference.out
+    check_shape("out", got.shape, expected.shape)
+    excused = np.zeros(got.shape, bool)
+    if reference.infinities is not None:
+        weights = "float16" if has_float16_weights else reference.arithmetic
+        may_be_nan = reference.infinities.may_be_nan(MIN_WEIGHTS[weights or "float64"])
+        excused = may_be_nan & (np.isnan(got) | (got == reference.infinities.sums))
+        expected = np.where(may_be_nan, reference.infinities.sums, expected)
+    difference, mismatch = differences(got, np.where(excused, got, expected))
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
     determined, lse_error = allowed.out_determined, None
     if lse is not None:
-        lse = as_numpy(_array(lse, "lse"), "lse").astype(np.float64)
-        _check_shape("lse", lse.shape, reference.lse.shape)
+        lse = as_numpy(comparable(lse, "lse"), "lse").astype(np.float64)
+        check_shape("lse", lse.shape, reference.lse.shape)
         errors, lse_mismatch = differences(lse, reference.lse)
         errors = np.where(allowed.lse_determined | lse_mismatch, errors, 0.0)
         errors /= np.maximum(1.0, np.abs(finite(reference.lse)))
         lse_error = _worst_row(errors, allowed.lse, limits.lse, reference.rows)
         determined = determined & allowed.lse_determined
-    row_norms, element = norms(difference), _argmax(difference)
+    row_norms, element = norms(difference), argmax(difference)
     size = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())
     with np.errstate(over="ignore"):  # an overflow is an infinite error
         row = _worst_row(row_norms / allowed.size, allowed.row, limits.row, reference.rows)
     return ErrorReport(
-        frobenius=_ratio(float(norms(row_norms.ravel())), float(size)),
+        frobenius=ratio(float(norms(row_norms.ravel())), float(size)),
         worst_row=row,
         worst_element=ElementError(
             _at_token(element, reference.rows), *(float(array[element]) for array in (difference, got, expected))
@@ -125,100 +132,16 @@ def compare_rows(
         inherent=allowed.frobenius,
         undetermined=int((~determined).sum()),
         arithmetic=reference.arithmetic,
+        excused=int(excused.sum()),
     )
 
 
 def _worst_row(errors: np.ndarray, inherent: np.ndarray, tolerance: float, rows: np.ndarray) -> RowError:
     """Return the row that fails by the most, or else the one with the largest error, with its token number."""
-    worst = _argmax(errors if (errors <= tolerance + inherent).all() else errors - inherent)
+    worst = argmax(errors if (errors <= tolerance + inherent).all() else errors - inherent)
     return RowError(_at_token(worst, rows), float(errors[worst]), float(inherent[worst]))
 
 
 def _at_token(index: Index, rows: np.ndarray) -> Index:
     batch, head, row, *rest = index
     return batch, head, int(rows[row]), *rest
-
-
-def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorReport:
-    """A block has one index of each leading axis, and a range of the next. It splits a row only if that is too long."""
-    shape = tuple(reference.shape)
-    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
-    parts = Range(0, shape[axis]).split(_BLOCK_ELEMENTS // math.prod(shape[axis + 1 :]))
-    error, size, nans, infs, mismatches = 0.0, 0.0, 0, 0, 0
-    worst_row, worst_element = RowError((), -1.0), ElementError((), -1.0, 0.0, 0.0)
-    for leading, part in product(np.ndindex(shape[:axis]), parts):
-        key = (*leading, part.slice)
-        got, expected = _block(out, key, "out"), _block(reference, key, "reference")
-        difference, mismatch = differences(got, expected)
-        errors, sizes = norms(difference), norms(finite(expected))
-        error, size = math.hypot(error, float(norms(errors.ravel()))), math.hypot(size, float(norms(sizes.ravel())))
-        nans += int(np.isnan(got).sum())
-        infs += int(np.isinf(got).sum())
-        mismatches += int(mismatch.sum())
-        with np.errstate(over="ignore"):  # an overflow is an infinite error
-            errors = errors / row_scale(sizes)
-        if errors[row := _argmax(errors)] > worst_row.error:
-            index = (*leading, part.start + row[0], *row[1:]) if row else leading  # a block may be a single row
-            worst_row = RowError(index, float(errors[row]), tolerance.row_of(shape[-1]) - tolerance.row)
-        if difference[element := _argmax(difference)] > worst_element.error:
-            values = (float(array[element]) for array in (difference, got, expected))
-            worst_element = ElementError((*leading, part.start + element[0], *element[1:]), *values)
-    rows = math.prod(shape[:-1])
-    return ErrorReport(_ratio(error, size), worst_row, worst_element, nans, infs, mismatches, rows, tolerance)
-
-
-def _block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
-    """Return ``array[key]`` in float64. Raises ArgumentError for masked elements, as netCDF4 variables may have."""
-    block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
-    if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
-        block = block.get()
-    if np.ma.is_masked(block):
-        remedy = "Compare only elements that are not masked, or fill the others."
-        raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
-    with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
-        return as_numpy(block, argument).astype(np.float64, copy=False)
-
-
-def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the absolute differences, and where they are inf: not both finite, and not the same NaN or infinity."""
-    alike = (got == expected) | (np.isnan(got) & np.isnan(expected))
-    mismatch = ~alike & ~(np.isfinite(got) & np.isfinite(expected))
-    with np.errstate(invalid="ignore", over="ignore"):  # inf - inf, replaced here; a difference beyond float64 is inf
-        difference = np.where(alike, 0.0, np.abs(got - expected))
-    return np.where(mismatch, np.inf, difference), mismatch
-
-
-def as_flushed(expected: np.ndarray, got: np.ndarray) -> np.ndarray:
-    """Return weighted sums with the element of ``got`` wherever one of the two is NaN, and the other infinite.
-
-    An infinity times a negligible weight is NaN if that counts as 0, which depends on the kernel and the order of keys.
-    """
-    return np.where((np.isnan(got) & np.isinf(expected)) | (np.isinf(got) & np.isnan(expected)), got, expected)
-
-
-def _ratio(error: float, size: float) -> float:
-    """Return the relative error: absolute if the reference is 0; NaN, which fails, if its norm overflows float64."""
-    if size == 0:
-        return error
-    return error / size if math.isfinite(size) else math.nan
-
-
-def _argmax(values: np.ndarray) -> Index:
-    return tuple(int(i) for i in np.unravel_index(np.argmax(values), values.shape))
-
-
-def _array(value: Any, argument: str) -> Any:
-    """Return ``value`` if it slices to arrays, else an array with its elements."""
-    check_open(value, argument)
-    check_comparable(value, argument)
-    if hasattr(value, "shape") and isinstance(getattr(value, "dtype", None), np.dtype):
-        return value
-    return as_array(value, argument) if hasattr(value, "__dlpack__") or is_on_gpu(value) else np.asarray(value)
-
-
-def _check_shape(argument: str, shape: Index, expected: Index) -> None:
-    if tuple(shape) != tuple(expected):
-        raise ArgumentError(argument, f"shape {shape}", f"the reference's shape {expected}", "Compare equal shapes.")
-    if not shape or 0 in shape:
-        wanted = "at least one axis and one element"
-        raise ArgumentError(argument, f"shape {shape}", wanted, "An empty array has nothing to compare.")

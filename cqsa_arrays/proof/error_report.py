@@ -51,7 +51,8 @@ class ErrorReport(Report):
     If the scores are known (``verify``), a row's error is relative to its own norm, or to its norm without
     cancellation. ``inherent`` is the error that rounded scores may add to ``frobenius``. ``undetermined`` counts the
     rows that rounded scores may change by over 1 % in any kernel of that ``arithmetic``. These rows are left out of the
-    errors, and never pass.
+    errors, and never pass. ``excused`` counts the elements in which an infinite value has so small a weight that both
+    NaN and its infinity are right. Of integers, ``mismatches`` counts those that differ.
     """
 
     frobenius: float
@@ -67,6 +68,7 @@ class ErrorReport(Report):
     inherent: float = 0.0
     undetermined: int = 0
     arithmetic: str | None = None
+    excused: int = 0
 
     @property
     def verdict(self) -> Verdict:
@@ -90,6 +92,11 @@ class ErrorReport(Report):
         """A line about the rows that are not determined, if there are any."""
         if not self.undetermined:
             return []
+        if self.arithmetic is None:  # indices of top_k
+            return [
+                f"  not determined: {self.undetermined} of {self.rows} rows end in another key of an equal score;"
+                " verify tells a near tie from a wrong index"
+            ]
         return [
             f"  not determined by {self.arithmetic}: {self.undetermined} of {self.rows} rows; their scores are so"
             f" large that rounding them may change the result by over {100 * UNDETERMINED:g} % in any kernel"
@@ -108,10 +115,17 @@ class ErrorReport(Report):
             f"expected {element.expected:.9g}",
             f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} not as in the reference",
         ]
+        if self.excused:
+            lines.append(f"  {excused_text(self.excused)}")
         if self.lse is not None:
             lse_tolerance = f"(tolerance {_sum(self.tolerance.lse, self.lse.inherent)})"
             lines.append(f"  log-sum-exp, worst at {self.lse.index}: error {self.lse.error:.3g} {lse_tolerance}")
         return "\n".join([*lines, *self.undetermined_lines])
+
+
+def excused_text(elements: int) -> str:
+    """Return what a report says of the elements in which both NaN and an infinity are right."""
+    return f"{counted(elements, 'element')} may be NaN or infinite: an infinite value has a negligible weight there"
 
 
 def _sum(tolerance: float, inherent: float) -> str:

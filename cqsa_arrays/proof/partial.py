@@ -25,6 +25,7 @@ from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
 from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import LONG_PAIRS, ReferenceRows, reference_rows
+from ..operations.exact import finite
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Verified
 from ..planner.symmetry import SYMMETRIC
@@ -248,9 +249,16 @@ class _Check:
             )  # fmt: skip
         if SYMMETRIC in self.saved.fact.arithmetic and not place.finished:
             out, lse = _without_flushing(out, lse, reference, sum(map(len, place.keys)))
+            if reference.infinities is not None:  # weights are relative to that of the row's own key, which is 1
+                log_factors = np.minimum(finite(reference.lse), 0.0)
+                reference = replace(reference, infinities=reference.infinities.scaled(log_factors))
         # The dtype of a state is that of the arithmetic.
         dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
-        return compare_rows(out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance)
+        has_used_only_cpus = self.saved.fact.device == "cpu" and not self.saved.fact.moves
+        return compare_rows(
+            out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance,
+            has_float16_weights=inputs.q.dtype == np.float16 and not has_used_only_cpus,
+        )  # fmt: skip
 
 
 @np.errstate(all="ignore")
@@ -261,8 +269,8 @@ def _without_flushing(
     largest = np.maximum(lse, reference.lse)
     faint = largest < FAINT_LSE[out.dtype.name]
     underflow = UNDERFLOW_STEPS * keys * np.finfo(out.dtype).smallest_subnormal
-    # Flushing gives no NaN or infinity, except for 0 / 0 where it has left no weight.
-    is_spoiled = ~np.isfinite(out) & np.isfinite(reference.out) & np.isfinite(lse)[..., None]
+    # Flushing neither gives nor hides a NaN or an infinity, except where it has left no weight.
+    is_spoiled = ~(np.isfinite(out) & np.isfinite(reference.out)) & np.isfinite(lse)[..., None]
     is_excused = (faint[..., None] & ~is_spoiled) | (abs(out - reference.out) * np.exp(largest)[..., None] <= underflow)
     return np.where(is_excused, reference.out.astype(out.dtype), out), np.where(faint, reference.lse, lse)
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -25,7 +26,7 @@ from ..storage import DiskArray, Layout, LazyArray, Locking, MatchedArray, Token
 from ..storage.inputs import PAIRS
 from .checks import Computation, coarsest, tolerance_dtype
 from .comparison import compare_rows
-from .error_report import ErrorReport
+from .error_report import ErrorReport, excused_text
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import Patch, patched
 from .tolerance import HEADINGS, Report, Verdict, worst_verdict
@@ -67,6 +68,8 @@ class PathComparison(Report):
             errors = f"{report.frobenius:>12.3g}{report.worst_row.error:>12.3g}{lse:>13}"
             lines.append(f"  {name:<16}{errors}{report.mismatches:>12}")
         lines.append(f"  tolerance {self.stored.allowed}")
+        if self.stored.excused:
+            lines.append(f"  {excused_text(self.stored.excused)}")
         lines += self.stored.undetermined_lines
         return "\n".join([head, *lines])
 
@@ -105,11 +108,13 @@ def _compare_attention(
     reference = cast("ExpectedAttention", expected["out"]).exact
     stored_as, again_as = (tolerance_dtype(dtype, inputs.q.dtype, where) for where in (computation.device, device))
     out, lse = (_read_tokens(outputs[name], chosen).astype(np.float64) for name in ("out", "lse"))
+    errors_of = partial(compare_rows, reference=reference, seed=seed)
+    on_device = replace(computation, device=device)
     return PathComparison(
         device,
         chosen,
-        compare_rows(out, lse[..., 0], reference, stored_as, seed=seed),
-        compare_rows(again["out"].astype(np.float64), None, reference, again_as, seed=seed),
+        errors_of(out, lse[..., 0], dtype=stored_as, has_float16_weights=computation.arithmetic == "float16"),
+        errors_of(again["out"], None, dtype=again_as, has_float16_weights=on_device.arithmetic == "float16"),
     )
 
 

@@ -24,12 +24,14 @@ from ..planner.reduction import Verified
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
+from .arrays import differences
 from .checks import coarsest, tolerance_dtype
-from .comparison import compare, differences
+from .comparison import compare
 from .error_report import ErrorReport
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
 from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
+from .tuples import has_several_arrays
 from .verification import StoredCall, opened_inputs, stored_call
 
 # The reference judges so many of the rows of each output that differ most, and so many random rows.
@@ -71,7 +73,7 @@ def compare_files(
     result: Any, reference: Any, *, tolerance: Tolerance | float | None = None, seed: int = 0,
     layout: str | None = None, locking: Locking = None, follow_links: bool = False,
 ) -> ErrorReport | OutputComparison:  # fmt: skip
-    """Compare two output files. If one is an array or names one, the other stands for its only result."""
+    """Compare two output files. If one is an array or names one, the other stands for its results."""
     given = {"result": result, "reference": reference}
     paths = {name: os.fspath(one) for name, one in given.items() if isinstance(one, (str, os.PathLike))}
     calls = {name: _call_in(path, locking) for name, path in paths.items()}
@@ -81,9 +83,16 @@ def compare_files(
         except (ArgumentError, StorageError):
             if (first := calls.get("result")) and (second := calls.get("reference")):
                 return _compare_outputs(first, second, tolerance, seed)
-            if (call := calls[name]) is None or len(call.reduction.returns) > 1:
+            call = calls[name]
+            if call is None:
                 raise
-            given[name] = dataset(f"{path}:/{call.reduction.returns[0]}", argument=name, layout=layout, locking=locking)
+            if len(call.reduction.returns) > 1 and not any(map(has_several_arrays, (result, reference))):
+                raise
+            arrays = tuple(
+                dataset(f"{path}:/{output}", argument=name, layout=layout, locking=locking)
+                for output in call.reduction.returns
+            )
+            given[name] = arrays if len(arrays) > 1 else arrays[0]
     return compare(*given.values(), tolerance=tolerance)
 
 

@@ -174,6 +174,24 @@ def test_quorums_resume_within_a_step_with_the_same_bits(score, lanes, files, ca
     assert cqsa.verify("out.h5", rows=16).passed
 
 
+@pytest.mark.parametrize("instead", [None, -np.inf])
+def test_faint_states_with_infinite_values_may_be_nan_but_keep_their_sign(instead, files, monkeypatch):
+    values = V[0].copy()
+    values[..., ::7, 0] = np.inf
+    with h5py.File("in.h5", "w") as file:
+        file.update(x=X[0], v=values)
+    accumulate = symmetric.SymmetricKernel.accumulate
+
+    def faulty(self, rows, blocks, state, *arguments):
+        accumulate(self, rows, blocks, state, *arguments)
+        state.acc[state.lse() < -40, 0] = instead
+
+    if instead is not None:
+        monkeypatch.setattr(symmetric.SymmetricKernel, "accumulate", faulty)
+    stop_at(4000, monkeypatch, score=cqsa.gaussian(0.002), chunks=3, skip=False)
+    assert verify_partial("out.h5", rows=4096).passed == (instead is None)
+
+
 @pytest.mark.parametrize(
     ("dtype", "size", "factor"), [("f8", 1, 1), ("f8", 1, 2), ("f4", 1, np.nan), ("f4", 1e-28, 1), ("f4", 1e-28, 2)]
 )

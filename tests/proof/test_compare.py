@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from support.effort import examples
 
 import cqsa_arrays as cqsa
-import cqsa_arrays.proof.comparison as compare_module
+import cqsa_arrays.proof.arrays as compare_module
 from cqsa_arrays.operations.attention.reference.rows import ReferenceRows
 from cqsa_arrays.proof.comparison import TOLERANCES, RowError, Tolerance, compare, compare_rows
 from cqsa_arrays.system.errors import ArgumentError

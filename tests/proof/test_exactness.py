@@ -15,7 +15,6 @@ from cqsa_arrays.operations.attention.reference.rounding import SCORE_ERROR
 from cqsa_arrays.operations.attention.reference.rows import reference_rows
 from cqsa_arrays.proof.checks import tolerance_dtype
 from cqsa_arrays.proof.comparison import TOLERANCES, compare_rows, worst_verdict
-from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
@@ -422,24 +421,3 @@ def test_a_path_that_errs_more_than_scores_do_fails(files) -> None:
     assert replace(report, stored=stored).verdict == "failed"
     near = replace(report.stored, frobenius=5.1 * report.again.frobenius + report.stored.inherent)
     assert replace(report, stored=near).verdict == "failed"
-
-
-@pytest.mark.parametrize(("dtype", "gap"), [("f4", 80), ("f8", 700)])
-def test_an_infinite_value_of_negligible_weight_may_give_nan(dtype, gap, tmp_path):
-    q, k, v = np.ones((300, 1), dtype), np.zeros((300, 1), dtype), np.ones((300, 2), dtype)
-    k[::10], v[::10, 0] = -gap, np.inf
-    out = cqsa.attention(q, k, v)
-    assert np.isnan(out[:, 0]).all()
-    assert cqsa.verify(out, q, k, v).passed
-    for element, wrong in ((0, -np.inf), (0, 1), (1, np.nan)):
-        (spoiled := out.copy())[7, element] = wrong
-        assert cqsa.verify(spoiled, q, k, v, rows=None).verdict == "failed"
-    gradients = cqsa.attention_backward(q, k, v, np.ones_like(v))
-    assert cqsa.verify(gradients, cqsa.attention_backward, q, k, v, np.ones_like(v)).passed
-
-    with h5py.File(path := tmp_path / "qkv.h5", "w") as file:
-        file.update(q=q, k=k, v=v)
-    options = cqsa.Options(durable=True, cover="cqs", chunks=3, max_time_s=1e-9)
-    with pytest.raises(cqsa.JobStopped):
-        cqsa.attention(*(f"{path}:/{name}" for name in "qkv"), out=tmp_path / "out.h5", options=options)
-    assert verify_partial(tmp_path / "out.h5").passed

@@ -20,6 +20,7 @@ from ...scoring.scores.score import DotProduct
 from ...scoring.state_layout import State
 from ...storage import TokenSource
 from ..exact import (
+    MIN_WEIGHTS,
     ScoreTile,
     finite,
     max_queries,
@@ -30,24 +31,28 @@ from ..exact import (
     tiles_of_queries,
     unit_roundoff,
 )
+from .reference_delta import exact_deltas, has_infinite_value
 
 # The error of a weight and of the sums that it enters, in roundings.
 SUM_ROUNDINGS = 64
 # The error of the forward pass's output, in roundings of its weights.
 WEIGHT_ROUNDINGS = 8
 _ROWS_AT_ONCE = 1 << 12
-# Kernels take smaller weights for 0.
-MIN_WEIGHT = {"float32": 2.0**-99, "float64": 2.0**-959}
 
 
 class _Sums:
-    """Sums of terms for some ``rows`` of an output, a bound on their error, and the sum of the squared terms."""
+    """Sums of terms for some ``rows`` of an output, a bound on their error, and the sum of the squared terms.
+
+    ``is_flushed`` marks the rows with an infinite term whose weight a kernel may take for 0.
+    """
 
     def __init__(self, rows: np.ndarray, shape: tuple[int, ...], width: int) -> None:
         self.rows, self.values = rows, np.zeros((*shape[:2], len(rows), width))
         self.errors, self.squares = np.zeros((2, *shape[:2], len(rows)))
+        self.is_flushed = np.zeros(self.errors.shape, bool)
 
-    def add(self, at: Any, values: np.ndarray, errors: np.ndarray, terms: np.ndarray) -> None:
+    def add(self, at: Any, values: np.ndarray, errors: np.ndarray, terms: np.ndarray, is_flushed: Any = False) -> None:
+        self.is_flushed[at] |= is_flushed
         self.values[at] += values.reshape(len(values), -1)
         self.errors[at] += errors.sum(axis=1)
         self.squares[at] += np.square(terms).sum(axis=1)
@@ -57,7 +62,7 @@ class _Sums:
         if arithmetic in ("float16", "bfloat16"):  # tensor cores round each weight, mostly independently
             spread = 6 * np.sqrt(self.squares) + 2 * np.linalg.norm(self.values, axis=-1)
             allowed = allowed + unit_roundoff(arithmetic) * spread
-        return Expected(self.rows, self.values, allowed)
+        return Expected(self.rows, self.values, allowed, may_be_nan=self.is_flushed[..., None] & np.isinf(self.values))
 
 
 @np.errstate(all="ignore")  # NaN and infinities follow the formula
@@ -74,12 +79,18 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
     stored = np.empty_like(sums["total"].values)
     for b, h in product(range(batches), range(heads)):
         stored[b, h] = read_tokens(sample.outputs[name], b, h, queries)
+        # A delta that was computed again may be NaN where the kernel's was infinite, or the reverse.
+        doubts_delta = "delta_error" in sample.outputs.named and v is not None and has_infinite_value(sample, b, h)
         for of_keys, tiles in enumerate((tiles_of_queries(sample, b, h, queries), _tiles_of_keys(sample, b, h, keys))):
             for at, tile in tiles:
-                for output, *terms in _terms(sample, b, h, tile, of_keys=bool(of_keys)):
+                for output, *terms in _terms(sample, b, h, tile, of_keys=bool(of_keys), doubts_delta=doubts_delta):
                     sums[output].add((b, h * sums[output].values.shape[1] // heads, at), *terms)
                 share = tile.queries[-1] / q.shape[2] if of_keys else tile.keys[-1] / k.shape[2]
                 sample.progress((b * heads + h + (of_keys + share) / 2) / (batches * heads))
+        if v is not None:
+            deltas = exact_deltas(sample, b, h, queries, sums["delta"].values[b, h])
+            sums["delta"].values[b, h] = deltas.values
+            sums["delta"].is_flushed[b, h] = deltas.may_be_nan[:, 0]
     expected = {output: one.expected(sample.arithmetic) for output, one in sums.items()}
     total = expected.pop("total")  # of the weights of a query: 1 if its statistics are right
     if name == "m":
@@ -99,7 +110,9 @@ def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> I
             yield at, score_tile(sample, batch, head, np.arange(rows.start, rows.stop), keys[at])
 
 
-def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: bool) -> Iterator[tuple[Any, ...]]:
+def _terms(
+    sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: bool, doubts_delta: bool
+) -> Iterator[tuple[Any, ...]]:
     """Yield the name of each output of the tile's queries or keys, with the arguments of ``_Sums.add``."""
     arrays = sample.inputs.named | sample.outputs.named
     dtype = "float64" if sample.arithmetic == "float64" else "float32"
@@ -115,7 +128,8 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
 
     m = of_queries("m")
     weights = np.exp(tile.scores - m) / of_queries("l")
-    errors = weights * np.expm1(np.minimum(tile.errors + unit * (SUM_ROUNDINGS + np.abs(m)), 80)) + MIN_WEIGHT[dtype]
+    growth = np.expm1(np.minimum(tile.errors + unit * (SUM_ROUNDINGS + np.abs(m)), 80))
+    errors = weights * growth + MIN_WEIGHTS[dtype]
     if not of_keys or "v" not in arrays:
         yield "sums" if of_keys else "total", visible(weights).sum(axis=1), visible(errors), visible(weights)
     if "v" not in arrays:
@@ -131,14 +145,25 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
         terms = visible(weights * products + spoiled)
         delta_errors = errors * sizes
         if max(v.shape[1], tile.k.shape[1]) > LONG_DIM:  # that bound would outgrow delta, whose terms cancel
-            delta_errors = errors * np.abs(products) + (weights * unit * SUM_ROUNDINGS + MIN_WEIGHT[dtype]) * sizes
+            delta_errors = errors * np.abs(products) + (weights * unit * SUM_ROUNDINGS + MIN_WEIGHTS[dtype]) * sizes
         yield "delta", terms.sum(axis=1), visible(delta_errors), terms
     slopes, slope_errors = _slopes(sample, head, tile, 4 * unit)
+    delta_may_be_nan = np.zeros(delta.shape, bool)
+    if doubts_delta and of_keys:
+        delta, delta_may_be_nan = exact_deltas(sample, batch, head, tile.queries, delta)
     differences, noise = products - delta, unit * (4 * sizes + np.sqrt(v.shape[1]) * np.abs(products))
     if "delta_error" in arrays:  # it is not the delta that the kernel has used
         noise = noise + of_queries("delta_error")
     errors = np.abs(differences) * (errors * np.abs(slopes) + weights * slope_errors) + weights * noise * np.abs(slopes)
-    terms, score = visible(weights * differences * slopes), sample.attention.score
+    is_flushed: Any = False
+    if (is_infinite := np.isinf(differences)).any():
+        is_negligible = (weights / (1 + growth) < MIN_WEIGHTS[sample.arithmetic]) | (np.abs(slopes) < slope_errors)
+        # The CPU kernel makes all weights of a query NaN if its grad_output is infinite. Those of a GPU stay.
+        may_be_nan = is_negligible | delta_may_be_nan | np.isnan(spoiled)
+        is_flushed = visible(is_infinite & may_be_nan).any(axis=1)
+        weights = np.where(is_infinite & (weights == 0), 1.0, weights)  # float64 has underflowed: keep the infinity
+    terms = visible(weights * differences * slopes)
+    score = sample.attention.score
     own, others = map(finite, (tile.k, tile.q) if of_keys else (tile.q, tile.k))
     if isinstance(score, DotProduct):
         values, lengths = score.scale * terms @ others, abs(score.scale) * np.linalg.norm(others, axis=1)
@@ -148,7 +173,7 @@ def _terms(sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: b
             steps = 2 * (own[:, d, None] - others[:, d]) / width / width
             values[:, d], squares = (terms * steps).sum(axis=1), squares + steps**2
         lengths = np.sqrt(squares)
-    yield "dk" if of_keys else "dq", values, visible(errors) * lengths, terms * lengths
+    yield "dk" if of_keys else "dq", values, visible(errors) * lengths, terms * lengths, is_flushed
 
 
 def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[Any, Any]:

@@ -51,7 +51,7 @@ class ScoreRounding:
 
     def merge(self, other: ScoreRounding, rows: np.ndarray, running: np.ndarray) -> None:
         """Add the keys of ``other``, which has some ``rows``. ``running`` (m, g, rows, Dv) are the sums so far."""
-        self._running[:, rows] = np.maximum(self._running[:, rows], norms(running).max(axis=0))
+        self._running[:, rows] = np.maximum(self._running[:, rows], norms(finite(running)).max(axis=0))
         self.add_sums(other._lse, other._sums, other._groups, other._value_unit, rows)
 
     def add_sums(
@@ -98,11 +98,13 @@ class ScoreRounding:
     def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
         """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
         unit = self._value_unit or 1.0
+        # The finite elements of a row are rounded as usual, whatever its other elements hold.
+        is_finite = np.isfinite(lse) & np.isfinite(out).any(axis=2)
+        out = finite(out)
         changed, whole = (_distance(sums, out / unit) for sums in self._sums)
         if len(self._groups):
             groups = norms(self._groups[..., :-1] - self._groups[..., -1:] * (out / unit))
             changed = np.maximum(changed, norms(np.moveaxis(groups, 0, -1)))
-        is_finite = np.isfinite(lse) & np.isfinite(out).all(axis=2)
         return np.where(is_finite, np.array([unit * changed, self._lse, unit * whole, self._running]) / weight_sum, 0.0)
 
 

@@ -32,6 +32,7 @@ from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
 from ...exact import VisibleKeys, read_rows
 from .block_sums import BlockSums
+from .infinities import Infinities
 from .sweeps import HeadReference
 
 logger = logging.getLogger("cqsa_arrays")
@@ -68,7 +69,7 @@ class TokenBlocks(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rounding:
-    """The errors that rounding can cause in each row: (batch, heads, R) float64, 0 for rows that are not finite.
+    """The errors that rounding can cause in each row: (batch, heads, R) float64, 0 without a finite element.
 
     ``out`` and ``lse`` bound how far rounded scores move the row's output (as a norm) and its log-sum-exp. ``spread``,
     sqrt(sum_j (p_j |v_j - out|)^2), is how far the output moves if each weight p_j has an independent relative error of
@@ -86,7 +87,8 @@ class ReferenceRows:
     """Exact results of R chosen query rows, the same for every batch and head.
 
     ``rows`` (R,) int64 are token numbers, ``out`` (batch, heads, R, Dv) and ``lse`` (batch, heads, R) are float64.
-    ``rounding``, for ``arithmetic``, is None unless it was requested.
+    ``rounding``, for ``arithmetic``, is None unless it was requested. ``infinities`` is None unless an element is
+    decided by infinite values.
     """
 
     rows: np.ndarray
@@ -94,6 +96,7 @@ class ReferenceRows:
     lse: np.ndarray
     rounding: Rounding | None = None
     arithmetic: str | None = None
+    infinities: Infinities | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -182,6 +185,7 @@ def reference_rows(
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()
     reached, errors = 0.0, np.empty((4, *lse.shape))
+    infinities: Infinities | None = None
 
     def advance(share: float) -> None:
         nonlocal reached
@@ -201,15 +205,22 @@ def reference_rows(
         if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
         target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
-        out[target], lse[target], errors[:, *target] = HeadReference(
+        results = HeadReference(
             queries=queries, batch=b, heads=heads, read=partial(read, b, heads.start // shared), value_dim=v.shape[3],
             masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
             bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
             seen=seen, attention=attention, arithmetic=arithmetic, steps=steps,
             block_tokens=block_tokens or tokens, threads=threads, advance=advance,
         ).results()  # fmt: skip
+        out[target] = results.out
+        lse[target] = results.lse
+        errors[:, *target] = results.rounding
+        if np.isinf(results.infinities.sums).any():
+            if infinities is None:
+                infinities = Infinities.none(out.shape)
+            infinities.merge(results.infinities, target)
         advance(done - reached)
-    return ReferenceRows(rows, out, lse, None if arithmetic is None else Rounding(*errors), arithmetic)
+    return ReferenceRows(rows, out, lse, None if arithmetic is None else Rounding(*errors), arithmetic, infinities)
 
 
 def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:

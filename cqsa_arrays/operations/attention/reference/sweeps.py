@@ -19,12 +19,30 @@ from ....scoring.ranges import Range
 from ....system.ordered import in_order
 from ...exact import VisibleKeys
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
+from .infinities import Infinities
 from .rounding import SCORE_ERROR, ScoreRounding
 
 # Pairs for which a condition is evaluated at once, in 64-bit integers.
 _CONDITION_PAIRS = 1 << 16
-# Indices of rows, their sums of weights and of values, and their rounding.
-_Sums = tuple[np.ndarray, np.ndarray, np.ndarray, ScoreRounding | None]
+
+
+class _Sums(NamedTuple):
+    """What one block adds to the ``rows`` with these indices. ``infinities`` is None if all its sums are finite."""
+
+    rows: np.ndarray
+    weights: np.ndarray
+    values: np.ndarray
+    rounding: ScoreRounding | None
+    infinities: Infinities | None
+
+
+class HeadResults(NamedTuple):
+    """The output (g, R, Dv), the log-sum-exp (g, R), the fields of any ``Rounding`` (4, g, R), and any infinities."""
+
+    out: np.ndarray
+    lse: np.ndarray
+    rounding: np.ndarray | float
+    infinities: Infinities
 
 
 class KeyBlock(NamedTuple):
@@ -58,37 +76,46 @@ class HeadReference:
     threads: int
     advance: Callable[[float], None]
 
-    def results(self) -> tuple[np.ndarray, np.ndarray, np.ndarray | float]:
-        """Return the output (g, R, Dv), the log-sum-exp (g, R), and any ``Rounding`` in ``arithmetic``, (4, g, R)."""
+    def results(self) -> HeadResults:
+        """Return the results, with their rounding if there is an ``arithmetic``."""
         largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)
         weight_sum, value_sum = np.zeros(shift.shape), np.zeros((*shift.shape, self.value_dim))
         rounding = self._rounding(shift, repeats)
+        infinities = Infinities.none(value_sum.shape)
+        score_error = SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0
 
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> list[_Sums]:
             keys, values = self.read("k", block.tokens), self.read("v", block.tokens)
             buckets = (self.steps.hashes(keys) >> np.uint64(59) if repeats else np.empty(0)).astype(np.int64)
             sums: list[_Sums] = []
-            for rows, pairs in self._scores(block, keys, SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0):
+            for rows, pairs in self._scores(block, keys, score_error):
                 weights, of_weights, of_values = self.steps.sums(pairs, shift[:, rows], values)
                 if (own := self._rounding(shift[:, rows], repeats)) is not None:
                     self.steps.add_rounding(own, pairs, weights, buckets, values)
-                sums.append((rows, of_weights, of_values, own))
+                special = None
+                if not np.isfinite(of_values).all():
+                    special = Infinities.of_block(pairs, shift[:, rows], values, score_error)
+                sums.append(_Sums(rows, of_weights, of_values, own, special))
             return sums
 
         def take(_block: KeyBlock, sums: list[_Sums]) -> None:
-            for rows, weights, values, own in sums:
+            for rows, weights, values, own, special in sums:
                 running = value_sum[:, rows] + values.cumsum(axis=0)
                 value_sum[:, rows] = running[-1]
                 weight_sum[:, rows] += weights
                 if rounding is not None and own is not None:
                     rounding.merge(own, rows, running)
+                if special is not None:
+                    infinities.merge(special, np.s_[:, rows])
 
         in_order(self._blocks(first_sweep=False), compute, take, self.threads)
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
-        return out, lse, 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
+        errors = 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
+        infinities.sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
+        return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)))
 
     def _first_sweep(self) -> tuple[np.ndarray, bool]:
         """Return each row's largest score, and whether keys repeat: near each other, or one of the first keys."""
@@ -143,6 +170,8 @@ class HeadReference:
             base = self.steps.base(score, queries, keys)
             sizes = self.steps.sizes(score, queries, keys, base) if unit else np.zeros(1)
             scores, sizes = scores_of(self.attention, self.heads, base, sizes, self.seen.rows[rows], tokens, unit)
+            if unit and not score.is_product and (is_infinite := np.isinf(base)).any():
+                sizes = np.where(is_infinite, 0.0, sizes)  # a cap makes a finite score of it, and nothing was rounded
             visible = None if block.visible is None or block.visible[part.slice].all() else block.visible[part.slice]
             if self.bias is not None:
                 added = _pairs_of(self.bias, rows, block.tokens)

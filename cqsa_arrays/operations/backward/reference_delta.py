@@ -1,0 +1,61 @@
+"""The exact delta, grad_output . out, of queries that see infinities.
+
+A sum over the keys would turn most such infinities into NaN, so these deltas come from the reference of attention.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from ...planner import Group
+from ...planner.sample import Sample
+from ...scoring.ranges import Range
+from ..attention.reference.rows import reference_rows
+from ..exact import MIN_WEIGHTS, max_tokens, read_tokens
+
+
+class Deltas(NamedTuple):
+    """The deltas of some queries, and the infinite ones that are NaN if a tiny weight counts as 0. Both are (R, 1)."""
+
+    values: np.ndarray
+    may_be_nan: np.ndarray
+
+
+@np.errstate(all="ignore")
+def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, deltas: np.ndarray) -> Deltas:
+    """Return the ``deltas`` of ``queries``, with the exact value for each one that is not finite."""
+    exact = Deltas(deltas.copy(), np.zeros(deltas.shape, bool))
+    places = np.flatnonzero(~np.isfinite(deltas))
+    if not places.size:
+        return exact
+    inputs = sample.inputs
+    key_head = _key_head(sample, head)
+    group = Group(Range(batch, batch + 1), Range(head, head + 1), Range(key_head, key_head + 1))
+    rows = reference_rows(
+        inputs.q, inputs.k, inputs.v, queries[places], attention=sample.attention, bias=inputs.bias,
+        masks=inputs.masks, only=(group, [Range(0, inputs.k.shape[2])]), loops=False,
+        arithmetic="float64" if sample.arithmetic == "float64" else "float32",
+    )  # fmt: skip
+    out = rows.out[0, 0]
+    if rows.infinities is not None:
+        may_be_nan = rows.infinities.may_be_nan(MIN_WEIGHTS[sample.arithmetic])[0, 0]
+        out = np.where(may_be_nan, rows.infinities.sums[0, 0], out)
+        exact.may_be_nan[places, 0] = may_be_nan.any(axis=1)
+    grad = read_tokens(inputs["grad_output"], batch, head, queries[places])
+    exact.values[places, 0] = (grad * out).sum(axis=1)
+    return Deltas(exact.values, exact.may_be_nan & np.isinf(exact.values))
+
+
+def has_infinite_value(sample: Sample, batch: int, head: int) -> bool:
+    """Whether any value of a query head is infinite."""
+    values = sample.inputs.v
+    for keys in Range(0, values.shape[2]).split(max_tokens(sample)):
+        if np.isinf(read_tokens(values, batch, _key_head(sample, head), np.arange(keys.start, keys.stop))).any():
+            return True
+    return False
+
+
+def _key_head(sample: Sample, head: int) -> int:
+    return head * sample.inputs.v.shape[1] // sample.inputs.q.shape[1]

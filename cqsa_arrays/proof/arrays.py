@@ -1,0 +1,130 @@
+"""Compare two arrays block by block, so that they may be larger than memory."""
+
+from __future__ import annotations
+
+import math
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from ..operations.exact import finite, norms
+from ..scoring.ranges import Range
+from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
+from ..storage.adapters import type_name
+from ..storage.libraries.sliced import FrameArray, is_frame
+from ..system.errors import ArgumentError
+from .error_report import ElementError, ErrorReport, Index, RowError
+from .tolerance import Tolerance, row_scale, tolerance_of
+
+# Number of float64 elements of a block: 8 MiB each for the result, the reference and a few temporaries.
+_BLOCK_ELEMENTS = 1 << 20
+_EQUAL = Tolerance(0.0)
+
+
+def compare_arrays(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
+    """Return the errors of two ``comparable`` arrays. Without a ``tolerance``, that of the type of ``out`` applies."""
+    if tolerance is None:
+        tolerance = _EQUAL if is_integer(out) and is_integer(reference) else tolerance_of(out.dtype)
+    elif not isinstance(tolerance, Tolerance):
+        tolerance = Tolerance(float(tolerance))
+    check_shape("out", out.shape, reference.shape)
+    return _compare_blocks(out, reference, tolerance)
+
+
+def is_integer(array: Any) -> bool:
+    """Whether a ``comparable`` array holds integers or booleans."""
+    return array.dtype.kind in "biu"
+
+
+def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorReport:
+    """A block has one index of each leading axis, and a range of the next. It splits a row only if that is too long."""
+    shape = tuple(reference.shape)
+    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
+    parts = Range(0, shape[axis]).split(_BLOCK_ELEMENTS // math.prod(shape[axis + 1 :]))
+    error, size, nans, infs, mismatches = 0.0, 0.0, 0, 0, 0
+    worst_row, worst_element = RowError((), -1.0), ElementError((), -1.0, 0.0, 0.0)
+    for leading, part in product(np.ndindex(shape[:axis]), parts):
+        key = (*leading, part.slice)
+        stored = read_block(out, key, "out")
+        stored_reference = read_block(reference, key, "reference")
+        with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
+            got = stored.astype(np.float64, copy=False)
+            expected = stored_reference.astype(np.float64, copy=False)
+        difference, mismatch = differences(got, expected)
+        if tolerance is _EQUAL:  # float64 does not hold all integers
+            mismatch = stored != stored_reference
+        errors, sizes = norms(difference), norms(finite(expected))
+        error, size = math.hypot(error, float(norms(errors.ravel()))), math.hypot(size, float(norms(sizes.ravel())))
+        nans += int(np.isnan(got).sum())
+        infs += int(np.isinf(got).sum())
+        mismatches += int(mismatch.sum())
+        with np.errstate(over="ignore"):  # an overflow is an infinite error
+            errors = errors / row_scale(sizes)
+        if errors[row := argmax(errors)] > worst_row.error:
+            index = (*leading, part.start + row[0], *row[1:]) if row else leading  # a block may be a single row
+            worst_row = RowError(index, float(errors[row]), tolerance.row_of(shape[-1]) - tolerance.row)
+        if difference[element := argmax(difference)] > worst_element.error:
+            values = (float(array[element]) for array in (difference, got, expected))
+            worst_element = ElementError((*leading, part.start + element[0], *element[1:]), *values)
+    rows = math.prod(shape[:-1])
+    return ErrorReport(ratio(error, size), worst_row, worst_element, nans, infs, mismatches, rows, tolerance)
+
+
+def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
+    """Return ``array[key]`` on the host. Raises ArgumentError for masked elements, as netCDF4 variables may have."""
+    block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
+    if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
+        block = block.get()
+    if np.ma.is_masked(block):
+        remedy = "Compare only elements that are not masked, or fill the others."
+        raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
+    return as_numpy(block, argument)
+
+
+def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the absolute differences, and where they are inf: not both finite, and not the same NaN or infinity."""
+    alike = (got == expected) | (np.isnan(got) & np.isnan(expected))
+    mismatch = ~alike & ~(np.isfinite(got) & np.isfinite(expected))
+    with np.errstate(invalid="ignore", over="ignore"):  # inf - inf, replaced here; a difference beyond float64 is inf
+        difference = np.where(alike, 0.0, np.abs(got - expected))
+    return np.where(mismatch, np.inf, difference), mismatch
+
+
+def ratio(error: float, size: float) -> float:
+    """Return the relative error: absolute if the reference is 0; NaN, which fails, if its norm overflows float64."""
+    if size == 0:
+        return error
+    return error / size if math.isfinite(size) else math.nan
+
+
+def argmax(values: np.ndarray) -> Index:
+    """Return the index of the largest element."""
+    return tuple(int(i) for i in np.unravel_index(np.argmax(values), values.shape))
+
+
+def comparable(value: Any, argument: str) -> Any:
+    """Return ``value`` if it slices to arrays, else an array with its elements. Raises ArgumentError."""
+    check_open(value, argument)
+    check_comparable(value, argument)
+    if is_frame(value):
+        array: Any = FrameArray(value, argument)
+    elif hasattr(value, "shape") and isinstance(getattr(value, "dtype", None), np.dtype):
+        array = value
+    elif hasattr(value, "__dlpack__") or is_on_gpu(value) or isinstance(value, (list, tuple)):
+        array = as_array(value, argument)
+    else:
+        array = np.asarray(value)
+    if array.dtype.kind in "cmMOSU" or array.dtype.names:
+        found = f"{type_name(value)} of dtype {array.dtype}"
+        raise ArgumentError(argument, found, "real numbers", "Pass an array, or what a call has returned.")
+    return array
+
+
+def check_shape(argument: str, shape: Index, expected: Index) -> None:
+    """Raise ArgumentError unless ``shape`` is the reference's, and has elements."""
+    if tuple(shape) != tuple(expected):
+        raise ArgumentError(argument, f"shape {shape}", f"the reference's shape {expected}", "Compare equal shapes.")
+    if not shape or 0 in shape:
+        wanted = "at least one axis and one element"
+        raise ArgumentError(argument, f"shape {shape}", wanted, "An empty array has nothing to compare.")

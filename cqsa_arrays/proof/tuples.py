@@ -1,0 +1,150 @@
+"""Compare results of several arrays, such as gradients, or the scores and indices of ``top_k``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from textwrap import indent
+from typing import Any
+
+import numpy as np
+
+from ..operations.exact import finite
+from ..scoring.block_statistics import BlockStatistics
+from ..system.errors import ArgumentError
+from .arrays import comparable, compare_arrays, is_integer, read_block
+from .error_report import ErrorReport
+from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class TupleReport(ErrorReport):
+    """The reports on the ``arrays`` of a result, in their order.
+
+    Counts are those of all arrays together. Errors and tolerance are those of the array that has the worst verdict and
+    the largest error, and indices begin with its position.
+    """
+
+    arrays: tuple[ErrorReport, ...] = ()
+
+    @property
+    def verdict(self) -> Verdict:
+        return worst_verdict(report.verdict for report in self.arrays)
+
+    def __str__(self) -> str:
+        lines = [f"{HEADINGS[self.verdict]}: {len(self.arrays)} arrays, each by the tolerance of its type"]
+        lines += [indent(f"[{position}] {report}", "  ") for position, report in enumerate(self.arrays)]
+        return "\n".join(lines)
+
+
+def has_several_arrays(result: Any) -> bool:
+    """Whether ``result`` is statistics, a tuple of arrays, or a list of arrays that are not the rows of one array."""
+    if isinstance(result, BlockStatistics):
+        return True
+    if not isinstance(result, (tuple, list)) or not result:
+        return False
+    if not all(getattr(item, "shape", ()) for item in result):  # numbers, or nested lists
+        return False
+    kinds = {(tuple(item.shape), str(getattr(item, "dtype", ""))) for item in result}
+    return isinstance(result, tuple) or len(kinds) > 1
+
+
+def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None) -> TupleReport:
+    """Compare each array of ``out`` with that of ``reference``. Integers must be equal, whatever the ``tolerance``."""
+    got = _arrays_of(out, "out", reference)
+    expected = _arrays_of(reference, "reference", out)
+    if len(got) != len(expected):
+        wanted = f"{len(expected)}, as the reference has"
+        raise ArgumentError("out", f"{len(got)} arrays", wanted, "Compare results of the same function.")
+    reports: list[ErrorReport] = []
+    for array, expected_array in zip(got, expected, strict=True):
+        if not is_integer(array):
+            reports.append(compare_arrays(array, expected_array, tolerance))
+        elif _is_top_k(got) and _is_top_k(expected):
+            indices = _IndicesUpToTies(array, expected_array, expected[0], reports[0].tolerance.row)
+            report = compare_arrays(indices, expected_array, None)
+            reports.append(replace(report, undetermined=indices.undetermined_rows))
+        else:
+            reports.append(compare_arrays(array, expected_array, None))
+    return _joined(reports)
+
+
+def _arrays_of(result: Any, argument: str, other: Any) -> list[Any]:
+    """Return the arrays of ``result``. One array may be a stack of those that the ``other`` result has."""
+    if isinstance(result, BlockStatistics):  # m, l and acc depend on the reference score that a kernel has picked
+        arrays = [result.output(), result.lse()]
+    elif isinstance(result, (tuple, list)):
+        arrays = list(result)
+    else:
+        stack = comparable(result, argument)
+        if not isinstance(other, (tuple, list)) or tuple(stack.shape) != (len(other), *other[0].shape):
+            remedy = "Pass all that both calls have returned, or one array of each."
+            raise ArgumentError(argument, "one array", "several, as the other result has", remedy)
+        arrays = [stack[position] for position in range(len(other))]
+    return [comparable(array, argument) for array in arrays]
+
+
+def _is_top_k(arrays: Sequence[Any]) -> bool:
+    """Whether ``arrays`` are scores and their indices."""
+    if len(arrays) != 2:
+        return False
+    scores, indices = arrays
+    return tuple(scores.shape) == tuple(indices.shape) and not is_integer(scores) and is_integer(indices)
+
+
+class _IndicesUpToTies:
+    """The indices of ``top_k``, but the reference's index in each place where a near tie explains another one.
+
+    Keys may change places if their scores differ by at most ``tolerance`` of the largest in the row. A key that the
+    reference does not list may have tied with its last one, or be wrong: such rows count as ``undetermined_rows``.
+    """
+
+    def __init__(self, indices: Any, expected: Any, expected_scores: Any, tolerance: float) -> None:
+        self.shape = indices.shape
+        self.dtype = indices.dtype
+        self.undetermined_rows = 0
+        self._indices = indices
+        self._expected = expected
+        self._expected_scores = expected_scores
+        self._tolerance = tolerance
+
+    def __getitem__(self, key: tuple[Any, ...]) -> np.ndarray:
+        indices = read_block(self._indices, key, "out").copy()
+        expected = read_block(self._expected, key, "reference")
+        scores = read_block(self._expected_scores, key, "reference").astype(np.float64)
+        for row in map(tuple, np.argwhere((indices != expected).any(axis=-1))):
+            if self._differ_by_ties(indices[row], expected[row], scores[row]):
+                self.undetermined_rows += not np.isin(indices[row], expected[row]).all()
+                indices[row] = expected[row]
+        return indices
+
+    @np.errstate(invalid="ignore")  # a score that is not finite ties with none
+    def _differ_by_ties(self, indices: np.ndarray, expected: np.ndarray, scores: np.ndarray) -> bool:
+        """Whether near ties explain all differences in one row."""
+        listed = indices[indices >= 0]
+        if len(np.unique(listed)) < len(listed) or ((indices < 0) != (expected < 0)).any():
+            return False
+        places = np.flatnonzero(indices != expected)
+        place_of = {index: place for place, index in enumerate(expected.tolist())}
+        expected_places = [place_of.get(index, -1) for index in indices[places].tolist()]
+        gaps = np.abs(scores[places] - scores[expected_places])
+        return bool((gaps <= self._tolerance * np.abs(finite(scores)).max()).all())
+
+
+def _joined(reports: Sequence[ErrorReport]) -> TupleReport:
+    verdict = worst_verdict(report.verdict for report in reports)
+    positions = [position for position, report in enumerate(reports) if report.verdict == verdict]
+    position = max(positions, key=lambda position: reports[position].frobenius)
+    worst = reports[position]
+    return TupleReport(
+        frobenius=worst.frobenius,
+        worst_row=replace(worst.worst_row, index=(position, *worst.worst_row.index)),
+        worst_element=replace(worst.worst_element, index=(position, *worst.worst_element.index)),
+        nans=sum(report.nans for report in reports),
+        infs=sum(report.infs for report in reports),
+        mismatches=sum(report.mismatches for report in reports),
+        rows=sum(report.rows for report in reports),
+        tolerance=worst.tolerance,
+        undetermined=sum(report.undetermined for report in reports),
+        arrays=tuple(reports),
+    )
