@@ -1,5 +1,8 @@
 """Lets a real GPU run the tiles and instructions of an older one: ``pytest --tiles-of=86 tests/gpu``."""
 
+# By this first line, the mock tells PTX that is meant as such from its own "machine code".
+FOR_THE_DRIVER = b"// for the compiler of the driver\n"
+
 
 def pretend(architecture):
     """Report ``architecture`` to the library, and hand the driver its PTX. CuPy's own kernels stay as they are."""
@@ -12,4 +15,8 @@ def pretend(architecture):
     capability = dict(zip(("major", "minor"), divmod(architecture, 10), strict=True))
     cupy.cuda.runtime.getDeviceProperties = lambda index: properties(index) | capability
     cubin.nvrtc_version = lambda: "PTX"  # keeps these apart from machine code in the cache
-    cubin.compile_cubin = lambda text, options: compile_ptx(text, f"sm_{architecture}", options[:-1]).encode() + b"\0"
+
+    def compile_for_driver(text, options):
+        return FOR_THE_DRIVER + compile_ptx(text, f"sm_{architecture}", options[:-1]).encode() + b"\0"
+
+    cubin.compile_cubin = compile_for_driver

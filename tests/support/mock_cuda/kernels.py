@@ -11,6 +11,7 @@ from support.mock_cuda.abi import Handles, Int, Status, Word, put, require
 from support.mock_cuda.devices import DEFAULT_SHARED_BYTES, current, device_at
 from support.mock_cuda.memory import BACKING_OFFSET, ranges_of
 from support.mock_cuda.streams import enqueue, stream_of
+from support.older_gpu import FOR_THE_DRIVER
 from support.ptx import tensor_map
 from support.ptx.ptx_machine import Machine, code_of
 
@@ -39,6 +40,8 @@ def _load(to, image):
     require(header := re.search(r"\.target sm_(\d+)(a?)", ptx), Status.INVALID_IMAGE)
     target, specific = header.groups()
     oldest = architecture if specific else architecture // 10 * 10
+    if image.startswith(FOR_THE_DRIVER) and not specific:
+        oldest = 0
     require(oldest <= int(target) <= architecture, Status.NO_BINARY_FOR_GPU, f"sm_{target} on sm_{architecture}")
     _modules.create(to, Module(current.device, ptx))
 
