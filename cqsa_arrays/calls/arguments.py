@@ -255,7 +255,8 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     """Return the memory budget, and the directory for states that do not fit in it.
 
     On the CPU, the smaller of ``memory`` and ``host_memory`` counts. ``memory`` bounds each of several GPUs, and
-    ``host_memory`` their host, by default to half of the host's memory.
+    ``host_memory`` their host, by default to half of the host's memory. A GPU that shares the RAM takes its memory
+    from that half, unless the limits of the caller add up to more.
     """
     limits = {"memory": memory, "host_memory": options.host_memory}
     given = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
@@ -266,6 +267,11 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     if (room := room_bytes()) is not None and room < host_total:
         host_total, whose = room, "what ulimit leaves,"
     host_bytes = given.pop("host_memory", int(host_total * DEFAULT_SHARE)) if gpus else None
+    if gpus and gpus[0].shares_ram:
+        asked_bytes = sum(parse_bytes(value, name) for name, value in limits.items() if value is not None)
+        shared_bytes = max(int(host_total * DEFAULT_SHARE), asked_bytes)
+        origin: str | Choice = Choice("memory", memory) if given else f"half of {whose} {format_bytes(host_total)}"
+        return Budget(given.get("memory", shared_bytes), origin, scratch, host_bytes, len(gpus), shared_bytes)
     if given:
         name = min(given, key=lambda name: given[name])
         return Budget(given[name], Choice(name, limits[name]), scratch, host_bytes, max(1, len(gpus)))

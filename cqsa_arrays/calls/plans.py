@@ -6,12 +6,14 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..kernels.plain.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import GENERAL, NUMBA
+from ..planner.launches import with_short_launches, with_short_parts
 from ..planner.reduction import Compiled, StateOutputs
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
@@ -38,8 +40,10 @@ def plan_for(
 ) -> Plan:
     """Choose a plan of up to ``lanes``. That of a job that was ``begun`` is known: later tuning does not count."""
     chunks = None if options.chunks is None else int(options.chunks)
+    if gpu is not None:
+        problem = with_short_launches(problem, gpu)
     plan_on = partial(
-        choose, problem, budget, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
+        _choose_within, problem, budget, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
         durable=options.durable, lanes=lanes, interval_s=_interval_s(options) if gpu else None,
     )  # fmt: skip
     try:
@@ -61,7 +65,20 @@ def plan_for(
         advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")
         advised.needed_bytes = error.needed_bytes
         raise advised from None
+    if gpu is not None:
+        plan = with_short_parts(plan, machine, gpu)
     return _completed(plan, machine, options, gpu, lanes_of(problem, plan.chosen, int(lanes)))
+
+
+def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices: Any) -> Plan:
+    """Like ``choose``. A GPU that shares the RAM gets only what the host's part of the plan leaves of both budgets."""
+    plan = choose(problem, budget, machine, **choices)
+    host_bytes = plan.chosen.host_bytes
+    if budget.shared_bytes is None or plan.memory_bytes + host_bytes <= budget.shared_bytes:
+        return plan
+    origin = f"what the host leaves of {format_bytes(budget.shared_bytes)} of shared RAM"
+    rest = replace(budget, memory_bytes=max(0, budget.shared_bytes - host_bytes), origin=origin, host_bytes=host_bytes)
+    return choose(problem, rest, machine, **choices)
 
 
 def _with_threads(

@@ -16,18 +16,20 @@ import numpy as np
 from ..engine.allocation import HEAP_BYTES
 from ..engine.whole import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
-from ..planner.candidates import DEVICE_PART_S
 from ..planner.kernel import NUMBA
+from ..planner.launches import launch_load, with_short_launches
 from ..planner.reduction import Blocked, Compiled
 from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_candidate
 from ..scoring.masking.condition import is_computed
+from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
 from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
 from ..storage.converted import RepeatedHeads
-from ..storage.dtypes import SLICE_BYTES, dtype_name
+from ..storage.dtypes import SLICE_BYTES
 from ..storage.halves import load_conversions
 from ..storage.source import MemorySource
 from ..system.cupy_internals import is_out_of_memory
+from ..system.devices import Gpu
 from ..system.errors import DeviceError, DeviceMemoryError, KernelError
 from ..system.forks import preload
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
@@ -43,6 +45,8 @@ from .results import gpu_of_results, result_arrays
 MAX_WORKSPACE_BYTES = 64 << 20
 # Plans for a GPU count the host memory of its threads.
 MIN_HOST_BYTES = 16 << 20
+MAX_SHORT_CALLS = 256
+_SHORT_CALLS: dict[Hashable, bool] = {}
 _BOOL, _RATES = np.dtype(bool), Rates()
 
 
@@ -52,7 +56,7 @@ class WholeCall:
 
     ``models`` names for each result the argument whose library it gets, if any. ``waits``: other libraries than CuPy
     own inputs on the ``gpu``, and may reuse their memory on other streams. Copies of inputs on the host have the type
-    ``real``. ``may_grow``: the budget has room for copies of twice the size.
+    ``real``. ``may_grow``: the budget has room for copies of twice the size, and a GPU time for more keys.
     """
 
     steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]]
@@ -116,10 +120,15 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenS
     threads, sources = int(request.options.threads or processors()), dict[Hashable, TokenSource]()
     steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]] = []
     needed_bytes = 0
+    has_time_to_grow = True
     for one in passes:
         keys = _input_keys(one, sources) if one.gpus == gpus else None
         if keys is None or (kernel := _kernel(one, threads)) is None:
             return None
+        if one.gpu and isinstance(one.request.reduction, Stateless) and not _is_short_for_any_mask(one, one.gpu):
+            has_time_to_grow = False
+            if launch_load(problem_of(one), one.gpu) > 1:
+                return None  # the executor launches parts, between which it can be interrupted
         if getattr(kernel, "replaces_passes", False):  # it needs no results of earlier ones
             steps, keys = [], {name: key for name, key in keys.items() if key in sources}
         steps.append((kernel, keys, one.outputs))
@@ -132,7 +141,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenS
         needed_bytes += 0 if one.request.out is not None else sum(output.size_bytes for output in one.outputs)
     if (spare_bytes := _room_bytes(passes[-1], threads) - needed_bytes) < 0:
         return None
-    may_grow = copied <= min(spare_bytes // real.itemsize, MAX_COPIED_ELEMENTS // 2)
+    may_grow = has_time_to_grow and copied <= min(spare_bytes // real.itemsize, MAX_COPIED_ELEMENTS // 2)
     returned = request.reduction.returns if request.out is None and request.reduction.keeps_library else ()
     given = (getattr(array, "array", array) for array in request.arrays.values() if type(array) is not Pending)
     waits = bool(gpus) and not all(map(is_cupy, given))
@@ -182,23 +191,46 @@ def _room_bytes(one: Pass, threads: int) -> float:
 def _kernel(one: Pass, threads: int) -> WholeKernel | None:
     reduction, gpu = one.request.reduction, one.gpu
     if isinstance(reduction, Stateless) and one.request.options.kernel != NUMBA:
-        if gpu:
-            pairs, pair_flops = reduction.max_work(one.inputs, one.attention)
-            if pairs * _RATES.device_s(dtype_name(one.rows.dtype), pair_flops) > DEVICE_PART_S:
-                return None  # the executor launches parts, between which it can be interrupted
         kernel = reduction.whole_kernel(one.inputs, one.attention, threads, gpu=gpu is not None)
         if kernel or gpu:
             return kernel
-    return _step(problem_of(one), threads, gpu is not None)
+    return _step(problem_of(one), threads, gpu)
+
+
+def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
+    """Whether a pass of attention is one short launch even if it sees all keys, up to the next power of two.
+
+    That holds for all calls that share its place in the cache of calls. The answer is kept, because finding it takes
+    longer than a small call.
+    """
+    inputs, attention = checked.inputs, checked.attention
+    batch, key_heads, keys, _ = inputs.k.shape
+    value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
+    cache_key = (
+        checked.request.reduction, gpu, inputs.q.dtype, inputs.q.shape, batch, key_heads, keys.bit_length(), value_dim,
+        attention.score, attention.bias is None, inputs.bias is None,
+    )  # fmt: skip
+    if cache_key not in _SHORT_CALLS:
+        problem = problem_of(checked)
+        dense = replace(problem, definition=replace(problem.definition, mask=Full()))
+        if len(_SHORT_CALLS) >= MAX_SHORT_CALLS:
+            _SHORT_CALLS.clear()
+        _SHORT_CALLS[cache_key] = launch_load(dense, gpu) * (1 << keys.bit_length()) / keys <= 1
+    return _SHORT_CALLS[cache_key]
 
 
 @lru_cache(maxsize=256)
-def _step(problem: Problem, threads: int, gpu: bool) -> WholeKernel | None:
+def _step(problem: Problem, threads: int, gpu: Gpu | None) -> WholeKernel | None:
     """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
     if gpu:  # ``WholeCall.run`` has copied repeated heads
         problem = problem.with_operands(**{name: replace(one, in_place=True) for name, one in problem.inputs})
-    chosen = whole_candidate(problem, Machine(threads, 0, _RATES, gpu, Blocked.of(problem.reduction).tile_rows))
-    if chosen is None or chosen.part_rows < problem.query_tokens:
+        problem = with_short_launches(problem, gpu)
+    machine = Machine(threads, 0, _RATES, gpu is not None, Blocked.of(problem.reduction).tile_rows)
+    chosen = whole_candidate(problem, machine)
+    if chosen is None:
+        return None
+    is_one_part = launch_load(problem, gpu) <= 1 if gpu else chosen.part_rows >= problem.query_tokens
+    if not is_one_part:
         return None
     plan = Plan(problem, "cuda" if gpu else "cpu", Budget(chosen.memory_bytes, "", None), chosen, None, "")
     if plan.workspace_bytes > MAX_WORKSPACE_BYTES:

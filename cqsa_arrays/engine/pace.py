@@ -37,7 +37,9 @@ class Pace:
         self._unit = min(plan.chosen.part_unit, plan.part_rows)
         problem, chosen, is_cpu = plan.problem, plan.chosen, plan.device == "cpu"
         self._part_s, first = DEVICE_PART_S, DEVICE_FIRST
-        self._first_pairs = math.inf
+        # A GPU cannot interrupt a launch, so no measurement lets a part exceed what its estimate allows.
+        self._max_pairs = DEVICE_PART_S / chosen.pair_s if chosen.pair_s else math.inf
+        self._first_pairs = first * DEVICE_PART_S / chosen.pair_s if chosen.pair_s else math.inf
         if is_cpu:
             self._part_s, first = HOST_PART_S, HOST_FIRST if plan.durability else 1.0
             pair_s = Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, chosen.residency.threads)
@@ -102,7 +104,7 @@ class Pace:
             wanted = int(rows * rate * self._part_s / pairs)
         rows = rows if wanted >= rows else self._rounded(wanted)
         # A few rows may have most of the pairs, like global tokens beside a window.
-        max_pairs = 2 * (self._first_pairs if rate is None else rate * self._part_s)
+        max_pairs = min(self._max_pairs, 2 * (self._first_pairs if rate is None else rate * self._part_s))
         while rows > self._unit and work.pairs(self._attention, rows) > max_pairs:
             rows = self._rounded(rows // 2)
         return rows

@@ -107,6 +107,11 @@ def mask_tile_bytes(problem: Problem, r: Residency, rows: int) -> int:
     return min(r.query_chunk, rows) * min(r.key_chunk, keys) * is_computed(problem.attention.mask)
 
 
+def keys_at_once(problem: Problem, r: Residency) -> int:
+    """Return the most keys that a launch can have."""
+    return min(problem.key_tokens, r.key_chunk * r.key_slots)
+
+
 def keys_of_block(problem: Problem, r: Residency) -> int | None:
     """Return how many keys a thread block takes if few rows see many keys, or None if it takes all keys of a launch.
 
@@ -114,24 +119,25 @@ def keys_of_block(problem: Problem, r: Residency) -> int | None:
     """
     # Parts change the bits, and a job does not record whether its scratch is lean.
     divides = problem.keys_in_place and (not r.lean_scratch or problem.result.place == "file")
-    return part_keys(r.key_heads, r.rows_per_key_head, problem.key_tokens) if divides else None
+    return part_keys(r.key_heads, r.rows_per_key_head, keys_at_once(problem, r)) if divides else None
 
 
 def scores_of_launch(problem: Problem, r: Residency) -> int:
     """Return how many scores a launch of attention keeps from one slice of long values to the next."""
-    shape = r.query_heads, r.query_chunk, min(problem.key_tokens, r.key_chunk * r.key_slots)
+    shape = r.query_heads, r.query_chunk, keys_at_once(problem, r)
     return 0 if r.lean_scratch else kept_scores(problem.q.dtype, problem.head_dim, problem.value_dim, *shape)
 
 
 def output_slot(problem: Problem, residency: Residency) -> tuple[int, int]:
-    """Return the rows, of one batch entry and all heads of a group, and the bytes of a slot for finished rows.
+    """Return the rows, each with all heads of a batch entry in a group, and the bytes of a slot for finished rows.
 
-    It has at most a chunk and at most a page-locked piece, unless a single row is larger.
+    It has at most the chunks of a group and at most a page-locked piece, unless a single row is larger.
     """
     heads = min(residency.query_heads, problem.query_heads)
+    entries = 1 if residency.lean_scratch else residency.query_heads // heads
     row_bytes = heads * problem.result.row_bytes
     padding = 8 * (len(problem.result.outputs) - 1)  # to align each output
-    rows = min(max(1, (STAGING_BYTES - padding) // row_bytes), residency.query_chunk)
+    rows = min(max(1, (STAGING_BYTES - padding) // row_bytes), entries * residency.query_chunk)
     return rows, aligned(rows * row_bytes + padding)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import ceil
 
+from ..compat.pickles import defaults_for_new_fields
 from ..cover import Cover, CqsCover, RectangularCover, set_size
 from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import StateLayout
@@ -33,6 +34,7 @@ DEVICE_PART_TILES = 16
 EDGE_TILES = 2
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Candidate:
     """One way to run a problem, with its cost in time and memory.
@@ -47,6 +49,8 @@ class Candidate:
     A step runs in parts of at most ``part_rows`` query rows, each of which should take at most ``part_s`` seconds. A
     run that is slower than planned makes parts shorter, in multiples of ``part_unit`` rows. ``keys_stay``: all key
     blocks of a group are resident together. The first and the last group are cut into ``edge_tiles`` query tiles.
+
+    A step has at most ``step_keys`` keys. ``pair_s`` is the estimated time of a pair on the GPU at hand, or 0.
     """
 
     cover: str
@@ -68,6 +72,8 @@ class Candidate:
     part_unit: int = 1
     keys_stay: bool = False
     edge_tiles: int = 1
+    step_keys: int = 0
+    pair_s: float = 0.0
 
     @property
     def memory_bytes(self) -> int:
@@ -244,7 +250,7 @@ def _estimated(
         seconds, of_host, tiles = estimate_s(problem, residency, access, moved, machine), (), 1
     return Candidate(
         cover, *parts, *group, states, residency, buffers, terms, moved, scratch_bytes, seconds, machine.tile_tokens,
-        of_host, part_rows, part_s, part_unit, access.keys_stay, tiles,
+        of_host, part_rows, part_s, part_unit, access.keys_stay, tiles, keys_at_once,
     )  # fmt: skip
 
 
@@ -260,8 +266,16 @@ def edge_tiles(problem: Problem, residency: Residency, parts: tuple[int, int], r
     return EDGE_TILES if rows_are_copied and parts == (1, 1) and groups > 2 and group_s > rates.tile_s else 1
 
 
+def mean_visible_keys(problem: Problem) -> float:
+    """Return how many keys a row sees on average."""
+    return problem.pairs / (problem.batch * problem.query_heads * problem.query_tokens)
+
+
 def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: int) -> tuple[int, float, int]:
-    """Return the query rows of a part of a step against ``keys`` keys, its seconds, and the unit of its rows."""
+    """Return the query rows of a part of a step against ``keys`` keys, its seconds, and the unit of its rows.
+
+    For a GPU they are those of the fixed rates. ``gpu_rates.estimated_on`` replaces them once a plan is chosen.
+    """
     rates, per_pair, heads = machine.rates, problem.flops_per_pair, residency.query_heads
     if machine.gpu:
         pair_s, most_s = rates.device_s(problem.rows.dtype, per_pair), DEVICE_PART_S
@@ -273,8 +287,7 @@ def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: i
         unit = residency.block_tokens(block_rows) * (1 if machine.gpu else machine.threads)
         keys = 1
     if not machine.gpu:  # under a causal mask, the last rows see twice the mean
-        mean_keys = problem.pairs // (problem.batch * problem.query_heads * problem.query_tokens)
-        keys = min(keys, 2 * mean_keys + TILE_TOKENS)
+        keys = min(keys, 2 * int(mean_visible_keys(problem)) + TILE_TOKENS)
     if tile := Blocked.of(problem.reduction).tile_rows:
         unit = tile * (DEVICE_PART_TILES if machine.gpu else -(-machine.threads // residency.key_heads))
     row_s = heads * keys * pair_s

@@ -68,7 +68,7 @@ def choose(
         cover = "cqs"
     machine = replace(machine, tile=(blocked := Blocked.of(problem.reduction)).tile_rows or machine.tile)
     whole = whole_candidate(problem, machine) if cover == "auto" and lanes == 1 else None
-    if whole is not None and whole.memory_bytes <= budget.memory_bytes and _fits_host(whole, budget):
+    if whole is not None and fits_budget(whole, budget):
         other = next(iter(rectangular_candidates(problem, machine, budget.memory_bytes)), None)  # plans show its time
         return Plan(problem, device, budget, whole, other, "the whole problem fits the budget")
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
@@ -81,6 +81,9 @@ def choose(
     is_streamed = problem.rows.file_bytes or not problem.result.holds_states
     if cover == "auto" and tiles is not None and is_streamed and blocked.block_rows(problem, gpu=False):
         return Plan(problem, device, budget, tiles, None, "each row is read once, so that short chunks suffice")
+    is_cut_only_for_time = problem.max_step_keys is not None and problem.keys_in_place and lanes == 1
+    if cover == "auto" and tiles is not None and is_cut_only_for_time:
+        return Plan(problem, device, budget, tiles, None, "the keys are on the GPU, and are cut to keep launches short")
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     chosen, reason = _select(quorums := best(cqs), tiles, cover, cost, lanes)
     if durable and cover == "auto" and chosen is not None and tiles is not None:
@@ -92,14 +95,16 @@ def choose(
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
     if chosen is not None:
         return Plan(problem, device, budget, chosen, tiles if chosen.cover == "cqs" else quorums, reason)
+    choose_again = partial(
+        choose, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes, interval_s=interval_s
+    )
+    if problem.max_step_keys is not None:  # short steps need states, for which the least budgets have no room
+        return choose_again(replace(problem, max_step_keys=None), budget, machine)
     if too_large := {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular):
         raise _host_budget_error(too_large, budget)
     if (lean := _lean(problem, machine)) == machine:
         raise _budget_error(problem, budget, machine, cover, chunks)
-    return choose(
-        problem, budget, lean, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes,
-        interval_s=interval_s,
-    )  # fmt: skip
+    return choose_again(problem, budget, lean)
 
 
 def _lean(problem: Problem, machine: Machine) -> Machine:
@@ -167,9 +172,9 @@ def adopt_plan(
 
     Raises BudgetError if the plan exceeds ``budget`` by more than ``allowance_bytes``.
     """
-    chosen = _candidate_like(problem, machine, stored)
+    chosen = candidate_like(problem, machine, stored)
     if chosen.memory_bytes > budget.memory_bytes:
-        chosen = _candidate_like(problem, replace(machine, lean_scratch=True), stored)
+        chosen = candidate_like(problem, replace(machine, lean_scratch=True), stored)
     if budget.host_bytes is not None and _host_bytes(chosen, budget) > budget.host_bytes + allowance_bytes:
         raise _host_budget_error([chosen], budget)
     if chosen.memory_bytes > budget.memory_bytes + allowance_bytes:
@@ -181,7 +186,7 @@ def adopt_plan(
     return Plan(problem, device, budget, chosen, None, reason)
 
 
-def _candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any]) -> Candidate:
+def candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any]) -> Candidate:
     """Return the candidate with the choices of ``stored``, as ``machine`` computes it."""
     machine, group = replace(machine, tile=stored["tile_tokens"]), (stored["batches"], stored["heads"])
     if stored["cover"] == "cqs":
@@ -195,7 +200,7 @@ def _candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any
 @plan_cache(maxsize=64)
 def expected_s(problem: Problem, candidate: Candidate, machine: Machine) -> float:
     """Return the seconds that ``machine`` is expected to take for the choices of ``candidate``."""
-    return _candidate_like(problem, machine, choices_of(candidate)).estimated_s
+    return candidate_like(problem, machine, choices_of(candidate)).estimated_s
 
 
 def _host_bytes(candidate: Candidate, budget: Budget) -> int:
@@ -204,6 +209,11 @@ def _host_bytes(candidate: Candidate, budget: Budget) -> int:
 
 def _fits_host(candidate: Candidate, budget: Budget) -> bool:
     return budget.host_bytes is None or _host_bytes(candidate, budget) <= budget.host_bytes
+
+
+def fits_budget(candidate: Candidate, budget: Budget) -> bool:
+    """Whether it fits the computing device and, for a GPU, its host."""
+    return candidate.memory_bytes <= budget.memory_bytes and _fits_host(candidate, budget)
 
 
 def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetError:

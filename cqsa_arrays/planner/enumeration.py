@@ -9,7 +9,7 @@ from functools import partial
 from itertools import islice, product
 from math import gcd
 
-from ..cover import perfect_sizes
+from ..cover import perfect_sizes, set_size
 from ..scoring.masking.condition import is_computed
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
 from .lanes import group_count
@@ -48,11 +48,20 @@ def head_groups(problem: Problem) -> list[tuple[int, int]]:
     by_batch = mask.by_batch or any(shape[0] > 1 for shape in shapes)
     if mask.by_head or any(shape[1] > 1 for shape in shapes):
         return [(1, 1)]
-    groups = [(1 if by_batch else problem.batch, heads), (1, heads)]
+    batches = 1 if by_batch else problem.batch
+    groups = [(batches, heads)]
+    while batches > 1:
+        batches = -(-batches // 2)
+        groups.append((batches, heads))
     while heads > 1 and not (problem.token_major or Reshaping.of(problem.reduction).mixed_heads):
         heads = -(-heads // 2)
         groups.append((1, heads))
-    return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in dict.fromkeys(groups)]
+    return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in groups]
+
+
+def allows_step(problem: Problem, keys: int) -> bool:
+    """Whether a step may have so many keys."""
+    return problem.max_step_keys is None or min(keys, problem.key_tokens) <= problem.max_step_keys
 
 
 def chunk_counts(problem: Problem, machine: Machine) -> list[int]:
@@ -77,6 +86,8 @@ def cqs_candidates(
 
     def fits(group: tuple[int, int], states: str, count: int) -> bool:
         residency = cqs_residency(problem, machine, group, states, count)
+        if chunks is None and not allows_step(problem, residency.key_chunk * set_size(count)):
+            return False
         return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
 
     def fitting(*places: str) -> Iterator[Candidate]:
@@ -151,7 +162,8 @@ def rectangular_candidates(
             key_parts = -(-problem.key_tokens // block)
             # Resident keys only for the smallest group: with more heads at once they take 5 to 10 % longer, measured.
             # And only if streamed blocks fit too, because the smallest possible budget is computed for those.
-            if machine.gpu and group == groups[-1] and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fit(square):
+            may_stay = machine.gpu and group == groups[-1] and allows_step(problem, problem.key_tokens)
+            if may_stay and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fit(square):
                 counts = sorted({square, *_parts_of_lanes(problem, machine, group, lanes, square)})
                 staying += [(block, count) for count in counts if fit(count, keys_stay=True)]
         yield from (rectangular_candidate(problem, machine, group, *sizes) for sizes in passing[: 2 * CHOICES])
@@ -208,20 +220,22 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     Each block rounds the states once, so blocks should be long: with 2^20 tokens the error stays flat up to 2^30.
     """
     tiles = machine.tiles(problem.key_tokens)
+    max_tiles = tiles if problem.max_step_keys is None else max(1, problem.max_step_keys // machine.tile_tokens)
     if problem.keys_in_place:
-        return [tiles]
+        return [min(tiles, max_tiles)]
     itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize
     tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
     tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
     is_light = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
     longest = min(tiles, (KEY_BLOCK_TOKENS << is_light) // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
+    longest = min(longest, max_tiles)
     if Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
         longest = min(longest, _chunk_blocks(problem, machine))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.
     few = [tiles, -(-tiles // 2)] if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS else []
-    return list(dict.fromkeys(few + lengths))
+    return [length for length in dict.fromkeys(few + lengths) if length <= max_tiles]
 
 
 def _first_fitting(parts: Sequence[int], fits: Callable[[int], bool]) -> int | None:

@@ -5,21 +5,22 @@ Plans are chosen before, by the fixed ``Rates``, so that their bits do not depen
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from ..kernels.cuda.tiled.variants import TiledVariant
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
 from ..system.devices import Gpu
-from ..system.gpu_models import MODELS, GpuModel, closest_model, model_key
+from ..system.gpu_models import MODELS, GpuModel, model_key
 from ..system.lazy import plan_cache
-from .buffers import keys_of_block, scores_of_launch
-from .candidates import DEVICE_PART_S, Candidate
+from .buffers import keys_at_once, keys_of_block, scores_of_launch
+from .candidates import DEVICE_PART_S, Candidate, mean_visible_keys
 from .choose import expected_s
 from .kernel import GpuCode
 from .machine import Machine, Rates
-from .reduction import OnGpu, Problem
+from .reduction import Blocked, OnGpu, Problem
 
-REFERENCE, MULTIPROCESSORS = MODELS["h200"], 132
+REFERENCE = MODELS["h200"]
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of
 # benchmarks/results/gpu_kernels.json; the others were measured apart from it, split_wide.cu on an H100. fma.cuh stands
 # for all plain arithmetic; its tiles were timed in another kernel.
@@ -38,6 +39,8 @@ UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "fma.cuh", ROWS: "fma.cuh"}
 BANDWIDTH_SHARE, MMA_SHARE = 0.8, {9: 0.62, 10: 0.31}
 # An exponential in float64 is a polynomial, which takes about this many operations.
 FLOAT64_EXP_FLOPS = 40
+# Kernels rescale so many rows together, so a part is a multiple of them. They count the rows of a launch in 32 bits.
+ROW_GROUP, MAX_PART_ROWS = 32, 1 << 29
 
 
 def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> GpuCode | Variant:
@@ -66,7 +69,7 @@ def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
 
 def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     """Return the seconds of a (query, key) pair on a busy ``gpu``: of its products, its exponential, or its reads."""
-    kernel, model = kernel_of(problem, candidate, gpu), closest_model(gpu.model, gpu.total_bytes, gpu.capability)
+    kernel, model = kernel_of(problem, candidate, gpu), gpu.rates
     (units, tflops), dtype = MEASURED[_timed_source(kernel)], problem.compute_dtype
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
     bandwidth = BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb
@@ -90,29 +93,55 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     return max(compute_s, read_bytes / bandwidth)
 
 
+def key_parts_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> int:
+    """Return how many thread blocks share the keys of a row in a step."""
+    kernel = kernel_of(problem, candidate, gpu)
+    if isinstance(kernel, GpuCode):
+        return kernel.key_parts
+    part_keys = keys_of_block(problem, candidate.residency)
+    return -(-keys_at_once(problem, candidate.residency) // part_keys) if part_keys else 1
+
+
 @plan_cache(maxsize=64)
 def estimated_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine, speed: float = 1.0) -> Candidate:
     """Return ``candidate`` with its times on ``gpu``, if that computes ``speed`` times as fast as is estimated.
 
-    The parts of its steps become as much shorter as the kernel is slower. That changes no bit of the result.
+    The parts of its steps are sized for that GPU, which changes no bit of the result.
     """
-    kernel, pair_s = kernel_of(problem, candidate, gpu), gpu_pair_s(problem, candidate, gpu)
-    part_keys = isinstance(kernel, Variant) and keys_of_block(problem, candidate.residency)
-    key_parts = -(-problem.key_tokens // part_keys) if part_keys else getattr(kernel, "key_parts", 1)
-    wave_rows = MULTIPROCESSORS * min(kernel.block_rows, candidate.residency.rows_per_key_head) // key_parts
+    pair_s = gpu_pair_s(problem, candidate, gpu)
+    block_rows = kernel_of(problem, candidate, gpu).block_rows
+    wave_rows = gpu.rates.multiprocessors * min(block_rows, candidate.residency.rows_per_key_head)
+    wave_rows = max(1, wave_rows // key_parts_of(problem, candidate, gpu))
     flops = ((problem.rows.dtype, problem.flops_per_pair / pair_s),)
-    rates = replace(machine.rates, device_flops=flops, device_pair_s=0.0, device_wave_rows=max(1, wave_rows))
+    rates = replace(machine.rates, device_flops=flops, device_pair_s=0.0, device_wave_rows=wave_rows)
     seconds = expected_s(problem, candidate, replace(machine, rates=rates.computing(speed)))
-    slowdown = pair_s / speed / machine.rates.device_s(problem.rows.dtype, problem.flops_per_pair)
-    row_s, unit = slowdown * candidate.part_s / candidate.part_rows, candidate.part_unit
-    rows = min(candidate.part_rows, max(unit, int(DEVICE_PART_S / row_s) // unit * unit))
-    return replace(candidate, estimated_s=seconds, part_rows=rows, part_s=rows * row_s)
+    sized = _with_parts(problem, candidate, gpu, pair_s / speed)
+    return replace(sized, estimated_s=seconds)
+
+
+def _with_parts(problem: Problem, candidate: Candidate, gpu: Gpu, pair_s: float) -> Candidate:
+    """Return ``candidate`` with parts of about ``DEVICE_PART_S``, or of one wave if that takes longer."""
+    sizes = candidate.residency
+    if Blocked.of(problem.reduction).block_rows(problem, gpu=True):  # its parts are whole blocks, and rows see few keys
+        unit = candidate.part_unit
+        keys = max(1.0, mean_visible_keys(problem))
+    else:
+        block_rows = math.lcm(kernel_of(problem, candidate, gpu).block_rows, ROW_GROUP)
+        unit = max(1, gpu.rates.multiprocessors // sizes.query_heads) * block_rows
+        # Under a causal mask, the last rows see twice the mean. A block also computes hidden pairs at both its ends.
+        keys = min(candidate.step_keys, 2 * mean_visible_keys(problem) + block_rows)
+    row_s = sizes.query_heads * keys * pair_s
+    units = int(min(DEVICE_PART_S / row_s, MAX_PART_ROWS)) // unit
+    rows = min(max(1, units) * unit, sizes.query_chunk)
+    return replace(candidate, part_rows=rows, part_s=rows * row_s, part_unit=unit, pair_s=pair_s)
 
 
 def rate_source(kernel: GpuCode | Variant, gpu: Gpu) -> str:
     """Say what the estimated rate of ``kernel`` on ``gpu`` is derived from."""
-    model = closest_model(gpu.model, gpu.total_bytes, gpu.capability)
+    model = gpu.rates
     source = f"{'a similar' if kernel.source not in MEASURED else 'this'} kernel on an H200"
-    if model_key(gpu.model) is None:
+    if model_key(gpu.model) is not None:
+        return source if model is REFERENCE else f"{source} and the data sheet of the {model.title}"
+    if gpu.attributes is None:
         return f"{source}; {gpu.model} is unknown and counts as an {model.title}"
-    return source if model is REFERENCE else f"{source} and the data sheet of the {model.title}"
+    return f"{source} and the {model.multiprocessors} multiprocessors and the clock of the {model.title}"

@@ -29,13 +29,14 @@ from .sizes import DISK, HOST, MEMORY, Buffer
 MOST_MERGE_PARTS = 64
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Budget:
     """Limit on resident memory, the origin of that limit, and the directory for states that do not fit.
 
     ``scratch`` is that directory; None is the system's temporary directory.
     For a run on GPUs, ``memory_bytes`` limits the memory of each, and ``host_bytes`` that of the host, which all
-    ``devices`` share.
+    ``devices`` share. If a GPU has no memory of its own, ``shared_bytes`` limits both together.
     """
 
     memory_bytes: int
@@ -43,6 +44,14 @@ class Budget:
     scratch: str | None
     host_bytes: int | None = None
     devices: int = 1
+    shared_bytes: int | None = None
+
+    def to_dict(self) -> dict[str, object]:
+        """Return the budget as JSON-compatible values."""
+        fields = asdict(self) | {"origin": str(self.origin)}
+        if self.shared_bytes is None:
+            del fields["shared_bytes"]
+        return fields
 
 
 @defaults_for_new_fields
@@ -217,7 +226,7 @@ class Plan:
             "kernel": self.kernel,
             "arithmetic": self.arithmetic,
             "problem": self.problem.to_dict(),
-            "budget": {**asdict(self.budget), "origin": str(self.budget.origin)},
+            "budget": self.budget.to_dict(),
             "memory_bytes": self.memory_bytes,
             "flops": self.problem.flops,
             "pairs": self.problem.pairs,

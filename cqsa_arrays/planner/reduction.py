@@ -376,6 +376,9 @@ class Problem:
     skipping: Verdict | None = None
     q_is_k: bool = False  # known to have the same elements
     general_kernel: bool = False  # a GPU takes it in place of the specialised one
+    # Limits that keep the launches of a GPU short: on the columns of a step, and on the rows of a ``Blocked`` block.
+    max_step_keys: int | None = None
+    max_block_rows: int | None = None
 
     @lazy_attribute
     def named(self) -> dict[str, Operand]:

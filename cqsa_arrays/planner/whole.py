@@ -10,7 +10,7 @@ from ..kernels.cpu.tiles import largest_scratch_bytes
 from ..scoring.attention import Attention
 from ..storage.inputs import Inputs
 from .candidates import Candidate, cqs_candidate
-from .enumeration import head_groups, min_parts
+from .enumeration import allows_step, head_groups, min_parts
 from .machine import Machine
 from .memory_table import OUTPUT_PIECE_BYTES, THREAD_BYTES
 from .reduction import Problem
@@ -49,6 +49,8 @@ def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
     else:
         is_streamed = copied > MAX_COPIED_ELEMENTS or problem.on_disk_bytes > 0 or problem.result.place == "file"
     group = head_groups(problem)[0]
+    if not allows_step(problem, problem.key_tokens):
+        return None
     if is_streamed or ((copied or not problem.result.holds_states) and min_parts(problem, machine, group) > 1):
         return None
     return cqs_candidate(problem, machine, group, MEMORY, 1)

@@ -6,10 +6,11 @@ import logging
 import re
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Any
 
 from .errors import ArgumentError, DeviceError
 from .gpu_health import MIN_CAPABILITY, NO_CUPY, Obstacle, cupy_obstacle, kernel_obstacle
-from .gpu_models import DEFAULT_MODEL, MODELS, model_key
+from .gpu_models import DEFAULT_MODEL, MODELS, GpuAttributes, GpuModel, closest_model, derived_model, model_key
 from .gpu_scope import USE_THE_CPU
 from .wording import Choice, Phrase
 
@@ -20,19 +21,35 @@ _LEAVE_OUT = "Leave it out to let the library choose."
 # needs a few milliseconds for the first, as the GPU's pipeline does to start; and about as long for the second as the
 # copy takes. They are constants, so that the same call gives the same bits.
 MIN_GPU_FLOPS, MIN_GPU_FLOPS_PER_BYTE = 2_000_000_000, 32
+# cudaDevAttrClockRate, MemoryClockRate, GlobalMemoryBusWidth, SingleToDoublePrecisionPerfRatio and Integrated.
+_ATTRIBUTES = 13, 36, 37, 87, 18
+SHARED_RAM_GB = 100.0  # a second, where the driver does not say
 
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
     """A GPU: its number, model, memory in bytes and compute capability. ``index`` is None for a model without a device.
 
-    ``name`` is how ``device=`` names it.
+    ``name`` is how ``device=`` names it. ``attributes`` are None unless a driver has told them.
     """
 
     index: int | None
     model: str
     total_bytes: int
     capability: tuple[int, int]
+    attributes: GpuAttributes | None = None
+
+    @property
+    def rates(self) -> GpuModel:
+        """The data sheet of its model; for an unlisted one, what its attributes give, or else the nearest model."""
+        if self.attributes is None or model_key(self.model) is not None:
+            return closest_model(self.model, self.total_bytes, self.capability)
+        return derived_model(self.model, self.total_bytes, self.capability, self.attributes)
+
+    @property
+    def shares_ram(self) -> bool:
+        """Whether its memory is that of the host."""
+        return self.attributes is not None and self.attributes.shares_ram
 
     @property
     def kind(self) -> tuple[str, int, tuple[int, int]]:
@@ -176,6 +193,25 @@ def describe_gpu(index: int) -> Gpu:
     import cupy
 
     properties = cupy.cuda.runtime.getDeviceProperties(index)
+    capability = properties["major"], properties["minor"]
     return Gpu(
-        index, properties["name"].decode(), properties["totalGlobalMem"], (properties["major"], properties["minor"])
+        index, properties["name"].decode(), properties["totalGlobalMem"], capability, _attributes(index, properties)
     )
+
+
+def _attributes(index: int, properties: dict[str, Any]) -> GpuAttributes | None:
+    """Return those of GPU ``index``; None if its driver does not tell them all."""
+    import cupy
+
+    multiprocessors = properties.get("multiProcessorCount")
+    if not multiprocessors:
+        return None
+    clock_khz, memory_khz, bus_bits, float64_ratio, is_integrated = (
+        cupy.cuda.runtime.deviceGetAttribute(attribute, index) for attribute in _ATTRIBUTES
+    )
+    if not (clock_khz and float64_ratio):
+        return None
+    # Memory transfers twice in a cycle. A GPU without memory of its own may report no clock.
+    bandwidth_gb = 2 * memory_khz * bus_bits / 8e6 or SHARED_RAM_GB
+    is_geforce = b"GeForce" in properties["name"]
+    return GpuAttributes(multiprocessors, 1e3 * clock_khz, float64_ratio, bandwidth_gb, is_geforce, bool(is_integrated))

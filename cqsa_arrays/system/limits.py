@@ -41,6 +41,12 @@ def _limited_bytes(process: Path, mounts: Path) -> int:
     return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *filter(None, limits)])
 
 
+def available_bytes() -> int:
+    """Memory that the machine has free or can free, as that of the page cache; 0 if the system does not say."""
+    sizes = dict(line.split()[:2] for line in _lines(PROCESS.parent / "meminfo"))
+    return int(sizes.get("MemAvailable:", 0)) << 10
+
+
 def processors() -> int:
     """Processors that this process may use: those it is allowed, or the quota of its container, rounded up."""
     try:

@@ -57,7 +57,7 @@ def views(draw):
     [
         (lambda: np.zeros((2, 3, 4), "f2"), (1, 48, 48)),  # one row
         (lambda: np.zeros((2, 4, 4), "f2")[:, :3], (1, 24, 48)),  # outer rows apart
-        (lambda: np.zeros((2, 3, 5), "f2")[..., :4], (3, 8, 48)),  # all vectors apart
+        (lambda: np.zeros((2, 3, 5), "f2")[..., :4], (1, 8, 48)),  # all vectors apart
         (lambda: np.zeros((3, 2, 4), "f2").swapaxes(0, 1), (3, 8, 48)),  # the other order
         (lambda: np.zeros((3, 1, 4), "f2").swapaxes(0, 1), (1, 24, 24)),
         (lambda: np.zeros((4, 1, 4), "f2")[::2], (1, 8, 16)),

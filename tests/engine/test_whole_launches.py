@@ -68,6 +68,7 @@ def test_host_arrays_and_long_calls_are_left_to_the_engine(arrays, monkeypatch) 
     with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(*(array.get() for array in arrays))  # "auto" is the GPU
     monkeypatch.setattr(call_cache, "_CALLS", {})
-    monkeypatch.setattr(whole, "DEVICE_PART_S", 1e-12)
+    monkeypatch.setattr(whole, "_SHORT_CALLS", {})
+    monkeypatch.setattr("cqsa_arrays.planner.launches.DEVICE_PART_S", 1e-12)
     with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(*arrays)

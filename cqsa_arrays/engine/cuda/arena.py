@@ -16,8 +16,10 @@ from ...planner import Buffer
 from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
+from ...system.devices import describe_gpu
 from ...system.errors import DeviceMemoryError
 from ...system.lazy import lazy_attribute
+from ...system.limits import available_bytes
 from ...system.units import format_bytes
 
 # The driver allocates, too: the code of kernels, and the local memory of their threads.
@@ -27,8 +29,16 @@ _DRIVER_BYTES = 1 << 30
 def make_room(size_bytes: int) -> None:
     """Return idle blocks of CuPy's pools to the current device, unless it has room for ``size_bytes`` without them."""
     for pool in _pools():
-        if pool.free_bytes() and cupy.cuda.runtime.memGetInfo()[0] < size_bytes + _DRIVER_BYTES:
+        if pool.free_bytes() and _free_bytes() < size_bytes + _DRIVER_BYTES:
             pool.free_all_blocks()
+
+
+def _free_bytes() -> int:
+    """Return the free memory of the current device. Of RAM that it shares, CUDA counts the page cache as used."""
+    free_bytes = int(cupy.cuda.runtime.memGetInfo()[0])
+    if describe_gpu(cupy.cuda.runtime.getDevice()).shares_ram:
+        return max(free_bytes, available_bytes())
+    return free_bytes
 
 
 def _pools() -> list[Any]:
@@ -56,7 +66,7 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
             cupy.cuda.get_current_stream().synchronize()  # its previous owner may still have work there
             return memory
         idle = size_bytes // 2  # it is in several pieces; a smaller plan may fit one
-    free = max(int(cupy.cuda.runtime.memGetInfo()[0]), idle)
+    free = max(_free_bytes(), idle)
     message = f"memory: {purpose} needs {format_bytes(size_bytes)}, the device has {format_bytes(free)} free."
     raise DeviceMemoryError(message, free)
 

@@ -16,7 +16,8 @@ from ...storage import ArraySink, Sink
 from ...system.workers import Workers
 from ..pages import Place, unflattened
 from .arena import StagingBuffer, StagingPool
-from .transfer import BlockCopy, Transfers
+from .strided import in_stored_order
+from .transfer import Transfers, block_copies
 
 # A smaller slice of rows takes a thread longer to start than to write.
 MIN_SLICE_BYTES = 1 << 20
@@ -40,7 +41,7 @@ class OutputWriter:
         self._in_flight.append(self.workers.submit(write_slice, *arguments))
 
     def write(self, buffer: StagingBuffer, place: Place, outputs: Mapping[str, Any], ready: Event | None) -> None:
-        """Copy finished rows, (1, heads, rows, Dv) and contiguous in some order of axes, to their ``place``.
+        """Copy finished rows, (batch, heads, rows, Dv) and contiguous in some order of axes, to their ``place``.
 
         The rows are finished at the event ``ready``, or already if it is None.
         """
@@ -48,9 +49,9 @@ class OutputWriter:
         if self.transfers is not None:
             assert isinstance(self.sink, ArraySink)
             [out] = outputs.values()
-            to = self.sink.first[batch.start, heads.slice, tokens.slice]
-            block = BlockCopy(to.swapaxes(0, 1) if _is_token_major(out) else to, out.data.ptr)
-            self.transfers.receive(block, buffer, buffer.stream.ptr, ready, buffer.blocking_event)
+            to = self.sink.first[batch.slice, heads.slice, tokens.slice]
+            for block in block_copies(in_stored_order(to, token_major=_is_token_major(out)), out.data.ptr):
+                self.transfers.receive(block, buffer, buffer.stream.ptr, ready, buffer.blocking_event)
             return
         if ready is not None:
             buffer.stream.wait_event(ready)
@@ -66,8 +67,11 @@ class OutputWriter:
 
     def raise_errors(self) -> None:
         """Forget the slices that are written; raise the error of any that failed."""
-        done = [future for future in self._in_flight if future.done()]  # asked once: others may end meanwhile
-        self._in_flight = [future for future in self._in_flight if future not in done]
+        done: list[Future[None]] = []
+        running: list[Future[None]] = []
+        for future in self._in_flight:
+            (done if future.done() else running).append(future)
+        self._in_flight = running
         for future in done:
             future.result()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,11 +20,14 @@ from ...storage import DeviceSource, HostSource, TokenSource, unconverted
 from ...storage.converted import RepeatedHeads
 from ..pages import Blocks, Place
 from .arena import Arena
-from .transfer import BlockCopy
+from .strided import contiguous_places, copy_strided, in_stored_order
+from .transfer import BlockCopy, block_copies
 from .upload import Slot, UploadPipeline
 
 # A limit on the size of a part that no part reaches.
 _UNLIMITED = 1 << 62
+# A shorter copy takes less time than the calls that start it.
+MIN_COPY_BYTES = 256 << 10
 
 
 class Access(Enum):
@@ -68,6 +72,7 @@ class DevicePages(Blocks):
         self._loaded: list[Slot] = []  # since the last release
         # Every block has the strides of the longest, because one launch takes several blocks.
         _, self._heads, self._tokens, _ = buffer.shape
+        self._vector_bytes = source.shape[3] * source.dtype.itemsize
         self._free = [Slot(block, cupy.cuda.Event(disable_timing=True)) for block in arena.take(buffer)]
 
     def load(self, tokens: Range, needed: Range | None = None) -> Any:
@@ -76,14 +81,33 @@ class DevicePages(Blocks):
             return self._source.view(*place)
         if self._in_place:
             return cupy.empty((*map(len, place), 0), self._source.dtype)
-        slot = self._make_resident(place)
+        copied = self._copied_place(place)
+        slot = self._make_resident(copied)
         self._loaded.append(slot)
-        return self._block(slot.memory, len(place[0]), len(place[1]), self._tokens)[:, :, : len(place[2])]
+        return self._in_slot(slot, copied)[:, :, place[2].within(copied[2])]
+
+    def _copied_place(self, place: Place) -> Place:
+        """Return what is copied for a block: more tokens, if gaps in the slot would cut it into many short copies."""
+        batch, heads, tokens = place
+        runs = len(batch) if self._source.token_major else len(batch) * len(heads)
+        run_bytes = len(batch) * len(heads) * len(tokens) * self._vector_bytes // runs
+        if runs == 1 or run_bytes >= MIN_COPY_BYTES:
+            return place
+        start = min(tokens.start, self._source.shape[2] - self._tokens)
+        return batch, heads, Range(start, start + self._tokens)
+
+    def _in_slot(self, slot: Slot, place: Place) -> Any:
+        """Return the block of ``place`` in the memory of ``slot``."""
+        batch, heads, tokens = place
+        return self._block(slot.memory, len(batch), len(heads), self._tokens)[:, :, : len(tokens)]
 
     def preload(self, group: Group, tokens: Range) -> None:
         """Start to copy a block that is needed next, unless it could only replace a block that is still to be read."""
-        place, oldest = self._place(group, tokens), next(iter(self._resident.values()), None)
-        if not self._in_place and (self._free or place in self._resident or oldest not in self._loaded):
+        if self._in_place:
+            return
+        place = self._copied_place(self._place(group, tokens))
+        oldest = next(iter(self._resident.values()), None)
+        if self._free or place in self._resident or oldest not in self._loaded:
             self._make_resident(place)
 
     def _make_resident(self, place: Place) -> Slot:
@@ -110,7 +134,9 @@ class DevicePages(Blocks):
         self._loaded.clear()
 
     def holds(self, group: Group, tokens: Range) -> bool:
-        return self._in_place or isinstance(self._source, HostSource) or self._place(group, tokens) in self._resident
+        if self._in_place or isinstance(self._source, HostSource):
+            return True
+        return self._copied_place(self._place(group, tokens)) in self._resident
 
     def _fill(self, slot: Slot, place: Place) -> None:
         """Start to copy a block to ``slot``."""
@@ -121,31 +147,31 @@ class DevicePages(Blocks):
         if self._access in (Access.PINNED, Access.PEER):
             for event in used:
                 upload.copy_stream.wait_event(event)
-            for part in self._parts(place, upload.staging.buffer_bytes):
-                self._copy_directly(slot, part)
+            self._copy_directly(slot, place)
             slot.arrived.record(upload.copy_stream)
         elif self._access is Access.COPIED:
             parts = self._parts(place, _UNLIMITED)
-            upload.request(slot, used, [self._block_copy(slot, part) for part in parts])
+            upload.request(slot, used, [copy for part in parts for copy in self._block_copies(slot, part)])
         else:
             parts = self._parts(place, upload.staging.buffer_bytes)
             upload.read(slot, parts, partial(self._read, slot, used))
 
-    def _block_copy(self, slot: Slot, part: Part) -> BlockCopy:
-        """Return the copy of a part of a host array to ``slot``."""
+    def _block_copies(self, slot: Slot, part: Part) -> list[BlockCopy]:
+        """Return the copies of a part of a host array to ``slot``."""
         assert isinstance(self._source, HostSource)
-        block = self._source.array[part.batch.start, part.heads.slice, part.tokens.slice]
+        block = self._source.array[part.batch.slice, part.heads.slice, part.tokens.slice]
         self._source.bytes_read += block.nbytes
-        block = block.swapaxes(0, 1) if self._source.token_major else block
-        return BlockCopy(block, slot.memory.data.ptr + part.offset_bytes)
+        block = in_stored_order(block, token_major=self._source.token_major)
+        return block_copies(block, slot.memory.data.ptr + part.offset_bytes)
 
     def _read(self, slot: Slot, used: tuple[cupy.cuda.Event, ...], part: Part) -> None:
         """Read a part into a staging buffer and copy it to ``slot`` after the events ``used``; for any thread."""
         upload, source = self._upload, self._source
-        size_bytes = len(part.heads) * len(part.tokens) * source.shape[3] * source.dtype.itemsize
+        shape = len(part.batch), len(part.heads), len(part.tokens)
+        size_bytes = math.prod(shape) * self._vector_bytes
         with upload.device, upload.staging.lent() as buffer:
             buffer.wait()
-            block = self._block(buffer.memory[:size_bytes].view(source.dtype), 1, len(part.heads), len(part.tokens))
+            block = self._block(buffer.memory[:size_bytes].view(source.dtype), *shape)
             source.read(part.batch, part.heads, part.tokens, block)
             to, kind = slot.memory.data.ptr + part.offset_bytes, runtime.memcpyHostToDevice
             for event in used:  # for every part, because any may be the first
@@ -153,52 +179,37 @@ class DevicePages(Blocks):
             runtime.memcpyAsync(to, buffer.memory.ctypes.data, size_bytes, kind, upload.copy_stream.ptr)
             buffer.done[0].record(upload.copy_stream)
 
-    def _copy_directly(self, slot: Slot, part: Part) -> None:
-        """Have the device copy a part, whose vectors may have gaps between them; all heads at once if contiguous."""
-        if self._access is Access.PEER:
-            block, kind = self._source.view(part.batch, part.heads, part.tokens)[0], runtime.memcpyDefault
-        else:
-            assert isinstance(self._source, HostSource), "only arrays are page-locked"
-            block = self._source.array[part.batch.slice, part.heads.slice, part.tokens.slice][0]
-            kind = runtime.memcpyHostToDevice
-        tokens, dim = block.shape[1:]
-        vector_bytes, pitch = dim * block.itemsize, block.strides[1]
-        row_bytes = vector_bytes * (len(part.heads) if self._source.token_major else 1)
-        to, stream = slot.memory.data.ptr + part.offset_bytes, self._upload.copy_stream.ptr
-        if self._source.token_major and block.strides[0] == vector_bytes and (tokens == 1 or pitch >= row_bytes):
-            pitch = pitch if tokens > 1 else row_bytes
-            runtime.memcpy2DAsync(to, row_bytes, _address(block), pitch, row_bytes, tokens, kind, stream)
-        else:
-            pitch = pitch if tokens > 1 else vector_bytes
-            step = vector_bytes if self._source.token_major else tokens * vector_bytes
-            for h, head in enumerate(block):
-                runtime.memcpy2DAsync(
-                    to + h * step, row_bytes, _address(head), pitch, vector_bytes, tokens, kind, stream
-                )
-        if isinstance(original := unconverted(self._source), (DeviceSource, HostSource)):
-            original.bytes_read += block.nbytes
+    def _copy_directly(self, slot: Slot, place: Place) -> None:
+        """Have the device copy a block, whose vectors may have gaps between them."""
+        source = self._source
+        batch, heads, tokens = place
+        in_slot = self._in_slot(slot, place)
+        for some in heads.split(1 if _repeats_on_gpu(source) else len(heads)):  # no stride leads through repeated heads
+            if self._access is Access.PEER:
+                block = source.view(batch, some, tokens)
+                kind = runtime.memcpyDefault
+            else:
+                assert isinstance(source, HostSource), "only arrays are page-locked"
+                block = source.array[batch.slice, some.slice, tokens.slice]
+                kind = runtime.memcpyHostToDevice
+            target = in_stored_order(in_slot[:, some.within(heads)], token_major=source.token_major)
+            copy_strided(target, in_stored_order(block, token_major=source.token_major), kind, self._upload.copy_stream)
+            if isinstance(original := unconverted(source), (DeviceSource, HostSource)):
+                original.bytes_read += block.nbytes
 
     def _parts(self, place: Place, max_bytes: int) -> Iterator[Part]:
         """Yield the parts of a block, each of at most ``max_bytes``."""
-        (batches, heads, tokens), vector_bytes = place, self._source.shape[3] * self._source.dtype.itemsize
-        assert len(heads) * len(batches) <= self._heads
-        for b, batch in enumerate(batches.split(1)):
-            if self._source.token_major:
-                # All heads of some tokens, or some heads of one token if all of them exceed ``max_bytes``.
-                together = min(len(heads), max_bytes // vector_bytes)
-                whole = together == len(heads)
-                for part in tokens.split(max_bytes // (together * vector_bytes) if whole else 1):
-                    row = (b * self._tokens + part.start - tokens.start) * len(heads)
-                    for some in heads.split(together):
-                        yield Part(batch, some, part, (row + some.start - heads.start) * vector_bytes)
-                continue
-            # Heads are adjacent in the slot only if the block has the full length.
-            full = len(tokens) == self._tokens and not _repeats_on_gpu(self._source)
-            together = max(1, max_bytes // (self._tokens * vector_bytes)) if full else 1
-            for some in heads.split(together):
-                for part in tokens.split(max(1, max_bytes // (vector_bytes * len(some)))):
-                    head = b * len(heads) + some.start - heads.start
-                    yield Part(batch, some, part, (head * self._tokens + part.start - tokens.start) * vector_bytes)
+        batch, heads, tokens = place
+        assert len(heads) * len(batch) <= self._heads
+        token_major = self._source.token_major
+        has_gaps = len(tokens) < self._tokens
+        for part in contiguous_places(place, self._vector_bytes, max_bytes, token_major=token_major, has_gaps=has_gaps):
+            entry, head, token = (inner.start - outer.start for inner, outer in zip(part, place, strict=True))
+            if token_major:
+                vector = (entry * self._tokens + token) * len(heads) + head
+            else:
+                vector = (entry * len(heads) + head) * self._tokens + token
+            yield Part(*part, vector * self._vector_bytes)
 
 
 def access_to(source: TokenSource, *, in_place: bool) -> Access:
@@ -214,11 +225,6 @@ def access_to(source: TokenSource, *, in_place: bool) -> Access:
 
 def _repeats_on_gpu(source: TokenSource) -> bool:
     return isinstance(source, RepeatedHeads) and source.is_on_gpu
-
-
-def _address(array: Any) -> int:
-    """Return the address of the first element of an array on the host or on a GPU."""
-    return int(array.ctypes.data if isinstance(array, np.ndarray) else array.data.ptr)
 
 
 def _page_locked(array: np.ndarray) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 
 import cupy
 import numpy as np
-from cupy.cuda import Event, Stream
+from cupy.cuda import Event, Stream, runtime
 
 from ...planner import Group, Plan
 from ...planner.buffers import output_slot
@@ -23,6 +23,7 @@ from ...storage import ArraySink
 from ..pages import Place, unflattened
 from .kernel import DeviceState, QueuedKernel
 from .output_writer import OutputWriter, sleep_until_idle, slices_of
+from .strided import contiguous_places, copy_strided
 
 # Frees the memory of a state, for use after an event unless that is None.
 Release = Callable[[Event | None], None]
@@ -64,8 +65,9 @@ class ResultArrays(DeviceResults):
             else:
                 field = StateOutputs.of(problem.reduction).finishes_in_field
                 self._kernel.finalize(state, finished := {name: state.fields[field or name] for name in outputs})
-                for name, head in product(outputs, np.ndindex(len(group.batch), len(group.query_heads))):
-                    finished[name][head].get(out=outputs[name][head])
+                for name, out in outputs.items():
+                    copy_strided(out, finished[name], runtime.memcpyDeviceToHost, stream)
+                stream.synchronize()
         release(stream.record())
 
 
@@ -86,7 +88,10 @@ class OutputSlices(_WrittenResults):
         assert state is not None, "these rows need a state"
         self._writer.raise_errors()
         ready, (max_rows, slot_bytes) = stream.record(), output_slot(self._plan.problem, self._plan.chosen.residency)
-        slices = list(product(group.batch.split(1), slices_of(rows, slot_bytes // max_rows, max_rows)))
+        row_bytes = slot_bytes // max_rows
+        entries = slices_of(group.batch, len(rows) * row_bytes, max(1, max_rows // len(rows)))
+        token_slices = [rows] if len(entries) < len(group.batch) else slices_of(rows, row_bytes, max_rows)
+        slices = list(product(entries, token_slices))
         was_read = _after_calls(len(slices), lambda: release(None))
         for batch, tokens in slices:
             fields = part_of_state(state.fields, batch.within(group.batch), slice(None), tokens.within(rows))
@@ -142,10 +147,12 @@ class OutputTiles(_WrittenResults):
             with stream:
                 self._tiles[rows][0][...] = 0  # bytes: zeros of every element type
         (slot, tile), ready = self._tiles.pop(rows), stream.record()
-        together = len(group.query_heads) if self._token_major else 1  # heads of a contiguous slice
-        row_bytes = together * self._output.row_bytes
-        slices = slices_of(rows, row_bytes, max(1, self._writer.staging.buffer_bytes // row_bytes))
-        places = list(product(group.batch.split(1), group.query_heads.split(together), slices))
+        places = list(
+            contiguous_places(
+                (group.batch, group.query_heads, rows), self._output.row_bytes, self._writer.staging.buffer_bytes,
+                token_major=self._token_major, split=slices_of,
+            )
+        )  # fmt: skip
         was_written = _after_calls(len(places), lambda: self._free.put(slot))
         for batch, heads, tokens in places:
             out = tile[batch.within(group.batch), heads.within(group.query_heads), tokens.within(rows)]

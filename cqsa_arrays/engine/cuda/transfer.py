@@ -16,30 +16,38 @@ from cupy.cuda import Event
 
 from ...system.cupy_internals import driver_error
 from .arena import StagingBuffer
+from .strided import Axis, joined_axes
 
 _DRIVER = "libcuda.so.1"
+_NO_AXIS = Axis(1, (0,))
 
 
 @dataclass(frozen=True, slots=True)
 class BlockCopy:
-    """A block of a host array, (rows, rows, dim) with contiguous vectors, and the address of its packed device copy."""
+    """A block of a host array with contiguous vectors, and the address of its packed device copy.
+
+    At most two strides lead through its rows; see ``block_copies``.
+    """
 
     block: np.ndarray
     device_address: int
 
     def descriptor(self) -> list[int]:
         """Return the numbers that ``native`` reads; rows that are contiguous are joined into longer ones."""
-        outer, inner, dim = self.block.shape
-        outer_stride, inner_stride = self.block.strides[:2]
-        row_bytes = dim * self.block.itemsize
-        if inner == 1 or inner_stride == row_bytes:
-            row_bytes, inner = row_bytes * inner, 1
-            if outer == 1 or outer_stride == row_bytes:
-                row_bytes *= outer
+        axes, row_bytes = joined_axes(self.block)
+        outer, inner = [*axes, _NO_AXIS, _NO_AXIS][:2]
         return [
-            self.block.ctypes.data, inner, outer_stride, inner_stride, row_bytes, self.block.nbytes,
+            self.block.ctypes.data, inner.length, outer.strides[0], inner.strides[0], row_bytes, self.block.nbytes,
             self.device_address, 0,
         ]  # fmt: skip
+
+
+def block_copies(block: np.ndarray, device_address: int) -> list[BlockCopy]:
+    """Return the copies of a block with four axes: one, unless its rows need three strides."""
+    axes, _ = joined_axes(block)
+    if len(axes) <= 2:
+        return [BlockCopy(block, device_address)]
+    return [BlockCopy(entry, device_address + number * entry.nbytes) for number, entry in enumerate(block)]
 
 
 # 64-bit integers from one semaphore to the next: twice the size of a semaphore.

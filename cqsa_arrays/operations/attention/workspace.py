@@ -7,7 +7,7 @@ from ...kernels.cuda.parts import value_slice
 from ...kernels.cuda.score import layout_of
 from ...kernels.selection import DEVICE_TILE_ROWS
 from ...planner import Problem
-from ...planner.buffers import keys_of_block, mask_tile_bytes, scores_of_launch
+from ...planner.buffers import keys_at_once, keys_of_block, mask_tile_bytes, scores_of_launch
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 
 
@@ -33,6 +33,6 @@ def partial_buffer(problem: Problem, r: Residency) -> Buffer:
     keys, size = keys_of_block(problem, r), 0
     sliced = r.state is not None and problem.value_dim > value_slice(problem.q.dtype, problem.head_dim)
     if keys is not None or sliced:
-        parts, rows = -(-problem.key_tokens // (keys or problem.key_tokens)), r.query_heads * r.query_chunk
+        parts, rows = -(-keys_at_once(problem, r) // (keys or problem.key_tokens)), r.query_heads * r.query_chunk
         size = parts * rows * (problem.value_dim + 2)
     return Buffer("partial states", "states of parts", MEMORY, (2 if size else 0, size), problem.compute_dtype)

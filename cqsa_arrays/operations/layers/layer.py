@@ -154,7 +154,10 @@ class Layer(BlockReduction):
             width = max(self.in_width(problem.named), self.out_width(problem.named))
             row_flops = self.flops_per_pair(problem) * (self.split_heads or 1)
             rows = max(MIN_RESIDENT_ROWS, min(MAX_BLOCK_ELEMENTS // width, RESIDENT_FLOPS // row_flops))
-        return rows * (self.split_heads or 1)
+        heads = self.split_heads or 1
+        if problem.max_block_rows is not None:
+            rows = min(rows, max(1, problem.max_block_rows // heads))
+        return rows * heads
 
     def slice_rows(self, problem: Problem, sizes: Residency) -> int:
         """Return the rows of a block for which a GPU has scratch."""

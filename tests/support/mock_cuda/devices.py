@@ -91,7 +91,7 @@ def cudaDeviceGetAttribute(to, attribute: Int, index: Int):
         41: 1,  # unified addressing
         75: device.architecture // 10,
         76: device.architecture % 10,
-        87: 64 if device.shared_bytes == 99 << 10 else 2,  # speed of float32 over float64
+        87: {75: 32, 80: 2, 90: 2, 100: 2}.get(device.architecture, 64),  # speed of float32 over float64
         97: device.shared_bytes,
     }
     put(to, values.get(attribute, 0), Int)

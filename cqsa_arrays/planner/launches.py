@@ -1,0 +1,117 @@
+"""Keeps each launch on a GPU short: nothing can interrupt it, and a GPU that drives a display may be reset.
+
+A thread block takes all keys of a step for its rows. So however few rows a launch has, it lasts one *wave*: the time in
+which each multiprocessor computes one block.
+
+- Cuts of keys, and of the rows of cuBLAS, change bits. They follow the slowest GPU of the compute capability.
+- Cuts of rows and of heads change no bit. They follow the GPU at hand.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from ..scoring.ranges import Range
+from ..system.devices import Gpu
+from ..system.gpu_models import MIN_MULTIPROCESSORS, slowest_attributes
+from ..system.lazy import plan_cache
+from .buffers import keys_of_block
+from .candidates import DEVICE_PART_ROWS, DEVICE_PART_S, Candidate, cqs_candidate
+from .choose import candidate_like, choices_of, fits_budget
+from .enumeration import head_groups
+from .gpu_rates import estimated_on, gpu_pair_s, kernel_of, key_parts_of
+from .machine import DEVICE_TILE_TOKENS, Machine, Rates
+from .plan import Plan
+from .reduction import Blocked, Problem
+from .sizes import MEMORY
+
+# A launch has a part of ``DEVICE_PART_S`` and perhaps one more wave, which is partly empty.
+MAX_WAVE_S = 0.2
+_ANY_GPU = Machine(1, 0, Rates(), gpu=True)
+
+
+def _slowest(gpu: Gpu) -> Gpu:
+    """Return the slowest GPU that computes the same bits."""
+    return Gpu(None, "slowest", 0, gpu.capability, slowest_attributes(gpu.capability))
+
+
+def _as_one_step(problem: Problem) -> Candidate:
+    machine = replace(_ANY_GPU, tile=Blocked.of(problem.reduction).tile_rows)
+    return cqs_candidate(problem, machine, head_groups(problem)[0], MEMORY, 1)
+
+
+@plan_cache(maxsize=64)
+def with_short_launches(problem: Problem, gpu: Gpu) -> Problem:
+    """Return ``problem`` with the limits on its steps or blocks that the compute capability of ``gpu`` needs."""
+    blocked = Blocked.of(problem.reduction)
+    if blocked.tile_rows:  # a row sees one chunk of keys, however many there are
+        return problem
+    if blocked.block_rows(problem, gpu=True):
+        row_s = gpu_pair_s(problem, _as_one_step(problem), _slowest(gpu))
+        return replace(problem, max_block_rows=max(1, int(MAX_WAVE_S / row_s)))
+    keys = _keys_of_wave(problem, gpu)
+    if problem.key_tokens <= keys or _most_visible_keys(problem) <= keys:
+        return problem
+    return replace(problem, max_step_keys=keys)
+
+
+def _keys_of_wave(problem: Problem, gpu: Gpu) -> int:
+    """Return the most keys of a step for which a wave is short enough on every GPU of this compute capability."""
+    step = _as_one_step(problem)
+    sizes = step.residency
+    block_rows = min(kernel_of(problem, step, gpu).block_rows, sizes.rows_per_key_head)
+    # If the blocks do not even fill the smallest GPU, several may share the keys of a row.
+    blocks = -(-sizes.query_heads * sizes.query_chunk // block_rows)
+    sharing = min(key_parts_of(problem, step, gpu), max(1, MIN_MULTIPROCESSORS // blocks))
+    pair_s = gpu_pair_s(problem, step, _slowest(gpu))
+    key_s = MIN_MULTIPROCESSORS * block_rows * pair_s / sharing
+    return max(1, int(MAX_WAVE_S / key_s) // DEVICE_TILE_TOKENS) * DEVICE_TILE_TOKENS
+
+
+def _most_visible_keys(problem: Problem) -> int:
+    """Return the keys that the busiest block of rows sees. It is found by following the half that has more pairs."""
+    mask = problem.attention.mask
+    keys = Range(0, problem.key_tokens)
+    rows = Range(0, problem.query_tokens)
+    while len(rows) > DEVICE_PART_ROWS:
+        halves = rows.split(-(-len(rows) // 2))
+        rows = max(halves, key=lambda half: mask.work(half, keys) / len(half))
+    return sum(len(run & keys) for run in mask.runs(rows))
+
+
+def launch_load(problem: Problem, gpu: Gpu) -> float:
+    """Return the time of ``problem`` as one part on ``gpu``, or of its wave, as a share of what is allowed."""
+    load = problem.pairs * gpu_pair_s(problem, _as_one_step(problem), gpu) / DEVICE_PART_S
+    if Blocked.of(problem.reduction).block_rows(problem, gpu=True):
+        return load
+    keys = _keys_of_wave(problem, gpu)
+    visible_keys = problem.key_tokens if problem.key_tokens <= keys else _most_visible_keys(problem)
+    return max(load, visible_keys / keys)
+
+
+def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
+    """Return ``plan`` with fewer heads in a group, if even one block of rows for each would keep ``gpu`` too long."""
+    problem, chosen = plan.problem, plan.chosen
+    if problem.max_block_rows is not None:  # its blocks are short already, and their bits depend on the heads
+        return plan
+    for batches, heads in _smaller_groups(problem, chosen):
+        if estimated_on(gpu, problem, plan.chosen, machine).part_s <= DEVICE_PART_S:
+            break
+        smaller = candidate_like(problem, machine, choices_of(chosen) | {"batches": batches, "heads": heads})
+        has_same_bits = keys_of_block(problem, smaller.residency) == keys_of_block(problem, chosen.residency)
+        if has_same_bits and fits_budget(smaller, plan.budget):
+            plan = replace(plan, chosen=smaller)
+    return plan
+
+
+def _smaller_groups(problem: Problem, chosen: Candidate) -> Iterator[tuple[int, int]]:
+    """Yield ever smaller groups, (batch entries, query heads). Query heads that use one key head stay together."""
+    batches = chosen.batches
+    key_heads = -(-chosen.heads // problem.heads_per_key)
+    while batches * key_heads > 1:
+        if batches > 1:
+            batches = -(-batches // 2)
+        else:
+            key_heads = -(-key_heads // 2)
+        yield batches, key_heads * problem.heads_per_key

@@ -1,0 +1,173 @@
+"""Large calls take few launches and copies, and no launch is long. The mock counts them, and runs no kernel."""
+
+import math
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pytest
+from support import mock_cuda
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls import call_cache
+from cqsa_arrays.calls.run import plan_call
+from cqsa_arrays.operations.top_k import magnitudes
+from cqsa_arrays.planner import gpu_pair_s, kernel_of
+from cqsa_arrays.planner.buffers import STAGING_BYTES
+from cqsa_arrays.planner.gpu_rates import key_parts_of
+from cqsa_arrays.system import devices
+from cqsa_arrays.system.gpu_models import GpuAttributes
+
+cupy = pytest.importorskip("cupy")
+pytestmark = [pytest.mark.usefixtures("large_device"), pytest.mark.whole_gpu]
+pytestmark += [pytest.mark.skipif(not mock_cuda.enabled(), reason="needs the mock")]
+
+MAX_LAUNCH_S = 0.5
+# So many times what the budget, the staging buffers and the limit on a launch require, and a few more in any case.
+MULTIPLE, FEW = 8, 24
+EMPTY_KERNEL = """
+#ifndef WARPS
+#define WARPS 8
+#endif
+extern "C" __global__ void __launch_bounds__(32 * WARPS, 1) attend() {}
+"""
+COPIES = "cudaMemcpy", "cuMemcpy"
+CARDS = {"fast": (128, 2.5e9, 1000.0), "slow": (20, 1.4e9, 200.0)}  # multiprocessors, clock, GB/s
+
+
+@dataclass
+class Counts:
+    launches: int
+    copies: int
+    longest_s: float
+
+
+@pytest.fixture
+def card(sabotage, gpu, monkeypatch):
+    """A function that gives the mock GPU the attributes of a card, and returns it. All kernels are empty."""
+    monkeypatch.setattr("cqsa_arrays.kernels.cuda.cubin.flattened", lambda path: EMPTY_KERNEL)
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.self_test._run_trial", lambda *_: True)
+    monkeypatch.setattr("support.mock_cuda.kernels.Machine.run", lambda _: None)
+    monkeypatch.setattr("support.mock_cuda.cublas.enqueue", lambda *_: None)
+    monkeypatch.setattr(call_cache, "_CALLS", {})
+
+    def become(name):
+        multiprocessors, clock_hz, bandwidth_gb = CARDS[name]
+        attributes = GpuAttributes(multiprocessors, clock_hz, gpu.attributes.float64_ratio, bandwidth_gb)
+        monkeypatch.setattr(devices, "_attributes", lambda *_: attributes)
+        devices.describe_gpu.cache_clear()
+        return devices.describe_gpu(0)
+
+    yield become
+    devices.describe_gpu.cache_clear()
+
+
+def part_s(plan, gpu, pairs, rows, keys):
+    """Return the time of a part: that of its pairs, but at least that of a block of ``rows`` against its ``keys``."""
+    problem, chosen = plan.problem, plan.chosen
+    pair_s = gpu_pair_s(problem, chosen, gpu)
+    if problem.reduction.kind.startswith(("layers", "linear_attention")):
+        return pairs * pair_s
+    block_rows = min(rows, kernel_of(problem, chosen, gpu).block_rows)
+    block_pairs = block_rows * keys / key_parts_of(problem, chosen, gpu)
+    return max(pairs, gpu.rates.multiprocessors * block_pairs) * pair_s
+
+
+def count(call, plans, gpu, monkeypatch):
+    """Run ``call``. The time of a launch is at most that of its part or, without the executor, of its pass."""
+    from cqsa_arrays.engine.cuda.resident import DeviceResident
+
+    times, accumulate = [], DeviceResident.accumulate
+
+    def timed(resident, work, part, upcoming):
+        plan = next(plan for plan in plans if plan.problem.reduction == resident.problem.reduction)
+        pairs = work.pairs(plan.problem.attention)
+        keys = pairs / math.prod(work.group.rows_shape(work.rows))
+        times.append(part_s(plan, gpu, pairs, len(work.rows), keys))
+        accumulate(resident, work, part, upcoming)
+
+    mock_cuda.launches.clear()
+    mock_cuda.calls.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(DeviceResident, "accumulate", timed)
+        call()
+    cupy.cuda.Device().synchronize()
+    for plan in () if times else plans:
+        problem = plan.problem
+        keys = problem.pairs / (problem.batch * problem.query_heads * problem.query_tokens)
+        times.append(part_s(plan, gpu, problem.pairs, problem.query_tokens, keys))
+    copies = sum(number for name, number in mock_cuda.calls.items() if name.startswith(COPIES))
+    return Counts(mock_cuda.launches.total(), copies, max(times))
+
+
+def assert_few_and_short(operation, arrays, keywords, gpu, monkeypatch):
+    plans = plan_call(operation.request(*arrays, **keywords))
+    counts = count(partial(operation, *arrays, **keywords), plans, gpu, monkeypatch)
+    needed_launches = needed_copies = 0
+    for plan in plans:
+        problem = plan.problem
+        moved_bytes = plan.chosen.traffic.input_read_bytes + (0 if problem.result.on_device else problem.output_bytes)
+        kernel_s = problem.pairs * gpu_pair_s(problem, plan.chosen, gpu)
+        # A kernel overlaps with the copy of the next block, so a block has a third of the budget at most.
+        blocks = moved_bytes / min(plan.budget.memory_bytes / 3, 4 * STAGING_BYTES)
+        needed_launches += 1 + kernel_s / MAX_LAUNCH_S + blocks
+        if not problem.result.on_device:  # rows are finished for each staging buffer
+            needed_launches += problem.output_bytes / STAGING_BYTES
+        if operation is cqsa.feed_forward:  # its hidden rows, four times as wide, pass through a buffer
+            needed_launches += 4 * problem.output_bytes / plan.chosen.buffer("scratch").size_bytes
+        if operation is cqsa.top_k:
+            needed_copies += 2 * magnitudes.MAX_BLOCKS / MULTIPLE  # a fixed number of samples
+        needed_copies += blocks + moved_bytes / STAGING_BYTES
+    described = f"{counts}; needed {needed_launches:.0f} and {needed_copies:.0f}\n" + "\n".join(map(str, plans))
+    assert counts.longest_s <= MAX_LAUNCH_S, described
+    assert counts.launches <= MULTIPLE * needed_launches + FEW, described
+    assert counts.copies <= MULTIPLE * (needed_copies + needed_launches) + FEW, described
+    return counts
+
+
+def draw_call(name, random):
+    """Return the arguments and keywords of a large call, as programs make them."""
+
+    def pick(*options):
+        return options[random.integers(len(options))]
+
+    xp, dtype, dim = pick(np, cupy), pick("float16", "float16", "float32", "float64"), pick(32, 64, 128)
+    rows = (48 << 20 if xp is np else 256 << 20) // (dim * np.dtype(dtype).itemsize)
+    tokens, heads = pick(197, 256, 1000, 4096, 1 << 15, rows), pick(1, 8, 12, 32)
+    heads = max(1, min(heads, rows // tokens))
+    batch, layout = max(1, rows // (tokens * heads)), pick("bhnd", "bhnd", "bnhd")
+    key_heads = pick(heads, heads, max(1, heads // 4))
+
+    def array(heads, tokens):
+        return xp.empty((batch, heads, tokens, dim) if layout == "bhnd" else (batch, tokens, heads, dim), dtype)
+
+    q, k = array(heads, tokens), array(key_heads, tokens)
+    keywords = {"memory": pick(None, None, "1GiB", "64MiB"), "device": "cuda:0", "layout": layout}
+    if name in ("linear", "feed_forward", "layer_norm"):
+        weight = xp.empty((4 * dim, dim), dtype)
+        weights = {"linear": [weight], "feed_forward": [weight, weight.reshape(dim, -1)], "layer_norm": []}[name]
+        return (q, *weights), keywords
+    if name == "linear_attention":
+        return (q, k, k), keywords | pick({"causal": True}, {})
+    keywords |= pick({}, {"causal": True}, {"mask": cqsa.window(128, 0)})
+    if keywords.get("mask") is None and name != "attention_backward" and not random.integers(4):
+        q = array(heads, 1)  # decoding
+        keywords.pop("causal", None)
+    arguments = {"attention_backward": (q, k, k, q), "top_k": (q, k, 10), "column_sums": (q, k), "log_sum_exp": (q, k)}
+    return arguments.get(name, (q, k, k)), keywords
+
+
+OPERATIONS = (
+    "attention", "log_sum_exp", "attention_backward", "column_sums", "top_k", "linear_attention",
+    "linear", "feed_forward", "layer_norm",
+)  # fmt: skip
+
+
+@pytest.mark.mock_ci(90, 75, cases=".*-0")
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_random_large_calls(card, monkeypatch, name, seed):
+    random = np.random.default_rng([seed, OPERATIONS.index(name)])
+    gpu = card(("fast", "slow")[random.integers(2)])
+    arrays, keywords = draw_call(name, random)
+    assert_few_and_short(getattr(cqsa, name), arrays, keywords, gpu, monkeypatch)
