@@ -20,7 +20,7 @@ from .request import Request, unfinished_job
 def plan_with_sound_kernel(request: Request, problem: Problem, gpu: Gpu, plan_of: Callable[[Problem], Plan]) -> Plan:
     """Return the plan of ``problem`` with the kernel of its unfinished job, or else with the fastest one that works.
 
-    Both kernels have the same buffers. A dry run tests neither. Raises GpuKernelError if none works, and DeviceError
+    Both kernels fit the same budgets. A dry run tests neither. Raises GpuKernelError if none works, and DeviceError
     if that of the job does not.
     """
     job_arithmetic = _arithmetic_of_job(request, gpu)

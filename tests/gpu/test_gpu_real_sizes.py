@@ -1,5 +1,6 @@
 """Large calls take few launches and copies, and no launch is long. The mock counts them, and runs no kernel."""
 
+import itertools
 import math
 from dataclasses import dataclass
 from functools import partial
@@ -11,7 +12,9 @@ from support import mock_cuda
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import call_cache
 from cqsa_arrays.calls.run import plan_call
-from cqsa_arrays.operations.top_k import magnitudes
+from cqsa_arrays.engine import executor
+from cqsa_arrays.engine.pace import Pace
+from cqsa_arrays.kernels.cuda.bounds import BOUND_SLOTS
 from cqsa_arrays.planner import gpu_pair_s, kernel_of
 from cqsa_arrays.planner.buffers import STAGING_BYTES
 from cqsa_arrays.planner.gpu_rates import key_parts_of
@@ -23,6 +26,8 @@ pytestmark = [pytest.mark.usefixtures("large_device"), pytest.mark.whole_gpu]
 pytestmark += [pytest.mark.skipif(not mock_cuda.enabled(), reason="needs the mock")]
 
 MAX_LAUNCH_S = 0.5
+MAX_QUEUED_S = 2.0  # an interrupt or a stop waits for the parts that are queued
+TOP_K_SAMPLES = 64  # copies by which it chooses its arithmetic, for any size
 # So many times what the budget, the staging buffers and the limit on a launch require, and a few more in any case.
 MULTIPLE, FEW = 8, 24
 EMPTY_KERNEL = """
@@ -40,6 +45,7 @@ class Counts:
     launches: int
     copies: int
     longest_s: float
+    queued_s: float
 
 
 @pytest.fixture
@@ -50,6 +56,8 @@ def card(sabotage, gpu, monkeypatch):
     monkeypatch.setattr("support.mock_cuda.kernels.Machine.run", lambda _: None)
     monkeypatch.setattr("support.mock_cuda.cublas.enqueue", lambda *_: None)
     monkeypatch.setattr(call_cache, "_CALLS", {})
+    # By this clock the GPU seems to take no time, so only the estimate limits a part.
+    monkeypatch.setattr(executor, "Pace", partial(Pace, clock=itertools.count(0.0, 1e-12).__next__))
 
     def become(name):
         multiprocessors, clock_hz, bandwidth_gb = CARDS[name]
@@ -97,7 +105,8 @@ def count(call, plans, gpu, monkeypatch):
         keys = problem.pairs / (problem.batch * problem.query_heads * problem.query_tokens)
         times.append(part_s(plan, gpu, problem.pairs, problem.query_tokens, keys))
     copies = sum(number for name, number in mock_cuda.calls.items() if name.startswith(COPIES))
-    return Counts(mock_cuda.launches.total(), copies, max(times))
+    queued_s = max(sum(times[first : first + BOUND_SLOTS]) for first in range(len(times)))
+    return Counts(mock_cuda.launches.total(), copies, max(times), queued_s)
 
 
 def assert_few_and_short(operation, arrays, keywords, gpu, monkeypatch):
@@ -115,14 +124,13 @@ def assert_few_and_short(operation, arrays, keywords, gpu, monkeypatch):
             needed_launches += problem.output_bytes / STAGING_BYTES
         if operation is cqsa.feed_forward:  # its hidden rows, four times as wide, pass through a buffer
             needed_launches += 4 * problem.output_bytes / plan.chosen.buffer("scratch").size_bytes
-        if operation is cqsa.top_k:
-            needed_copies += 2 * magnitudes.MAX_BLOCKS / MULTIPLE  # a fixed number of samples
         needed_copies += blocks + moved_bytes / STAGING_BYTES
     described = f"{counts}; needed {needed_launches:.0f} and {needed_copies:.0f}\n" + "\n".join(map(str, plans))
+    samples = TOP_K_SAMPLES if operation is cqsa.top_k else 0
     assert counts.longest_s <= MAX_LAUNCH_S, described
+    assert counts.queued_s <= MAX_QUEUED_S, described
     assert counts.launches <= MULTIPLE * needed_launches + FEW, described
-    assert counts.copies <= MULTIPLE * (needed_copies + needed_launches) + FEW, described
-    return counts
+    assert counts.copies <= MULTIPLE * (needed_copies + needed_launches) + FEW + samples, described
 
 
 def draw_call(name, random):
@@ -171,3 +179,30 @@ def test_random_large_calls(card, monkeypatch, name, seed):
     gpu = card(("fast", "slow")[random.integers(2)])
     arrays, keywords = draw_call(name, random)
     assert_few_and_short(getattr(cqsa, name), arrays, keywords, gpu, monkeypatch)
+
+
+@pytest.mark.mock_ci(90)
+def test_a_batch_and_its_result_move_in_few_copies(card, monkeypatch):
+    x = np.zeros((256, 8, 128, 64), "f2")
+    plans = [cqsa.plan(x, x, x)]
+    counts = count(partial(cqsa.attention, x, x, x), plans, card("fast"), monkeypatch)
+    assert counts.copies <= 4 * 4 * x.nbytes // STAGING_BYTES
+
+
+@pytest.mark.mock_ci(90)
+def test_a_long_window_is_one_launch(card, monkeypatch):
+    gpu, x, mask = card("fast"), cupy.empty((1 << 25, 64), "f2"), cqsa.window(256, 0)
+    counts = count(partial(cqsa.attention, x, x, x, mask=mask), [cqsa.plan(x, x, x, mask=mask)], gpu, monkeypatch)
+    assert (counts.launches, counts.copies) == (1, 0)
+
+
+@pytest.mark.mock_ci(75)
+def test_a_call_that_was_short_is_not_repeated_from_the_cache_when_its_keys_have_grown(card, monkeypatch):
+    gpu, q = card("slow"), cupy.empty((1 << 14, 64), "f8")
+    for keys in 9 << np.arange(8, 20):
+        for k in (cupy.empty((length, 64), "f8") for length in (keys, keys * 7 // 4)):  # with the same highest bit
+            counts = count(partial(cqsa.attention, q, k, k), [cqsa.plan(q, k, k)], gpu, monkeypatch)
+            assert counts.longest_s <= 0.3 * 1.01 or counts.launches > 1
+        if counts.launches > 1:
+            return
+    pytest.fail("no call was long")
