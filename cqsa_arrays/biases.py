@@ -57,7 +57,8 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
     found = as_floats(slopes, "slopes", _LARGEST)
     if found.ndim > 1 or not found.size:
         expected = "a number, or one for each head"
-        raise ArgumentError("slopes", f"an array of shape {found.shape}", expected, "Pass an array of shape (heads,).")
+        remedy = "Pass an array of shape (heads,), such as slopes.ravel()."
+        raise ArgumentError("slopes", f"an array of shape {found.shape}", expected, remedy)
     ends = np.repeat(-found.reshape(-1, 1), 2, axis=1)
     return DistanceBias(np.pad(ends, ((0, 0), (0, 1))), as_whole(offset, "offset", _OFFSETS, _ALIGNS))
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
+import os
+import re
+from datetime import timedelta
 from typing import Any
 
 import numpy as np
@@ -13,6 +17,10 @@ from .system.errors import ArgumentError
 
 # Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float64.
 _LEAST, _LARGEST = 2.0**-400, 2.0**400
+_COVARIANCE = (
+    "For a covariance C, multiply the points q and k by np.linalg.cholesky(np.linalg.inv(C)) from the right, and pass a"
+    " bandwidth of 1."
+)
 
 
 @keeps_labels(bandwidth=("qd",))
@@ -90,10 +98,34 @@ def laplacian(bandwidth: Any) -> Distance:
 def _bandwidths(given: Any) -> tuple[float, ...]:
     if type(given) is float and _LEAST <= given <= _LARGEST:  # loops make a score for each call
         return (given,)
-    found = as_floats(given, "bandwidth", np.inf)
     expected = "positive numbers from 2^-400 to 2^400: one, or one for each coordinate"
+    if (remedy := _advice_for_rule(given)) is not None:
+        found_text = repr(given) if isinstance(given, str) else f"type {type(given).__name__}"
+        raise ArgumentError("bandwidth", found_text, expected, remedy)
+    found = as_floats(given, "bandwidth", np.inf)
     if found.ndim > 1 or not found.size:
-        raise ArgumentError("bandwidth", f"an array of shape {found.shape}", expected, "Pass an array of shape (D,).")
+        raise ArgumentError("bandwidth", f"an array of shape {found.shape}", expected, _advice_for_shape(found.shape))
     if (wrong := found[(found < _LEAST) | (found > _LARGEST)]).size:
-        raise ArgumentError("bandwidth", f"{wrong[0]:.6g}", expected, "It is in the units of the points.")
+        remedy = "It is in the units of the points."
+        if wrong[0] == 0 and found.size > 1:
+            remedy += " For a coordinate that does not vary, pass any positive number."
+        raise ArgumentError("bandwidth", f"{wrong[0]:.6g}", expected, remedy)
     return tuple(map(float, found.reshape(-1)))
+
+
+def _advice_for_rule(given: Any) -> str | None:
+    """Return what to pass for a rule that chooses a bandwidth, or for a duration. None for everything else."""
+    if isinstance(given, timedelta):
+        return "Pass it in the unit of the points, such as bandwidth.total_seconds()."
+    if hasattr(type(given), "covariance_factor"):
+        return f"For an estimate of SciPy, C is its covariance. {_COVARIANCE}"
+    is_word = isinstance(given, str) and not re.search(r"[/:]|\.[A-Za-z]", given) and not os.path.exists(given)
+    if given is None or is_word or inspect.isroutine(given):
+        return "Pass a number. Scott's rule for points k of shape (N, D) is k.std(axis=0) * N ** (-1 / (D + 4))."
+    return None
+
+
+def _advice_for_shape(shape: tuple[int, ...]) -> str:
+    if len(shape) == 2 and shape[0] == shape[1] > 0:
+        return _COVARIANCE
+    return "Pass an array of shape (D,), such as bandwidth.ravel()."

@@ -47,7 +47,7 @@ def table(values: Any) -> Table:
     if found.dtype != bool:
         found = as_floats(found, "values", _LARGEST)
     if found.ndim != 1 or not found.size:
-        remedy = "Pass an array that broadcasts to all pairs as a bias."
+        remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
         raise ArgumentError("values", f"an array of shape {found.shape}", "numbers in one axis", remedy)
     return Table(found)
 

@@ -23,10 +23,14 @@ from .scoring.masking.intervals import MAX_REACH, Causal, Window
 from .scoring.masking.patterns import common_segments, first_tokens, visible_blocks
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
-from .storage import as_integers, as_numpy, as_whole, read_whole
+from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
 from .system.errors import ArgumentError
 
 _COUNTS = Range(0, MAX_REACH + 1)
+_COUNTS_ADVICE = (
+    "Pass integers of shape (batch,): np.asarray(x, int) converts floats, and x.sum(axis=-1) counts the tokens that a"
+    " padding mask shows."
+)
 
 
 def causal(offset: Any = 0) -> Mask:
@@ -230,6 +234,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     """
     sides = block if isinstance(block, tuple) and len(block) == 2 else (block, block)
     rows, columns = (as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides)
+    check_open(blocks, "blocks")
     if type(blocks).__module__.startswith("cupyx."):
         blocks = blocks.get()
     if hasattr(blocks, "tocsr") and blocks.ndim == 2:
@@ -244,7 +249,8 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"{visible.dtype} of shape {visible.shape}"
         expected = "booleans of shape (query blocks, key blocks), with heads and batch before it or not"
-        raise ArgumentError("blocks", found, expected, "For a sparse matrix use scipy.sparse.csr_array.")
+        remedy = "Pass blocks != 0 for a matrix of numbers. Make pairs of indices a scipy.sparse.csr_array."
+        raise ArgumentError("blocks", found, expected, remedy)
     every = visible.reshape((1,) * (4 - visible.ndim) + visible.shape)
     shape = visible.shape[-2:]
     return head_masks([[visible_blocks(np.nonzero(one), shape, (rows, columns)) for one in entry] for entry in every])
@@ -291,11 +297,13 @@ def _of_each(build: Callable[..., Mask], **values: Any) -> Mask:
     """Return the mask that ``build`` makes of ``values``, or of those of each batch entry if some are arrays."""
     if set(map(type, values.values())) <= {int, type(None)}:
         return build(*values.values())
-    arrays = {name: as_integers(value, name) for name, value in values.items() if _is_array(value)}
+    for name, value in values.items():
+        check_open(value, name)
+    arrays = {name: as_integers(value, name, _COUNTS_ADVICE) for name, value in values.items() if _is_array(value)}
     for name, array in arrays.items():
         if array.ndim != 1 or not len(array):
             expected = "a whole number, or one for each batch entry"
-            raise ArgumentError(name, f"an array of shape {array.shape}", expected, "Pass an array of shape (batch,).")
+            raise ArgumentError(name, f"an array of shape {array.shape}", expected, _COUNTS_ADVICE)
     batch = _batch(**arrays) if arrays else 1
     each = {name: array.tolist() * (batch // len(array)) for name, array in arrays.items()}
     entries = ([each[name][b] if name in each else value for name, value in values.items()] for b in range(batch))
@@ -311,7 +319,8 @@ def _is_array(value: object) -> bool:
 
 def _ids(ids: Any, argument: str) -> NDArray[np.int64]:
     """Return ids as (batch, tokens)."""
-    found = as_integers(ids, argument)
+    remedy = f"Number the labels: np.unique({argument}, return_inverse=True)[1], those of queries and keys together."
+    found = as_integers(ids, argument, remedy)
     if found.ndim not in (1, 2) or not found.size:
         expected = "the segment of each token, (tokens,) or (batch, tokens)"
         raise ArgumentError(argument, f"an array of shape {found.shape}", expected, "Pass one id per token.")

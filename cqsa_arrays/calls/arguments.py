@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -30,7 +31,8 @@ from ..storage import (
     match_arrays,
     unconverted,
 )
-from ..storage.adapters import is_plain
+from ..storage.adapters import check_open, is_plain
+from ..storage.advice import number_advice
 from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
 from ..storage.layout import PAIR_INPUTS
@@ -41,6 +43,7 @@ from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.trace import is_timeline
 from ..system.units import format_bytes, parse_bytes, parse_seconds
 from ..system.wording import Choice, Phrase
+from .advice import out_advice, shape_advice
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
@@ -59,10 +62,25 @@ DECODING_SHARE, LARGE_BUDGET_BYTES = 1 / 32, 1 << 30
 def named_array(array: Any, argument: str, layout: str | None, options: Options) -> Any:
     """Return the data set that ``array`` names, if it is text; otherwise ``array``."""
     if not isinstance(array, (str, os.PathLike)):
+        check_open(array, argument)
         return array
+    _check_local(os.fspath(array), argument)
     return dataset(
         os.fspath(array), layout=layout, argument=argument, locking=options.locking, follow_links=options.follow_links
     )
+
+
+def _check_local(path: str, argument: str) -> None:
+    """Raise ArgumentError for a URL, and for a path that only a shell would complete."""
+    if not isinstance(path, str) or os.path.lexists(path.partition("/")[0]):
+        return
+    if path.startswith("~/"):
+        raise ArgumentError(argument, repr(path), "a path without ~", f"Pass {os.path.expanduser(path)!r}.")
+    if re.match(r"(https?|ftp|s3|gs|gcs|az|abfs|hdfs|hf)://", path):
+        remedy = "Open it with zarr or xarray and pass the array, or download the file."
+        if argument == "out":
+            remedy = "Write a local file, and upload it afterwards."
+        raise ArgumentError(argument, f"the URL {path!r}", "a local path", remedy)
 
 
 def matched_arguments(given: dict[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
@@ -119,6 +137,7 @@ def check_shapes(inputs: Inputs, max_dim: int) -> None:
                 Phrase.of(
                     "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D)",
                     ", v (batch, key heads, Nk, Dv)" * ("v" in inputs.named), ". Check ", Choice("layout"), ", too.",
+                    shape_advice(inputs, name),
                 ),
             )  # fmt: skip
 
@@ -237,10 +256,12 @@ def whole_number(value: Any, argument: str, least: int, remedy: str, most: int |
     >>> whole_number(np.int64(3), "chunks", 1, "")
     3
     """
-    if (type(value) is int or (isinstance(value, Integral) and not isinstance(value, bool))) and int(value) >= least:
+    is_whole = type(value) is int or (isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64)))
+    if is_whole and int(value) >= least:
         if most is None or int(value) <= most:
             return int(value)
         raise ArgumentError(argument, shown(value), f"a whole number, at most {most}", remedy)
+    remedy = f"{number_advice(value, argument, int)} {remedy}".lstrip()
     raise ArgumentError(argument, shown(value), f"a whole number, at least {least}", remedy)
 
 
@@ -363,8 +384,9 @@ def check_out_path(out: object) -> None:
         valid = False
     if not valid:
         found = ascii(path) if isinstance(path, (str, bytes)) else f"type {type(out).__name__}"
-        remedy = "No file can have that name: choose another one." if path else "Leave it out for a new array."
+        remedy = "No file can have that name: choose another one." if path else out_advice(out)
         raise ArgumentError("out", found, "a NumPy or CuPy array, a path or None", remedy)
+    _check_local(str(path), "out")
 
 
 def shown(value: object) -> str:

@@ -52,7 +52,7 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
 
 def _batch_axes(array: Any, inner: int = 3) -> tuple[int, ...]:
     """Return the lengths of the axes before (heads, tokens, dim); none for anything but an array in memory."""
-    return tuple(array.shape)[:-inner] if hasattr(array, "reshape") else ()
+    return tuple(array.shape)[:-inner] if hasattr(array, "reshape") and isinstance(array.shape, tuple) else ()
 
 
 def _merged(array: Any, name: str, axes: tuple[int, ...], inner: int = 3) -> Any:

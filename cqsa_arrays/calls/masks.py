@@ -16,22 +16,20 @@ from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_ma
 from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.visible import resolved
-from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
+from .advice import broadcast_advice, float_mask_advice, refuse_other_bias, refuse_other_mask
 from .arguments import checked_flag, compute_dtype
-
-_BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
 
 
 def checked_mask(mask: Any) -> Mask:
     """Return the argument ``mask`` as a Mask. Raises ArgumentError."""
-    if isinstance(mask, (DistanceBias, BiasSum)):
-        raise ArgumentError("mask", "a bias", "a mask, such as causal(), or a boolean array", "Pass it as the bias.")
-    if isinstance(mask, (list, tuple)) and mask and isinstance(mask[0], Mask):
-        raise ArgumentError("mask", "several masks", "one", "Combine them with & or |.")
-    return Full() if mask is None else as_mask(mask)
+    if mask is None:
+        return Full()
+    if not isinstance(mask, Mask):
+        refuse_other_mask(mask)
+    return as_mask(mask)
 
 
 def given_arrays(mask: Mask) -> list[GivenArray]:
@@ -75,8 +73,8 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
 
 def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = False) -> TokenSource:
     """Open an array of the "mask", or the "bias". Raises ArgumentError or StorageError."""
-    if isinstance(array, Mask):
-        raise ArgumentError(argument, "a mask", "numbers to add to the scores", "Pass it as the mask.")
+    if argument == "bias" and type(array) is not np.ndarray:
+        refuse_other_bias(array)
     device: Any = as_array(array, argument) if is_on_gpu(array) else np.empty(())
     if device.ndim and (transposed or (device.shape[-1] > 1 and device.strides[-1] != device.itemsize)):
         synchronize(device)  # kernels cannot read it in place, so other threads copy it
@@ -94,13 +92,12 @@ def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSou
     """Return ``source`` with elements that kernels read. Raises ArgumentError unless it broadcasts to all pairs."""
     pairs, dtype, compute = tuple(inputs.lengths.values()), source.dtype, np.dtype(compute_dtype(inputs.q.dtype))
     if any(length not in (1, whole) for length, whole in zip(source.shape, pairs, strict=True)):
-        raise ArgumentError(
-            argument, f"an array of shape {source.shape}", f"one that broadcasts to {pairs}", _BROADCASTS
-        )
+        remedy = broadcast_advice(source, argument, inputs)
+        raise ArgumentError(argument, f"an array of shape {source.shape}", f"one that broadcasts to {pairs}", remedy)
     if argument == "bias":
         usable = dtype.kind not in "iu" and dtype.isnative and np.can_cast(dtype, compute, "safe")
         return source if usable else converted(source, compute, argument)
     if dtype.kind not in "biu":
-        remedy = "Numbers that are added to the scores are a bias. If 1 marks the keys that are seen, pass mask == 1."
+        remedy = float_mask_advice(source)
         raise ArgumentError(argument, f"{dtype} elements", "booleans, True where a key is seen", remedy)
     return converted(source, np.dtype(bool), argument)

@@ -16,8 +16,10 @@ from ..scoring.expressions.tracing import check_tables, trace
 from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..storage import as_floats, is_on_gpu
+from ..storage import as_floats, check_open, is_on_gpu
+from ..storage.advice import number_advice
 from ..system.errors import ArgumentError
+from .advice import refuse_uncalled, score_advice
 from .arguments import compute_dtype, shown
 
 # Scores q.k up to this size must stay finite when they are scaled: 1024 products of 2048 and 2048.
@@ -31,15 +33,16 @@ _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, inputs: Inputs) -> Score:
     """Return ``score``, by default the dot product. Raises ArgumentError if it does not fit, or beside a ``scale``."""
     head_dim = inputs.q.shape[3]
-    if score is None and scale is not None and (is_on_gpu(scale) or np.ndim(scale) > 0):
+    if score is None and _has_axes(scale):
         return _score_of_scales(scale, _checked_softcap(softcap), inputs)
     if score is None:
         return DotProduct(resolve_scale(scale, head_dim, compute_dtype(inputs.q.dtype)), _checked_softcap(softcap))
     if callable(score):
+        refuse_uncalled(score, "score")
         return _resolve_formula(score, scale, softcap, inputs)
     if not isinstance(score, Distance):
         expected = "cqsa.gaussian(...), cqsa.laplacian(...) or a function"
-        raise ArgumentError("score", shown(score), expected, "Leave it out for scaled dot products.")
+        raise ArgumentError("score", shown(score), expected, score_advice(score))
     if scale is not None:
         remedy = "Leave scale out: the bandwidth says how fast weights fall."
         raise ArgumentError("scale", "a scale beside a score by distance", "one of them", remedy)
@@ -48,6 +51,15 @@ def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, in
         raise ArgumentError("softcap", "a softcap beside a score by distance", "one of them", remedy)
     if len(score.bandwidth) not in (1, head_dim):
         remedy = "Pass one for each coordinate of the points, or one for all."
+        if len(score.bandwidth) in (inputs.q.shape[2], inputs.k.shape[2]):
+            token = "key" if len(score.bandwidth) == inputs.k.shape[2] else "query"
+            formula = "-squared_distance / (2 * h[{0}] ** 2)"
+            if score.kind == "laplacian":
+                formula = "-np.sqrt(squared_distance) / h[{0}]"
+            remedy += (
+                f" For one of each {token}, make h = cqsa.table(bandwidths), and pass the score"
+                f" lambda squared_distance, {token}: {formula.format(token)}."
+            )
         raise ArgumentError("score", f"{len(score.bandwidth)} bandwidths", f"1 or {head_dim}", remedy)
     extreme = [width for width in score.bandwidth if not 1 / MAX_FLOAT32_BANDWIDTH <= width <= MAX_FLOAT32_BANDWIDTH]
     if extreme and inputs.q.dtype != np.float64:
@@ -56,12 +68,27 @@ def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, in
     return score
 
 
+def _has_axes(scale: Any) -> bool:
+    if scale is None or type(scale) is float:
+        return False
+    check_open(scale, "scale")
+    if is_on_gpu(scale):
+        return True
+    try:
+        return np.ndim(scale) > 0
+    except ValueError:  # NumPy makes no array of it: ``as_floats`` says why
+        return True
+
+
 def _score_of_scales(scales: Any, softcap: float | None, inputs: Inputs) -> Score:
     """Return the scaled products of heads with a scale each. Raises ArgumentError if they do not fit."""
     heads, found = inputs.q.shape[1], as_floats(scales, "scale", MODERATE_SCORE)
     if found.shape != (heads,):
         expected = f"a number, or one for each of the {heads} heads"
-        raise ArgumentError("scale", f"an array of shape {found.shape}", expected, _DEFAULT_SCALE)
+        remedy = _DEFAULT_SCALE
+        if found.shape == (inputs.q.shape[3],):
+            remedy = "For a factor of each coordinate, pass q * scale, and a scale of 1."
+        raise ArgumentError("scale", f"an array of shape {found.shape}", expected, remedy)
     node: Node = ("multiply", PRODUCT, ("table", "head", Table(found)))
     if softcap is not None:
         node = ("multiply", ("tanh", ("divide", node, softcap)), softcap)
@@ -96,7 +123,8 @@ def _checked_softcap(softcap: float | None) -> float | None:
     number = isinstance(softcap, Real) and not isinstance(softcap, bool)
     if not (number and 1 / MODERATE_SCORE <= softcap <= MODERATE_SCORE):
         expected = "a positive number, from 2^-32 to 2^32"
-        raise ArgumentError("softcap", shown(softcap), expected, "Leave it out for scores without a limit.")
+        remedy = f"{number_advice(softcap, 'softcap', float)} Leave it out for scores without a limit.".lstrip()
+        raise ArgumentError("softcap", shown(softcap), expected, remedy)
     return float(softcap)
 
 
@@ -113,7 +141,8 @@ def resolve_scale(scale: ArrayLike | None, head_dim: int, compute: str) -> float
     except OverflowError:  # an int that no float can hold
         found = math.inf
     if not math.isfinite(found):
-        raise ArgumentError("scale", shown(scale), "a finite number", _DEFAULT_SCALE)
+        remedy = f"{number_advice(scale, 'scale', float)} {_DEFAULT_SCALE}".lstrip()
+        raise ArgumentError("scale", shown(scale), "a finite number", remedy)
     largest = _MAX_FLOATS[compute] / MODERATE_SCORE / math.log2(math.e)  # kernels take powers of 2
     if abs(found) > largest:
         expected = f"a finite number of at most {largest:.2g} in size: larger ones make scores infinite in {compute}"

@@ -12,7 +12,9 @@ from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
 from ..storage.adapters import type_name
-from ..storage.libraries.sliced import FrameArray, is_frame
+from ..storage.advice import conversion_advice
+from ..storage.libraries.sliced import is_frame, sliceable
+from ..storage.libraries.views import viewed_dataset
 from ..system.errors import ArgumentError
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, row_scale, tolerance_of
@@ -107,14 +109,17 @@ def comparable(value: Any, argument: str) -> Any:
     """Return ``value`` if it slices to arrays, else an array with its elements. Raises ArgumentError."""
     check_open(value, argument)
     check_comparable(value, argument)
-    if is_frame(value):
-        array: Any = FrameArray(value, argument)
+    if is_frame(value) or viewed_dataset(value) is not None:
+        array = sliceable(value, argument)
     elif hasattr(value, "shape") and isinstance(getattr(value, "dtype", None), np.dtype):
         array = value
     elif hasattr(value, "__dlpack__") or is_on_gpu(value) or isinstance(value, (list, tuple)):
         array = as_array(value, argument)
     else:
-        array = np.asarray(value)
+        try:
+            array = np.asarray(value)
+        except (TypeError, ValueError):
+            raise ArgumentError(argument, type_name(value), "an array", conversion_advice(value, argument)) from None
     if array.dtype.kind in "cmMOSU" or array.dtype.names:
         found = f"{type_name(value)} of dtype {array.dtype}"
         raise ArgumentError(argument, found, "real numbers", "Pass an array, or what a call has returned.")

@@ -63,7 +63,7 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     """
     if isinstance(out, (str, os.PathLike)) or isinstance(reference, (str, os.PathLike)):
         return preload(f"{__package__}.two_outputs").compare_files(out, reference, tolerance=tolerance)
-    if has_several_arrays(out) or has_several_arrays(reference):
+    if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
         return compare_tuples(out, reference, tolerance)
     return compare_arrays(comparable(out, "out"), comparable(reference, "reference"), tolerance)
 

@@ -22,7 +22,9 @@ from ..planner.kernel import NUMBA
 from ..planner.reduction import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
+from ..storage.adapters import check_open
 from ..storage.converted import RepeatedHeads
+from ..storage.libraries.sliced import element_type
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice
@@ -108,6 +110,8 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
     if len(parts) != len(names):
         found, expected = f"a result of {len(parts)} arrays", f"{len(names)}: {', '.join(names)}"
         raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
+    for part in parts:
+        check_open(part, "path")
     arrays = [one.to_numpy() if hasattr(one, "to_numpy") else one for one in parts]  # of xarray or pandas
     arrays = [one if isinstance(one, DiskArray) or is_sliced(one) else as_array(one, "path") for one in arrays]
     for array in filter(is_on_gpu, arrays):
@@ -120,8 +124,9 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     if tuple(array.shape) != output.physical_shape:
         found, remedy = f"{name} of shape {tuple(array.shape)}", "Pass the arguments of the call that computed it."
         raise ArgumentError("path", found, f"{output.physical_shape}, as these arguments give", remedy)
-    if (array.dtype.kind in "biu") != (output.dtype.kind in "biu"):
-        raise ArgumentError("path", f"{name} of dtype {array.dtype}", f"{output.dtype}", "Pass the result as it is.")
+    dtype = element_type(array, name) if is_sliced(array) else array.dtype
+    if (dtype.kind in "biu") != (output.dtype.kind in "biu"):
+        raise ArgumentError("path", f"{name} of dtype {dtype}", f"{output.dtype}", "Pass the result as it is.")
     for axis, letter in enumerate(output.layout.name):
         if (positions := request.result_positions.get((name, letter))) is not None:
             array = array[(slice(None),) * axis + (positions,)]

@@ -11,6 +11,7 @@ import numpy as np
 
 from ..operations.exact import finite
 from ..scoring.block_statistics import BlockStatistics
+from ..storage import check_open
 from ..system.errors import ArgumentError
 from .arrays import comparable, compare_arrays, is_integer, read_block
 from .error_report import ErrorReport
@@ -37,14 +38,16 @@ class TupleReport(ErrorReport):
         return "\n".join(lines)
 
 
-def has_several_arrays(result: Any) -> bool:
+def has_several_arrays(result: Any, argument: str) -> bool:
     """Whether ``result`` is statistics, a tuple of arrays, or a list of arrays that are not the rows of one array."""
     if isinstance(result, BlockStatistics):
         return True
     if not isinstance(result, (tuple, list)) or not result:
         return False
-    if not all(getattr(item, "shape", ()) for item in result):  # numbers, or nested lists
-        return False
+    for item in result:
+        check_open(item, argument)
+        if not getattr(item, "shape", ()):  # a number, or a nested list
+            return False
     kinds = {(tuple(item.shape), str(getattr(item, "dtype", ""))) for item in result}
     return isinstance(result, tuple) or len(kinds) > 1
 

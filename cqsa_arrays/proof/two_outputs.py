@@ -86,7 +86,8 @@ def compare_files(
             call = calls[name]
             if call is None:
                 raise
-            if len(call.reduction.returns) > 1 and not any(map(has_several_arrays, (result, reference))):
+            takes_several = has_several_arrays(result, "result") or has_several_arrays(reference, "reference")
+            if len(call.reduction.returns) > 1 and not takes_several:
                 raise
             arrays = tuple(
                 dataset(f"{path}:/{output}", argument=name, layout=layout, locking=locking)

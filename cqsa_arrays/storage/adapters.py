@@ -13,7 +13,9 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
-from .conventions import missing_marks
+from .advice import conversion_advice
+from .archives import READ_ERRORS
+from .conventions import library_of, missing_marks
 from .converted import with_missing
 from .disk_array import DiskArray
 from .dtypes import element_dtype
@@ -22,7 +24,8 @@ from .libraries.device import DeviceSource
 from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack, import_tensor, refuse_negated
 from .libraries.gpu_import import as_cupy, is_on_gpu
 from .libraries.host import HostSource, MemmapSource, base_memmap
-from .libraries.sliced import SlicedSource, element_type, is_sliced
+from .libraries.sliced import SlicedSource, element_type, is_sliced, is_sparse, sliceable
+from .libraries.views import viewed_dataset
 from .source import TokenSource
 
 EXPECTED = (
@@ -53,20 +56,30 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         array, layout, positions = array.array, array.layout, array.positions
     if is_plain(array):
         return memory_source(as_array(array, argument), argument, layout)
+    check_open(array, argument)
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
         if layout is not None or array.ndim <= 1:  # the axis of a vector depends on the argument
             array = array.in_layout(parse_layout(layout, array.ndim, argument))
         return array.source()
     if is_dataset(array):
-        check_open(array, argument)
         return _dataset_source(array, argument, layout)
     if is_sliced(array):
-        elements = element_dtype(element_type(array, argument), argument)
-        parsed = parse_layout(layout, len(array.shape), argument)
-        source = SlicedSource(array, elements, parsed, argument, positions=positions)
-        return with_missing(source, missing_marks(array, argument), argument)
+        return _sliced_source(array, argument, layout, positions)
     return memory_source(as_array(array, argument), argument, layout)
+
+
+def _sliced_source(
+    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None
+) -> TokenSource:
+    rank = len(array.shape if is_sparse(array) else sliceable(array, argument).shape)
+    if (dataset := viewed_dataset(array)) is not None:  # the attributes of a data set hold for its views
+        from .h5.stored import view_layout
+
+        layout = view_layout(dataset, rank, argument, layout)
+    elements = element_dtype(element_type(array, argument), argument)
+    source = SlicedSource(array, elements, parse_layout(layout, rank, argument), argument, positions=positions)
+    return with_missing(source, missing_marks(array, argument), argument)
 
 
 def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:
@@ -98,10 +111,24 @@ def is_dataset(array: object) -> bool:
 
 
 def check_open(array: object, argument: str) -> None:
-    """Raise ArgumentError for an h5py data set whose file is closed: its shape and type are unavailable."""
-    if is_dataset(array) and not array:
-        remedy = 'Use it while its file is open, or pass "file.h5:/name".'
+    """Raise ArgumentError for an array whose shape and type are unavailable, as in a file that is closed."""
+    if type(array) is np.ndarray:
+        return
+    remedy = 'Use it while its file is open, or pass "file.h5:/name".'
+    dataset = array if is_dataset(array) else viewed_dataset(array)
+    if dataset is not None and not dataset:
         raise ArgumentError(argument, "a data set of a closed file", "an open one", remedy)
+    if library_of(array) == "dask" and type(array).__name__.startswith("Delayed"):  # it claims every attribute
+        remedy = f"Pass dask.array.from_delayed({argument}, shape, dtype)."
+        raise ArgumentError(argument, "a delayed value of dask", "an array with a shape", remedy)
+    if library_of(array) == "tables" and not getattr(array, "_v_isopen", True):
+        raise ArgumentError(argument, "an array of a closed file", "an open one", remedy)
+    if library_of(array) in ("netCDF4", "h5netcdf"):
+        try:
+            if hasattr(type(array), "shape"):
+                len(array.shape)  # type: ignore[attr-defined]
+        except (*READ_ERRORS, AttributeError, KeyError) as error:
+            raise ArgumentError(argument, f"an array of a closed file ({error})", "an open one", remedy) from error
 
 
 def check_comparable(array: object, argument: str) -> None:
@@ -111,10 +138,11 @@ def check_comparable(array: object, argument: str) -> None:
     StorageError for a data set that cannot be read here.
     """
     refuse_mask(array, argument)
-    if is_dataset(array):
+    dataset = array if is_dataset(array) else viewed_dataset(array)
+    if dataset is not None:
         from .h5.stored import check_meaning
 
-        check_meaning(array, argument)
+        check_meaning(dataset, argument)
 
 
 def as_array(array: object, argument: str) -> Any:
@@ -146,9 +174,7 @@ def _host_array(array: object, argument: str) -> np.ndarray:
         return found
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
-    if isinstance(array, Mapping):  # an open file, an archive or an xarray.Dataset
-        raise ArgumentError(argument, type_name(array), EXPECTED, f"Pass one of its arrays: {argument}[name].")
-    raise ArgumentError(argument, type_name(array), EXPECTED, f"Convert it with np.asarray({argument}).")
+    raise ArgumentError(argument, type_name(array), EXPECTED, conversion_advice(array, argument))
 
 
 def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
@@ -158,7 +184,10 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
     try:
         return np.asarray(values)
     except (TypeError, ValueError) as error:  # lists of different lengths, or of GPU arrays
-        raise ArgumentError(argument, type_name(values), "an array of numbers", f"{error}.") from error
+        remedy = f"{str(error).rstrip('.')}."
+        if isinstance(error, ValueError):
+            remedy = "Its items differ in length. Pad them to one length, and hide the padding with cqsa.lengths."
+        raise ArgumentError(argument, type_name(values), "an array of numbers", remedy) from error
 
 
 def refuse_mask(array: object, argument: str) -> None:

@@ -18,6 +18,7 @@ from .content import sampled_hash
 from .conventions import library_of
 from .converted import unconverted
 from .inputs import Inputs
+from .libraries.views import viewed_dataset
 from .source import TokenSource
 
 ZARR_METADATA = ("zarr.json", ".zarray")
@@ -123,6 +124,8 @@ def _files_of(array: Any) -> Iterator[str]:
                 yield array.kvstore.path
             case "netCDF4":
                 yield array.group().filepath()
+            case "h5py" if (dataset := viewed_dataset(array)) is not None:
+                yield from _files_of(dataset)
             case "h5py" if array.file.mode == "r":
                 yield array.file.filename
             case "dask":  # it stores what it slices under these keys

@@ -18,6 +18,7 @@ import numpy as np
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
 from .layout import DEFAULT_LAYOUTS
+from .libraries.views import viewed_dataset
 
 if TYPE_CHECKING:
     import h5py
@@ -77,8 +78,10 @@ def describe_encoding(array: Any) -> str:
 
 
 def _value_attributes(array: Any) -> dict[str, Any]:
+    if (dataset := viewed_dataset(array)) is not None:
+        array = dataset
     attributes = _unapplied_attributes(array)
-    if library_of(array) == "h5py" and (fill := netcdf_fill(array)) is not None:
+    if library_of(array) == "h5py" and hasattr(array, "attrs") and (fill := netcdf_fill(array)) is not None:
         attributes["_FillValue"] = fill
     return attributes
 
@@ -202,10 +205,13 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
 
 
 def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
-    """Raise ArgumentError for a group that represents a sparse MATLAB matrix or an Octave variable."""
+    """Raise ArgumentError for a group that represents a sparse matrix of MATLAB or AnnData, or an Octave variable."""
     if "MATLAB_sparse" in group.attrs:
         found = f"{location}, a sparse MATLAB matrix (attribute MATLAB_sparse)"
         raise ArgumentError(argument, found, "a full array", "Save full(x) instead.")
+    if shown(group.attrs.get("encoding-type")) in ("'csr_matrix'", "'csc_matrix'"):
+        remedy = "Open the group with h5py, and pass anndata.io.sparse_dataset(group), which is read block by block."
+        raise ArgumentError(argument, f"{location}, a sparse matrix of AnnData", "a data set", remedy)
     if "OCTAVE_NEW_FORMAT" in group.attrs:
         found = f"{location}, a group that holds an Octave variable (attribute OCTAVE_NEW_FORMAT)"
         raise ArgumentError(argument, found, "a data set", f"Name the data set with its values: {location}/value.")

@@ -131,7 +131,10 @@ def _narrowed(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
     if dtype != np.bool_:
         return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
     if (least := wide.min()) < 0 or wide.max() > 1:
-        remedy = "Pass booleans, such as mask != 0. Numbers to add to the scores are a bias; ids need cqsa.segments."
+        remedy = (
+            "Pass booleans, such as mask != 0. Numbers to add to the scores are a bias; ids need cqsa.segments, and"
+            " indices of keys np.isin(np.arange(Nk), mask)."
+        )
         raise ArgumentError("mask", f"the integer {least if least < 0 else wide.max():.0f}", "only 0 and 1", remedy)
     return wide == 1
 

@@ -11,6 +11,7 @@ from .conventions import library_of
 from .disk_array import DiskArray
 from .layout import Layout
 from .libraries.sliced import is_frame
+from .libraries.views import viewed_dataset
 from .source import TokenSource
 from .zarr import store as zarr_store
 
@@ -26,6 +27,8 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
         return array.stored.dimensions
     if is_frame(array) or not hasattr(array, "shape"):
         return None
+    if (dataset := viewed_dataset(array)) is not None and not array.dtype.shape:
+        array = dataset
     if is_dataset(array):
         from .h5.stored import dimensions
 

@@ -11,6 +11,7 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from . import halves
+from .advice import dtype_advice
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SUPPORTED = {dtype.name: dtype for dtype in (np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8"))}
@@ -43,12 +44,7 @@ def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
     name = dtype_name(dtype)
     if name in SUPPORTED or name in INTEGERS or (name == "bool" and argument not in VECTOR_INPUTS):
         return dtype
-    remedy = {
-        "c": "Pass the real and imaginary parts as separate coordinates.",
-        "M": "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's').",
-        "m": "Choose a unit: durations / np.timedelta64(1, 's').",
-    }.get(dtype.kind, f"Convert it explicitly, for example {argument}.astype('float64').")
-    raise ArgumentError(argument, f"dtype {dtype}", f"{NAMES} or integers", remedy)
+    raise ArgumentError(argument, f"dtype {dtype}", f"{NAMES} or integers", dtype_advice(dtype, argument))
 
 
 def common_dtype(dtypes: Collection[np.dtype]) -> np.dtype:

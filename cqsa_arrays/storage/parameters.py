@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from decimal import Decimal
 from numbers import Integral, Real
 from typing import Any
 
@@ -13,31 +14,34 @@ from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from . import flat
 from .adapters import as_array, check_open, is_dataset
+from .advice import dtype_advice, number_advice
 from .disk_array import opened, resolve_reference
 from .libraries.gpu_import import as_numpy, is_on_gpu
 from .libraries.sliced import is_sliced, read_slice
 from .zarr import store as zarr_store
 
 
-def as_whole(value: object, argument: str, allowed: Range, remedy: str) -> int:
+def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:
     """Return ``value`` as an int. Raises ArgumentError unless it is a whole number in ``allowed``."""
-    if isinstance(value, Integral) and not isinstance(value, bool) and allowed.start <= int(value) < allowed.stop:
+    is_whole = isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64))
+    if is_whole and allowed.start <= int(value) < allowed.stop:
         return int(value)
     power = f"2**{(allowed.stop - 1).bit_length() - 1}"
     least = f"-{power}" if allowed.start < 0 else str(allowed.start)
+    remedy = f"{number_advice(value, argument, int)} {remedy}".lstrip()
     raise ArgumentError(argument, repr(value), f"a whole number from {least} to {power}", remedy)
 
 
-def as_integers(values: Any, argument: str) -> NDArray[np.int64]:
+def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     """Return ``values`` as int64: a list, an array of any library, an h5py data set, or one named "file.h5:/ids".
 
-    Raises ArgumentError, naming ``argument``, unless they are integers; StorageError if the file cannot be read.
+    Raises ArgumentError, naming ``argument`` and the ``remedy``, unless they are integers; StorageError if the file
+    cannot be read.
 
-    >>> as_integers([0, 0, 1], "query_ids")
+    >>> as_integers([0, 0, 1], "query_ids", "")
     array([0, 0, 1])
     """
     found = read_whole(values, argument)
-    remedy = "Convert them to int64."
     if found.dtype.kind not in "iu":
         raise ArgumentError(argument, f"{found.dtype} of shape {found.shape}", "integers", remedy)
     if found.dtype.kind == "u" and found.size and int(found.max()) > np.iinfo(np.int64).max:
@@ -53,15 +57,30 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
     >>> as_floats([1, 0.5], "slopes", 10.0)
     array([1. , 0.5])
     """
-    found = np.asarray(values) if isinstance(values, Real) else read_whole(values, argument)
+    found = _real_number(values) if isinstance(values, (Real, Decimal)) else read_whole(values, argument)
     if found.dtype.kind not in "iuf" and found.dtype.name != "bfloat16":
-        remedy = "Convert them to float64."
+        remedy = dtype_advice(found.dtype, argument) if found.dtype != bool else "Pass numbers."
         raise ArgumentError(argument, f"{found.dtype} of shape {found.shape}", "real numbers", remedy)
     floats = found.astype(np.float64)
     if not (np.abs(floats) <= largest).all():  # NaN, too
         worst = floats[~(np.abs(floats) <= largest)][0]
-        raise ArgumentError(argument, worst, f"numbers from -{largest:g} to {largest:g}", "To hide keys use a mask.")
+        if np.isnan(worst):
+            remedy = "It may come from missing data: compute it with np.nanmean, np.nanstd or their relatives."
+            raise ArgumentError(argument, worst, "numbers", remedy)
+        remedy = "To hide keys use a mask." if worst == -np.inf else "Pass smaller numbers."
+        raise ArgumentError(argument, worst, f"numbers from -{largest:g} to {largest:g}", remedy)
     return floats
+
+
+def _real_number(value: Any) -> np.ndarray:
+    """Return a number as an array. NumPy would keep fractions and large integers as objects."""
+    number = np.asarray(value)
+    if number.dtype != object:
+        return number
+    try:
+        return np.asarray(float(value))
+    except OverflowError:
+        return np.asarray(np.inf if value > 0 else -np.inf)
 
 
 def read_whole(values: Any, argument: str) -> np.ndarray:

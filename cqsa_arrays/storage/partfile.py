@@ -76,7 +76,10 @@ def check_name(path: str) -> None:
         raise ArgumentError("out", found, expected, remedy)
     file, colon, rest = path.rpartition(":")
     if colon and file.lower().endswith(_HDF5_EXTENSIONS) and not rest.lower().endswith(_HDF5_EXTENSIONS):
-        remedy = f"An output is a separate file, with fixed names for its data sets: pass {file}."
+        instead = file
+        if os.path.lexists(file):
+            instead = f"a new name, such as {os.path.splitext(file)[0]}-out.h5"
+        remedy = f"An output is a separate file, with fixed names for its data sets: pass {instead}."
         raise ArgumentError("out", f"{path}, a data set in a file", expected, remedy)
 
 

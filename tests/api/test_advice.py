@@ -1,28 +1,326 @@
-"""The advice of a refusal works when it is followed."""
+"""Refusals of what users pass by habit name the cause, and their advice works.
 
+Each case quotes code from the message. The test runs that very text, and compares the result with what the user meant.
+"""
+
+import collections
+import datetime
+import fractions
+import math
+import os
+import re
+from typing import Any, NamedTuple
+
+import h5py
 import numpy as np
+import numpy.lib.recfunctions
+import pandas
 import pytest
+import scipy.io
+import scipy.sparse
+import scipy.special
+import scipy.stats
 
 import cqsa_arrays as cqsa
 
-X = np.random.default_rng(0).standard_normal((2, 1, 40, 8), "float32")
+RNG = np.random.default_rng(0)
+X, Y = RNG.standard_normal((30, 3)), RNG.standard_normal(30)
+WIDTHS = RNG.uniform(0.5, 2, 30)
+LABELS = np.arange(30) % 3
+SEEN = Y > 0
+SQUARES = np.square(X[:, None] - X).sum(axis=2)
+NAMES = {"np": np, "numpy": np, "pandas": pandas, "os": os, "cqsa": cqsa, "Nk": 30, "name": "x", "h": 2.0}
+TABLE = np.rec.fromarrays([*X.T, LABELS.astype(str)], names="a,b,c,label")
 
 
-@pytest.mark.parametrize("causal", [True, False])
-def test_padding_at_the_start_is_a_segment_for_linear_attention(causal):
-    is_token = np.arange(40) >= np.array([[5], [0]])
-    with pytest.raises(cqsa.ArgumentError, match=r"at the start as segments\(ids\)"):
-        cqsa.linear_attention(X, X, X, causal=causal, mask=is_token[:, None, None])
-    out = cqsa.linear_attention(X, X, X, causal=causal, mask=cqsa.segments(is_token.astype(int)))
-    assert np.allclose(out[0, :, 5:], cqsa.linear_attention(*[X[0, :, 5:]] * 3, causal=causal), atol=1e-6)
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("operation", [cqsa.layer_norm, lambda x, **more: cqsa.top_k(x, x[:99], 99, **more)])
-def test_a_file_is_advised_only_where_it_lets_the_call_fit(operation, tmp_path):
-    x = np.ones((20_000, 99), "float32")
-    with pytest.raises(cqsa.BudgetError) as refused:
-        operation(x, memory="100KiB")
-    assert "out=" not in str(refused.value)
-    with pytest.raises(cqsa.BudgetError, match="Or pass out="):
-        operation(x, memory="8MiB")
-    operation(x, memory="8MiB", out=tmp_path / "out.h5")
+def refusal(call, *arguments, **keywords) -> str:
+    with pytest.raises(cqsa.CqsaError) as caught:
+        call(*arguments, **keywords)
+    return re.sub(r" in line \d+, .*; expected", "; expected", str(caught.value))  # without the quoted line of a test
+
+
+def followed(message: str, code: str, **names: Any) -> Any:
+    assert code in message
+    return eval(code, NAMES | names)
+
+
+def attend(q=X, k=X, v=Y, **keywords):
+    return cqsa.attention(q, k, v, **keywords)
+
+
+def with_scores(scores):
+    return scipy.special.softmax(scores, axis=1) @ Y[:, None]
+
+
+class Habit(NamedTuple):
+    """An ``argument`` for which a user has ``given`` something, the ``code`` of the advice, and what was ``meant``."""
+
+    argument: str
+    given: Any
+    code: str
+    meant: Any
+
+
+HABITS = [
+    Habit("q", TABLE, "numpy.lib.recfunctions.structured_to_unstructured(q[:][['a', 'b', 'c']], float)", X),
+    Habit("q", X.astype(object), "np.array(list(q), float)", X),
+    Habit("q", pandas.MultiIndex.from_arrays(X.T), "np.array(list(q), float)", X),
+    Habit("q", X.astype(str), "np.asarray(q).astype(float)", X),
+    Habit("q", pandas.Series(list(X)), "np.stack(q)", X),
+    Habit("q", {"x": X}, "q[name]", X),
+    Habit("q", dict(enumerate(X)).values(), "np.array(list(q))", X),
+    Habit("q", collections.deque(X), "np.asarray(q)", X),
+    Habit("q", X.T, "q.T", X),
+    Habit("q", X.reshape(5, 2, 3, 3), "q.reshape(-1, 3)", X),
+    Habit("k", X.T, "k.T", X),
+    Habit("v", Y[None], "v.T", Y),
+    Habit("v", [None, *Y[1:]], "np.array(list(v), float)", [np.nan, *Y[1:]]),
+    Habit("v", np.array(list("abc"))[LABELS], "np.unique(v, return_inverse=True)[1]", LABELS),
+    Habit("v", pandas.Series(LABELS, dtype="category"), "v.cat.codes", LABELS),
+    Habit("v", pandas.Series(np.array(list("abc"))[LABELS]), "pandas.factorize(v)[0]", LABELS),
+    Habit("v", pandas.get_dummies(LABELS), "v.astype('float64')", np.eye(3)[LABELS]),
+    Habit("mask", SEEN * 1.0, "mask == 1", SEEN),
+    Habit("mask", scipy.sparse.identity(30), "mask == 1", np.eye(30, dtype=bool)),
+    Habit("mask", np.ma.masked_less(Y, 0), "~np.ma.getmaskarray(mask)", SEEN),
+    Habit("mask", np.flatnonzero(SEEN), "np.isin(np.arange(30), mask)", SEEN),
+    Habit("mask", np.arange(30) // 2, "np.isin(np.arange(Nk), mask)", np.arange(30) < 15),
+    Habit("mask", slice(9), "np.isin(np.arange(Nk), np.arange(Nk)[mask])", np.arange(30) < 9),
+    Habit("mask", range(9), "np.isin(np.arange(Nk), list(mask))", np.arange(30) < 9),
+    Habit("mask", X > -1, "mask.all(axis=-1)", (X > -1).all(axis=1)),
+    Habit("mask", "causal", "cqsa.causal()", np.tri(30, dtype=bool)),
+    Habit("bias", 2.0, "np.atleast_1d(bias)", None),
+    Habit("bias", Y + 0j, "np.real(bias)", Y),
+    Habit("scale", np.array(0.5), "float(scale)", 0.5),
+    Habit("softcap", np.array(2.0), "float(softcap)", 2.0),
+    Habit("score", "euclidean", "cqsa.laplacian(1)", lambda squared_distance: -np.sqrt(squared_distance)),
+    Habit("score", "sqeuclidean", "lambda squared_distance: -squared_distance", cqsa.gaussian(0.5**0.5)),
+]
+
+
+@pytest.mark.parametrize("habit", HABITS, ids=lambda habit: f"{habit.argument}: {habit.code}")
+def test_the_advice_gives_what_was_meant(habit):
+    message = refusal(attend, **{habit.argument: habit.given})
+    advised = followed(message, habit.code, **{habit.argument: habit.given})
+    out = attend(**{habit.argument: advised})
+    np.testing.assert_allclose(np.ravel(out), np.ravel(attend(**{habit.argument: habit.meant})), atol=1e-12)
+
+
+def test_arrays_in_files():
+    np.save("x.npy", X)
+    with scipy.io.netcdf_file("x.nc", "w") as classic:
+        classic.createDimension("point", 30)
+        classic.createDimension("axis", 3)
+        classic.createVariable("x", "d", ("point", "axis"))[:] = X
+    with (
+        h5py.File("x.h5", "w") as file,
+        open("x.npy", "rb") as raw,
+        scipy.io.netcdf_file("x.nc", mmap=False) as classic,
+    ):
+        file.update(table=np.rec.fromarrays(X.T, names="a,b,c"), text=X.astype("S32"))
+        file.create_dataset("vectors", (30,), np.dtype(("f8", (3,))))[...] = X
+        for given, code in [
+            (b"x.npy", "os.fsdecode(q)"),
+            (raw, "q.name"),
+            (classic.variables["x"], "q[:]"),
+            (file["table"], "numpy.lib.recfunctions.structured_to_unstructured(q[:][['a', 'b', 'c']], float)"),
+            (file["text"], "np.asarray(q).astype(float)"),
+            (file["vectors"], "q[:]"),
+        ]:
+            np.testing.assert_allclose(attend(followed(refusal(attend, given), code, q=given)), attend())
+
+
+def test_anndata():
+    anndata = pytest.importorskip("anndata")
+    cells = anndata.AnnData(scipy.sparse.csr_matrix(X))
+    np.testing.assert_allclose(attend(followed(refusal(attend, cells), "q.X", q=cells)), attend())
+    with h5py.File("cells.h5ad", "w") as file:
+        anndata.io.write_elem(file, "X", cells.X)
+    message = refusal(attend, "cells.h5ad:/X")
+    with h5py.File("cells.h5ad") as file:
+        matrix = followed(message, "anndata.io.sparse_dataset(group)", anndata=anndata, group=file["X"])
+        np.testing.assert_allclose(attend(matrix), attend())
+
+
+def test_a_delayed_array():
+    dask = pytest.importorskip("dask")
+    pytest.importorskip("dask.array")
+    message = refusal(attend, delayed := dask.delayed(X))
+    array = followed(
+        message, "dask.array.from_delayed(q, shape, dtype)", dask=dask, q=delayed, shape=X.shape, dtype="f8"
+    )
+    np.testing.assert_allclose(attend(array), attend())
+
+
+@pytest.mark.parametrize("wrap", [pandas.Series, pandas.Index])
+def test_times_with_a_zone(wrap):
+    times = wrap(pandas.date_range("2020", periods=30, freq="s", tz="UTC"))
+    code = "(times - origin) / np.timedelta64(1, 's')"
+    seconds = followed(refusal(attend, v=times), code, times=times, origin=times[0])
+    np.testing.assert_allclose(attend(v=seconds), attend(v=np.arange(30)))
+
+
+def test_a_padding_mask():
+    batches = np.stack([X, X])[:, None]
+    padding = np.arange(30) < [[20], [30]]
+    mask = followed(refusal(attend, *[batches] * 3, mask=padding), "mask[:, None, None, :]", mask=padding)
+    counts = followed(refusal(cqsa.lengths, padding), "x.sum(axis=-1)", x=padding)
+    np.testing.assert_allclose(attend(*[batches] * 3, mask=mask), attend(*[batches] * 3, mask=cqsa.lengths(counts)))
+
+
+@pytest.mark.parametrize("labels", [LABELS / 4, np.array(list("abc"))[LABELS], LABELS.astype("M8[D]")])
+def test_labels_of_segments(labels):
+    code = "np.unique(query_ids, return_inverse=True)[1]"
+    ids = followed(refusal(cqsa.segments, labels), code, query_ids=labels)
+    np.testing.assert_allclose(attend(mask=cqsa.segments(ids)), attend(mask=LABELS[:, None] == LABELS))
+
+
+def test_numbers_of_masks():
+    for left in (30 / 2, np.array(15)):
+        assert cqsa.window(followed(refusal(cqsa.window, left, 0), "int(left)", left=left), 0) == cqsa.window(15, 0)
+    assert "int(" not in refusal(cqsa.window, np.timedelta64(5, "s"), 0)
+    assert followed(refusal(cqsa.top_k, X, X, 3.0), "int(count)", count=3.0) == 3
+    blocks = followed(refusal(cqsa.block_sparse, np.eye(3), 10), "blocks != 0", blocks=np.eye(3))
+    expected = attend(mask=cqsa.segments(np.arange(30) // 10))
+    np.testing.assert_allclose(attend(mask=cqsa.block_sparse(blocks, 10)), expected)
+
+
+@pytest.mark.parametrize("rule", ["scott", None, lambda kde: 1])
+def test_a_rule_as_bandwidth(rule):
+    code = "k.std(axis=0) * N ** (-1 / (D + 4))"
+    widths = followed(refusal(cqsa.gaussian, rule), code, k=X, N=30, D=3)
+    np.testing.assert_allclose(cqsa.gaussian(widths).bandwidth, scipy.stats.gaussian_kde(X.T).factor * X.std(axis=0))
+
+
+def test_a_covariance_as_bandwidth():
+    estimate = scipy.stats.gaussian_kde(X.T)
+    for given in (estimate, estimate.covariance):
+        code = "np.linalg.cholesky(np.linalg.inv(C))"
+        points = X @ followed(refusal(cqsa.gaussian, given), code, C=estimate.covariance)
+        sums = cqsa.log_sum_exp(points, points, score=cqsa.gaussian(1))
+        assert np.ptp(sums - estimate.logpdf(X.T)) < 1e-12
+
+
+def test_other_forms_of_bandwidths():
+    row = X.std(axis=0, keepdims=True)
+    assert len(cqsa.gaussian(followed(refusal(cqsa.gaussian, row), "bandwidth.ravel()", bandwidth=row)).bandwidth) == 3
+    hour = datetime.timedelta(hours=1)
+    assert followed(refusal(cqsa.gaussian, hour), "bandwidth.total_seconds()", bandwidth=hour) == 3600
+    assert cqsa.gaussian(fractions.Fraction(1, 2)) == cqsa.gaussian(0.5)
+    assert "missing data" in refusal(cqsa.gaussian, np.nan)
+    assert "does not vary" in refusal(cqsa.gaussian, [1, 0])
+
+
+@pytest.mark.parametrize(
+    ("score", "code", "scores"),
+    [
+        (cqsa.gaussian(WIDTHS), "-squared_distance / (2 * h[key] ** 2)", -SQUARES / 2 / WIDTHS**2),
+        (cqsa.laplacian(WIDTHS), "-np.sqrt(squared_distance) / h[key]", -np.sqrt(SQUARES) / WIDTHS),
+    ],
+)
+def test_a_bandwidth_of_each_key(score, code, scores):
+    formula = followed(refusal(attend, score=score), f"lambda squared_distance, key: {code}", h=cqsa.table(WIDTHS))
+    np.testing.assert_allclose(attend(score=formula), with_scores(scores))
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "weights"),
+    [
+        ("epanechnikov", "np.log(np.maximum(1 - squared_distance / h**2, 0))", np.maximum(1 - SQUARES / 4, 0)),
+        ("tophat", "np.log(squared_distance < h**2)", SQUARES < 4),
+    ],
+)
+def test_the_name_of_a_kernel(name, code, weights):
+    formula = followed(refusal(attend, score=name), f"lambda squared_distance: {code}")
+    np.testing.assert_allclose(attend(score=formula), weights @ Y[:, None] / weights.sum(axis=1, keepdims=True))
+
+
+@pytest.mark.parametrize(
+    ("function", "code"),
+    [
+        (np.log1p, "np.log(1 + x)"),
+        (np.expm1, "np.exp(x) - 1"),
+        (np.log2, "np.log(x) / np.log(2)"),
+        (np.log10, "np.log(x) / np.log(10)"),
+        (np.exp2, "2**x"),
+        (np.fabs, "abs(x)"),
+        (np.sign, "np.where(x < 0, -1, x > 0)"),
+        (np.ceil, "-np.floor(-x)"),
+        (np.reciprocal, "1 / x"),
+        (scipy.special.expit, "1 / (1 + np.exp(-x))"),
+    ],
+)
+def test_a_function_that_formulas_spell_otherwise(function, code):
+    message = refusal(attend, score=lambda squared_distance: function(squared_distance / 9 + 0.5))
+    out = attend(score=lambda squared_distance: followed(message, code, x=squared_distance / 9 + 0.5))
+    np.testing.assert_allclose(out, with_scores(function(SQUARES / 9 + 0.5)))
+
+
+@pytest.mark.parametrize("array", [WIDTHS, list(WIDTHS), pandas.Series(WIDTHS)], ids=type)
+def test_an_array_that_a_formula_indexes(array):
+    message = refusal(attend, score=lambda squared_distance, key: -squared_distance / array[key])
+    table = followed(message, "cqsa.table(array)", array=array)
+    out = attend(score=lambda squared_distance, key: -squared_distance / table[key])
+    np.testing.assert_allclose(out, with_scores(-SQUARES / WIDTHS))
+
+
+def test_advice_that_moves_an_argument():
+    assert "as the bias, with a scale of 0" in refusal(attend, score=-SQUARES)
+    np.testing.assert_allclose(attend(bias=-SQUARES, scale=0), with_scores(-SQUARES))
+    factors = np.array([1.0, 2, 3])
+    q = followed(refusal(attend, scale=factors), "q * scale", q=X, scale=factors)
+    np.testing.assert_allclose(attend(q, scale=1), with_scores(X * factors @ X.T))
+    code = "lambda product, query, key: product - abs(query - key)"
+    formula = followed(refusal(attend, bias=lambda query, key: -abs(query - key)), code)
+    np.testing.assert_allclose(attend(score=formula), attend(bias=cqsa.alibi(1)))
+    assert "Add them with +" in refusal(attend, bias=[Y, cqsa.alibi(1)])
+    np.testing.assert_allclose(attend(bias=Y + cqsa.alibi(1)), attend(score=formula, bias=Y))
+    assert "Combine them with &" in refusal(attend, mask=[SEEN, cqsa.causal()])
+    np.testing.assert_allclose(attend(mask=SEEN & cqsa.causal()), attend(mask=SEEN, causal=True))
+
+    message = refusal(attend, mask=lambda squared_distance: squared_distance < 4)
+    code = "np.where(squared_distance < limit, score, -np.inf)"
+    out = attend(
+        score=lambda squared_distance: followed(message, code, squared_distance=squared_distance, limit=4, score=0)
+    )
+    np.testing.assert_allclose(out, with_scores(np.where(SQUARES < 4, 0, -np.inf)))
+
+
+@pytest.mark.parametrize(
+    ("keywords", "says"),
+    [
+        ({"score": cqsa.gaussian}, "Call it: cqsa.gaussian(...)"),
+        ({"mask": cqsa.causal}, "Call it: cqsa.causal(...)"),
+        ({"bias": cqsa.alibi}, "Call it: cqsa.alibi(...)"),
+        ({"score": cqsa.alibi(1)}, "Pass it as the bias"),
+        ({"bias": cqsa.gaussian(1)}, "Pass it as the score"),
+        ({"score": lambda q, k: q @ k}, "not their vectors"),
+        ({"score": lambda query, key: query @ key}, "not their vectors"),
+        ({"score": lambda product: math.exp(product)}, "such as math.exp"),
+        ({"score": lambda product: scipy.stats.norm.logpdf(product)}, "found a function of scipy"),
+        ({"mask": lambda query, key: 0 < query - key < 5}, "(a < b) & (b < c)"),
+        ({"scale": [[1], [1, 2]]}, "differ in length"),
+        ({"v": None}, "call log_sum_exp"),
+        ({"q": "s3://bucket/q.zarr"}, "found the URL"),
+        ({"out": "s3://bucket/out.zarr"}, "Write a local file"),
+        ({"out": "~/out.h5"}, "expected a path without ~. Pass '/"),
+        ({"out": [np.empty(30)]}, "Pass one array, or a tuple"),
+        ({"out": pandas.Series(Y)}, "store the result yourself"),
+    ],
+)
+def test_the_cause_is_named(keywords, says):
+    assert says in refusal(attend, **keywords)
+
+
+def test_an_output_in_an_existing_file_is_not_advised_to_replace_it():
+    h5py.File("data.h5", "w").close()
+    assert refusal(attend, out="data.h5:/result").endswith("pass a new name, such as data-out.h5.")
+
+
+def test_a_fault_of_the_function_itself_is_not_renamed():
+    with pytest.raises(ZeroDivisionError):
+        attend(score=lambda product: product + 1 / 0)

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin as Operators
 
 from ...system.errors import ArgumentError
-from . import formula, integers
+from . import advice, formula, integers
 from .tree import DIFFERENCE, MAX_OPERATIONS, PREDICATES, Node, Table, nodes_of, of_tokens, variables_of, walk
 
 
@@ -162,6 +162,9 @@ class Symbol(Operators):
     def __bool__(self) -> bool:
         raise Refused("a condition of Python, such as if, and, min(...)")
 
+    def __float__(self) -> float:
+        raise Refused("a function that needs a number, such as math.exp or float")
+
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"the attribute .{name}")
 
@@ -209,27 +212,43 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
             call.arguments[name] = Symbol(name, language)
         elif name not in call.arguments:
             expected = f"parameters out of {', '.join(language.variables)}"
-            raise ArgumentError(argument, f"a function with the parameter {name}", expected, "Rename it.")
+            found = f"a function with the parameter {name}"
+            raise ArgumentError(argument, found, expected, advice.parameter_advice(name, argument))
     symbols = {name: value for name, value in call.arguments.items() if isinstance(value, Symbol)}
     is_positional = any(one.kind == one.POSITIONAL_ONLY for one in signature.parameters.values())
     try:
         node = _node_of(function(*call.args, **call.kwargs) if is_positional else function(**symbols))
-    except IndexError as error:
-        found = f"an array that is indexed{_line_of(function, error)}"
-        raise ArgumentError(argument, found, kind, "Make a table of it before: cqsa.table(array).") from error
-    except (TypeError, AttributeError, RecursionError) as error:
-        what = "recursion" if isinstance(error, RecursionError) else str(error)
-        raise ArgumentError(argument, f"{what}{_line_of(function, error)}", kind, remedy) from error
+    except Exception as error:
+        refusal = _refusal(error, function, language)
+        if refusal is None:  # a fault of the function itself
+            raise
+        raise refusal from error
     if not variables_of(node):
         raise ArgumentError(argument, "a function that returns a constant", kind, "Return a score for each pair.")
     return node
+
+
+def _refusal(error: Exception, function: Callable[..., Any], language: Language) -> ArgumentError | None:
+    """Return the error that says why ``function`` cannot be traced, if symbols have caused ``error``."""
+    line = _line_of(function, error)
+    library = advice.numeric_library(error)
+    if library is not None:
+        remedy = f"Write its formula with NumPy. {language.remedy}"
+        return ArgumentError(language.argument, f"a function of {library}{line}", language.kind, remedy)
+    if advice.is_indexing(error):
+        return ArgumentError(language.argument, f"an array that is indexed{line}", language.kind, advice.TABLE)
+    if not isinstance(error, (TypeError, AttributeError, RecursionError)):
+        return None
+    found = "recursion" if isinstance(error, RecursionError) else str(error)
+    remedy = f"{advice.step_advice(found)} {language.remedy}".lstrip()
+    return ArgumentError(language.argument, f"{found}{line}", language.kind, remedy)
 
 
 def trace_condition(function: Callable[..., Any]) -> Node:
     """Return the tree of ``function``. Raises ArgumentError if it is not a condition on integers."""
     node = trace(function, CONDITIONS)
     if (wrong := integers.fractions_of(node)).size:
-        raise ArgumentError("mask", f"the number {wrong[0]:g} in a condition", "whole numbers", CONDITIONS.remedy)
+        raise ArgumentError("mask", f"the number {wrong[0]:g} in a condition", "whole numbers", advice.WHOLE_NUMBERS)
     if not _is_predicate(node):
         remedy = "Return a comparison, such as key <= query."
         raise ArgumentError("mask", "a function that returns a number", "a condition", remedy)

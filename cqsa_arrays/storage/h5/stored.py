@@ -11,6 +11,7 @@ from h5py import h5d, h5t
 
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
+from ..advice import dtype_advice
 from ..conventions import describe_encoding, netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
@@ -126,6 +127,18 @@ def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
         raise StorageError(f"{location} cannot be read: {reason}.")
 
 
+def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | Layout | None) -> Layout:
+    """Return the layout of a view of ``dataset`` that has ``rank`` axes. Raises as ``inspect`` does for attributes."""
+    with storage_errors(location := _location(dataset)):
+        refuse_decoded_values(dataset, location, argument)
+        if layout is None:
+            refuse_reversed_axes(dataset, location, argument)
+        if dataset.dtype.kind in "iu" and _is_text(dataset.attrs.get("dtype"), "bfloat16"):
+            found = f"a view of {location}, whose integers an attribute marks as bfloat16"
+            raise ArgumentError(argument, found, "numbers, not their bits", "Pass the data set itself.")
+        return _layout(dataset.attrs.get("layout"), layout, rank, argument, location)
+
+
 def _location(dataset: h5py.Dataset) -> str:
     """File and name of ``dataset``, for errors."""
     return f"{dataset.file.filename}:{decoded(dataset.name)}"
@@ -162,11 +175,22 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
         if stored.get_order() == h5t.NATIVE_FLOAT.get_order():
             return BFLOAT16
     elif kind != h5t.FLOAT:
-        remedy = "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'."
+        remedy = _conversion_advice(dataset, kind, argument)
         raise ArgumentError(argument, f"{_CLASSES.get(kind, 'other values')} in {dataset.name}", NAMES, remedy)
     order = "big-endian" if stored.get_order() == h5t.ORDER_BE else "little-endian"
     found = f"a {order} float of {size} bytes in {dataset.name}"
     raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
+
+
+def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
+    """Return how to get real numbers from a data set whose type is of the class ``kind``."""
+    opened = f"Open it with h5py as {argument}."
+    if kind == h5t.ARRAY:
+        return f"{opened} Pass its elements: {argument}[:]."
+    if kind not in (h5t.COMPOUND, h5t.STRING, h5t.VLEN, h5t.ENUM):
+        return "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'."
+    advice = f"{opened} {dtype_advice(dataset.dtype, argument)}"
+    return f"{advice} One field is read block by block: {argument}.fields(name)." if dataset.dtype.names else advice
 
 
 def _check_opaque(stored: h5t.TypeOpaqueID, said: object, name: str, argument: str) -> None:

@@ -17,16 +17,20 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError, StorageError, as_storage_error
+from ..advice import column_advice
 from ..archives import READ_ERRORS
 from ..chunk_grid import ChunkGrid
 from ..conventions import check_zero_fill, decode_missing, library_of, missing_marks
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
 from ..source import TokenSource
+from .views import RowSliced, viewed_dataset
 
 # Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
 # threads rarely have so many at once.
 LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
+# What an array raises if its file is damaged or closed, or if it takes no such slices.
+_SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
 NETCDF_LOCK = threading.RLock()
 # A lock held by another thread would stay locked in the child.
@@ -47,15 +51,16 @@ class LazyArray:
 
 def is_sliced(array: Any) -> bool:
     """Whether ``array`` must be read by slicing: it has axes, a type, slices, and no plain memory to share."""
-    if isinstance(array, np.ma.MaskedArray) or _is_sparse(array) or is_frame(array):
+    if isinstance(array, np.ma.MaskedArray) or is_sparse(array) or is_frame(array):
         return True
     if any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__")):
         return False
     named = all(hasattr(array, name) for name in ("shape", "dtype", "__getitem__"))
-    return named and isinstance(array.shape, tuple) and len(array.shape) > 0
+    return named and isinstance(array.shape, (tuple, list)) and len(array.shape) > 0
 
 
-def _is_sparse(array: object) -> bool:
+def is_sparse(array: object) -> bool:
+    """Whether ``array`` is a sparse matrix of SciPy. Does not import SciPy."""
     sparse = sys.modules.get("scipy.sparse")
     return sparse is not None and sparse.issparse(array)
 
@@ -75,7 +80,10 @@ class FrameArray:
         for name, declared in frame.dtypes.items() if frame.ndim == 2 else [(frame.name, frame.dtype)]:
             dtype = getattr(declared, "numpy_dtype", getattr(declared, "subtype", declared))  # nullable, or sparse
             if declared.kind not in "biuf":
-                remedy = "Leave it out, or convert it to numbers: labels with pandas.factorize, times with a unit."
+                if frame.ndim == 1:
+                    found = f"a Series of type {declared}"
+                    raise ArgumentError(argument, found, "numbers", column_advice(declared, argument))
+                remedy = f"Leave it out, or replace it. {column_advice(declared, f'{argument}[{name!r}]')}"
                 raise ArgumentError(argument, f"the column {name!r} of type {declared}", "numbers", remedy)
             dtypes.add(dtype)
         self.dtype = np.result_type(*dtypes)
@@ -89,11 +97,17 @@ class FrameArray:
         return np.ma.MaskedArray(block.to_numpy(np.float64, na_value=0).astype(self.dtype), missing)
 
 
-def _sliceable(array: Any, argument: str) -> Any:
+def sliceable(array: Any, argument: str) -> Any:
     """Return ``array`` with NumPy's slicing. A sparse matrix without fast slices is copied to compressed rows."""
     if is_frame(array):
         return FrameArray(array, argument)
-    return array.tocsr() if _is_sparse(array) and array.format != "csc" else array
+    if library_of(array) == "tensorstore":  # a slice of a store keeps the indices of the whole
+        return array.translate_to[0]
+    if library_of(array) == "tables" and type(array).__name__ in ("Column", "Table"):
+        return RowSliced(array, 1)
+    if isinstance(array.dtype, np.dtype) and array.dtype.shape:
+        return RowSliced(array, len(array.shape))
+    return array.tocsr() if is_sparse(array) and array.format != "csc" else array
 
 
 def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
@@ -115,14 +129,15 @@ def _filled(block: np.ndarray, argument: str) -> np.ndarray:
 
 def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
-    block = _stored_slice(array, key, argument)
+    with read_errors(argument, key):
+        block = _stored_slice(array, key, argument)
     if marks := missing_marks(array, argument):
         decode_missing(block := block.copy(), block.dtype, marks, argument)
     return block
 
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
-    block = _sliceable(array, argument)[key]
+    block = sliceable(array, argument)[key]
     if library_of(block) == "xarray":
         block = block.data
     if library_of(block) == "dask":  # np.asarray would drop the mask
@@ -137,8 +152,10 @@ def element_type(array: Any, argument: str) -> np.dtype:
 
     Raises ArgumentError if the values are scaled, and the library does not decode them.
     """
-    array = _sliceable(array, argument)
     missing_marks(array, argument)
+    array = sliceable(array, argument)
+    if getattr(array.dtype, "kind", None) == "M":  # times with a zone slice to objects
+        return np.dtype("datetime64[ns]")
     if argument in VECTOR_INPUTS:
         check_zero_fill(array, argument)
     with suppress(TypeError):  # a type of the library's own
@@ -155,7 +172,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
 
 def read_errors(label: str, key: object) -> AbstractContextManager[None]:
     """Raise the errors of a library that reads the slice ``key`` as StorageError."""
-    return as_storage_error(f"{label}: its slice {key} cannot be read", kinds=READ_ERRORS)
+    return as_storage_error(f"{label}: its slice {key} cannot be read", kinds=_SLICE_ERRORS)
 
 
 class SlicedSource(TokenSource):
@@ -175,17 +192,22 @@ class SlicedSource(TokenSource):
         *,
         positions: Mapping[str, np.ndarray] | None = None,
     ) -> None:
-        self._array, self._label, self.array = _sliceable(array, label), label, array
+        self._array, self._label, self.array = sliceable(array, label), label, array
         self._positions = positions or {}
         self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self._positions.values())
         self.layout, self.dtype = layout, dtype
         if not all(isinstance(length, Integral) for length in array.shape):
-            remedy = f"Compute its lengths first: {label}.compute_chunk_sizes()."
+            remedy = "Pass an array that knows the length of each axis."
+            if hasattr(array, "compute_chunk_sizes"):
+                remedy = f"Compute its lengths first: {label}.compute_chunk_sizes()."
             raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy)
-        shape = tuple(map(int, array.shape))
+        shape = tuple(map(int, self._array.shape))
         self.shape = layout.logical_shape(shape)
         self._lock = NETCDF_LOCK if library_of(array) == "netCDF4" else nullcontext()
+        dataset = viewed_dataset(array)
         chunks = chunks_of(self._array)
+        if dataset is not None and dataset.chunks is not None:
+            chunks = (*dataset.chunks, *shape[dataset.ndim :])
         chunk = None if chunks is None else layout.logical_shape(chunks)
         self._grid = ChunkGrid(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
         self.cell = self._grid.cell
@@ -195,6 +217,9 @@ class SlicedSource(TokenSource):
         self.identity = identity or {"shape": list(shape), "dtype": dtype.name}
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
             self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
+        if dataset is not None:
+            self.identity["linked_from"] = [os.path.abspath(dataset.file.filename)]
+            self.is_writable = dataset.file.mode != "r"
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """The slice, and what the library needs to make it: another copy, and a chunk in several stages of decoding."""
@@ -216,13 +241,16 @@ class SlicedSource(TokenSource):
             block = _filled(_stored_slice(self._array, key, self._label), self._label)
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
+        if block.dtype.kind in "cmMOSU" or block.dtype.names:
+            raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype}, expected {self.dtype}.")
         self.bytes_read += block.nbytes
         return self.layout.logical(block)
 
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
         unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
-        owner = _stored_slice(unmasked, (slice(0, 1),) * len(self._array.shape), self._label)
+        with read_errors(self._label, key := (slice(0, 1),) * len(self._array.shape)):
+            owner = _stored_slice(unmasked, key, self._label)
         while isinstance(owner.base, np.ndarray):
             owner = owner.base
         return np.may_share_memory(owner, array)

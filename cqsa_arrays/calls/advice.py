@@ -1,0 +1,149 @@
+"""What to pass instead of a score, mask, bias, shape or ``out`` that is refused."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import os
+from numbers import Number
+from typing import Any
+
+import numpy as np
+
+from ..engine import Inputs
+from ..scoring.expressions.tree import Table
+from ..scoring.masking.base import Mask
+from ..scoring.scores.bias import BiasSum, DistanceBias
+from ..scoring.scores.score import Distance
+from ..storage import TokenSource
+from ..system.errors import ArgumentError
+
+_GAUSSIAN = "Pass cqsa.gaussian(bandwidth)."
+_LAPLACIAN = "Pass cqsa.laplacian(bandwidth)."
+_DISTANCE = "Pass cqsa.laplacian(1), which is minus the distance."
+# By the names of kernels and metrics in scikit-learn and SciPy.
+_NAMED_SCORES = {
+    "gaussian": _GAUSSIAN,
+    "rbf": _GAUSSIAN,
+    "exponential": _LAPLACIAN,
+    "laplacian": _LAPLACIAN,
+    "euclidean": _DISTANCE,
+    "l2": _DISTANCE,
+    "sqeuclidean": "Pass lambda squared_distance: -squared_distance.",
+    "cosine": "Divide q and k by their norms, leave the score out, and pass a scale of 1.",
+    "epanechnikov": "Pass lambda squared_distance: np.log(np.maximum(1 - squared_distance / h**2, 0)).",
+    "tophat": "Pass lambda squared_distance: np.log(squared_distance < h**2).",
+}
+_FACTORIES = ("cqsa_arrays.masks", "cqsa_arrays.biases", "cqsa_arrays.distances")
+_BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
+
+
+def refuse_uncalled(value: object, argument: str) -> None:
+    """Raise ArgumentError for one of this package's functions, such as ``gaussian``, in place of its result."""
+    if inspect.isfunction(value) and value.__module__ in _FACTORIES:
+        name = f"cqsa.{value.__name__}"
+        raise ArgumentError(argument, f"the function {name}", "its result", f"Call it: {name}(...).")
+
+
+def score_advice(score: object) -> str:
+    """Return what to pass for a ``score`` that is neither a distance nor a function."""
+    if isinstance(score, str) and score.lower() in _NAMED_SCORES:
+        return _NAMED_SCORES[score.lower()]
+    if isinstance(score, Mask):
+        return "Pass it as the mask."
+    if isinstance(score, (DistanceBias, BiasSum)):
+        return "Pass it as the bias."
+    if isinstance(score, Number):
+        return "Pass a factor of the dot products as the scale, and a bandwidth to cqsa.gaussian."
+    if hasattr(type(score), "shape"):
+        return "Pass an array of scores as the bias, with a scale of 0."
+    return "Write the logarithm of a kernel as a function of squared_distance, or leave it out for dot products."
+
+
+def refuse_other_mask(mask: object) -> None:
+    """Raise ArgumentError for what is often passed as a mask, and has a better place or form."""
+    refuse_uncalled(mask, "mask")
+    expected = "a mask, such as causal(), a boolean array, or a data set"
+    if isinstance(mask, (DistanceBias, BiasSum)):
+        raise ArgumentError("mask", "a bias", expected, "Pass it as the bias.")
+    if isinstance(mask, Distance):
+        raise ArgumentError("mask", "a score", expected, "Pass it as the score.")
+    if isinstance(mask, (list, tuple)) and any(isinstance(part, Mask) for part in (*mask[:1], *mask[-1:])):
+        raise ArgumentError("mask", "several masks", "one", "Combine them with & or |.")
+    if isinstance(mask, str) and mask == "causal" and not os.path.exists(mask):
+        raise ArgumentError("mask", repr(mask), expected, "Pass cqsa.causal().")
+    if isinstance(mask, (slice, range, set)):
+        keys = "np.arange(Nk)[mask]" if isinstance(mask, slice) else "list(mask)"
+        remedy = f"To see only these keys, pass np.isin(np.arange(Nk), {keys})."
+        raise ArgumentError("mask", f"type {type(mask).__name__}", expected, remedy)
+
+
+def refuse_other_bias(bias: object) -> None:
+    """Raise ArgumentError for what is often passed as a bias, and has a better place or form."""
+    refuse_uncalled(bias, "bias")
+    expected = "numbers to add to the scores"
+    if isinstance(bias, Mask):
+        raise ArgumentError("bias", "a mask", expected, "Pass it as the mask.")
+    if isinstance(bias, Distance):
+        raise ArgumentError("bias", "a score", expected, "Pass it as the score.")
+    if isinstance(bias, Table):
+        raise ArgumentError("bias", "a table", expected, "Pass its array. Tables are for functions.")
+    if inspect.isroutine(bias):
+        remedy = "Write it into the score, such as lambda product, query, key: product - abs(query - key)."
+        raise ArgumentError("bias", "a function", expected, remedy)
+    if isinstance(bias, (list, tuple)) and any(isinstance(part, DistanceBias) for part in (*bias[:1], *bias[-1:])):
+        raise ArgumentError("bias", "several biases", "one", "Add them with +.")
+
+
+def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
+    """Return what to pass for a mask or bias whose shape does not broadcast to the pairs."""
+    batch, _, _, keys = inputs.lengths.values()
+    rows, columns = source.shape[2:]
+    hint = ""
+    if source.shape == (1, 1, batch, keys):
+        hint = f" For a row of each batch entry, pass {argument}[:, None, None, :]."
+    elif argument == "mask" and source.dtype.kind in "iu" and source.shape[:3] == (1, 1, 1):
+        hint = f" To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
+    elif argument == "mask" and rows == keys and columns in (one.shape[3] for one in inputs.named.values()):
+        hint = " A mask hides whole keys, not single coordinates: pass mask.all(axis=-1)."
+    return _BROADCASTS + hint
+
+
+def float_mask_advice(source: TokenSource) -> str:
+    """Return what to pass for a mask of floats."""
+    if isinstance(getattr(source, "array", None), np.ma.MaskedArray):
+        return "To hide the keys that are masked in it, pass ~np.ma.getmaskarray(mask)."
+    return "Numbers that are added to the scores are a bias. If 1 marks the keys that are seen, pass mask == 1."
+
+
+def shape_advice(inputs: Inputs, name: str) -> str:
+    """Return hints at the usual causes of an input ``name`` that does not fit the others, or ""."""
+    q = inputs.q.shape
+    k = inputs.k.shape
+    if k[:2] != (1, 1):
+        return ""
+    if name == "v":
+        return " If its tokens are along its last axis, pass v.T." if inputs.v.shape[3] == k[2] else ""
+    if q[:2] != (1, 1):
+        return f" For a grid of points, pass q.reshape(-1, {q[3]})." if q[3] == k[3] else ""
+    hints = ""
+    if q[2] == k[3]:
+        hints += " If the points of q are its columns, pass q.T."
+    if k[2] == q[3]:
+        hints += " If the points of k are its columns, pass k.T."
+    if q[2] == k[2]:
+        hints += " If all points are columns, as in SciPy's gaussian_kde, pass q.T and k.T."
+    return hints
+
+
+def out_advice(out: Any) -> str:
+    """Return what to pass for an ``out`` that is neither a path nor arrays to fill."""
+    if isinstance(out, list):
+        return "Pass one array, or a tuple of one for each result."
+    if isinstance(out, tuple):
+        return "Pass a NumPy or CuPy array for each result."
+    if isinstance(out, bytes):
+        return "Pass os.fsdecode(out)."
+    if hasattr(type(out), "shape") or isinstance(out, io.IOBase) or hasattr(type(out), "create_group"):
+        return "For a result on disk, pass the path of a new file. Or leave it out, and store the result yourself."
+    return "Leave it out for a new array."

@@ -1,0 +1,83 @@
+"""What to write instead of a step or a parameter that a function of a score or mask cannot have."""
+
+from __future__ import annotations
+
+import traceback
+
+_TOKENS = "query and key are the numbers of two tokens, not their vectors"
+_VECTORS = f"{_TOKENS}. Those enter a score as product, or as squared_distance, whose root is the distance."
+TABLE = (
+    "Make a table of it before: cqsa.table(array), to be indexed by query, key or head. Pass an array with an element"
+    " for each pair as the mask or bias."
+)
+WHOLE_NUMBERS = (
+    "Round the numbers to a unit before. For a condition on real numbers, write"
+    " np.where(condition, product, -np.inf) in a score."
+)
+# Libraries whose functions need numbers, and those whose arrays a function may try to index.
+_NUMERIC_LIBRARIES = ("scipy", "sklearn", "statsmodels", "torch", "jax")
+_ARRAY_LIBRARIES = ("pandas", "xarray", "h5py", "dask")
+
+_SPELLINGS = {
+    "log1p": "np.log(1 + x)",
+    "expm1": "np.exp(x) - 1",
+    "log2": "np.log(x) / np.log(2)",
+    "log10": "np.log(x) / np.log(10)",
+    "exp2": "2**x",
+    "fabs": "abs(x)",
+    "sign": "np.where(x < 0, -1, x > 0)",
+    "ceil": "-np.floor(-x)",
+    "reciprocal": "1 / x",
+    "expit": "1 / (1 + np.exp(-x))",
+    "hypot": "np.sqrt(x**2 + y**2)",
+    "fmax": "np.maximum(x, y)",
+    "fmin": "np.minimum(x, y)",
+    "isin": "(x == 1) | (x == 2)",
+}
+# By what was found.
+_STEPS = {
+    **{f"np.{name}": f"Write it as in {spelling}." for name, spelling in _SPELLINGS.items()},
+    **dict.fromkeys(("np.matmul", "np.dot", "np.sum", "np.norm", "np.einsum", "the attribute .sum"), _VECTORS),
+    "np.divide": "Divide with //, or multiply the other side.",
+    "the attribute .astype": "Leave it out: a comparison counts as 0 or 1.",
+    "the number inf": "Leave that limit out, or pass None to np.clip.",
+    "the number nan": "A score of -np.inf hides a pair.",
+    "a condition of Python, such as if, and, min(...)": (
+        "Write np.where for if, np.minimum and np.maximum for min and max, and (a < b) & (b < c) for a < b < c."
+    ),
+    "a function that needs a number, such as math.exp or float": "Use NumPy's functions, such as np.exp.",
+    "an array, which is not a table": f"Pass one number as array.item(). For a number of each token: {TABLE}",
+}
+
+
+def step_advice(found: str) -> str:
+    """Return a sentence on what to write instead of the step ``found``, or ""."""
+    return _STEPS.get(found, "")
+
+
+def parameter_advice(name: str, argument: str) -> str:
+    """Return what to do about the parameter ``name`` of a function that was passed as ``argument``."""
+    if argument == "score":
+        return f"Rename it, or give it a default value if it is a constant. {_VECTORS}"
+    if name in ("product", "squared_distance"):
+        return f"A mask cannot depend on vectors. Write a score: np.where({name} < limit, score, -np.inf)."
+    return f"Rename it, or give it a default value if it is a constant. {_TOKENS}."
+
+
+def is_indexing(error: BaseException) -> bool:
+    """Whether ``error`` comes from an array or a list that was indexed by a symbol."""
+    is_of_list = isinstance(error, TypeError) and "indices must be integers" in str(error)
+    return isinstance(error, IndexError) or is_of_list or _library_in(error, _ARRAY_LIBRARIES) is not None
+
+
+def numeric_library(error: BaseException) -> str | None:
+    """Return the library, such as "scipy", in one of whose functions ``error`` was raised."""
+    return _library_in(error, _NUMERIC_LIBRARIES)
+
+
+def _library_in(error: BaseException, libraries: tuple[str, ...]) -> str | None:
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        library = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if library in libraries:
+            return library
+    return None

@@ -1,0 +1,34 @@
+"""The lazy views of h5py, and arrays whose slices take only their first axes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+
+def viewed_dataset(array: object) -> Any:
+    """Return the data set of a view of h5py, such as ``dataset.astype("f8")``; None for everything else."""
+    if not type(array).__module__.startswith("h5py."):
+        return None
+    return getattr(array, "_dset", None)  # h5py has no public name for it
+
+
+class RowSliced:
+    """An ``array`` of vectors, with NumPy's shape, type and slices. Its own slices take only the first ``rank`` axes.
+
+    So are the fields of a table in h5py, whose type holds the further axes, and the columns of PyTables.
+    """
+
+    def __init__(self, array: Any, rank: int) -> None:
+        dtype = np.dtype(array.dtype)
+        self._array = array
+        self._rank = rank
+        self.dtype = dtype.base
+        # A column of PyTables names the axes of its vectors twice.
+        self.shape = (*array.shape[:rank], *(dtype.shape or array.shape[rank:]))
+
+    def __getitem__(self, key: tuple[int | slice, ...]) -> np.ndarray:
+        key = (*key, *[slice(None)] * (len(self.shape) - len(key)))
+        rows = self._array[key[0] if self._rank == 1 else key[: self._rank]]
+        return np.asarray(rows)[..., *key[self._rank :]]
