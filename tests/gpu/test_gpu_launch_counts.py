@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.gpu_cases import normal
+from support.ptx.ptx_machine import Machine
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import DeviceSource
@@ -93,3 +94,31 @@ def test_rows_on_the_gpu_are_sliced_only_for_scratch_and_the_call_does_not_wait(
     out = call(*on_gpu, residual=call(*on_gpu))
     assert not [name for name in mock_cuda.calls if name.endswith("Synchronize")]
     np.testing.assert_allclose(out.get(), 2 * call(x, weight, device="cpu"), atol=2e-5)
+
+
+PADDED = {
+    "gradients": lambda q, k, mask: cqsa.attention_backward(q, k, k, q, mask=mask),
+    "column sums": lambda q, k, mask: cqsa.column_sums(q, k, mask=mask),
+    "top_k": lambda q, k, mask: cqsa.top_k(q, k, 4, mask=mask),
+    "linear attention": lambda q, k, mask: cqsa.linear_attention(q, k, k, mask=mask),
+}
+
+
+@pytest.mark.mock_ci(cases="gradients")
+@pytest.mark.parametrize("name", PADDED)
+def test_nan_in_padding_hardly_costs_instructions(monkeypatch, name):
+    """All rows and columns lie in thread blocks and tiles that have some padding."""
+    counts, run = [], Machine.run
+    monkeypatch.setattr(Machine, "run", lambda machine: counts.append(run(machine)))
+
+    def instructions(q, k):
+        counts.clear()
+        PADDED[name](cupy.asarray(q), cupy.asarray(k), cqsa.lengths(20, 20))
+        cupy.cuda.Device().synchronize()
+        return np.array(counts)
+
+    q, k = (normal(64, 64, dtype="f2", seed=seed) for seed in range(2))
+    instructions(q, k)  # with the self-tests
+    finite = instructions(q, k)
+    q[20:] = k[20:] = np.nan
+    assert (instructions(q, k) <= 1.2 * finite).all()

@@ -90,8 +90,8 @@ def test_parts_of_the_keys_are_merged(name, part_keys) -> None:
 def test_a_missing_barrier_is_seen() -> None:
     """The tests above can fail for the order in which warps run."""
     case, text = Case(VARIANTS["few, float32"], 5, 300, FAR), flattened("few_plain.cu")
-    assert text.count("if (__syncthreads_or(!leave(totals, shared)))") == 1
-    broken = text.replace("if (__syncthreads_or(!leave(totals, shared)))", "if (!leave(totals, shared))")
+    assert text.count("leave(totals, shared);\n    __syncthreads();") == 1
+    broken = text.replace("leave(totals, shared);\n    __syncthreads();", "leave(totals, shared);")
     case.launch(case.variant, case.call())
     case.check()
 

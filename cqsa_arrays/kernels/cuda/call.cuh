@@ -120,6 +120,8 @@ __device__ __forceinline__ int64 most(int64 a, int64 b) { return a > b ? a : b; 
 // The keys that a row sees, counted from the first of a tile.
 struct Seen {
     int low, high;
+
+    __device__ __forceinline__ bool has(int key) const { return key >= low && key < high; }
 };
 
 // The tile has `width` keys from the token `first` on, of which `count` exist. The last row stands in for those behind it.
@@ -285,6 +287,12 @@ struct Walk {
     __device__ bool full(const Call& call, const BlockView& view) const {
         int64 first = token(call);
         return first >= view.inner.low && first + TILE <= view.inner.high && count(call) == TILE;
+    }
+    // Go from a full tile to the last one of those that follow it in its piece. Return how many they are together.
+    __device__ int skip_full(const Call& call, const BlockView& view) {
+        const int tiles = max(int(least(view.inner.high - call.pieces[piece].start, end) - offset) / TILE, 1);
+        offset += (tiles - 1) * TILE;
+        return tiles;
     }
 };
 

@@ -31,7 +31,7 @@
 // .f64; rescaling only when a maximum grew much: Zadouri et al., "FlashAttention-4".
 // Defines: ELEMENT (FLOAT64), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES.
 #include "double.cuh"
-#include "simple.cuh"
+#include "irregular.cuh"
 
 constexpr int BLOCKS = WARPS < 8 ? 8 / WARPS : 1;
 constexpr int PARTS = 16 * WARPS > BLOCK_ROWS ? 16 * WARPS / BLOCK_ROWS : 1, COLUMNS = VALUE_DIM / PARTS, ROWS = 2;
@@ -256,14 +256,6 @@ __device__ __forceinline__ void add_values(Rows& rows, const Scores& scores, con
     }
 }
 
-// Whether the value tile holds an infinity or NaN; a barrier.
-__device__ bool irregular(const double* values) {
-    bool found = false;
-    for (int i = threadIdx.x; i < BLOCK_KEYS * VALUE_DIM; i += THREADS)
-        found |= (~__double2hiint(values[i / VALUE_DIM * VALUE_PITCH + i % VALUE_DIM]) & 0x7ff00000) == 0;
-    return __syncthreads_or(found);
-}
-
 // What the spans of a launch have come to so far. What rounding takes from these sums stays in the rows and joins at the
 // next span's end, so that the error does not grow with their number. It lies in local memory, of which the driver keeps
 // some for every thread that can be resident anyway, and is touched once a span: it takes neither registers nor memory of
@@ -332,7 +324,7 @@ __device__ __forceinline__ void join_totals(Rows& rows, const Totals& totals, do
 }
 
 // Merge the rows into the state, or finish them.
-__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block) {
+__device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block, double* block_lse) {
     int group = made_here(threadIdx.x % 32 / 4), quad_lane = made_here(threadIdx.x % 4);
     int first_column = part() * COLUMNS + 2 * group;
 #pragma unroll
@@ -347,7 +339,7 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
             double total = __shfl_sync(~0u, sum, source);
             int64 row = block.row + made_here(first_row()) + 8 * i + 2 * quad_lane + e;
             bool exists = row < call.query_tokens, writer = exists && group == 0 && part() == 0;
-            RowEnd end = end_of_row<double>(call, block, row, base, total, exists, writer);
+            RowEnd end = end_of_row<double>(call, block, row, base, total, exists, writer, block_lse);
             if (!exists) continue;
             end_elements<double, 2 * COLUMN_TILES>(
                 call, block, row, end, [&](int n) { return first_column + n / 2 * 16 + n % 2; },
@@ -376,6 +368,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     Place block = place_of<BLOCK_ROWS>(call);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     Walk<BLOCK_KEYS> walk(call, view);
     if (walk.more(call)) fetch(call, block, walk, shared.keys[0], shared.values[0]);
@@ -403,9 +396,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (!last) fetch(call, block, next, shared.keys[stage ^ 1], shared.values[stage ^ 1]);
         if (threadIdx.x == 0) shared.tiles[stage ^ 1] = next;
         bool full = tile.full(call, view);
-        if (!full && irregular(shared.values[stage])) {
-            copies_arrived();
-            return simple_rows<ELEMENT, double, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
+        if (!full) {
+            clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(shared.values[stage], view, tile.token(call), made_here(threadIdx.x));
+            __syncthreads();
         }
 #pragma unroll 1
         for (int begin = 0; begin < BLOCK_KEYS; begin += STEP_KEYS) {
@@ -425,9 +418,11 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         __syncthreads();
     }
     if (!first) join_totals(rows, totals, c, shared.powers);
-    // Two warps of the same rows read m and l; the first writes them, and comes last.
-    for (int turn = PARTS - 1; turn >= 0; --turn) {
-        if (part() == turn) end_block(rows, call, block);
-        if (turn > 0) __syncthreads();
-    }
+    end_and_restore<double, THREADS>(call, block, view, memory, [&](double* lse) {
+        // Two warps of the same rows read m and l; the first writes them, and comes last.
+        for (int turn = PARTS - 1; turn >= 0; --turn) {
+            if (part() == turn) end_block(rows, call, block, lse);
+            if (turn > 0) __syncthreads();
+        }
+    });
 }

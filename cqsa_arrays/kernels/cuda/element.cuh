@@ -36,6 +36,17 @@ __device__ __forceinline__ REAL load_element(const void* array, int64 index) {
     return static_cast<const double*>(array)[index];
 }
 
+// `load_element` of the type that `kind` names.
+template <typename REAL>
+__device__ __forceinline__ REAL load_element(const void* array, int kind, int64 index) {
+    switch (kind) {
+        case FLOAT16: return load_element<FLOAT16, REAL>(array, index);
+        case BFLOAT16: return load_element<BFLOAT16, REAL>(array, index);
+        case FLOAT32: return load_element<FLOAT32, REAL>(array, index);
+        default: return load_element<FLOAT64, REAL>(array, index);
+    }
+}
+
 // The address of element `index`.
 template <int KIND>
 __device__ __forceinline__ const void* element_at(const void* array, int64 index) {

@@ -20,8 +20,8 @@
 constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / 16, WARP_ROWS = 0;
 
 #include "copy.cuh"
+#include "irregular.cuh"
 #include "product.cuh"
-#include "simple.cuh"
 #include "softmax.cuh"
 
 constexpr int TILE_KEYS = WARPS * BLOCK_KEYS, QUERY_PITCH = HEAD_DIM + (HEAD_DIM % 64 ? 0 : 32);
@@ -66,6 +66,8 @@ struct Keys {
 struct Values {
     uint4 at[BLOCK_KEYS / 16][4][VALUE_WORDS];
 
+    __device__ __forceinline__ static int key_of(int thread, int k, int i) { return 16 * k + i / 2 * 8 + thread % 4 * 2 + i % 2; }
+
     __device__ __forceinline__ void load(const Call& call, const Part& part) {
         const int lane = threadIdx.x % 32;
 #pragma unroll
@@ -74,21 +76,19 @@ struct Values {
             for (int i = 0; i < 4; ++i)
 #pragma unroll
                 for (int word = 0; word < VALUE_WORDS; ++word) {
-                    int key = 16 * k + i / 2 * 8 + lane % 4 * 2 + i % 2, column = 64 * word + 8 * (lane / 4);
+                    int key = key_of(lane, k, i), column = 64 * word + 8 * (lane / 4);
                     at[k][i][word] = word_at(
                         part.values + key * call.value_strides.token + column, key < part.count && column < call.value_dim);
                 }
     }
-    __device__ __forceinline__ bool irregular() const {
-        bool found = false;
+    // Clear infinities and NaN; the first key is the token `first`.
+    __device__ __forceinline__ void clear(const BlockView& view, int64 first) {
+        clear_registers<BLOCK_KEYS>(view, first, [&](auto visit) {
 #pragma unroll
-        for (int k = 0; k < BLOCK_KEYS / 16; ++k)
-            for (int i = 0; i < 4; ++i)
-                for (int word = 0; word < VALUE_WORDS; ++word) {
-                    const uint4& four = at[k][i][word];
-                    found |= irregular_pair(four.x) | irregular_pair(four.y) | irregular_pair(four.z) | irregular_pair(four.w);
-                }
-        return found;
+            for (int k = 0; k < BLOCK_KEYS / 16; ++k)
+                for (int i = 0; i < 4; ++i)
+                    for (int word = 0; word < VALUE_WORDS; ++word) visit(at[k][i][word], key_of(thread_now(), k, i));
+        });
     }
 };
 
@@ -168,6 +168,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     const float c = float(call.scale * LOG2E);
     Walk<TILE_KEYS> walk(call, view);
@@ -178,7 +179,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     copies_arrived();
     __syncthreads();
     int span_keys = 0;
-    bool irregular = false, first = true;
+    bool first = true;
     Totals totals;
     Origins<ROWS> origins;
     Rows rows;
@@ -193,18 +194,21 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         const bool more = walk.more(call);
         if (more) keys.load(call, Part(call, block, walk));
         if (SCORED) score(scores, call, block, token);
-        if (!full) irregular |= values.irregular(), hide(scores, call, block.row, token, count);
+        if (!full) {
+            values.clear(view, token);
+            hide(scores, call, block.row, token, count);
+        }
         soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
         add_values(rows, weights, values);
         if (more) values.load(call, Part(call, block, walk));
         if (more && span_keys >= call.span_keys) close_span(rows, totals, first, false), first = false, span_keys = 0;
     }
-    if (__syncthreads_or(irregular))
-        return simple_rows<ELEMENT, float, BLOCK_ROWS, TILE_KEYS, THREADS>(call, block, view);
     close_span(rows, totals, first, true);
     share_origins(rows, origins, shared, c);
     join_warps(rows, shared);
     auto column = [](int n) { return n / 16 * 64 + (threadIdx.x % 4 * 2 + n % 2) * 8 + n / 2 % 8; };
-    if (threadIdx.x < 32) end_block(rows, origins, call, block, column);
+    end_and_restore<float, THREADS>(call, block, view, memory, [&](double* lse) {
+        if (threadIdx.x < 32) end_block(rows, origins, call, block, lse, column);
+    });
 }

@@ -13,6 +13,7 @@
 // Defines: ELEMENT, ARITHMETIC, HEAD_DIM and VALUE_DIM (both WIDTH, a power of two), BLOCK_ROWS and BLOCK_KEYS (powers of
 // two), WARPS, BLOCKS (a multiprocessor), SHARED_BYTES.
 #include "copy.cuh"
+#include "irregular.cuh"
 #include "plain.cuh"
 
 constexpr int THREADS = 32 * WARPS, TILE_KEYS = WARPS * BLOCK_KEYS, ROWS = BLOCK_ROWS, WIDTH = HEAD_DIM;
@@ -66,6 +67,20 @@ struct Tile {
             int key = s * GROUPS + threadIdx.x % 32 / LANES;
             at[s].load(from + key * strides.token, dim, key < count);
         }
+    }
+    // Clear infinities and NaN; the first key is the token `first`.
+    __device__ __forceinline__ void clear(const BlockView& view, int64 first) {
+        clear_registers<BLOCK_KEYS>(view, first, [&](auto visit) {
+#pragma unroll
+            for (int s = 0; s < STEPS; ++s)
+#pragma unroll
+                for (int word = 0; word < WORDS; ++word) {
+                    uint4 bits;
+                    memcpy(&bits, at[s].at[word], sizeof(bits));
+                    visit(bits, s * GROUPS + threadIdx.x % 32 / LANES);
+                    memcpy(at[s].at[word], &bits, sizeof(bits));
+                }
+        });
     }
 };
 
@@ -194,25 +209,22 @@ __device__ __forceinline__ void add_values(Rows& rows, const REAL (&weights)[OWN
         }
 }
 
-// The warp's sums go to shared memory. Whether all of them are finite.
-__device__ __forceinline__ bool leave(Totals& totals, Shared& shared) {
+// The warp's sums go to shared memory.
+__device__ __forceinline__ void leave(Totals& totals, Shared& shared) {
     const int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
     REAL sum = over_row(totals.sum.value(), [](REAL a, REAL b) { return a + b; });
     if (lane < LANES && lane % ROW_LANES == 0) shared.base[warp][own_row()] = totals.base, shared.sum[warp][own_row()] = sum;
-    bool finite = isfinite(sum);
 #pragma unroll 1
     for (int r = 0; r < ROWS; ++r)
         for (int n = 0; n < WORDS * WORD; ++n) {
             REAL value = totals.acc[r][n].value();
             for (int offset = LANES; offset < 32; offset *= 2) value += __shfl_xor_sync(~0u, value, offset);
-            finite &= isfinite(value);
             if (lane < LANES) shared.acc[warp][r][(n / WORD * LANES + lane) * WORD + n % WORD] = value;
         }
-    return finite;
 }
 
 // Every warp ends its share of the rows, of which all warps have sums.
-__device__ __forceinline__ void end_rows(const Call& call, const Place& block, const Shared& shared, REAL c) {
+__device__ __forceinline__ void end_rows(const Call& call, const Place& block, const Shared& shared, REAL c, double* block_lse) {
     for (int r = threadIdx.x / 32; r < ROWS; r += WARPS) {
         const int64 row = block.row + r;
         REAL top = LOWEST, share[WARPS];
@@ -224,7 +236,7 @@ __device__ __forceinline__ void end_rows(const Call& call, const Place& block, c
         }
         const bool exists = row < call.query_tokens;
         Base base = base_of(call.scale, top, top == LOWEST && sum == 0 ? negative_infinity(0.0) : UNIT * LN2);
-        RowEnd end = end_of_row<REAL>(call, block, row, base, sum, exists, exists && threadIdx.x % 32 == 0);
+        RowEnd end = end_of_row<REAL>(call, block, row, base, sum, exists, exists && threadIdx.x % 32 == 0, block_lse);
         for (int column = threadIdx.x % 32; exists && column < call.value_dim; column += 32) {
             double value = 0;
             for (int warp = 0; warp < WARPS; ++warp) value += double(shared.acc[warp][r][column]) * share[warp];
@@ -237,6 +249,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);
     const int ahead = threadIdx.x / 32 * BLOCK_KEYS;  // the warp's first key in a tile
@@ -271,12 +284,13 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (more) load_keys();
         finish_scores(scores, call, block, token, count, full);
         soften(scores, rows, c);
+        if (!full) values.clear(view, token);
         add_values(rows, scores, values);
         if (more) load_values();
         if (!more || span_keys >= call.span_keys) totals.add(rows, c), rows.clear(), span_keys = 0;
     }
-    // A weight of 0 does not keep an infinity from a row, nor a NaN of a key that it does not see.
-    if (__syncthreads_or(!leave(totals, shared)))
-        return simple_rows<ELEMENT, REAL, BLOCK_ROWS, TILE_KEYS, THREADS>(call, block, view);
-    end_rows(call, block, shared, c);
+    leave(totals, shared);
+    __syncthreads();
+    __shared__ Restoring restoring;
+    end_and_restore<REAL, THREADS>(call, block, view, &restoring, [&](double* lse) { end_rows(call, block, shared, c, lse); });
 }

@@ -7,13 +7,17 @@
 // registers for a span of `span_keys` keys, at fixed places of a piece, and then join the totals in local memory.
 // The values of a tile arrive while its scores are computed, which takes a second barrier.
 //
-// A block whose totals are not finite leaves its rows to `simple_rows`, where hidden keys have no effect and sums cannot overflow.
+// Where not every row sees every key, infinities and NaN in the values are cleared (irregular.cuh), which takes a third.
+// A block whose sums may have overflowed leaves its rows to `simple_rows`, where they cannot.
 // Defines: those of block.cuh. VALUE_DIM is 0 without values; longer values take a launch for each slice, which
 // computes the scores again unless they are kept.
+#include "irregular.cuh"
 #include "plain.cuh"
 #include "tiled/block.cuh"
 
 constexpr REAL MAX_LAG = 0.5;
+// A weighted sum of 2^36 smaller values, more than a launch has, cannot overflow.
+constexpr REAL HUGE_VALUE = sizeof(REAL) == 4 ? 0x1p90 : 0x1p986;
 typedef Sums<VALUE_DIM, VALUE_DIM ? VALUE_DIM : 16, false, false> ValueSums;
 constexpr int COLUMNS = VALUE_DIM ? ValueSums::COLUMNS : 0;
 constexpr bool MAY_KEEP = CHUNKED && VALUE_DIM == 256;  // shorter vectors are multiplied about as fast as scores are loaded
@@ -118,11 +122,41 @@ __device__ __forceinline__ bool irregular(const Totals& totals) {
     return __syncthreads_or(zero != 0);
 }
 
+// Whether a finite value in view reaches HUGE_VALUE; a barrier.
+__device__ __noinline__ bool has_huge_value(const Call& call, Place block, const BlockView& view) {
+    auto is_huge = [](REAL value) { return fabs(value) >= HUGE_VALUE && isfinite(value); };
+    bool huge = false;
+    for (int number = 0; number < call.piece_count; ++number) {
+        const Piece& piece = call.pieces[number];
+        const int64 end = least(view.outer.high - piece.start, piece.tokens);
+        for (int64 key = most(view.outer.low - piece.start, 0) + threadIdx.x; key < end; key += THREADS)
+            huge |= any_value<REAL>(call, piece, block, key, is_huge);
+    }
+    return __syncthreads_or(huge);
+}
+
+// Merge the rows into the state, or finish them.
+__device__ __forceinline__ void end_rows(const Block& block, Totals& totals, double* block_lse) {
+    const Call& call = block.call;
+#pragma unroll 1
+    for (int i = 0; i < ROWS; ++i) {
+        const double sum = row_sum(double(totals.acc[i][COLUMNS]));
+        const Base base = {sum > 0 ? totals.base[i] : negative_infinity(0.0), 0};
+        const bool writer = block.has(i) && !first_key();
+        const RowEnd end = end_of_row<REAL>(call, block.place, block.row(i), base, sum, block.has(i), writer, block_lse);
+        if (block.has(i))
+            end_elements<REAL, COLUMNS>(
+                call, block.place, block.row(i), end, [](int c) { return ValueSums::coordinate(c); },
+                [&](int c) -> REAL& { return totals.acc[i][c]; });
+    }
+}
+
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) unsigned char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     Arrays none = {};
     none.heads_per_key = 1;  // the host has made each key head a batch entry
+    reset_cleared_keys();
     const Block block(call, none);
     const Factors<false> keys(block, shared.keys[0]);
     Totals totals;
@@ -141,20 +175,17 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             span.weigh(x);
 #if VALUE_DIM
             if (!CHUNKED || loads) copies_issued(), copies_arrived(), __syncthreads();
+            if (!tile.full(call, block.view)) {
+                clear_tile<BLOCK_KEYS, VALUE_DIM, PITCH<VALUE_DIM>, THREADS>(shared.values, block.view, tile.token(call), thread_now());
+                __syncthreads();
+            }
             span.values.add(x, nullptr, shared.values, false, shared.exchange, call, 0);
 #endif
             const uint32 span_keys = call.span_keys;
             if (next.piece != tile.piece || next.offset / span_keys != tile.offset / span_keys) span.close(totals);
         });
-    if (irregular(totals)) return simple_rows<ELEMENT, REAL, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block.place, block.view);
-#pragma unroll 1
-    for (int i = 0; i < ROWS; ++i) {
-        const double sum = row_sum(double(totals.acc[i][COLUMNS]));
-        const Base base = {sum > 0 ? totals.base[i] : negative_infinity(0.0), 0};
-        const RowEnd end = end_of_row<REAL>(call, block.place, block.row(i), base, sum, block.has(i), block.has(i) && !first_key());
-        if (block.has(i))
-            end_elements<REAL, COLUMNS>(
-                call, block.place, block.row(i), end, [](int c) { return ValueSums::coordinate(c); },
-                [&](int c) -> REAL& { return totals.acc[i][c]; });
-    }
+    if constexpr (ELEMENT != FLOAT16 && VALUE_DIM > 0)
+        if (irregular(totals) && has_huge_value(call, block.place, block.view))
+            return simple_rows<ELEMENT, REAL, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block.place, block.view);
+    end_and_restore<REAL, THREADS>(call, block.place, block.view, memory, [&](double* lse) { end_rows(block, totals, lse); });
 }

@@ -103,9 +103,9 @@ __device__ __forceinline__ void begin_stretch(
     __syncthreads();
 }
 
-// All tiles of a stretch, of which the first is here. False: a value that is not finite was met where a row may not see it.
-__device__ __forceinline__ bool attend_stretch(
-    const Call& call, const Course& course, const Stretch& stretch, Shared& shared, Streams& streams,
+// All tiles of a stretch, of which the first is here.
+__device__ __forceinline__ void attend_stretch(
+    const Call& call, const BlockView& view, const Course& course, const Stretch& stretch, Shared& shared, Streams& streams,
     const Operands& operands, Rows& rows, Totals& totals, Origins<ROWS>& origins, float c, int group) {
     int after = stretch.tiles - 1;
     if (GROUPS == 2 && group == 1) leave(group);
@@ -119,10 +119,9 @@ __device__ __forceinline__ bool attend_stretch(
     while (true) {
         if (SCORED) score(scores, call, course.block, token_of(call, course.stretch, after));
         if (__builtin_expect(after < course.stretch.low || after >= course.stretch.high, 0)) {
-            if (irregular(shared.values[0] + value_here / 2)) {
-                if (group == 0) enter(group);  // leaves no copy in flight, and no turn untaken
-                return false;
-            }
+            clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
+                shared.values[0] + value_here / 2, view, token_of(call, course.stretch, after), thread_now());
+            __syncthreads();
             hide(scores, call, course.block.row, token_of(call, course.stretch, after), course.stretch.count);
         }
         soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
@@ -145,7 +144,6 @@ __device__ __forceinline__ bool attend_stretch(
     add_values(rows, weights, operands, value_here, [](int) {});
     if (group == 0) leave(group);
     __syncthreads();
-    return true;
 }
 
 // Queries to shared memory; where the lane reads its fragments.
@@ -175,6 +173,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     Course& course = *reinterpret_cast<Course*>(course_memory);
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     if (threadIdx.x == 0) {
         course.block = block, course.walk = Walk<BLOCK_KEYS>(call, view);
@@ -196,10 +195,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             __syncthreads();
             if (threadIdx.x == 0) course = now;
             begin_stretch(call, now.block, stretch, shared, streams);
-            if (!attend_stretch(call, course, stretch, shared, streams, operands, rows, totals, origins, c, group))
-                return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, course.block, view);
+            attend_stretch(call, view, course, stretch, shared, streams, operands, rows, totals, origins, c, group);
         } while (!course.over);
         close_span(rows, totals, first, course.last);
     }
-    end_block(rows, origins, call, course.block);
+    end_and_restore<float, THREADS>(
+        call, course.block, view, memory, [&](double* lse) { end_block(rows, origins, call, course.block, lse); });
 }

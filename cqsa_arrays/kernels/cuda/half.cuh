@@ -5,8 +5,8 @@
 constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / (16 * WARPS), WARP_ROWS = 16 * ROW_TILES;
 
 #include "copy.cuh"
+#include "irregular.cuh"
 #include "product.cuh"
-#include "simple.cuh"
 #include "softmax.cuh"
 
 constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 8;
@@ -136,14 +136,3 @@ struct Course {
         return stretch;
     }
 };
-
-// Whether the value tile holds an infinity or NaN; a barrier.
-__device__ bool irregular(const uint16* values) {
-    bool found = false;
-#pragma unroll 1
-    for (int i = thread_now(); i < BLOCK_KEYS * VALUE_DIM / 2; i += THREADS) {
-        int row = i / (VALUE_DIM / 2), pair = i % (VALUE_DIM / 2);
-        found |= irregular_pair(reinterpret_cast<const uint32*>(values + row * VALUE_PITCH)[pair]);
-    }
-    return __syncthreads_or(found);
-}

@@ -2,7 +2,8 @@
 //
 // A block has GROUPS groups of four warps that compute, each with 64 rows for good. One thread of a further group has
 // tiles of BLOCK_KEYS keys and their values copied into a ring of STAGES places. Barriers in shared memory say which
-// places are full and empty.
+// places are full and empty. Where not every row sees every key, the other three warps of that group clear infinities and
+// NaN in the values before their place counts as full (irregular.cuh).
 //
 //   copying       K0 K1 V0 K2 V1 ...                       as places become empty
 //   3, 4 groups   S0 | softmax 0 | V0 | S1 | ...           other groups multiply during the softmax of one
@@ -70,7 +71,11 @@ __device__ __forceinline__ void weigh(
         const Piece& piece = call.pieces[of_tile(shared.tiles[at.stage].piece)];
         const int offset = of_tile(shared.tiles[at.stage].offset);
         const int64 first = piece.start + offset;
-        if (SCORED) score(scores, call, shared.block, first);
+        if (SCORED) {
+            __syncwarp();  // the assembler would gather more loads of a mask than the registers hold
+            score(scores, call, shared.block, first);
+            __syncwarp();
+        }
         if (flags & PARTIAL) hide(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
     }
     leave(shared.key_empty, at);
@@ -140,15 +145,6 @@ __device__ __forceinline__ bool attend_overlapped(Softmax& softmax, const Call& 
     return flags & LAST;
 }
 
-// Whether some accumulator of the warp is not finite.
-__device__ __forceinline__ bool is_irregular(const Rows& rows) {
-    float zero[2] = {};  // x * 0 is NaN for those
-#pragma unroll
-    for (int n = 0; n < VALUE_TILES; ++n)
-        for (int e = 0; e < 2; ++e) zero[e] = fmaf(rows.acc.at[0][n][e], 0.0f, zero[e]);  // a column is so in all rows, or in none
-    return __any_sync(~0u, zero[0] + zero[1] != 0);
-}
-
 // The rows of the computing groups, span by span.
 __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& view, Shared& shared) {
     const int group = __shfl_sync(~0u, threadIdx.x / 128, 0);
@@ -163,14 +159,9 @@ __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& v
                           : attend_overlapped(softmax, call, shared, ring, group);
         close_span(rows, totals, first, last);
     }
-    // A weight of 0 does not keep an infinite value from a row.
-    if (call.value_dim && is_irregular(rows) && hides_irregular(call, view, shared.block)) {
-        const int64 first = shared.block.row + threadIdx.x / 32 * WARP_ROWS;
-        for (int64 row = first; row < least(first + WARP_ROWS, call.query_tokens); ++row)
-            simple_row<ELEMENT, float, BLOCK_KEYS>(call, shared.block, view, row);
-        return;
-    }
-    end_block(rows, origins, call, shared.block);
+    // Each thread has waited for all values, and so for their clearing.
+    end_and_restore<float, COMPUTING>(
+        call, shared.block, view, shared.queries, [&](double* lse) { end_block(rows, origins, call, shared.block, lse); });
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1)
@@ -179,17 +170,20 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1)
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
     if (threadIdx.x == COMPUTING && call.piece_count) begin_block(call, maps, block, shared);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     const bool computing = threadIdx.x < COMPUTING;
     if (computing && call.piece_count) barrier_wait(shared_address(&shared.query_full), 0);
     if (!Walk<BLOCK_KEYS>(call, view).more(call)) {
         if (!computing) return;
         Rows rows;
-        return end_block(rows, Origins<ROWS>(), call, block);
+        return end_block(rows, Origins<ROWS>(), call, block, nullptr);
     }
     if (!computing) {
         asm volatile("setmaxnreg.dec.sync.aligned.u32 %0;" ::"n"(COPYING_REGISTERS));
-        if (threadIdx.x == COMPUTING) copy_tiles(call, maps, view, shared);
+        // The shuffle tells the assembler that warps stay together. Otherwise it spills in the loop of the other groups.
+        if (__shfl_sync(~0u, threadIdx.x, 0) >= FIRST_CLEARING) clear_tiles(call, view, shared);
+        else if (threadIdx.x == COMPUTING) copy_tiles(call, maps, view, shared);
         return;
     }
     asm volatile("setmaxnreg.inc.sync.aligned.u32 %0;" ::"n"(COMPUTING_REGISTERS));

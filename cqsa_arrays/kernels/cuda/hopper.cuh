@@ -1,9 +1,10 @@
-// Shared memory of the kernel for compute capability 9.0, and the thread that fills it. Defines as in hopper.cu.
+// Shared memory of the kernel for compute capability 9.0, and the threads that fill it. Defines as in hopper.cu.
 #pragma once
 constexpr int THREADS = 32 * WARPS, GROUPS = WARPS / 4 - 1, COMPUTING = 128 * GROUPS;
 constexpr int ROW_TILES = 1, WARP_ROWS = 16;
 
-#include "simple.cuh"
+#define NO_CALLS  // after setmaxnreg
+#include "irregular.cuh"
 #include "softmax.cuh"
 #include "tensor_map.cuh"
 
@@ -26,6 +27,11 @@ struct Shared {
     unsigned long long query_full, key_full[STAGES], key_empty[STAGES], value_full[STAGES], value_empty[STAGES];  // barriers
 };
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
+
+// The values of a PARTIAL tile complete this barrier instead of `value_full`, because they must be cleared first.
+__shared__ unsigned long long value_arrived[STAGES];
+// The threads that clear them: all warps of the last group but the one that copies.
+constexpr int FIRST_CLEARING = COMPUTING + 32, CLEARING = THREADS - FIRST_CLEARING;
 
 // Stage by stage, round and round.
 struct Ring {
@@ -50,6 +56,7 @@ __device__ __forceinline__ void begin_block(const Call& call, const TensorMaps& 
     barrier_init(shared_address(&shared.query_full), 1);
     for (uint32 s = 0; s < STAGES; ++s) {
         barrier_init(barrier_of(shared.key_full, {s, 0}), 1), barrier_init(barrier_of(shared.value_full, {s, 0}), 1);
+        barrier_init(barrier_of(value_arrived, {s, 0}), 1);
         barrier_init(barrier_of(shared.key_empty, {s, 0}), 4 * GROUPS);
         barrier_init(barrier_of(shared.value_empty, {s, 0}), 4 * GROUPS);
     }
@@ -75,7 +82,7 @@ __device__ __forceinline__ void copy_values(const Call& call, const TensorMaps& 
     if (!call.value_dim) return barrier_arrive(barrier_of(shared.value_full, at));
     copy_tile(
         shared.values[at.stage], maps.values, piece.values, call.value_strides, shared.block, int(piece.tokens), tile.offset,
-        barrier_of(shared.value_full, at));
+        tile.flags & PARTIAL ? barrier_of(value_arrived, at) : barrier_of(shared.value_full, at));
 }
 
 // All tiles that the block sees, in the order of their use. For one thread.
@@ -94,19 +101,28 @@ __device__ __forceinline__ void copy_tiles(const Call& call, const TensorMaps& m
     copy_values(call, maps, shared, values);
 }
 
-// Whether an infinity or NaN is among the values of a tile that some row of the block does not see. For a warp.
-__device__ __forceinline__ bool hides_irregular(const Call& call, const BlockView& view, const Place& block) {
-    bool found = false;
+// Pass the values of each PARTIAL tile on to the computing groups, without infinities and NaN. For the CLEARING threads.
+//
+// `value_arrived` cannot run a phase ahead of a thread: the next copy to a stage waits until the groups have left it,
+// and they enter it only after all these threads have.
+__device__ __forceinline__ void clear_tiles(const Call& call, const BlockView& view, Shared& shared) {
+    if (!call.value_dim) return;
+    uint32 stage = 0, parities = 0;  // a bit for each stage
+#pragma unroll 1
     for (Walk<BLOCK_KEYS> walk(call, view); walk.more(call); walk.step(call, view)) {
-        if (walk.full(call, view)) continue;
-        auto values = static_cast<const uint16*>(call.pieces[walk.piece].values);
+        if (walk.full(call, view)) {
+            stage = (stage + walk.skip_full(call, view)) % STAGES;
+            continue;
+        }
+        await(value_arrived, {stage, parities >> stage & 1});
+        parities ^= 1 << stage;
 #pragma unroll 1
-        for (int key = threadIdx.x % 32; key < walk.count(call); key += 32)
-#pragma unroll 1
-            for (int column = 0; column < call.value_dim; column += 8) {
-                uint4 pairs = word_at(values + element_of(call.value_strides, block, walk.offset + key) + column, true);
-                found |= irregular_pair(pairs.x) || irregular_pair(pairs.y) || irregular_pair(pairs.z) || irregular_pair(pairs.w);
-            }
+        for (auto& atom : shared.values[stage])
+            clear_tile<BLOCK_KEYS, ATOM, ATOM, CLEARING, 2>(atom[0], view, walk.token(call), threadIdx.x - FIRST_CLEARING);
+        show_to_async();
+        __syncwarp();
+        asm volatile("bar.sync 1, %0;" ::"n"(CLEARING) : "memory");
+        if (threadIdx.x == FIRST_CLEARING) barrier_arrive(barrier_of(shared.value_full, {stage, 0}));
+        stage = (stage + 1) % STAGES;
     }
-    return __any_sync(~0u, found);
 }

@@ -118,16 +118,16 @@ __device__ __forceinline__ void exponentiate(Scores& scores, Rows& rows, float c
 }
 
 // Merge the rows into the state, or finish them. Their sums are those of all four lanes, of weights as `exponentiate` makes
-// them. Accumulator n is of the value column `column(n)`; see `end_elements` for PAIRED.
+// them. Accumulator n is of the value column `column(n)`; see `end_elements` for PAIRED, and `end_of_row` for `block_lse`.
 template <int BITS = 0, bool PAIRED = false, typename Column>
 __device__ __forceinline__ void end_block(
-    Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, Column column) {
+    Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, double* block_lse, Column column) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block.row + row_of(threadIdx.x, i);
         bool exists = row < call.query_tokens;
         Base base = natural_base(call, origins.at[i], rows.base[i], BITS);
-        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && threadIdx.x % 4 == 0);
+        RowEnd end = end_of_row<float>(call, block, row, base, rows.sum[i], exists, exists && threadIdx.x % 4 == 0, block_lse);
         if (!exists) continue;
         end_elements<float, 2 * VALUE_TILES, PAIRED>(call, block, row, end, column, [&](int n) -> float& { return rows.acc(i, n); });
     }
@@ -135,6 +135,7 @@ __device__ __forceinline__ void end_block(
 
 // The same, where the columns are in the order of the products.
 template <int BITS = 0>
-__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block) {
-    end_block<BITS, true>(rows, origins, call, block, [](int n) { return n / 2 * 8 + int(threadIdx.x % 4) * 2 + n % 2; });
+__device__ __forceinline__ void end_block(Rows& rows, const Origins<ROWS>& origins, const Call& call, const Place& block, double* block_lse) {
+    auto column = [](int n) { return n / 2 * 8 + int(threadIdx.x % 4) * 2 + n % 2; };
+    end_block<BITS, true>(rows, origins, call, block, block_lse, column);
 }

@@ -1,7 +1,6 @@
 // The plain version: one warp a row, 32 keys at a time, a fused multiply-add for every term, nothing clever.
 //
-// The kernels hand it the rows of a block whose keys or values hold infinities or NaN where these must not reach every row:
-// here a key that a row does not see is never multiplied.
+// Some kernels hand it the rows of a block whose numbers are finite, but too large for their own arithmetic.
 #pragma once
 #include "score.cuh"
 #include "state.cuh"
@@ -12,7 +11,7 @@ constexpr int SIMPLE_COLUMNS = 256;
 constexpr double SIMPLE_UNIT = 0x1p-36;
 
 template <int KIND, typename REAL>
-__device__ REAL simple_score(const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
+__device__ __forceinline__ REAL simple_score(const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
     int64 q = element_of(call.query_strides, place, row), k = element_of(call.key_strides, place, key);
     REAL sum = 0;
     // In parts of 256: a longer running sum loses digits.
@@ -25,6 +24,19 @@ __device__ REAL simple_score(const Call& call, const Piece& piece, const Place& 
         sum += part;
     }
     return sum;
+}
+
+// The score of a row and a piece's `key`, after mask and hook; -inf if the row does not see the key.
+template <int KIND, typename REAL>
+__device__ __forceinline__ REAL visible_score(const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
+    const Interval seen = visible_keys(call, row);
+    const int64 token = piece.start + key;
+    if (token < seen.low || token >= seen.high) return negative_infinity(REAL(0));
+    REAL score = multiply_by(simple_score<KIND, REAL>(call, piece, place, row, key), REAL(call.scale));
+    score_pairs<REAL, 1, 1>(
+        call, place, token, 1, REAL(1), [&](int) { return row - place.row; }, [](int) { return 0; },
+        [to = &score](int, int) -> REAL& { return *to; });
+    return score;
 }
 
 // A sum of many terms in two numbers (Knuth's two-sum), so that its error does not grow with their number.
@@ -55,17 +67,8 @@ __device__ void simple_keys(
     SimpleRow<REAL>& state) {
     const REAL nothing = negative_infinity(REAL(0));
     int lane = threadIdx.x % 32;
-    Interval seen = visible_keys(call, row);
-    int64 token = piece.start + first + lane;
-    bool visible = lane < count && token >= seen.low && token < seen.high;
-    REAL score = nothing;
-    if (visible) {
-        score = multiply_by(simple_score<KIND, REAL>(call, piece, place, row, first + lane), REAL(call.scale));
-        score_pairs<REAL, 1, 1>(
-            call, place, token, 1, REAL(1), [&](int) { return row - place.row; }, [](int) { return 0; },
-            [to = &score](int, int) -> REAL& { return *to; });
-        visible = score != nothing;
-    }
+    const REAL score = lane < count ? visible_score<KIND, REAL>(call, piece, place, row, first + lane) : nothing;
+    const bool visible = score != nothing;
     REAL best = score;
     for (int offset = 16; offset; offset >>= 1) {
         REAL other = __shfl_xor_sync(~0u, best, offset);

@@ -29,12 +29,6 @@ struct Weights {
     uint32 at[BLOCK_KEYS / 16][ROW_TILES][4];
 };
 
-// Whether a word of two 16-bit elements holds an infinity or NaN.
-__device__ __forceinline__ bool irregular_pair(uint32 pair) {
-    constexpr uint32 EXPONENT = ELEMENT == FLOAT16 ? 0x7c00 : 0x7f80;
-    return (pair & EXPONENT) == EXPONENT || (pair >> 16 & EXPONENT) == EXPONENT;
-}
-
 // Whether a largest weight of 2^x wants another base.
 __device__ __forceinline__ bool outside(float x) { return x > MOST || (FALLS && x < LEAST); }
 

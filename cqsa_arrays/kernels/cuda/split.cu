@@ -30,8 +30,9 @@
 // are there. A thread splits the very words that it has copied, and then asks for those of the next tile, which fly
 // meanwhile. Vectors that are not aligned are copied by other threads: one barrier more.
 //
-// Infinities and NaN have no parts. A block that meets one, or a magnitude from 2^63 on, leaves its keys to `simple_rows`. So what is multiplied here is finite, and an unseen key of weight 0 adds nothing.
-// So does a block in which an outlier takes the digits of other queries or keys (`loses_vectors`).
+// Scales follow the finite numbers. Infinities and NaN in queries and keys spoil only their own scores (`split_infinities`),
+// and those in the values are cleared (irregular.cuh). A block that meets a finite magnitude from 2^63 on leaves its keys to
+// `simple_rows`. So does a block in which an outlier takes the digits of other queries or keys (`loses_vectors`).
 //
 // Sources: Ootomo and Yokota, "Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical
 // peak performance", arXiv 2203.03341; Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA,
@@ -191,6 +192,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     __shared__ Largest largest[WARPS];
     Place block = place_of<BLOCK_ROWS>(call);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     Walk<BLOCK_KEYS> walk(call, view);
     if (walk.more(call)) fetch(shared, call, block, walk);
@@ -219,6 +221,13 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         if (!call.aligned) __syncthreads();  // other threads have copied it
         uint32 key = largest_of<BLOCK_KEYS * HEAD_DIM>(shared.raw_keys);
         Largest found = largest_of_block(largest, key, largest_of<BLOCK_KEYS * VALUE_DIM>(shared.raw_values));
+        const bool irregular = max(found.a, found.b) >= INFINITE;
+        if (__builtin_expect(irregular, 0)) {
+            clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_DIM, THREADS>(shared.raw_values, view, token, thread_now());
+            __syncthreads();  // all threads have read `largest`
+            key = largest_finite_of<BLOCK_KEYS * HEAD_DIM>(shared.raw_keys);
+            found = largest_of_block(largest, key, largest_finite_of<BLOCK_KEYS * VALUE_DIM>(shared.raw_values));
+        }
         int key_scale = scale_of(found.a, 126 - query_scale), value_scale = scale_of(found.b, 126);
         bool unfit = max(found.a, found.b) >= TOO_LARGE || query_scale == NO_SCALE;
         const float step = c * power_of_two(-query_scale - key_scale);
@@ -226,6 +235,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             unfit = loses_vectors(call, block, shared, query_scale, key_scale, queries_checked) || step > MAX_FLOAT;
         if (unfit) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         split_rows<BLOCK_KEYS * HEAD_DIM, HEAD_DIM>(shared.keys, shared.raw_keys, power_of_two(key_scale));
+        if (__builtin_expect(irregular, 0)) split_infinities<BLOCK_KEYS, 4>(shared.keys);
         const bool again = __syncthreads_or(
             split_rows<BLOCK_KEYS * VALUE_DIM, VALUE_DIM, true>(shared.values, shared.raw_values, power_of_two(value_scale)));
         if (__builtin_expect(again, 0)) {
@@ -247,5 +257,6 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         if (!last && span_keys >= call.span_keys) close_span(rows, totals, first), first = false, span_keys = 0;
     }
     close_last_span(rows, totals, first);
-    end_block<SPAN_BITS>(rows, origins, call, block);
+    end_and_restore<float, THREADS>(
+        call, block, view, memory, [&](double* lse) { end_block<SPAN_BITS>(rows, origins, call, block, lse); });
 }

@@ -3,8 +3,8 @@
 constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / (16 * WARPS), WARP_ROWS = 16 * ROW_TILES;
 
 #include "copy.cuh"
+#include "irregular.cuh"
 #include "product.cuh"
-#include "simple.cuh"
 #define BOUNDED_VALUES  // a tile with others is left to `simple_rows`
 #include "totals.cuh"
 
@@ -16,6 +16,7 @@ constexpr int SHADE = 28, LIFT = 40, LIFTS = 2;
 // Values scaled by more than this have sums that are scaled back before those of the weights are.
 constexpr int EARLY_SCALE = 20;
 constexpr uint32 TOO_LARGE = (127 + 63) << 23;  // 2^63 as bits
+constexpr uint32 INFINITE = 255 << 23;
 
 // The two parts of N numbers.
 template <int N>
@@ -71,6 +72,17 @@ __device__ __forceinline__ uint32 largest_of(const float* raw) {
     return largest;
 }
 
+// The same of the finite numbers alone.
+template <int COUNT>
+__device__ __forceinline__ uint32 largest_finite_of(const float* raw) {
+    uint32 largest = 0;
+#pragma unroll 1
+    for (int i = 0; i < COUNT; i += 4 * THREADS)
+        for (int e = 0; e < 4; ++e)
+            if (const float x = raw[i + 4 * thread_now() + e]; isfinite(x)) largest = larger_of(largest, x);
+    return largest;
+}
+
 // Scaled numbers below this keep fewer than 20 bits in their parts.
 constexpr float FAINT = 0x1p-5f;
 
@@ -108,6 +120,23 @@ __device__ __forceinline__ bool split_rows(PARTS& parts, const float* raw, float
     return deferred;
 }
 
+// Give infinite queries or keys the parts 1 and infinity, with their sign. Low parts are multiplied only by high ones, which
+// have the signs of their numbers, so a product is the infinity or NaN that it should be. A thread takes what it has split
+// itself, in runs of RUN numbers.
+template <int VECTORS, int RUN, typename PARTS>
+__device__ __forceinline__ void split_infinities(PARTS& parts) {
+    constexpr uint16 SIGN = 0x8000, HALF_INFINITY = 0x7c00, HALF_ONE = 0x3c00;
+#pragma unroll 1
+    for (int first = RUN * thread_now(); first < VECTORS * HEAD_DIM; first += RUN * THREADS)
+        for (int n = 0; n < RUN; ++n) {
+            const int at = first / HEAD_DIM * KEY_PITCH + first % HEAD_DIM + n;
+            const uint16 high = parts.high[at];
+            if ((high & ~SIGN) != HALF_INFINITY) continue;
+            parts.high[at] = (high & SIGN) | HALF_ONE;
+            parts.low[at] = high;
+        }
+}
+
 // The largest of all threads' numbers, two at once; a barrier, after which `shared` may be written once one more has passed.
 struct Largest {
     uint32 a, b;
@@ -121,16 +150,26 @@ __device__ __forceinline__ Largest largest_of_block(Largest (&shared)[WARPS], ui
     return {a, b};
 }
 
-// The block's queries, split, and the exponent of what they are scaled by; NO_SCALE where they have no parts. Two barriers.
+// The block's queries, split, and the exponent of what they are scaled by; NO_SCALE where they are too large. Barriers.
 constexpr int NO_SCALE = 1 << 20;
 __device__ __noinline__ int split_queries(const Call& call, const Place& block, Shared& shared, Largest (&largest)[WARPS]) {
     const float* query = static_cast<const float*>(call.queries) + element_of(call.query_strides, block, block.row);
     int count = int(least(call.query_tokens - block.row, BLOCK_ROWS));
-    uint32 seen = 0;
-    for (int i = threadIdx.x; i < count * HEAD_DIM; i += THREADS)
-        if (i % HEAD_DIM < call.head_dim)
-            seen = larger_of(seen, query[i / HEAD_DIM * call.query_strides.token + i % HEAD_DIM]);
-    seen = largest_of_block(largest, seen, 0).a;
+    auto largest_query = [&](bool finite_only) {
+        uint32 seen = 0;
+        for (int i = threadIdx.x; i < count * HEAD_DIM; i += THREADS)
+            if (i % HEAD_DIM < call.head_dim) {
+                const float x = query[i / HEAD_DIM * call.query_strides.token + i % HEAD_DIM];
+                if (!finite_only || isfinite(x)) seen = larger_of(seen, x);
+            }
+        return largest_of_block(largest, seen, 0).a;
+    };
+    uint32 seen = largest_query(false);
+    const bool irregular = seen >= INFINITE;
+    if (irregular) {
+        __syncthreads();  // all threads have read `largest`
+        seen = largest_query(true);
+    }
     int scale = scale_of(seen, 112);
     for (int i = threadIdx.x; i < BLOCK_ROWS * HEAD_DIM; i += THREADS) {
         int row = i / HEAD_DIM, column = i % HEAD_DIM;
@@ -141,6 +180,7 @@ __device__ __noinline__ int split_queries(const Call& call, const Place& block, 
         shared.queries.high[row * KEY_PITCH + column] = uint16(high);
         shared.queries.low[row * KEY_PITCH + column] = uint16(low);
     }
+    if (irregular) split_infinities<BLOCK_ROWS, 1>(shared.queries);
     __syncthreads();
     return seen >= TOO_LARGE ? NO_SCALE : scale;
 }

@@ -27,9 +27,9 @@
 // One barrier a tile: it says that tile i + 1 has arrived and that everybody is done with tile i, whose place tile i + 2
 // takes while tile i + 1 is computed.
 //
-// Infinities and NaN: of an element that is not finite, or rounds to infinity, the low part is NaN. So each one of a query
-// or key makes its weights NaN, each one of a value its sums, in rows that do not see it as well, as 0 * NaN is NaN. A span
-// that leaves anything but finite numbers in a row of the block has all of its keys computed again by `simple_rows`.
+// Of an element that is not finite, or rounds to infinity, the low part is NaN. A warp whose products of a tile show one in
+// a query or key multiplies them again, with parts that keep infinities. Infinities and NaN in the values are cleared
+// (irregular.cuh). A block that meets a finite value which rounds to infinity leaves its keys to `simple_rows`.
 //
 // Sources: Ootomo and Yokota, "Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical
 // peak performance", arXiv 2203.03341; Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA,
@@ -38,7 +38,7 @@
 constexpr int THREADS = 32 * WARPS, ROW_TILES = 1, WARP_ROWS = 16;
 
 #include "copy.cuh"
-#include "simple.cuh"
+#include "irregular.cuh"
 #include "totals.cuh"
 
 constexpr int KEY_PITCH = HEAD_DIM + 16, VALUE_PITCH = VALUE_DIM + 4;
@@ -63,7 +63,11 @@ struct Split {
     uint32 high, low;
 
     __device__ __forceinline__ Split() {}
-    __device__ __forceinline__ explicit Split(float x) : high(__float_as_uint(x) + 0x1000 & 0xffffe000) {
+    // If `careful`, high stays finite, so an infinity is in the low part. That is multiplied only by high parts, which have
+    // the signs of their numbers. So a product is the infinity or NaN that it should be.
+    __device__ __forceinline__ Split(float x, bool careful) {
+        constexpr float LARGEST = 0x1.ffcp127f;
+        high = __float_as_uint(careful ? fmaxf(-LARGEST, fminf(x, LARGEST)) : x) + 0x1000 & 0xffffe000;
         low = __float_as_uint(x - __uint_as_float(high));
     }
 };
@@ -77,13 +81,13 @@ struct Right {
 };
 
 // Two steps of rows g and g + 8, whose elements of indices t and t + 4 are x, y in step 0 and z, w in step 1.
-__device__ __forceinline__ void split_left(Left (&to)[2], float4 row, float4 row_8) {
-    to[0] = {Split(row.x), Split(row_8.x), Split(row.y), Split(row_8.y)};
-    to[1] = {Split(row.z), Split(row_8.z), Split(row.w), Split(row_8.w)};
+__device__ __forceinline__ void split_left(Left (&to)[2], float4 row, float4 row_8, bool careful = false) {
+    to[0] = {Split(row.x, careful), Split(row_8.x, careful), Split(row.y, careful), Split(row_8.y, careful)};
+    to[1] = {Split(row.z, careful), Split(row_8.z, careful), Split(row.w, careful), Split(row_8.w, careful)};
 }
-__device__ __forceinline__ void split_right(Right (&to)[2], float4 column) {
-    to[0] = {Split(column.x), Split(column.y)};
-    to[1] = {Split(column.z), Split(column.w)};
+__device__ __forceinline__ void split_right(Right (&to)[2], float4 column, bool careful = false) {
+    to[0] = {Split(column.x, careful), Split(column.y, careful)};
+    to[1] = {Split(column.z, careful), Split(column.w, careful)};
 }
 
 // sum (16 x 8) += a (16 x 8) b (8 x 8), TF32
@@ -113,6 +117,7 @@ __device__ __forceinline__ void add_units(float (*sums)[4], const Left (&a)[2], 
 }
 
 // S = Q K^T; pointers are to the words of this lane's row g of the warp, and of key g of the tile.
+template <bool CAREFUL>
 __device__ __forceinline__ void score_tile(Scores& scores, int dimensions, const float* queries, const float* keys) {
     scores = {};
 #pragma unroll 1
@@ -120,11 +125,17 @@ __device__ __forceinline__ void score_tile(Scores& scores, int dimensions, const
         if (k >= dimensions) break;  // the rest is zero
         Left a[2];
         Right b[SCORE_TILES][2];
-        split_left(a, word_at(queries + k), word_at(queries + k + 8 * KEY_PITCH));
+        split_left(a, word_at(queries + k), word_at(queries + k + 8 * KEY_PITCH), CAREFUL);
 #pragma unroll
-        for (int n = 0; n < SCORE_TILES; ++n) split_right(b[n], word_at(keys + 8 * n * KEY_PITCH + k));
+        for (int n = 0; n < SCORE_TILES; ++n) split_right(b[n], word_at(keys + 8 * n * KEY_PITCH + k), CAREFUL);
         add_units(scores.at[0], a, b);
     }
+}
+
+// Whether a product of the warp is NaN. A query or key spoils a whole row or column, so a few products tell.
+__device__ __forceinline__ bool has_nan(const Scores& scores) {
+    const float sum = scores(0, 0) + scores(0, 1) + scores(0, 2) + scores(1, 3);
+    return __any_sync(~0u, sum != sum);
 }
 
 // O += P V; the pointer is to this lane's columns of its first key of the tile.
@@ -148,16 +159,27 @@ __device__ __forceinline__ void add_values(Rows& rows, const Scores& weights, in
     }
 }
 
-// Whether a row of the block has a sum that is not finite; a barrier. Finite values have finite sums.
-__device__ __forceinline__ bool irregular(const Rows& rows) {
-    float zero = 0;  // x * 0 is NaN for those
+// Whether a row of the block has finite weights, but a sum of values that is not finite; a barrier.
+__device__ __forceinline__ bool has_spoiled_row(const Rows& rows) {
+    bool spoiled = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        zero = fmaf(rows.sum[i], 0.0f, zero);
+        float zero = 0;  // x * 0 is NaN for those
 #pragma unroll
         for (int n = 0; n < 2 * VALUE_TILES; ++n) zero = fmaf(rows.acc(i, n), 0.0f, zero);
+        spoiled |= isfinite(quad_sum(rows.sum[i])) && zero != zero;
     }
-    return __syncthreads_or(zero != zero);
+    return __syncthreads_or(spoiled);
+}
+
+// Clear the values that this thread has copied for the current tile of `walk`, if there is one, once they have arrived. Then
+// a barrier.
+__device__ __forceinline__ void await_tile(Shared& shared, int stage, const Call& call, const BlockView& view, const Walk<BLOCK_KEYS>& walk) {
+    copies_arrived();
+    if (!call.aligned) __syncthreads();  // other threads have copied them
+    if (walk.more(call))
+        clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS, 4>(shared.values[stage], view, walk.token(call), threadIdx.x);
+    __syncthreads();
 }
 
 // Ask for the current tile of `walk`.
@@ -177,12 +199,12 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
+    reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     Walk<BLOCK_KEYS> walk(call, view);
     copy_queries<BLOCK_ROWS, HEAD_DIM, KEY_PITCH, THREADS>(shared.queries, call, block);
     if (walk.more(call)) fetch(shared, 0, call, block, walk);
-    copies_arrived();
-    __syncthreads();
+    await_tile(shared, 0, call, view, walk);
 
     int g = threadIdx.x % 32 / 4, t = threadIdx.x % 4;
     const float* queries = shared.queries + row_of(threadIdx.x, 0) * KEY_PITCH + 4 * t;
@@ -199,19 +221,22 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             walk.step(call, view);
             if (walk.more(call)) fetch(shared, stage ^ 1, call, block, walk);
             Scores scores;
-            score_tile(scores, call.head_dim, queries, shared.keys[stage] + g * KEY_PITCH + 4 * t);
+            const float* keys = shared.keys[stage] + g * KEY_PITCH + 4 * t;
+            score_tile<false>(scores, call.head_dim, queries, keys);
+            if (__builtin_expect(has_nan(scores), 0)) score_tile<true>(scores, call.head_dim, queries, keys);
             if (SCORED) score(scores, call, block, here.token(call));
             if (!here.full(call, view)) hide(scores, call, block.row, here.token(call), here.count(call));
             float best[ROWS];
             raise_bases(scores, best, rows, totals, origins, c, 1);
             exponentiate<SPAN_BITS>(scores, rows, c);
             add_values(rows, scores, call.value_dim, shared.values[stage] + 2 * t * VALUE_PITCH + 4 * g);
-            copies_arrived();
-            __syncthreads();
+            await_tile(shared, stage ^ 1, call, view, walk);
         }
-        if (irregular(rows)) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
+        if (has_spoiled_row(rows)) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         if (walk.more(call)) close_span(rows, totals, span == 0), span = tile;
     }
     close_last_span(rows, totals, span == 0);
-    end_block<SPAN_BITS>(rows, origins, call, block, [](int n) { return column_of(n); });
+    end_and_restore<float, THREADS>(call, block, view, memory, [&](double* lse) {
+        end_block<SPAN_BITS>(rows, origins, call, block, lse, [](int n) { return column_of(n); });
+    });
 }

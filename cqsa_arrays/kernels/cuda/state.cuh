@@ -52,10 +52,12 @@ __device__ __forceinline__ void finish_row(const Call& call, const Place& place,
 
 // One row. `base` is what was subtracted from its scores (natural logarithm), `sum` the sum of its weights; a row that saw
 // no key of weight above 0 has base = -inf and sum = 0. Of the threads that share the row one is its `writer`. All 32
-// threads of the warp must call; threads whose row does not exist pass exists = false.
+// threads of the warp must call; threads whose row does not exist pass exists = false. `block_lse`, unless it is null, gets
+// the log-sum-exp of the row, at its place in the block.
 template <typename REAL>
 __device__ RowEnd end_of_row(
-    const Call& call, const Place& place, int64 row, Base base, double sum, bool exists, bool writer) {
+    const Call& call, const Place& place, int64 row, Base base, double sum, bool exists, bool writer,
+    double* block_lse = nullptr) {
     const double nothing = negative_infinity(0.0);
     double m_old = nothing, l_old = 0;
     int64 at = state_element_of(call, call.stat_strides, place, row);
@@ -69,6 +71,7 @@ __device__ RowEnd end_of_row(
         end.old = exp(m_old - top), end.fresh = exp(base.high - top + base.low);
         l = l_old * end.old + (end.has_fresh ? sum * end.fresh : 0);
     }
+    if (block_lse && writer) block_lse[row - place.row] = top + double(log_of(REAL(l)));
     if (call.out) {
         finish_row<REAL>(call, place, row, end, top, l, writer);
         return end;
@@ -108,6 +111,19 @@ __device__ __forceinline__ void end_element(
     }
 }
 
+// Where the elements of a row go: to `out` or to the state, an array of the ElementKind `kind`, from the index `first` on.
+struct Destination {
+    void* array;
+    int kind;
+    int64 first;
+};
+
+template <typename REAL>
+__device__ __forceinline__ Destination destination_of(const Call& call, const Place& place, int64 row) {
+    if (call.out) return {call.out, call.out_kind, element_of(call.out_strides, place, row)};
+    return {call.acc, sizeof(REAL) == 4 ? FLOAT32 : FLOAT64, state_element_of(call, call.acc_strides, place, row)};
+}
+
 // Store `factor` times `at(n)` as column `column(n)` of a row whose elements begin at `first`, for n < COUNT.
 template <int KIND, int COUNT, bool PAIRED, typename REAL, typename Column, typename At>
 __device__ __forceinline__ void store_row(void* to, int64 first, int columns, REAL factor, Column column, At at) {
@@ -143,9 +159,8 @@ __device__ __forceinline__ void end_elements(
         for (int n = 0; n < COUNT; ++n)
             if (column(n) < columns) at(n) = merged<REAL, REAL>(end, at(n), before[column(n)]);
     }
-    void* to = call.out ? call.out : call.acc;
-    const int64 first = call.out ? element_of(call.out_strides, place, row) : acc;
-    switch (call.out ? call.out_kind : sizeof(REAL) == 4 ? FLOAT32 : FLOAT64) {
+    const auto [to, kind, first] = destination_of<REAL>(call, place, row);
+    switch (kind) {
         case FLOAT16: return store_row<FLOAT16, COUNT, PAIRED>(to, first, columns, factor, column, at);
         case BFLOAT16: return store_row<BFLOAT16, COUNT, PAIRED>(to, first, columns, factor, column, at);
         case FLOAT32: return store_row<FLOAT32, COUNT, PAIRED>(to, first, columns, factor, column, at);

@@ -52,6 +52,19 @@ static inline __attribute__((always_inline)) u8 *locate(Warp *warp, int lane, u6
 LOAD(s8) LOAD(s16) LOAD(s32) LOAD(s64) LOAD(u8) LOAD(u16) LOAD(u32) LOAD(u64)
 STORE(u8) STORE(u16) STORE(u32) STORE(u64)
 
+// Operands: the address, a register for what was there, and one with the number.
+#define ATOMIC(name, replaces)                                                              \
+    OPERATION(atom_##name##_s64) {                                                          \
+        EACH_LANE(lane, lanes) {                                                            \
+            s64 *memory = (s64 *)locate(warp, lane, address_of(warp, operands, lane), 8, 8); \
+            s64 before = *memory, number = R(4)[lane];                                      \
+            if (number replaces before) *memory = number;                                   \
+            R(3)[lane] = before;                                                            \
+        }                                                                                   \
+        return 0;                                                                           \
+    }
+ATOMIC(min, <) ATOMIC(max, >)
+
 // Operands: the local addresses of destination and source, and the size.
 OPERATION(copy_parameter) {
     u64 size = operands[2];

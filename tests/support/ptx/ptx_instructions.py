@@ -139,6 +139,10 @@ def _st(parts, address, source):
     yield operate(f"st_u{parts[-1][1:]}", *_address(address, parts), len(_vector(source)), *_vector(source))
 
 
+def _atom(parts, to, address, number):
+    yield operate(f"atom_{parts[-2]}_{parts[-1]}", *_address(address, parts), to, number)
+
+
 def _cp(parts, *operands):
     if parts[1] in ("ca", "cg"):
         to, source, size = operands[:3]
@@ -223,6 +227,7 @@ _LOWERINGS = {
         _cvta,
         _ld,
         _st,
+        _atom,
         _cp,
         _bar,
         _mbarrier,

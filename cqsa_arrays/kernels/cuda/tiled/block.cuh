@@ -108,6 +108,12 @@ struct Block {
     __device__ __forceinline__ bool has(int i) const { return place.row + row_of(i) < call.query_tokens; }
     __device__ __forceinline__ int64 row(int i) const { return least(place.row + row_of(i), call.query_tokens - 1); }
 
+    // False only if the interval of a row of the launch is empty.
+    __device__ __forceinline__ bool may_see(int64 row) const {
+        const Interval seen = visible_keys(call, row);
+        return seen.low < seen.high;
+    }
+
     // `walk_head` for each head of columns that the rows meet.
     template <typename... Steps>
     __device__ __forceinline__ void walk(Steps... steps) const {
@@ -202,34 +208,37 @@ struct Copies {
 
     __device__ __forceinline__ int dim() const { return VALUES ? block.call.value_dim : block.call.head_dim; }
 
-    // Start to copy the coordinates from `first` on.
+    // Start to copy the coordinates from `first` on. Padding may hold NaN, which would slow its tiles. So rows that see
+    // nothing become 0 if they are copied only once, and so do the columns behind those in view.
     __device__ __forceinline__ void copy_own(Element* to, int first) const {
         const Call& call = block.call;
         const Strides& strides = VALUES ? block.arrays.values.strides : call.query_strides;
         const Element* from = static_cast<const Element*>(VALUES ? block.arrays.values.data : call.queries);
-        copy<BLOCK_ROWS>(
-            to, from + element_of(strides, block.place, block.place.row), strides.token,
-            int(least(call.query_tokens - block.place.row, BLOCK_ROWS)), first);
+        const int count = int(least(call.query_tokens - block.place.row, BLOCK_ROWS));
+        copy<BLOCK_ROWS>(to, from + element_of(strides, block.place, block.place.row), strides.token, count, first, [&](int row) {
+            return CHUNKED || block.may_see(block.place.row + row);
+        });
     }
     __device__ __forceinline__ void copy_columns(Element* to, const Tile& tile, int first) const {
         const Call& call = block.call;
         const Strides& strides = VALUES ? call.value_strides : call.key_strides;
         const Piece& piece = call.pieces[tile.piece];
         const Element* from = static_cast<const Element*>(VALUES ? piece.values : piece.keys);
-        copy<BLOCK_KEYS>(to, from + element_of(strides, block.columns, tile.offset), strides.token, tile.count(call), first);
+        const int count = min(tile.end - tile.offset, BLOCK_KEYS);
+        copy<BLOCK_KEYS>(to, from + element_of(strides, block.columns, tile.offset), strides.token, count, first, [](int) { return true; });
     }
 
   private:
     // As copy_rows, but a thread keeps its coordinates from pass to pass, so that it needs few registers for addresses.
-    template <int COUNT>
-    __device__ __forceinline__ void copy(Element* to, const Element* from, int64 stride, int count, int first) const {
+    template <int COUNT, typename Wanted>
+    __device__ __forceinline__ void copy(Element* to, const Element* from, int64 stride, int count, int first, Wanted wanted) const {
         const int length = dim() - first;
         from += first;
         if (!block.call.aligned) {
 #pragma unroll 1
             for (int i = threadIdx.x; i < COUNT * WIDTH; i += THREADS) {
                 const int row = i / WIDTH, d = i % WIDTH;
-                to[stored_at<WIDTH, COUNT>(row, d)] = row < count && d < length ? from[row * stride + d] : Element(0);
+                to[stored_at<WIDTH, COUNT>(row, d)] = row < count && d < length && wanted(row) ? from[row * stride + d] : Element(0);
             }
             return;
         }
@@ -240,7 +249,7 @@ struct Copies {
             const int row = begin + threadIdx.x / LANES;
             if (COUNT % (THREADS / LANES) && row >= COUNT) break;
             const Element* vector = from + min(row, count - 1) * stride + column;
-            const int left = row < count ? length - column : 0;
+            const int left = row < count && wanted(row) ? length - column : 0;
 #pragma unroll
             for (int j = 0; j < WIDTH; j += LANES * WORD)
                 copy_word(shared_address(to + stored_at<WIDTH, COUNT>(row, column + j)), vector + j, j < left);
