@@ -5,6 +5,7 @@ On a GPU the same loop runs ahead of the device: it waits until copies are queue
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -108,9 +109,12 @@ def run(
 
 def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -> Callable[[Range], None]:
     """Return a callback, for any thread, that counts the pairs of ``work`` when one head has finished some rows."""
+    heads = len(work.group.batch) * len(work.group.query_heads)
+    reports = itertools.count()
 
     def done(rows: Range) -> None:
-        pairs = work.head_pairs(plan.problem.attention, rows)
+        # Heads with different masks report together, and share the remainder of their mean.
+        pairs = (work.pairs_of(plan.problem.attention, rows) + next(reports) % heads) // heads
         pace.done(pairs)
         progress.advance(pairs)
 

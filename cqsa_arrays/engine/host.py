@@ -17,7 +17,7 @@ from ..planner.kernel import Block, Part, QueueingKernel, StreamingKernel
 from ..planner.reduction import Blocked
 from ..planner.symmetry import is_symmetric
 from ..scoring.ranges import Range
-from ..scoring.state_layout import State, rows_of_state
+from ..scoring.state_layout import State, part_of_state, rows_of_state
 from ..storage.inputs import Inputs
 from ..system.maps import allocate
 from ..system.workers import Pool
@@ -65,7 +65,9 @@ class HostResident(Resident):
         self.read_ahead_bytes = max(0, min(READ_AHEAD_BYTES, (plan.budget.memory_bytes - plan.memory_bytes) // 2))
         state_bytes = sizes.query_heads * problem.query_tokens * problem.state.row_bytes
         has_few_rows = problem.query_tokens <= MAX_STREAMING_ROWS and state_bytes <= MAX_STREAMING_STATE_BYTES
-        self._streams = has_few_rows and not problem.keys_in_place and isinstance(self._kernel, StreamingKernel)
+        self._mixes_masks = problem.attention.mask.count(chosen.batches, chosen.heads) > 1
+        can_stream = isinstance(self._kernel, StreamingKernel) and not self._mixes_masks
+        self._streams = has_few_rows and not problem.keys_in_place and can_stream
         self._is_symmetric, self._in_place = is_symmetric(problem, sizes), accumulator is not None
         self._is_pipelined = sizes.writes_behind and Blocked.of(problem.reduction).queues_parts
         self._writer = stack.enter_context(closing(Pool(1, "behind"))) if sizes.writes_behind else None
@@ -85,12 +87,25 @@ class HostResident(Resident):
             wait = cast("QueueingKernel", self._kernel).submit(part, state)
             self.synchronize()
             self._deferred.append(wait)
+        elif self._mixes_masks:
+            self._accumulate_by_mask(part, state)
         elif not self._streams:
             self._kernel.accumulate(part, state)
         elif not self._stream(work, part, state):
             self._kernel.accumulate(replace(part, columns=super()._columns(work)), state)
         if work.ends_step:
             self.states.store(work.step.queries)
+
+    def _accumulate_by_mask(self, part: Part, state: State) -> None:
+        """Compute a part of a plan for a GPU, whose heads differ in their masks. The kernels of a CPU take only one."""
+        for group in part.group.by_mask(part.attention.mask):
+            batch = group.batch.within(part.group.batch)
+            heads = group.query_heads.within(part.group.query_heads)
+            columns = [block.of_heads(batch, group.key_heads.within(part.group.key_heads)) for block in part.columns]
+            attention = group.share(self.problem.attention)
+            share = Part(group, part.rows.of_heads(batch, heads), columns, part.whole, attention, lambda rows: None)
+            self._kernel.accumulate(share, part_of_state(state, batch, heads))
+        part.report(part.rows.tokens)
 
     def _stream(self, work: Work, part: Part, state: State) -> bool:
         """Have the kernel read the columns. Return False if it cannot, or would read hidden keys or read twice."""

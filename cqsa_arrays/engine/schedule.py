@@ -12,6 +12,8 @@ from ..planner import Group, Plan
 from ..planner.assignment import BALANCED, CYCLIC, Assignment, LaneTasks
 from ..planner.streaming import read_parts
 from ..scoring.attention import Attention
+from ..scoring.masking.condition import intervals_of
+from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.ranges import Range
 
 
@@ -49,13 +51,17 @@ class Work:
     def pairs(self, attention: Attention, rows: int | None = None) -> int:
         """Number of visible (query, key) pairs in the first ``rows`` rows (None: all rows), over all query heads."""
         first = self.rows if rows is None else Range(self.rows.start, self.rows.start + rows)
-        return len(self.group.batch) * len(self.group.query_heads) * self.head_pairs(attention, first)
+        return self.pairs_of(attention, first)
 
-    def head_pairs(self, attention: Attention, rows: Range) -> int:
-        """Number of visible pairs of some of its ``rows`` in one head. ``attention`` is always that of the plan."""
+    def pairs_of(self, attention: Attention, rows: Range) -> int:
+        """Number of visible pairs of some of its ``rows``, in all heads. ``attention`` is always that of the plan."""
         if rows not in self._pairs:
             blocks = self.step.keys if self.step is not None else ()
-            self._pairs[rows] = sum(self.group.share(attention).work(rows, keys) for keys in blocks)
+            mask = intervals_of(self.group.share(attention).mask)
+            work = mask.total_work if isinstance(mask, HeadMasks) else mask.work
+            batches, heads, _ = self.group.rows_shape(rows)
+            heads_per_mask = batches * heads // mask.count(batches, heads)
+            self._pairs[rows] = heads_per_mask * sum(work(rows, keys) for keys in blocks)
         return self._pairs[rows]
 
     def visible(self, attention: Attention, keys: Range) -> Range:
@@ -109,7 +115,7 @@ class Schedule:
         middle = self.edges is None or 0 < group < len(self.groups) - 1
         cover = self.cover if self.edges is None or middle else self.edges[group > 0]
         heads = self.groups[group]
-        return cover.under(cover.mask.of(heads.batch.start, heads.query_heads.start))
+        return cover.under(cover.mask.among(heads.batch, heads.query_heads))
 
     @property
     def end(self) -> Position:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from ..kernels.cuda.bounds import diagonals_of
+from ..kernels.cuda.bounds import bounded_layers, slot_shape
 from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
 from ..kernels.cuda.parts import resident_pairs
 from ..kernels.cuda.score import layout_of
@@ -31,6 +31,11 @@ def _attention(problem: Problem) -> Attention:
     return _transposed(problem.definition) if problem.axes["q"] == COLUMNS else problem.definition
 
 
+def _saves_bounds(sizes: Residency) -> bool:
+    """Whether the query heads of a single key head get a launch for each of their masks, to save memory."""
+    return sizes.lean_scratch and sizes.query_heads == 1
+
+
 @dataclass(frozen=True)
 class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``."""
@@ -45,14 +50,17 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         attention, rows = _attention(problem), sizes.query_chunk
         mask, streams = attention.mask, 2
-        bounded = mask.by_batch or mask.by_head or any(diagonals_of(layer) is None for layer in mask.layers)
+        heads = max(sizes.query_heads, sizes.key_heads)
+        if not mask.shares_launches or _saves_bounds(sizes):
+            heads = 1
+        bounds = slot_shape(mask, heads, max(problem.query_heads, problem.key_heads), rows)
         numbers = layout_of(attention, max(sizes.query_heads, sizes.key_heads), problem.head_dim).ends[-1]
         tile = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
         kept_bytes = self._kept_bytes(problem, sizes)
         room = aligned(kept_bytes or self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
         term = "kept weights" if kept_bytes else "states of parts"
         return (
-            Buffer("bounds", "bounds of the rows", MEMORY, (streams * bounded, 2, rows), "int64"),
+            Buffer("bounds", "bounds of the rows", MEMORY, (streams * bool(bounded_layers(mask)), *bounds), "int64"),
             Buffer(
                 "numbers", "numbers of the scores", MEMORY, (streams * bool(numbers), 1, numbers), problem.compute_dtype
             ),
@@ -102,7 +110,9 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         from ..engine.cuda.tiled import TiledKernel
 
-        return TiledKernel(problem, self._variant(problem), _attention(problem), slots_of)
+        return TiledKernel(
+            problem, self._variant(problem), _attention(problem), slots_of, saves_bounds=_saves_bounds(sizes)
+        )
 
     def _variant(self, problem: Problem, gpu: Gpu | None = None) -> TiledVariant:
         """Return the kernel for ``gpu``, by default the current one."""

@@ -269,7 +269,7 @@ def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str
 
 def _smallest(problem: Problem, machine: Machine, cover: str, chunks: int | None) -> list[Candidate]:
     """Return the candidates that may need the least memory: blocks of one tile, or so long that fewer are held."""
-    found, groups = [], head_groups(problem)
+    found, groups = [], head_groups(problem, gpu=machine.gpu)
     if cover != "rectangular":
         counts = chunk_counts(problem, machine) if chunks is None else [chunks]
         places = (MEMORY, DISK)

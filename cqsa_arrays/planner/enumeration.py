@@ -38,17 +38,26 @@ DEVICE_CHUNK_TILES = 256
 MIN_SHORT_TILES_PER_LANE = 16
 
 
-def head_groups(problem: Problem) -> list[tuple[int, int]]:
+def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]:
     """Return the possible sizes of a group of heads, (batches, query heads), largest first.
 
-    All heads of a group see the same keys. Query heads that use the same key head stay together if the mask allows it.
+    The heads of a group share their mask unless a GPU can launch different ones together. Query heads that use the
+    same key head stay together if the mask allows it.
     """
-    heads, mask = min(problem.query_heads, problem.key_heads), problem.attention.mask
-    shapes = [array.shape for array in problem.masks if is_computed(mask)]  # a group shares its computed tiles
+    mask = problem.attention.mask
+    shapes = [array.shape for array in problem.masks if is_computed(mask)]
+    mixes_masks = gpu and mask.shares_launches
     by_batch = mask.by_batch or any(shape[0] > 1 for shape in shapes)
-    if mask.by_head or any(shape[1] > 1 for shape in shapes):
+    by_head = mask.by_head or any(shape[1] > 1 for shape in shapes)
+    if by_head and not mixes_masks:
         return [(1, 1)]
-    batches = 1 if by_batch else problem.batch
+    groups = _whole_key_heads(problem, 1 if by_batch and not mixes_masks else problem.batch)
+    return list(dict.fromkeys([*groups, (1, 1)])) if by_head else groups
+
+
+def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:
+    """Return the sizes of groups that have all query heads of their key heads, and at most so many ``batches``."""
+    heads = min(problem.query_heads, problem.key_heads)
     groups = [(batches, heads)]
     while batches > 1:
         batches = -(-batches // 2)
@@ -91,7 +100,7 @@ def cqs_candidates(
         return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
 
     def fitting(*places: str) -> Iterator[Candidate]:
-        for group, states in product(head_groups(problem), places):
+        for group, states in product(head_groups(problem, gpu=machine.gpu), places):
             # No bisection: if chunks are only a few tiles long, more of them can need more memory.
             most, fit = CHOICES if machine.gpu and states == MEMORY else 1, partial(fits, group, states)
             chosen = set(islice(filter(fit, counts), most))
@@ -138,7 +147,7 @@ def rectangular_candidates(
     For several ``lanes`` also smaller tiles, of which each lane has some. For a GPU also a tile as long as the key
     block, which arrives sooner, and such tiles with all key blocks resident.
     """
-    groups, query_tiles = head_groups(problem), machine.tiles(problem.query_tokens)
+    groups, query_tiles = head_groups(problem, gpu=machine.gpu), machine.tiles(problem.query_tokens)
 
     def fits(group: tuple[int, int], key_block: int, count: int, keys_stay: bool = False) -> bool:
         residency = rectangular_residency(problem, machine, group, key_block, count, keys_stay=keys_stay)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, overload
 
 from ..scoring.attention import Attention
+from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
 
 # The axes along which inputs are cut into blocks. In attention, and in most names here, rows are queries and columns
@@ -50,8 +51,19 @@ class Group:
         return array[batch.slice, heads.slice]
 
     def share(self, attention: Attention) -> Attention:
-        """Return the attention of its heads, which all see the same keys."""
-        return attention.of(self.batch.start, self.query_heads)
+        """Return the attention of its heads. Only in a plan for a GPU may their masks differ."""
+        return attention.among(self.batch, self.query_heads)
+
+    def by_mask(self, mask: Mask) -> Iterator[Group]:
+        """Yield the largest parts of it in which all heads have the same ``mask``."""
+        queries, keys = self.query_heads, self.key_heads
+        for batch in self.batch.split(1 if mask.by_batch else len(self.batch)):
+            for heads in queries.split(1 if mask.by_head else len(queries)):
+                first = (heads.start - queries.start) * len(keys) // len(queries)
+                stop = -(-(heads.stop - queries.start) * len(keys) // len(queries))
+                yield replace(
+                    self, batch=batch, query_heads=heads, key_heads=Range(keys.start + first, keys.start + stop)
+                )
 
     def rows_index(self, tokens: Range) -> tuple[slice, slice, slice]:
         """Return the index of its rows of ``tokens`` in a whole output."""

@@ -38,7 +38,7 @@ def _slowest(gpu: Gpu) -> Gpu:
 
 def _as_one_step(problem: Problem) -> Candidate:
     machine = replace(_ANY_GPU, tile=Blocked.of(problem.reduction).tile_rows)
-    return cqs_candidate(problem, machine, head_groups(problem)[0], MEMORY, 1)
+    return cqs_candidate(problem, machine, head_groups(problem, gpu=True)[0], MEMORY, 1)
 
 
 @plan_cache(maxsize=64)

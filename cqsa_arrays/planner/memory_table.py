@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from ..kernels.cuda.bounds import BOUND_SLOTS
 from ..kernels.selection import HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .reduction import Problem
@@ -66,8 +67,15 @@ def host_terms(problem: Problem, r: Residency, buffers: Sequence[Buffer]) -> tup
     threads = READER_THREADS + OUTPUT_SLOTS + 1
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == HOST),
+        MemoryTerm("bounds of the rows", _bounds_bytes(problem, buffers)),
         *_process_terms(problem, r, tile_bytes, readers=READER_THREADS, writers=OUTPUT_SLOTS, threads=threads),
     )
+
+
+def _bounds_bytes(problem: Problem, buffers: Sequence[Buffer]) -> int:
+    """Return the bounds that the host keeps for the launches in flight, if these have several masks."""
+    slot_bytes = sum(buffer.slot_bytes for buffer in buffers if buffer.name == "bounds" and buffer.shape[1] > 1)
+    return (BOUND_SLOTS + 1) * len(problem.attention.mask.layers) * slot_bytes
 
 
 def _process_terms(

@@ -1,4 +1,4 @@
-"""The plan of a problem that is in memory and fits its budget: one chunk, with all heads that see the same keys."""
+"""The plan of a problem that is in memory and fits its budget: one chunk, with its largest group of heads."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
         is_streamed = copied > 0 or not problem.result.on_device
     else:
         is_streamed = copied > MAX_COPIED_ELEMENTS or problem.on_disk_bytes > 0 or problem.result.place == "file"
-    group = head_groups(problem)[0]
+    group = head_groups(problem, gpu=machine.gpu)[0]
     if not allows_step(problem, problem.key_tokens):
         return None
     if is_streamed or ((copied or not problem.result.holds_states) and min_parts(problem, machine, group) > 1):

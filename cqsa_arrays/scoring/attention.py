@@ -39,6 +39,10 @@ class Attention:
         """Return the attention of some heads of a batch entry, which all see the same keys."""
         return Attention(self.mask.of(batch, heads.start), self.score.of(heads), self.bias and self.bias.of(heads))
 
+    def among(self, batch: Range, heads: Range) -> Attention:
+        """Return the attention of some batch entries and heads, whose masks may differ."""
+        return Attention(self.mask.among(batch, heads), self.score.of(heads), self.bias and self.bias.of(heads))
+
     def shifted(self, rows: int) -> Attention:
         """Return the attention of the queries from row ``rows`` on, which are then counted from 0."""
         return Attention(self.mask.shifted(rows), self.score.shifted(rows), self.bias and self.bias.shifted(rows))

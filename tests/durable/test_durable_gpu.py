@@ -9,6 +9,7 @@ import sys
 from dataclasses import replace
 
 import h5py
+import numpy as np
 import pytest
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
@@ -19,6 +20,7 @@ from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.scoring.masking.head_masks import head_masks
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.errors import DeviceMemoryError
 
@@ -168,6 +170,27 @@ def test_an_error_of_the_device_stops_it_and_it_goes_on(gpu, call, monkeypatch) 
         with prepared(request) as job:
             run_share(job, Share())
         assert cqsa.verify("out.h5", rows=64).passed
+
+
+@pytest.mark.parametrize("device", ["cuda", "cpu"])
+def test_a_job_whose_groups_have_several_masks_goes_on(gpu, here, monkeypatch, device) -> None:
+    rng = np.random.default_rng(0)
+    with h5py.File("qkv.h5", "w") as file:
+        for name, heads in zip("qkv", (4, 2, 2), strict=True):
+            file[name] = rng.standard_normal((3, heads, 300, 16)).astype("f2")
+    mask = cqsa.lengths([300, 7, 190]) & head_masks([[cqsa.window(40 * head, 3) for head in range(4)]])
+    common = {name: f"qkv.h5:/{name}" for name in "qkv"} | {"mask": mask, "device": "cuda", "out": "out.h5"}
+    monkeypatch.setattr("cqsa_arrays.planner.plan.Plan.part_rows", 128)
+    plan = plan_of(common, Options())
+    assert (plan.chosen.batches, plan.chosen.heads) == (3, 4)
+    advanced = []
+    monkeypatch.setattr("cqsa_arrays.engine.pace.Pace.done", lambda _, pairs: advanced.append(pairs))
+    with pytest.raises(cqsa.JobStopped):
+        run(common, durable(Options()), StopAt(1))
+    with prepared(resumed("out.h5", device=device, memory=None, options=Options())) as job:
+        run_share(job, Share())
+    assert cqsa.verify("out.h5", rows=64).passed
+    assert sum(advanced) == plan.problem.pairs
 
 
 @pytest.mark.slow

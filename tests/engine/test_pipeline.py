@@ -44,7 +44,7 @@ def parts_in_flight(request, monkeypatch):
         return wait
 
     monkeypatch.setattr(HostTasks, "submit", submitted)
-    monkeypatch.setattr(enumeration, "head_groups", lambda problem: [(1, 1)])
+    monkeypatch.setattr(enumeration, "head_groups", lambda problem, gpu: [(1, 1)])
     choose.cache_clear()
     yield lengths
     choose.cache_clear()

@@ -11,7 +11,7 @@ import pytest
 from support.nvrtc import CompileError, compile_cubin
 
 from cqsa_arrays.kernels.base import KeyBlock
-from cqsa_arrays.kernels.cuda.bounds import Diagonals
+from cqsa_arrays.kernels.cuda.bounds import Bounds, Diagonals
 from cqsa_arrays.kernels.cuda.call import CALL, ELEMENT_KINDS, MAX_PIECES, Finish, pack_call
 from cqsa_arrays.kernels.cuda.source import HERE, flattened
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
@@ -35,6 +35,7 @@ def test_the_record_has_sizes_and_offsets_of_the_struct():
     kinds = [f"static_assert({name.upper()} == {number});" for name, number in ELEMENT_KINDS.items()]
     assert compiled(
         layout("Call", CALL), layout("Piece", piece), layout("Strides", strides), *kinds,
+        layout("BoundSteps", CALL["bound_steps"]),
         f"static_assert(MAX_PIECES == {MAX_PIECES});",
     ).startswith(b"\x7fELF")  # fmt: skip
 
@@ -150,7 +151,7 @@ def test_few_rows_of_the_heads_that_share_keys_follow_each_other(tokens, token_m
 def test_bounds_of_each_row_go_by_their_addresses():
     q, bounds = fake(aligned(1, 1, 9, 64)), np.zeros((2, 20), "i8")
     block = KeyBlock(0, q, q)
-    call = call_of(q, [block], seen=[fake(bounds[0]), fake(bounds[1])])
+    call = call_of(q, [block], seen=Bounds(bounds[:, None, None], address=bounds.ctypes.data))
     assert (call["row_low"], call["row_high"]) == (bounds.ctypes.data, bounds.ctypes.data + 160)
 
 

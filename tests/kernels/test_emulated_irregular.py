@@ -9,6 +9,7 @@ from support.cases.gpu_cases import exact_where
 from test_emulated_magnitudes import TOLERANCE, kernels, real_type, tile_keys
 
 from cqsa_arrays.kernels.base import KeyBlock
+from cqsa_arrays.kernels.cuda.bounds import Bounds
 from cqsa_arrays.kernels.cuda.call import Finish, pack_call
 from cqsa_arrays.kernels.cuda.forward import forward_variant
 from cqsa_arrays.kernels.cuda.variant import Variant
@@ -50,8 +51,9 @@ class Block:
             variant = replace(variant, hook=(f"SCORE=multiply_by(x,REAL({SCALE}))", "PAIRS=2", "HIDES"))
             pairs = device_array(np.broadcast_to(self.bias, (1, 1, len(self.q), len(self.k))))
             arrays.append(self.bias)
+        seen = Bounds(self.bounds[:, None, None], address=self.bounds.ctypes.data)
         call = pack_call(
-            q, 0, [KeyBlock(0, k, v)], None, Finish(finished, None), seen=list(map(device_array, self.bounds)),
+            q, 0, [KeyBlock(0, k, v)], None, Finish(finished, None), seen=seen,
             fresh=True, scale=1.0 if variant.hook else SCALE, span_keys=variant.span_keys, pairs=pairs,
         )  # fmt: skip
         instructions = launch(variant, call, arrays)

@@ -11,17 +11,18 @@ from typing import Any
 import cupy
 import numpy as np
 
-from ...kernels.base import KeyBlock, live_layers
+from ...kernels.base import KeyBlock
+from ...kernels.cuda.bounds import live_bounds
 from ...kernels.cuda.call import PIECE_TOKENS, is_aligned, pack_call
 from ...kernels.cuda.cubin import load
-from ...kernels.cuda.kernel import copy_to_next, download, resident_blocks, score_numbers, seen_keys
+from ...kernels.cuda.kernel import copy_to_next, download, on_device, resident_blocks, score_numbers
 from ...kernels.cuda.parts import in_waves, resident_pairs
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.tiled.call import TILED_PIECES, max_parts, pack_arrays
 from ...kernels.cuda.tiled.variants import TiledVariant
 from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
-from ...planner import Group, Problem
+from ...planner import Problem
 from ...planner.groups import COLUMNS
 from ...planner.kernel import Block, Part, Slots
 from ...scoring.attention import Attention
@@ -79,13 +80,13 @@ class Launcher:
     ) -> object:
         """Launch each layer of the mask, whose array ``tile`` replaces."""
         shape = max((self._vectors(block).keys.shape for block in (rows, columns[0])), key=lambda shape: shape[1])
-        numbers, *copied = score_numbers(self._variant, attention, shape, self._numbers)
-        for layer in live_layers(attention.mask, rows.tokens, list(map(self._vectors, columns))):
-            seen, bounds = seen_keys(layer, rows.tokens, self._bounds)
-            copied.append(bounds)
+        numbers, copied = score_numbers(self._variant, attention, shape, self._numbers)
+        layers = live_bounds(attention.mask, rows.tokens, list(map(self._vectors, columns)))
+        for layer in layers:
+            seen = on_device(layer, self._bounds)
             scoring = {"seen": seen, "scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
             self._start(rows, columns, state, tile, scoring)
-        return copied
+        return layers, copied
 
     def _start(
         self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: Any, scoring: dict[str, Any]
@@ -171,12 +172,18 @@ def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
 
 
 class TiledKernel(QueuedKernel):
-    """The kernel of a ``variant``. ``attention`` is that of rows over columns, by query head."""
+    """The kernel of a ``variant``. ``attention`` is that of rows over columns, by query head.
 
-    def __init__(self, problem: Problem, variant: TiledVariant, attention: Attention, slots_of: Slots) -> None:
+    With ``saves_bounds``, its slots have room for the bounds of only one mask.
+    """
+
+    def __init__(
+        self, problem: Problem, variant: TiledVariant, attention: Attention, slots_of: Slots, *, saves_bounds: bool
+    ) -> None:
         super().__init__(problem)
         require_sound(problem, variant, attention)
         self._variant, self._attention = variant, attention
+        self._saves_bounds = saves_bounds
         self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles", "room")]
         self._launchers: dict[int, Launcher] = {}  # by stream
 
@@ -194,19 +201,29 @@ class TiledKernel(QueuedKernel):
                 part.rows.of_heads(batch, row_heads), [block.of_heads(batch, heads) for block in part.columns],
                 [field[batch, row_heads] for field in fields], attention,
             )
-            for batch, row_heads, heads, attention in self._by_mask(part.group)
+            for batch, row_heads, heads, attention in self._launch_shares(part)
         ]  # fmt: skip
 
-    def _by_mask(self, group: Group) -> Iterator[tuple[slice, slice, slice, Attention]]:
-        """Yield the batch entries, key heads and query heads that share a mask, and their attention."""
-        mask, heads, per_row = self._attention.mask, group.heads_of(COLUMNS), self.problem.heads_per_row
-        shapes = [array.shape for array in self.problem.masks if is_computed(mask)]
-        batch_step = 1 if mask.by_batch or any(shape[0] > 1 for shape in shapes) else len(group.batch)
-        head_step = 1 if mask.by_head or any(shape[1] > 1 for shape in shapes) else len(heads)
+    def _launch_shares(self, part: Part) -> Iterator[tuple[slice, slice, slice, Attention]]:
+        """Yield the batch entries, key heads and query heads that are launched together, and their attention."""
+        group, mask, per_row = part.group, self._attention.mask, self.problem.heads_per_row
+        heads = group.heads_of(COLUMNS)
+        batch_step, head_step = len(group.batch), len(heads)
+        if not mask.shares_launches:
+            shapes = [array.shape for array in self.problem.masks if is_computed(mask)]
+            if mask.by_batch or any(shape[0] > 1 for shape in shapes):
+                batch_step = 1
+            if mask.by_head or any(shape[1] > 1 for shape in shapes):
+                head_step = 1
+        # A single key head adds up its query heads in their order, each with all its layers and blocks, so that
+        # ``saves_bounds`` changes no bit.
+        is_single = len(group.batch) == len(group.query_heads) == 1
+        if mask.by_head and is_single and (self._saves_bounds or len(mask.layers) > 1 or len(part.columns) > 1):
+            head_step = 1
         for batch, some in product(group.batch.split(batch_step), heads.split(head_step)):
             at = some.within(heads)
             row_heads = slice(at.start // per_row, -(-at.stop // per_row))
-            yield batch.within(group.batch), row_heads, at, self._attention.of(batch.start, some)
+            yield batch.within(group.batch), row_heads, at, self._attention.among(batch, some)
 
 
 def require_sound(problem: Problem, variant: TiledVariant, attention: Attention) -> None:

@@ -1,13 +1,24 @@
-"""The keys that each row of a launch sees, in the two forms that the kernels take: two diagonals, or bounds per row."""
+"""The keys that each row of a launch sees, in the forms that the kernels take: two diagonals, or an array of bounds."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ...scoring.masking.band import Band, Line
-from ...scoring.masking.base import FAR, IntervalMask
+import numpy as np
+from numpy.typing import NDArray
 
-# Slots for bounds per row: one for each launch in flight, and one for the next.
+from ...scoring.masking.band import Band, Line
+from ...scoring.masking.base import FAR, IntervalMask, Mask
+from ...scoring.masking.condition import intervals_of
+from ...scoring.masking.head_masks import HeadMasks
+from ...scoring.ranges import Range
+from ...system.lazy import plan_cache
+from ..base import KeyBlock, live_layers
+
+# Bounds of at most so many rows, of all masks, are kept for the next call: each layer of a model has the same.
+_MAX_CACHED_ROWS = 1 << 18
+# Slots for bounds: one for each launch in flight, and one for the next.
 BOUND_SLOTS = 5
 
 
@@ -17,6 +28,73 @@ class Diagonals:
 
     low: int
     high: int
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """``array`` (2, batch, heads, rows) has ``low`` and ``high``: a row sees the keys ``low <= j < high``.
+
+    Along batch and heads, a length of 1 stands for all. If the bounds ``are_diagonals``, all rows share the same two,
+    which count from their tokens. ``address`` is that of a copy on the device, once there is one.
+    """
+
+    array: NDArray[np.int64]
+    are_diagonals: bool = False
+    address: int = 0
+
+
+def live_bounds(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> list[Diagonals | Bounds]:
+    """Return what ``rows`` see in each of the ``live_layers`` of ``mask``."""
+    mask = intervals_of(mask)
+    live = live_layers(mask, rows, blocks)
+    if not isinstance(mask, HeadMasks):
+        return [
+            diagonals_of(layer) or Bounds(np.ascontiguousarray(layer.bounds(rows))[:, None, None]) for layer in live
+        ]
+    is_small = len(mask.masks) * len(mask.masks[0]) * len(rows) <= _MAX_CACHED_ROWS
+    bounds_of = _cached_head_bounds if is_small else _head_bounds
+    return [bounds_of(mask, number, rows) for number, layer in enumerate(mask.layers) if layer in live]
+
+
+def _head_bounds(mask: HeadMasks, number: int, rows: Range) -> Bounds:
+    """Return layer ``number`` of each mask. Rows see nothing in a layer that their mask lacks."""
+    are_diagonals = _has_only_diagonals(mask)
+    array = np.empty((2, len(mask.masks), len(mask.masks[0]), 1 if are_diagonals else len(rows)), np.int64)
+    earlier: dict[Mask, NDArray[np.int64]] = {}  # many entries have the same length
+    for batch, head in np.ndindex(array.shape[1:3]):
+        head_mask, bounds = mask.masks[batch][head], array[:, batch, head]
+        if head_mask in earlier:
+            bounds[:] = earlier[head_mask]
+        elif number >= len(head_mask.layers):
+            bounds[:] = [[FAR], [-FAR]]
+        else:
+            bounds[:] = head_mask.layers[number].bounds(Range(0, 1) if are_diagonals else rows)
+        earlier[head_mask] = bounds
+    return Bounds(array, are_diagonals)
+
+
+_cached_head_bounds = plan_cache(maxsize=2)(_head_bounds)
+
+
+@plan_cache(maxsize=4)  # the planner asks for each candidate
+def _has_only_diagonals(mask: HeadMasks) -> bool:
+    return all(diagonals_of(layer) for row in mask.masks for head_mask in row for layer in head_mask.layers)
+
+
+def bounded_layers(mask: Mask) -> int:
+    """Return how many layers need an array of bounds. Those of a single head may, if the whole mask does not."""
+    return sum(mask.by_batch or mask.by_head or diagonals_of(layer) is None for layer in mask.layers)
+
+
+def slot_shape(mask: Mask, heads: int, heads_per_entry: int, rows: int) -> tuple[int, int]:
+    """Return the masks of a launch, and the numbers that each takes in a slot for ``Bounds``.
+
+    The launch has ``rows`` rows in each of ``heads`` heads: whole batch entries, or a part of one.
+    """
+    masks = mask.count(max(1, heads // heads_per_entry), min(heads, heads_per_entry))
+    intervals = intervals_of(mask)
+    are_diagonals = masks > 1 and isinstance(intervals, HeadMasks) and _has_only_diagonals(intervals)
+    return masks, 2 if are_diagonals else 2 * rows
 
 
 def diagonals_of(layer: IntervalMask) -> Diagonals | None:

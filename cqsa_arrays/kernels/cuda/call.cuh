@@ -41,6 +41,13 @@ struct Strides {
     int64 batch, head, token;
 };
 
+// Where the bounds of a head and its rows are, in `row_low` and `row_high`. A step is 0 along an axis that shares them.
+// Grouped heads make `key_heads` entries of a launch of each batch entry. With `row` 0, the bounds count from a row's token.
+struct BoundSteps {
+    int64 batch, key_head, head, row;
+    int64 key_heads;
+};
+
 enum ElementKind { FLOAT16, BFLOAT16, FLOAT32, FLOAT64 };
 
 struct Call {
@@ -48,7 +55,8 @@ struct Call {
     const void *queries;
     void *acc, *m, *l;                 // the state; null where no state goes in or out
     void *out, *lse;                   // null unless the rows are finished by this call; lse may be null
-    const int64 *row_low, *row_high;   // (query_tokens): the keys that each row sees; null: the diagonals below
+    const int64 *row_low, *row_high;   // the keys that each row sees; null: the diagonals below
+    BoundSteps bound_steps;
     Strides query_strides, key_strides, value_strides, acc_strides, out_strides;
     Strides stat_strides, lse_strides; // of m and l, and of lse
     int64 query_start, query_tokens;   // the first row is token `query_start`; fewer than 2^31 rows
@@ -102,11 +110,16 @@ struct Interval {
     int64 low, high;
 };
 
-__device__ __forceinline__ Interval visible_keys(const Call& call, int64 row) {
+// Where the bounds of the block's head begin. `view_of_rows` sets it; a register would be taken from the main loops.
+__shared__ int64 first_bound;
+
+// The keys that a row sees, in the head whose bounds begin at `first`.
+__device__ __forceinline__ Interval visible_keys(const Call& call, int64 row, const int64& first = first_bound) {
     if (call.tokens < call.query_tokens) row = uint32(row) % uint32(call.tokens);  // 64 bits would call a function
-    if (call.row_low) return {call.row_low[row], call.row_high[row]};
-    int64 token = call.query_start + row;
-    return {token + call.low_diagonal, token + call.high_diagonal + 1};
+    const int64 token = call.query_start + row;
+    if (!call.row_low) return {token + call.low_diagonal, token + call.high_diagonal + 1};
+    const int64 at = first + (call.bound_steps.row ? row : 0), origin = call.bound_steps.row ? 0 : token;
+    return {origin + call.row_low[at], origin + call.row_high[at]};
 }
 
 // What the rows of a block see: every row sees [inner.low, inner.high), no row sees a key outside [outer.low, outer.high).
@@ -229,9 +242,15 @@ template <int THREADS>
 __device__ const BlockView& view_of_rows(const Call& call, const Place& block, int rows) {
     __shared__ BlockView views[THREADS / 32];
     constexpr int64 FAR = 1ll << 62;
+    const BoundSteps& steps = call.bound_steps;
+    int64 first = block.head * steps.head;
+    if (steps.batch | steps.key_head) {
+        const uint32 batch = block.batch, key_heads = steps.key_heads;
+        first += batch / key_heads * steps.batch + batch % key_heads * steps.key_head;
+    }
     BlockView view = {{-FAR, FAR}, {FAR, -FAR}};
     for (int64 row = block.row + threadIdx.x; row < least(block.row + rows, call.query_tokens); row += THREADS) {
-        Interval seen = visible_keys(call, row);
+        Interval seen = visible_keys(call, row, first);
         view = joined(view, {seen, seen});
     }
     for (int offset = 16; offset; offset >>= 1) {
@@ -242,6 +261,7 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
     if (threadIdx.x % 32 == 0) views[threadIdx.x / 32] = view;
     __syncthreads();
     if (threadIdx.x == 0) {
+        first_bound = first;
         for (int warp = 1; warp < THREADS / 32; ++warp) views[0] = joined(views[0], views[warp]);
 #ifdef HIDES  // a score may be -inf, so that no row certainly sees a key
         views[0].inner = {FAR, -FAR};

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ...scoring.block_statistics import BlockStatistics
 from ..base import KeyBlock
-from .bounds import Diagonals
+from .bounds import Bounds, Diagonals
 
 MAX_PIECES = 64
 CONSTANTS = 32
@@ -29,10 +29,12 @@ _ALIGNMENT_BYTES = 16
 
 _PIECE = np.dtype([("keys", "u8"), ("values", "u8"), ("start", "i8"), ("tokens", "i8")])
 _STRIDES = np.dtype([("batch", "i8"), ("head", "i8"), ("token", "i8")])
+_BOUND_STEPS = np.dtype([(name, "i8") for name in ("batch", "key_head", "head", "row", "key_heads")])
 # In the order of the struct, in which no field needs padding.
 CALL = np.dtype(
     [("pieces", _PIECE, MAX_PIECES)]
     + [(name, "u8") for name in ("queries", "acc", "m", "l", "out", "lse", "row_low", "row_high")]
+    + [("bound_steps", _BOUND_STEPS)]
     + [(f"{name}_strides", _STRIDES) for name in ("query", "key", "value", "acc", "out", "stat", "lse")]
     + [(name, "i8") for name in ("query_start", "query_tokens", "low_diagonal", "high_diagonal", "span_keys")]
     + [("scale", "f8")]
@@ -91,6 +93,17 @@ class ScoreNumbers:
     bias_last: int
 
 
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The heads of a launch: those of one ``batch`` entry, those that use one ``key_head``, or else all."""
+
+    batch: int | None = None
+    key_head: int | None = None
+
+
+ALL_HEADS = Share()
+
+
 def pack_call(
     queries: Any | None,
     query_start: int,
@@ -98,7 +111,7 @@ def pack_call(
     state: BlockStatistics | None,
     finish: Finish | None,
     *,
-    seen: Diagonals | Any,
+    seen: Diagonals | Bounds,
     scale: float,
     span_keys: int,
     fresh: bool,
@@ -107,21 +120,22 @@ def pack_call(
     mask: Any | None = None,
     mask_start: int = 0,
     regroup: bool = True,
-    batch: int | None = None,
+    share: Share = ALL_HEADS,
 ) -> np.ndarray:
     """Return the argument, an array of one ``CALL``, for at most ``MAX_PIECES`` blocks of equal strides.
 
-    ``seen`` says which keys each row sees: two diagonals, or a device array (2, rows) int64 of ``low`` and ``high``.
+    ``seen`` says which keys each row sees: two diagonals, or bounds that were copied to the device.
     ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
     ``mask_start`` on. ``scale`` is that of the products, or 1 if ``numbers`` say what becomes of them.
 
-    Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. The launch has all
-    batch entries, or the one ``batch``; see ``batch_entries``. Without ``queries`` and ``blocks``, it only finishes the
-    rows of ``state``. Without ``regroup``, the kernel finds the key head of each query head itself.
+    Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. The launch has a
+    ``share`` of them; see ``shares_of``. Without ``queries`` and ``blocks``, it only finishes the rows of ``state``.
+    Without ``regroup``, the kernel finds the key head of each query head itself.
     """
 
     def address(array: Any) -> int:
-        return array.data.ptr + (batch or 0) * array.strides[0]
+        first_head = share.key_head * array.shape[1] // blocks[0].keys.shape[1] if share.key_head else 0
+        return array.data.ptr + (share.batch or 0) * array.strides[0] + first_head * array.strides[1]
 
     entry, aligned = _Fields(), queries is None or is_aligned(queries)
     arrays: dict[str, Any] = {}
@@ -159,52 +173,76 @@ def pack_call(
     rows = arrays.get("query", arrays.get("acc"))
     assert rows is not None, "pass queries or a state"
     entry.query_tokens = rows.shape[2]
-    _lay_out(entry, rows.shape if batch is None else (1, *rows.shape[1:]), arrays, regroup)
+    _lay_out(entry, rows.shape, arrays, seen, share, regroup)
     entry.value_dim = arrays["value" if blocks else "acc"].shape[3]
     entry.query_start = query_start
-    if isinstance(seen, Diagonals):
-        entry.low_diagonal, entry.high_diagonal = seen.low, seen.high
-    else:
-        entry.row_low, entry.row_high = seen[0].data.ptr, seen[1].data.ptr
     entry.span_keys, entry.scale, entry.fresh = span_keys, scale, fresh
     entry.piece_count, entry.aligned = len(blocks), aligned
     return np.ndarray(1, CALL, entry)
 
 
-def batch_entries(queries: Any, blocks: Sequence[KeyBlock], others: Iterable[Any]) -> Sequence[int | None]:
-    """Return the argument ``batch`` of each launch for these arrays; ``others`` may include None.
+def shares_of(queries: Any, blocks: Sequence[KeyBlock], others: Iterable[Any]) -> list[Share]:
+    """Return the argument ``share`` of each launch for these arrays; ``others`` may include None.
 
     Every shared key head becomes a batch entry of a launch. Therefore one stride must lead from each key head to the
-    next, also from the last of a batch entry to the first of the next, or else each entry needs a launch.
+    next, also from the last of a batch entry to the first of the next. Otherwise each entry or each key head needs a
+    launch, whichever are fewer.
     """
-    if len(queries) == 1 or blocks[0].keys.shape[1] in (1, queries.shape[1]):
-        return (None,)
+    key_heads = blocks[0].keys.shape[1]
+    if len(queries) == 1 or key_heads in (1, queries.shape[1]):
+        return [ALL_HEADS]
     arrays = [queries, *(one for block in blocks for one in block[1:]), *(one for one in others if one is not None)]
-    is_even = all(len(array) == 1 or array.strides[0] == array.shape[1] * array.strides[1] for array in arrays)
-    return (None,) if is_even else range(len(queries))
+    if all(len(array) == 1 or array.strides[0] == array.shape[1] * array.strides[1] for array in arrays):
+        return [ALL_HEADS]
+    if key_heads < len(queries):
+        return [Share(key_head=head) for head in range(key_heads)]
+    return [Share(batch=batch) for batch in range(len(queries))]
 
 
-def _lay_out(entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], regroup: bool) -> None:
-    """Set ``batches``, ``heads`` and all strides of ``entry``; ``rows`` is the shape (batch, heads, ...) of the rows.
+def _lay_out(
+    entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], seen: Diagonals | Bounds, share: Share, regroup: bool
+) -> None:
+    """Set ``batches``, ``heads``, strides and bounds of ``entry``; ``rows`` is a shape (batch, heads, rows, ...).
 
     If query heads share key heads, every key head becomes a batch entry of the launch, with its query heads as heads.
     """
     key_heads = arrays["key"].shape[1] if "key" in arrays else rows[1]
     grouped = regroup and key_heads < rows[1]
-    entry.batches, entry.heads = (rows[0] * key_heads, rows[1] // key_heads) if grouped else rows[:2]
+    entries_per_batch = key_heads if grouped and share.key_head is None else 1
+    entry.batches = (rows[0] if share.batch is None else 1) * entries_per_batch
+    entry.heads = rows[1] // key_heads if grouped else rows[1]
     for name, array in arrays.items():
         strides, size = array.strides, array.itemsize
         batch, head, token = strides[0] // size, strides[1] // size, strides[2] // size
         if grouped:
             heads_per_key = array.shape[1] // key_heads  # 1 for keys and values, which have a head stride of 0
-            batch, head = heads_per_key * head if key_heads > 1 else batch, head if heads_per_key > 1 else 0
+            batch = heads_per_key * head if entries_per_batch > 1 else batch
+            head = head if heads_per_key > 1 else 0
         step = getattr(entry, f"{name}_strides")
         step.batch, step.head, step.token = batch, head, token
     entry.tokens = rows[2]
     if max(rows[0] * rows[1], rows[2]) >> 31:  # ctypes would cut the numbers silently
         raise OverflowError(f"too many rows for one launch: {rows[:3]}")
-    if grouped:
+    if isinstance(seen, Diagonals):
+        entry.low_diagonal, entry.high_diagonal = seen.low, seen.high
+    else:
+        _lay_out_bounds(entry, seen, share, entries_per_batch)
+    if grouped and not entry.bound_steps.head:
         _fold_heads(entry, arrays)
+
+
+def _lay_out_bounds(entry: Any, bounds: Bounds, share: Share, entries_per_batch: int) -> None:
+    """Set the addresses and steps of ``bounds``, for a launch with so many entries for each batch entry."""
+    _, batches, heads, rows = bounds.array.shape
+    steps = entry.bound_steps
+    steps.batch = heads * rows if batches > 1 else 0
+    steps.head = rows if heads > 1 else 0
+    steps.key_head = entry.heads * steps.head
+    steps.row = not bounds.are_diagonals
+    steps.key_heads = entries_per_batch
+    first = (share.batch or 0) * steps.batch + (share.key_head or 0) * steps.key_head
+    entry.row_low = bounds.address + first * bounds.array.itemsize
+    entry.row_high = entry.row_low + bounds.array.nbytes // 2
 
 
 def _fold_heads(entry: Any, arrays: Mapping[str, Any]) -> None:

@@ -19,16 +19,15 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.masking.base import IntervalMask
 from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
 from ...system.devices import describe_gpu
 from ...system.errors import GpuKernelError
-from ..base import KeyBlock, in_token_order, live_layers
+from ..base import KeyBlock, in_token_order
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
-from .bounds import Diagonals, diagonals_of
-from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, batch_entries, fields_of, pack_call
+from .bounds import Bounds, Diagonals, live_bounds
+from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call, shares_of
 from .capabilities import RESIDENT_WARPS
 from .cubin import load
 from .failures import warn_of_substitute
@@ -76,7 +75,7 @@ class Launch:
 class CudaKernel:
     """Attention of CuPy arrays of one type; states are float32, or float64 for float64 elements.
 
-    ``bounds`` are device arrays (2, rows) int64: ``BOUND_SLOTS`` for each layer of the mask that needs bounds per row.
+    ``bounds`` are device arrays of int64, of ``slot_shape``: ``BOUND_SLOTS`` for each of the ``bounded_layers``.
     ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states, and ``tiles``
     has one for the computed tiles of a mask.
     ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
@@ -185,7 +184,7 @@ class CudaKernel:
         mask_start: int = 0,
         fresh: bool = False,
         finish: Finish | None = None,
-    ) -> tuple[list[np.ndarray], tuple[np.ndarray | None, ...]]:
+    ) -> tuple[list[np.ndarray], object]:
         """Return the arguments of the launches for ``accumulate``, and host arrays that are being copied for them."""
         pieces = blocks
         if len(blocks) > 1 or blocks[0].keys.shape[2] > PIECE_TOKENS:
@@ -193,9 +192,7 @@ class CudaKernel:
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         bias, mask = (a if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
-        seen, bounds = zip(
-            *(seen_keys(layer, rows, self._bounds) for layer in live_layers(attention.mask, rows, blocks)), strict=True
-        )
+        seen = [on_device(layer, self._bounds) for layer in live_bounds(attention.mask, rows, blocks)]
         # With numbers, the kernel is told how to scale products.
         scale = 1.0 if numbers is not None or not isinstance(attention.score, DotProduct) else attention.score.scale
         launches = list(product(seen, range(0, len(pieces), MAX_PIECES)))
@@ -204,12 +201,12 @@ class CudaKernel:
             pack_call(
                 queries, query_start, pieces[first : first + MAX_PIECES], state,
                 finish if number == len(launches) else None, seen=keys, scale=scale, span_keys=self.variant.span_keys,
-                fresh=fresh and number == 1, numbers=numbers, pairs=bias, mask=mask, mask_start=mask_start, batch=batch,
+                fresh=fresh and number == 1, numbers=numbers, pairs=bias, mask=mask, mask_start=mask_start, share=share,
             )
-            for batch in batch_entries(queries, pieces, (*others, numbers and numbers.heads, bias, mask))
+            for share in shares_of(queries, pieces, (*others, numbers and numbers.heads, bias, mask))
             for number, (keys, first) in enumerate(launches, 1)
         ]  # fmt: skip
-        return calls, (*bounds, copied)
+        return calls, (seen, copied)
 
     def finish(self, state: BlockStatistics, to: Finish, *, fresh: bool) -> None:
         """Write ``acc / l`` and the log-sum-exp of ``state``; ``fresh``: it was never written. For any thread.
@@ -274,12 +271,11 @@ def resident_blocks(variant: Variant) -> int:
     return int(runtime.deviceGetAttribute(_MULTIPROCESSORS, runtime.getDevice())) * RESIDENT_WARPS // variant.warps
 
 
-def seen_keys(layer: IntervalMask, rows: Range, slots: deque[Any]) -> tuple[Diagonals | Any, np.ndarray | None]:
-    """Return the argument ``seen`` of ``pack_call``, and the host array that is copied for it, if any."""
-    if (diagonals := diagonals_of(layer)) is not None:
-        return diagonals, None
-    bounds = np.ascontiguousarray(layer.bounds(rows))
-    return copy_to_next(slots, bounds), bounds
+def on_device(seen: Diagonals | Bounds, slots: deque[Any]) -> Diagonals | Bounds:
+    """Return the argument ``seen`` of ``pack_call``. Bounds must live until they have arrived in their slot."""
+    if isinstance(seen, Diagonals):
+        return seen
+    return replace(seen, address=copy_to_next(slots, seen.array).data.ptr)
 
 
 def score_numbers(
@@ -303,12 +299,12 @@ def score_numbers(
     ), copied  # fmt: skip
 
 
-def copy_to_next(slots: deque[Any], rows: np.ndarray) -> Any:
-    """Start to copy the ``rows`` of a host array to the first of ``slots``, which becomes the last. Return it."""
+def copy_to_next(slots: deque[Any], source: np.ndarray) -> Any:
+    """Start to copy a contiguous host array into the first of ``slots``, which becomes the last. Return it."""
     slot, runtime, stream = slots[0], cupy.cuda.runtime, cupy.cuda.get_current_stream()
+    assert source.nbytes <= slot.nbytes, "the plan has not counted this array"
     slots.rotate(-1)
-    for to, source in zip(slot, rows, strict=False):  # the last heads may be fewer than a slot has room for
-        runtime.memcpyAsync(to.data.ptr, source.ctypes.data, source.nbytes, runtime.memcpyHostToDevice, stream.ptr)
+    runtime.memcpyAsync(slot.data.ptr, source.ctypes.data, source.nbytes, runtime.memcpyHostToDevice, stream.ptr)
     return slot
 
 

@@ -11,12 +11,11 @@ import cupy
 from ...engine.cuda.self_test import require_sound
 from ...engine.cuda.whole import keep_until_copied
 from ...kernels.base import KeyBlock
-from ...kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
+from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.parts import kept_scores, part_keys, value_slice
 from ...kernels.cuda.score import layout_of
-from ...planner.groups import COLUMNS, ROWS, Group, Groups
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -32,14 +31,9 @@ class DeviceWhole:
         self.attention, self.value_dim = attention, inputs.v.shape[3] if "v" in inputs.named else 0
         self.bias_dtype, mask = None if inputs.bias is None else dtype_name(inputs.bias.dtype), attention.mask
         self._dtype = dtype = dtype_name(inputs.q.dtype)
-        self._groups, self._keys = list[Group](), keys
-        if mask.by_batch or mask.by_head:
-            self._groups += Groups(batch, 1, heads, 1 if mask.by_head else heads, heads // key_heads)
-            layers = max(len(mask.of(one.batch.start, one.query_heads.start).layers) for one in self._groups)
-            batch, self._bounds = 1, layers
-            heads, key_heads = (1, 1) if mask.by_head else (heads, key_heads)
-        else:
-            layers, self._bounds = len(mask.layers), list(map(diagonals_of, mask.layers)).count(None)
+        self._keys, layers = keys, len(mask.layers)
+        self._bounds = bounded_layers(mask)
+        self._bounds_shape = slot_shape(mask, batch * heads, heads, rows)
         is_plain = attention.bias is None and attention.score.is_product
         self._numbers = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
         self._rows, self._keeps_state = rows * heads // key_heads, keeps_state or layers > 1
@@ -50,15 +44,20 @@ class DeviceWhole:
         self._real, itemsize = ("f8", 8) if dtype == "float64" else ("f4", 4)
         self._scores = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
         numbers = 2 * (self._partial + self._scores) + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
-        self.size_bytes = numbers * itemsize + BOUND_SLOTS * self._bounds * aligned(16 * rows) + 5 * DEVICE_ALIGNMENT
+        masks, bounds = self._bounds_shape
+        bounds_bytes = BOUND_SLOTS * self._bounds * masks * aligned(8 * bounds)
+        self.size_bytes = numbers * itemsize + bounds_bytes + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        q, k, out, lse, state = inputs["q"], inputs["k"], outputs.get("out"), outputs.get("lse"), []
+        q, k = inputs["q"], inputs["k"]
+        out: Any = outputs.get("out")
+        lse = outputs.get("lse")
+        fields = []
         if k.shape[2] != self._keys:  # of a cached call
             return DeviceWhole(Inputs(**inputs), self.attention, keeps_state=out is None).run(inputs, outputs)
         if "m" in outputs:
             acc = outputs["acc"] if "acc" in outputs else outputs["m"][..., None][..., :0]
-            state = [acc, outputs["m"], outputs["l"]]
+            fields = [acc, outputs["m"], outputs["l"]]
         elif lse is not None:
             out = lse[..., None]  # gets no element
         problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
@@ -66,35 +65,23 @@ class DeviceWhole:
         kernel = CudaKernel(
             self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
             pairs=self.bias_dtype, rows=self._rows, part_keys=self._part_keys, check=partial(require_sound, problem),
-            bounds=list(cupy.empty((self._bounds, 2, q.shape[2]), "i8")) if self._bounds else (),
+            bounds=list(cupy.empty((self._bounds, *self._bounds_shape), "i8")) if self._bounds else (),
             numbers=[cupy.empty((1, self._numbers), self._real)] if self._numbers else (),
             partial=[cupy.empty(self._partial, self._real)] if self._partial else (),
             scores=[cupy.empty(self._scores, self._real)] if self._scores else (),
         )  # fmt: skip
         v = inputs["v"] if "v" in inputs else k[..., :0]
-        arrays = q, k, v, inputs.get("bias"), inputs.get("mask1"), out, lse, *state
-        copied: list[Any] = []
-        try:
-            if not self._groups:
-                self._launch(kernel, copied, self.attention, *arrays)
-            for group in self._groups:
-                parts = (
-                    x if x is None else group.part_of(x, COLUMNS if n in (1, 2) else ROWS) for n, x in enumerate(arrays)
-                )
-                self._launch(kernel, copied, group.share(self.attention), *parts)
-        finally:
-            if self._bounds or self._numbers:
-                keep_until_copied(copied)
-
-    def _launch(self, kernel: CudaKernel, copied: list[Any], attention: Attention, *arrays: Any) -> None:
-        q, k, v, bias, booleans, out, lse, *fields = arrays
         if self._keeps_state and not fields:
             in_out = lse is None and out.dtype == self._real
             acc = out if in_out else cupy.empty((*q.shape[:3], self.value_dim), self._real)
             fields = [acc, *cupy.empty((2, *q.shape[:3]), self._real)]
         state = BlockStatistics(*fields) if fields else None
-        masks, finish = () if booleans is None else (booleans,), None if fields else Finish(out, None)
-        named = {"attention": attention, "bias": bias, "masks": masks, "finish": finish}
-        copied.append(kernel.accumulate(q, 0, [KeyBlock(0, k, v)], state, **named, fresh=True))
+        copied = kernel.accumulate(
+            q, 0, [KeyBlock(0, k, v)], state, attention=self.attention, bias=inputs.get("bias"),
+            masks=[inputs["mask1"]] if "mask1" in inputs else [], fresh=True,
+            finish=None if fields else Finish(out, None),
+        )  # fmt: skip
+        if self._bounds or self._numbers:
+            keep_until_copied([copied])
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...kernels.cuda.bounds import BOUND_SLOTS, diagonals_of
+from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
 from ...kernels.cuda.parts import value_slice
 from ...kernels.cuda.score import layout_of
 from ...kernels.selection import DEVICE_TILE_ROWS
@@ -14,13 +14,12 @@ from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 def device_workspace(problem: Problem, r: Residency) -> tuple[Buffer, ...]:
     """Return all buffers. Those with two slots have one for each compute stream."""
     mask, dtype, rows = problem.attention.mask, problem.compute_dtype, aligned(r.query_chunk * 2 * 8) // (2 * 8)
-    # Layers need bounds for each row unless they are two diagonals. Those of a single head may, if the whole does not.
-    layers = sum(mask.by_batch or mask.by_head or diagonals_of(layer) is None for layer in mask.layers)
+    bounds = BOUND_SLOTS * bounded_layers(mask), *slot_shape(mask, r.query_heads, problem.query_heads, rows)
     tile = mask_tile_bytes(problem, r, DEVICE_TILE_ROWS)  # only one: a kernel waits for its last launch
     numbers = layout_of(problem.attention, r.query_heads, problem.head_dim).ends[-1]  # such as slopes and tables
     scores = scores_of_launch(problem, r)  # which the slices of long values share
     return (
-        Buffer("bounds", "bounds of the rows", MEMORY, (BOUND_SLOTS * layers, 2, rows), "int64"),
+        Buffer("bounds", "bounds of the rows", MEMORY, bounds, "int64"),
         Buffer("mask tiles", "mask tiles", MEMORY, (1 if tile else 0, 1, tile), "bool"),
         Buffer("numbers", "numbers of the scores", MEMORY, (BOUND_SLOTS if numbers else 0, 1, numbers), dtype),
         partial_buffer(problem, r),

@@ -151,5 +151,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
             if (next.piece == tile.piece && (next.offset ^ tile.offset) < call.span_keys) return;  // a power of two
             if (TRANSPOSED) of_values.end_span();
             of_keys.end_span();
+            if (next.more(call) || !block.has_several_views()) return;
+            // A head with a mask of its own has the same bits in a launch of its own.
+            of_values.sums = {};
+            of_keys.sums = {};
         });
 }

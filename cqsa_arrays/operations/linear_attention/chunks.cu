@@ -23,9 +23,10 @@ struct Array {
 };
 
 // Tokens count from the start of the arrays. `sums` is the token of its prefix or of its result, or -1. Without NORMALIZE,
-// its first row decays by `gap` more tokens.
+// its first row decays by `gap` more tokens. It is computed for `Arguments::batches` entries, from `batch` on.
 struct Run {
-    int64 row, rows, key, keys, sums, is_causal, gap;
+    int64 row, rows, key, keys, sums, gap;
+    int is_causal, batch;
 };
 
 struct Arguments {
@@ -143,8 +144,8 @@ struct Block {
     const Arguments& a;
     Shared& shared;
     const int slices = (a.value_dim + VALUE_DIM - 1) / VALUE_DIM, slice = blockIdx.x % slices;
-    const int head = blockIdx.x / slices % a.heads, batch = blockIdx.x / slices / a.heads % a.batches;
     const Run& run = a.runs[blockIdx.x / slices / a.heads / a.batches];
+    const int head = blockIdx.x / slices % a.heads, batch = run.batch + blockIdx.x / slices / a.heads % a.batches;
     const Place of_rows = {batch, head, run.row}, of_keys = {batch, head / a.heads_per_key, run.key};
     const int variant = head % a.variants, rows = run.rows, keys = run.keys;
     const double decay = a.decays[of_keys.head * a.variants + variant];

@@ -19,19 +19,20 @@ from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...system.lazy import plan_cache
 from .segments import Segments
-from .variants import MAX_RUNS, ChunksVariant, prefixes_variant
+from .variants import MAX_RUNS, RUN, ChunksVariant, prefixes_variant
 
 # ``struct Arguments`` of chunks.cu and of prefixes.cu.
-_CHUNKS, _PREFIXES = struct.Struct("=" + "Q3q" * 6 + "2Q8i"), struct.Struct("=" + "Q3q" * 2 + "2Q8q")
+_CHUNKS, _PREFIXES = struct.Struct("=" + "Q3q" * 6 + "2Q8i"), struct.Struct("=" + "Q3q" * 2 + "QqQ8q")
 _KINDS = {np.dtype(name): kind for name, kind in ELEMENT_KINDS.items()}
 
 
 @dataclass(slots=True)
 class Launcher:
-    """Computes the passes on the current stream, for batch entries that have the same segments.
+    """Computes the passes on the current stream.
 
-    Arrays are (batch, heads, tokens, dim), and ``decays`` (key heads, variants). ``table`` is device memory for the
-    tables of a launch, and ``weights`` for the sums of weights, if vectors take several slices.
+    Arrays are (batch, heads, tokens, dim), and ``decays`` (key heads, variants). ``entries`` and ``runs`` have an item
+    for each batch entry, or one for all. ``table`` is device memory for the tables of a launch, and ``weights`` for the
+    sums of weights, if vectors take several slices.
     """
 
     variant: ChunksVariant
@@ -40,48 +41,63 @@ class Launcher:
     weights: Any
     copied: list[np.ndarray] = field(default_factory=list)  # these must live until the stream has copied them
 
-    def chunk_sums(self, entry: Segments, decays: np.ndarray, rows: Range, k: Any, v: Any, sums: Any) -> None:
+    def chunk_sums(
+        self, entries: Sequence[Segments], decays: np.ndarray, rows: Range, k: Any, v: Any, sums: Any
+    ) -> None:
         """Write the ``sums`` of the chunks ``rows``: of those keys whose segment continues in the next."""
-        stops, runs = np.arange(rows.start + 1, rows.stop + 1) * self.chunk, np.zeros((len(rows), 7), np.int64)
-        starts = np.maximum(stops - self.chunk, entry.starts[entry.starts.searchsorted(stops, "right") - 1])
-        runs[:, 2], runs[:, 4] = starts - rows.start * self.chunk, np.arange(len(rows))
-        runs[:, 3] = np.minimum(stops, entry.starts[-1]) - starts
-        self._launch_runs(runs, decays, decays.size, None, k, v, sums, None)
+        stops = np.arange(rows.start + 1, rows.stop + 1) * self.chunk
+        starts = np.maximum(stops - self.chunk, [entry.starts_of(stops) for entry in entries])
+        runs = np.zeros(starts.shape, RUN)
+        runs["key"] = starts - rows.start * self.chunk
+        runs["keys"] = np.minimum(stops, entries[0].starts[-1]) - starts
+        runs["sums"] = np.arange(len(rows))
+        self._launch_runs(list(runs), decays, decays.size, None, k, v, sums, None)
 
     def prefix_sums(
-        self, entry: Segments, decays: np.ndarray, rows: Range, columns: Range, sums: Any, prefixes: Any, *, adds: bool
-    ) -> None:
+        self, entries: Sequence[Segments], decays: np.ndarray, rows: Range, columns: Range, sums: Any, prefixes: Any,
+        *, adds: bool,
+    ) -> None:  # fmt: skip
         """Write or add what the ``sums`` of the chunks ``columns`` give to the ``prefixes`` of the chunks ``rows``."""
         firsts = np.arange(columns.start, max(columns.start, rows.stop)) * self.chunk
-        restarts = entry.starts[entry.starts.searchsorted(firsts + self.chunk, "right") - 1] > firsts
-        factors, flags = self._upload(decays**self.chunk, restarts)
+        restarts = np.array([entry.starts_of(firsts + self.chunk) for entry in entries]) > firsts
         variant, (batch, heads, _, width) = prefixes_variant(f"float{8 * sums.itemsize}"), sums.shape
-        packed = _PREFIXES.pack(
-            *_fields(sums), *_fields(prefixes), flags, factors, len(columns), rows.start - columns.start,
-            rows.stop - columns.start, batch, heads, decays.shape[1], width // decays.shape[1], adds,
-        )  # fmt: skip
-        _start(variant, -(-batch * heads * width // variant.threads), packed)
+        stride = len(firsts) if len(entries) > 1 else 0
+        at_once = (self.table.nbytes - decays.nbytes) // stride if stride else batch
+        for some in Range(0, batch).split(at_once):
+            factors, flags = self._upload(decays**self.chunk, restarts[some.slice])
+            packed = _PREFIXES.pack(
+                *_fields(sums[some.slice]), *_fields(prefixes[some.slice]), flags, stride, factors, len(columns),
+                rows.start - columns.start, rows.stop - columns.start, len(some), heads, decays.shape[1],
+                width // decays.shape[1], adds,
+            )  # fmt: skip
+            _start(variant, -(-len(some) * heads * width // variant.threads), packed)
 
-    def outputs(self, runs: np.ndarray, decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any) -> None:
-        """Write the rows of ``out`` that are in ``runs``, a result of ``runs_of``."""
+    def outputs(
+        self, runs: Sequence[np.ndarray], decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any
+    ) -> None:
+        """Write the rows of ``out`` that are in ``runs``, results of ``runs_of``."""
         self._launch_runs(runs, decays, q.shape[1], q, k, v, prefixes, out)
 
     def _launch_runs(
-        self, runs: np.ndarray, decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
+        self, runs: Sequence[np.ndarray], decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
     ) -> None:
         (batch, key_heads, _, dim), value_dim, variant = k.shape, v.shape[3], self.variant
+        entries_per_run = batch // len(runs)
+        all_runs = np.concatenate(runs)
+        all_runs["batch"] = np.repeat(np.arange(len(runs)), list(map(len, runs)))
+        at_once = min(MAX_RUNS, (self.table.nbytes - decays.nbytes) // RUN.itemsize)
         slices, rows = -(-value_dim // variant.value_dim), 0 if out is None else out.shape[2]
         weights = 0 if self.weights is None else self.weights.data.ptr, heads * rows * slices, rows * slices, slices
         pack = 4 if k.itemsize > 2 else 8
         aligned = all(is_aligned(array) and not array.shape[3] % pack for array in (q, k, v) if array is not None)
-        for some in Range(0, len(runs)).split(MAX_RUNS):
-            of_heads, table = self._upload(decays, runs[some.slice])
+        for some in Range(0, len(all_runs)).split(at_once):
+            of_heads, table = self._upload(decays, all_runs[some.slice])
             packed = _CHUNKS.pack(
                 *(number for array in (q, k, v, sums, out) for number in _fields(array)), *weights, table, of_heads,
-                batch, heads, heads // key_heads, decays.shape[1], dim, value_dim, aligned,
+                entries_per_run, heads, heads // key_heads, decays.shape[1], dim, value_dim, aligned,
                 0 if out is None else _KINDS[out.dtype],
             )  # fmt: skip
-            _start(variant, len(some) * batch * heads * slices, packed)
+            _start(variant, len(some) * entries_per_run * heads * slices, packed)
 
     def _upload(self, numbers: np.ndarray, entries: np.ndarray) -> tuple[int, int]:
         """Copy both to the table, after the launches that read it. Return their addresses."""
@@ -103,9 +119,9 @@ def runs_of(entry: Segments, chunk: int, offset: int, rows: Range, columns: Rang
             for some in own.split(chunk):
                 gap = (some.stop if is_causal else some.start + 1) + offset - keys.stop
                 prefix = key // chunk if continues else -1
-                yield some.start - rows.start, len(some), key, len(keys), prefix, is_causal, gap
+                yield some.start - rows.start, len(some), key, len(keys), prefix, gap, is_causal, 0
 
-    return np.fromiter(fields(), np.dtype((np.int64, 7)))
+    return np.fromiter(fields(), RUN)
 
 
 def _fields(array: Any) -> tuple[int, ...]:
@@ -134,24 +150,29 @@ class DevicePass(QueuedKernel):
     def launch(self, part: Part, state: State) -> object:
         [(name, result)], launcher, rows, batch = state.items(), self._launcher, part.rows, part.group.batch
         decays, launcher.copied = self._decays[part.group.key_heads.slice], []
-        for some in batch.split(1 if self.problem.definition.mask.by_batch else len(batch)):
-            entry, at = self._entries[some.start], some.within(batch)
-            if name == "sums":
-                launcher.chunk_sums(entry, decays, rows.tokens, rows["k"][at], rows["v"][at], result[at])
-            elif name == "prefixes":
-                for block in part.columns:
-                    arrays = block["earlier_sums"][at], result[at]
-                    launcher.prefix_sums(entry, decays, rows.tokens, block.tokens, *arrays, adds=self._has_state)
-            else:
-                self._outputs(part, some, decays, result[at])
+        entries = self._entries[batch.slice] if self.problem.definition.mask.by_batch else self._entries[:1]
+        if name == "sums":
+            launcher.chunk_sums(entries, decays, rows.tokens, rows["k"], rows["v"], result)
+        elif name == "prefixes":
+            for block in part.columns:
+                arrays = block["earlier_sums"], result
+                launcher.prefix_sums(entries, decays, rows.tokens, block.tokens, *arrays, adds=self._has_state)
+        else:
+            self._outputs(part, entries, decays, result)
         return launcher.copied
 
-    def _outputs(self, part: Part, batch: Range, decays: np.ndarray, out: Any) -> None:
-        entry, offset = self._entries[batch.start], self._offsets[batch.start % len(self._offsets)]
-        runs = [runs_of(entry, self._launcher.chunk, offset, part.rows.tokens, block.tokens) for block in part.columns]
-        if not self._has_state and sum(own[:, 1].sum() for own in runs) < out.shape[2]:  # some rows see no key
+    def _outputs(self, part: Part, entries: Sequence[Segments], decays: np.ndarray, out: Any) -> None:
+        def runs_in(columns: Range) -> list[np.ndarray]:
+            return [
+                runs_of(entry, chunk, self._offsets[batch % len(self._offsets)], part.rows.tokens, columns)
+                for batch, entry in enumerate(entries, part.group.batch.start)
+            ]
+
+        chunk = self._launcher.chunk
+        of_blocks = [runs_in(block.tokens) for block in part.columns]
+        rows_with_keys = sum(of_entry["rows"].sum() for runs in of_blocks for of_entry in runs)
+        if not self._has_state and rows_with_keys < len(entries) * out.shape[2]:
             out[...] = 0
-        at = batch.within(part.group.batch)
-        for own, block in zip(runs, part.columns, strict=True):
-            prefixes = block["prefixes"][at] if "prefixes" in block.arrays else None
-            self._launcher.outputs(own, decays, part.rows["q"][at], block["k"][at], block["v"][at], prefixes, out)
+        for runs, block in zip(of_blocks, part.columns, strict=True):
+            prefixes = block.arrays.get("prefixes")
+            self._launcher.outputs(runs, decays, part.rows["q"], block["k"], block["v"], prefixes, out)

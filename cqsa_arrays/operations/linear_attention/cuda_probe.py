@@ -45,10 +45,10 @@ def _mismatch(variant: ChunksVariant, real: str, dim: int, value_dim: int) -> st
     out = np.full((1, 2, QUERIES, value_dim), np.nan, real)
     *given, sums, prefixes, result, table, weights = upload(q, k, v, sums, sums, out, *np.empty((2, 4 * QUERIES)))
     launcher, [entry] = Launcher(variant, CHUNK, table, weights), segments_of(Causal(0), 1, QUERIES, KEYS)
-    launcher.chunk_sums(entry, DECAYS, chunks, given[1], given[2], sums)
-    launcher.prefix_sums(entry, DECAYS, chunks, chunks, sums, prefixes, adds=False)
+    launcher.chunk_sums([entry], DECAYS, chunks, given[1], given[2], sums)
+    launcher.prefix_sums([entry], DECAYS, chunks, chunks, sums, prefixes, adds=False)
     runs = runs_of(entry, CHUNK, 0, rows, Range(0, KEYS))
-    launcher.outputs(runs, DECAYS, given[0], given[1], given[2], prefixes, result)
+    launcher.outputs([runs], DECAYS, given[0], given[1], given[2], prefixes, result)
 
     feature, distances = FEATURE_MAPS[variant.feature_map], np.subtract.outer(np.arange(QUERIES), np.arange(KEYS))
     pairs = feature(q.astype("f8")) @ feature(k.astype("f8")).swapaxes(2, 3)

@@ -10,6 +10,7 @@ struct Arguments {
     void* prefixes;
     Strides prefix_strides;
     const unsigned char* restarts;  // for each chunk from the first column on: whether a segment begins in it or just after
+    int64 restart_stride;           // from one batch entry to the next; 0 if they have the same segments
     const double* factors;          // the decays over a chunk, (heads, variants)
     int64 columns, first_row, stop_row;  // chunks, from the first column on
     int64 batches, heads, variants, elements;  // the last are those of a variant
@@ -21,6 +22,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
     const Place place = {int(thread / width / a.heads), int(thread / width % a.heads)};
     if (place.batch >= a.batches) return;
     const double factor = a.factors[thread / a.elements % (a.heads * a.variants)];
+    const unsigned char* restarts = a.restarts + place.batch * a.restart_stride;
     double total = 0;
     for (int64 first = least(0, a.first_row); first < a.stop_row; first += AHEAD) {
         ARITHMETIC sums[AHEAD];
@@ -33,7 +35,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
             if (chunk >= a.stop_row) return;
             if (chunk >= a.first_row && a.adds) static_cast<double*>(a.prefixes)[index] += total;
             else if (chunk >= a.first_row) static_cast<ARITHMETIC*>(a.prefixes)[index] = total;
-            total = chunk < 0 || a.restarts[chunk] ? sums[i] : fma(factor, total, double(sums[i]));
+            total = chunk < 0 || restarts[chunk] ? sums[i] : fma(factor, total, double(sums[i]));
         }
     }
 }

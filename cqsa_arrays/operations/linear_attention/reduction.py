@@ -29,7 +29,7 @@ from .products import block_tokens, scratch_elements
 from .reference import exact_rows
 from .segments import Segments, last_keys, segments_of
 from .tasks import ChunkTasks
-from .variants import MAX_RUNS, RUN_BYTES, ChunksVariant, chunks_variant, slice_dims
+from .variants import MAX_RUNS, RUN, ChunksVariant, chunks_variant, slice_dims
 
 
 @dataclass(frozen=True)
@@ -75,8 +75,12 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         return scratch_elements(self.chunk, *self._sum_shape)
 
     def _device_workspace(self, problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
-        """A table has the decays, and runs or a flag for each chunk."""
-        entries_bytes = max(RUN_BYTES * min(MAX_RUNS, sizes.query_chunk), -(-self.shape[1] // self.chunk))
+        """A table has the decays, and runs or a flag for each chunk: of all batch entries, or to save memory of one."""
+        batches = 1
+        if problem.definition.mask.by_batch and not sizes.lean_scratch:
+            batches = max(1, sizes.query_heads // problem.query_heads)
+        runs = min(MAX_RUNS, batches * sizes.query_chunk)
+        entries_bytes = max(RUN.itemsize * runs, batches * -(-self.shape[1] // self.chunk))
         table_bytes, weights = self._decays(problem.key_heads).nbytes + entries_bytes, 0
         if self.normalize and self._keeps_partial_rows(problem):
             slices = -(-self.shape[3] // slice_dims(problem.rows.dtype, *self.shape[2:])[1])

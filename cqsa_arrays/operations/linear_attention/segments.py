@@ -40,7 +40,11 @@ class Segments:
 
     def start_of(self, key: int) -> int:
         """Return the first key of the segment that holds ``key``."""
-        return int(self.starts[self.starts.searchsorted(key, "right") - 1])
+        return int(self.starts_of(key))
+
+    def starts_of(self, keys: int | np.ndarray) -> np.ndarray:
+        """Return ``start_of`` each of ``keys``."""
+        return self.starts[self.starts.searchsorted(keys, "right") - 1]
 
     def runs(self, rows: Range, columns: Range, chunk: int) -> Iterator[Run]:
         """Yield the runs of ``rows`` that end in ``columns``, which are whole chunks."""

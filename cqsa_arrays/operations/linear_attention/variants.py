@@ -11,8 +11,11 @@ from ...kernels.cuda.capabilities import has_products
 from ...kernels.cuda.variant import Variant
 
 TILE_TOKENS = 32
-# The runs of one launch, and the size of ``struct Run``.
-MAX_RUNS, RUN_BYTES = 1024, 56
+# The runs of one launch, and ``struct Run``.
+MAX_RUNS = 1024
+RUN = np.dtype(
+    [*((name, "i8") for name in ("row", "rows", "key", "keys", "sums", "gap")), ("is_causal", "i4"), ("batch", "i4")]
+)
 # With fewer warps, each thread would copy too much of a tile.
 _MIN_WARPS = 4
 

@@ -68,9 +68,11 @@ class Mask(ABC):
     kinds: ClassVar[dict[str, type[Mask]]] = {}
     operators: ClassVar[Operators]
     # Whether batch entries, or heads, have masks of their own. The planner then uses the whole mask, which shows at
-    # least the pairs that any of them shows, in as many layers; code that computes uses ``of``.
+    # least the pairs that any of them shows, in as many layers; code that computes uses ``of`` or ``among``.
     by_batch: ClassVar[bool] = False
     by_head: ClassVar[bool] = False
+    # Whether one launch on a GPU can have several of these masks.
+    shares_launches: ClassVar[bool] = False
     # Array libraries then leave ``array & mask`` to the mask.
     __array_ufunc__ = None
     __array_priority__ = __pandas_priority__ = 10_000
@@ -92,6 +94,15 @@ class Mask(ABC):
     def of(self, batch: int, head: int) -> Mask:
         """Return the mask of one batch entry and head."""
         return self
+
+    def among(self, batch: Range, heads: Range) -> Mask:
+        """Return the mask of some batch entries and heads, which are then counted from 0."""
+        assert self.count(len(batch), len(heads)) == 1, "only a mask that shares launches is asked for several"
+        return self.of(batch.start, heads.start)
+
+    def count(self, batches: int, heads: int) -> int:
+        """Return how many masks so many batch entries and heads have."""
+        return (batches if self.by_batch else 1) * (heads if self.by_head else 1)
 
     @abstractmethod
     def shifted(self, rows: int) -> Mask:

@@ -74,6 +74,10 @@ class Condition(Mask):
         return self.intervals.by_head or "head" in variables_of(self.node)
 
     @property
+    def shares_launches(self) -> bool:  # type: ignore[override]
+        return self.intervals.shares_launches and not is_computed(self)  # a launch has one computed tile
+
+    @property
     def arrays(self) -> list[Any]:
         """Its arrays: each a ``GivenArray``, or the number of an input."""
         return [array for _, array in nodes_of(self.node, "array")]
@@ -109,6 +113,11 @@ class Condition(Mask):
             return self
         node = substituted(self.node, {"batch": float(batch), "head": float(head)})
         return Condition(node, self.intervals.of(batch, head))
+
+    def among(self, batch: Range, heads: Range) -> Mask:
+        if self.shares_launches:
+            return Condition(self.node, self.intervals.among(batch, heads))
+        return super().among(batch, heads)
 
     def with_arrays(self, change: Callable[[GivenArray], Any]) -> Condition:
         """Return the mask with ``change(array)`` in the place of each given array."""

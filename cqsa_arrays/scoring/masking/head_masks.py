@@ -9,7 +9,7 @@ from itertools import zip_longest
 from operator import and_
 from typing import Any, ClassVar, Self
 
-from ...system.lazy import lazy_attribute
+from ...system.lazy import lazy_attribute, plan_cache
 from ..ranges import Range
 from . import tables
 from .base import ANY, IntervalMask, Mask, Sizes
@@ -22,6 +22,7 @@ class HeadMasks(Mask):
 
     masks: tuple[tuple[Mask, ...], ...]
     kind: ClassVar[str] = "heads"
+    shares_launches: ClassVar[bool] = True
 
     @property
     def by_batch(self) -> bool:  # type: ignore[override]
@@ -56,6 +57,18 @@ class HeadMasks(Mask):
     def of(self, batch: int, head: int) -> Mask:
         return self.masks[batch if self.by_batch else 0][head if self.by_head else 0]
 
+    def among(self, batch: Range, heads: Range) -> Mask:
+        return _among(self, batch if self.by_batch else Range(0, 1), heads if self.by_head else Range(0, 1))
+
+    def total_work(self, queries: Range, keys: Range) -> int:
+        """Return the sum of ``work`` over its masks."""
+        return tables.pairs(self._tables, queries, keys)
+
+    @lazy_attribute
+    def _tables(self) -> list[tables.Table]:
+        layers = (layer for row in self.masks for mask in row for layer in mask.layers)
+        return [layer.table for layer in layers if isinstance(layer, PiecewiseMask)]
+
     def shifted(self, rows: int) -> Mask:
         return head_masks([[mask.shifted(rows) for mask in row] for row in self.masks])
 
@@ -78,6 +91,13 @@ class HeadMasks(Mask):
                 if {len(row) for row in masks} == {len(rows[0])} and len(flat) == len(rows) * len(rows[0]) > 1:
                     return cls(masks)
         raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
+
+
+@plan_cache(maxsize=4)  # each step of a group asks, and a new mask would compute its layers again
+def _among(whole: HeadMasks, batch: Range, heads: Range) -> Mask:
+    if (len(batch), len(heads)) == (len(whole.masks), len(whole.masks[0])):
+        return whole
+    return head_masks([row[heads.slice] for row in whole.masks[batch.slice]])
 
 
 def head_masks(masks: Sequence[Sequence[Mask]]) -> Mask:

@@ -172,6 +172,7 @@ def launch(
     intervals = [None if bound is None else cupy.asarray(bound, "int64") for bound in (low, high)]
     if low is not None:
         call["row_low"], call["row_high"] = (bound.data.ptr for bound in intervals)
+        call["bound_steps"]["row"] = 1
     for each in kernel.launches(call):
         each.start()
     cupy.cuda.Device().synchronize()

@@ -317,11 +317,8 @@ class Function:
         row = int(call["query_start"]) + np.arange(count)[:, None] % int(call["tokens"])
         key = int(piece["start"]) + np.arange(tokens)
         if call["row_low"]:
-            bounds = (
-                array_at(call[name], (int(call["tokens"]),), (1,), np.dtype("i8")) for name in ("row_low", "row_high")
-            )
-            low, high = (np.resize(each, count) for each in bounds)
-            seen = (key >= low[:, None]) & (key < high[:, None])
+            low, high = (self._bounds(call, name, rows) for name in ("row_low", "row_high"))
+            seen = (key >= low[..., None]) & (key < high[..., None])
         else:
             seen = (key <= row + call["high_diagonal"]) & (key >= row + call["low_diagonal"])
         if call["parts"] > 1:
@@ -344,6 +341,16 @@ class Function:
         scores -= base[..., None]
         weights, alpha = exp(scores), exp(m - base)
         return new, normalizer * alpha + weights.sum(3), acc * alpha[..., None] + weights @ v.astype("f8")
+
+    def _bounds(self, call, name, rows):
+        """The bound ``name`` of each row, (batch, heads, rows)."""
+        steps = call["bound_steps"]
+        batch, head, row = np.indices(rows, sparse=True)
+        batch, key_head = np.divmod(batch, max(1, steps["key_heads"]))
+        row = row % call["tokens"]
+        at = batch * steps["batch"] + key_head * steps["key_head"] + head * steps["head"] + row * steps["row"]
+        bounds = array_at(call[name], (int(at.max()) + 1,), (1,), np.dtype("i8"))[at]
+        return bounds if steps["row"] else bounds + call["query_start"] + row
 
     def _bias_of_pairs(self, call, rows, key):
         if "PAIRS" not in self._macros:

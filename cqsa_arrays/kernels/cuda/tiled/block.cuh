@@ -108,8 +108,12 @@ struct Block {
     __device__ __forceinline__ bool has(int i) const { return place.row + row_of(i) < call.query_tokens; }
     __device__ __forceinline__ int64 row(int i) const { return least(place.row + row_of(i), call.query_tokens - 1); }
 
+    // Whether the rows meet several heads of columns, each with bounds of its own.
+    __device__ __forceinline__ bool has_several_views() const { return TRANSPOSED && arrays.heads_per_row > 1 && call.bound_steps.head; }
+
     // False only if the interval of a row of the launch is empty.
     __device__ __forceinline__ bool may_see(int64 row) const {
+        if (has_several_views()) return true;
         const Interval seen = visible_keys(call, row);
         return seen.low < seen.high;
     }
@@ -123,6 +127,10 @@ struct Block {
             if (!TRANSPOSED || ++pairs.head == (place.head + 1) * arrays.heads_per_row) return;
             ++columns.head;
             __syncthreads();
+            if (has_several_views()) {
+                view_of_rows<THREADS>(call, pairs, BLOCK_ROWS);  // overwrites `view`
+                continue;
+            }
 #ifdef SELECTS
             map_keys<THREADS>(call, pairs, BLOCK_ROWS, view.outer);
 #endif
