@@ -28,7 +28,7 @@ LONGEST_ROW = {"float16": 32, "bfloat16": 32, "float32": 32, "float64": 16}
 # The fast kernels hide a key by a product of -inf, which a scale that is negative or flushed to 0 would not keep.
 MIN_SCALE = 2.0**-120
 # Static shared memory that a kernel uses besides, at most: for a block with its map of a mask, and for each warp.
-_STATIC_BYTES, _WARP_BYTES = 328, 40
+_STATIC_BYTES, _WARP_BYTES = 352, 40
 _ROWS_WARPS = 8
 
 

@@ -97,4 +97,6 @@ def static_bytes_bound(variant):
         return 48 << 10
     if variant.source in ("forward.cu", "gradients.cu", "column_sums.cu", "top_k.cu", "chunks.cu", "step.cu"):
         return 1024
-    return 328 + 40 * variant.warps
+    if variant.source == "few_plain.cu":  # it also has the log-sum-exp of its rows there
+        return 1024
+    return 352 + 40 * variant.warps
