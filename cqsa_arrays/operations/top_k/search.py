@@ -83,6 +83,18 @@ def _given_index(e: Emitter, call: SearchCall, item: Item, token: Value) -> Valu
     return index.value
 
 
+def _lowest_index(e: Emitter, call: SearchCall, item: Item, start: Value, count: Value) -> Value:
+    """Return the lowest of the caller's indices of so many keys. It keeps repeated points from passing as ties."""
+    lowest = e.variable(start)
+    with e.when(call.key_indices.data.is_set):
+        indices = call.key_indices.row(item.batch, item.head // call.heads_per_key, start)
+        smallest = e.variable(indices.load(I32))
+        with e.loop(count) as key:
+            smallest.value = e.minimum(smallest.value, (indices + key * 4).load(I32))
+        lowest.value = smallest.value.astype(I64)
+    return lowest.value
+
+
 def _key(e: Emitter, call: SearchCall, item: Item, token: Value) -> Value:
     blocks, number = Keys(call.key_blocks), e.variable(0)
     with e.repeat(lambda: blocks[number.value].start + blocks[number.value].tokens <= token):
@@ -173,7 +185,7 @@ def _set_bits(e: Emitter, word: Value) -> Iterator[Value]:
 
 
 def _limit(e: Emitter, rows: Rows, v: Value, first_key: Value, distance: str) -> Value:
-    """Return, for a vector of rows, a score up to which no key from ``first_key`` on can beat the floor."""
+    """Return, for a vector of rows, a score up to which no key from index ``first_key`` on can beat the floor."""
     floor = e.load(rows.floor_scores, 0, v)
     wins_ties = (rows.floor_indices + v * e.lanes * 8).load(ir.VectorType(I64, e.lanes)) > first_key
     if distance:  # the error bound lets ties pass, but no key is nearer than a duplicate
@@ -212,9 +224,9 @@ def _add_block(
     rows, offset, scores = Rows(e, call, item, panel, lists, bits), block.offset, block.scores
     start, words, zero = block.start + offset, e.stack(e.words, e.tile.vectors), e.splat(0).view(e.integer)
     all_limits, vectors = e.stack(e.vector, e.tile.vectors), range(e.tile.vectors)
-    is_sorted = call.key_indices.data.is_set
+    lowest_index = _lowest_index(e, call, item, start, block.count)
     with e.loop(e.tile.vectors) as vector:
-        e.store(limit := _limit(e, rows, vector, e.where(is_sorted, 0, start), distance), all_limits, 0, vector)
+        e.store(limit := _limit(e, rows, vector, lowest_index, distance), all_limits, 0, vector)
         has_no_floor = e.reduce("or", (limit == -np.inf) & e.below(panel.rows - vector * e.lanes))
         with e.when(has_no_floor & (call.count < block.count)):
             first_limit = _first_limit(e, call, rows, vector, block, key_terms if distance else None)
