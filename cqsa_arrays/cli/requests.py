@@ -54,6 +54,8 @@ def _mask(arguments: Namespace, causal: bool) -> Mask | None:
     shifts_nothing = arguments.window is None and arguments.slopes is None and arguments.table is None
     if causal or (arguments.offset is not None and shifts_nothing):
         found.append(masks.causal(arguments.offset or 0))
+    if vars(arguments).get("exclude_self"):  # of top-k
+        found.append(~masks.window(0, 0))
     if arguments.keys is not None:
         found.append(masks.lengths(arguments.keys))
     if arguments.query_ids is not None:
