@@ -161,11 +161,16 @@ def _run(request: Request, arguments: Namespace) -> None:
 def _summary(report: RunReport, plan: Plan) -> str:
     if not report.elapsed_s:
         return "already finished, nothing to compute (--overwrite computes it again)"
-    return (
+    summary = (
         f"{format_seconds(report.elapsed_s)}, {report.rate / 1e9:.1f} GFLOP/s, {plan.cover_name} cover,"
         f" read {format_bytes(report.input_read_bytes)}, moved {format_bytes(report.state_moved_bytes)} of states,"
         f" used at most {format_bytes(plan.memory_bytes)} on {plan.device}"
-    ) + (f"\nskipped {plan.problem.skipping}: {plan.problem.pairs:.3g} pairs are left" if plan.problem.skipping else "")
+    )
+    if plan.problem.skipping is not None:
+        return f"{summary}\nskipped {plan.problem.skipping}: {plan.problem.pairs:.3g} pairs are left"
+    if plan.why_all_pairs:
+        return f"{summary}\ncomputed all pairs: {plan.why_all_pairs}"
+    return summary
 
 
 def submit(arguments: Namespace) -> None:

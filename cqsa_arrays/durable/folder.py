@@ -36,7 +36,7 @@ FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.
 # Names that may remain without a job, and are removed with the folder.
 LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}|setup\.lock")
 JOB_FILE = re.compile(
-    rf"(job|void|ended|output|ordered|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
+    rf"(job|void|ended|output|findings|ordered|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
     rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}|{NEW_STORE}|{REPLACED_STORE}|chunk\.new-{NAME}"
 )
 # Names that jobs of format 1 created.
@@ -160,6 +160,7 @@ class JobPaths:
     record = property(_named("job"))
     void = property(_named("void"))  # the record, once the job can no longer begin
     output = property(_named("output"))  # while it is written
+    findings = property(_named("findings"))  # the order of the points and the near keys, if the job has searched
     ordered = property(_named("ordered"))  # a complete copy in the caller's order, if the job sorts it in space
     finished = property(_named("finished"))  # the output when it is complete but not yet published
     dropped = property(_named("dropped"))  # the output of a job that is being dropped

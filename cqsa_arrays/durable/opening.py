@@ -26,6 +26,7 @@ from . import ending
 from .call_record import unfinished_passes
 from .claims import Worker
 from .ending import JobEnded, remove_other_jobs, was_finished
+from .findings import store_findings
 from .folder import MAX_RETRIES, JobFolder, JobPaths, list_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
@@ -154,6 +155,8 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     # Outputs of format 1 name their inputs by absolute paths and times.
     is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
+    with suppress(OSError):  # it only saves work
+        store_findings(paths, plan)
     output = _reopen_output(setup, job, paths, paths.output)
     with suppress(OSError):  # no hard links on this disk, or the link exists
         os.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
@@ -221,6 +224,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
             with suppress(FileExistsError):
                 os.mkdir(new.store)
         require_space(job.states or new.directory, setup.plan)
+        store_findings(new, setup.plan)
         write_record(new.record, job.to_dict())
         sync_directory(new.directory)
         os.rename(new.directory, directory)

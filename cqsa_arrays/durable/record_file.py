@@ -20,9 +20,10 @@ import numpy as np
 
 from ..system.errors import START_OVER, StorageError
 
-FORMAT = 4
-# Format 3 lacks some fields of the job's record. Format 1 has no records: see ``compat.format1``.
-READABLE_FORMATS = (3, FORMAT)
+FORMAT = 5
+# Format 4 has no file of findings, and format 3 also lacks some fields of the job's record. Format 1 has no records:
+# see ``compat.format1``.
+READABLE_FORMATS = (3, 4, FORMAT)
 # The largest number that a record may contain.
 MAX_NUMBER = 1 << 100
 # Errors of systems and disks that do not support hard links.

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from ..engine import Inputs, Progress
 from ..planner import Plan
 from ..storage import Layout, Output, OutputFile, check_target
+from ..storage.dtypes import dtype_name
 from ..system.errors import DeviceMemoryError
 from .call_record import PassesRecord
 from .folder import JobFolder
@@ -90,8 +91,10 @@ class Setup:
     def problem(self) -> dict[str, object]:
         """The properties that must be the same to resume a job, by name."""
         problem = self.plan.problem
+        # The caller's inputs count, not those of the plan: sorting replaces the arrays of the mask and the bias.
+        inputs = {name: source for name, source in self.inputs.named.items() if problem.reduction.axis_of(name)}
         return {
-            **{name: [list(operand.shape), operand.dtype] for name, operand in problem.named.items()},
+            **{name: [list(source.shape), dtype_name(source.dtype)] for name, source in inputs.items()},
             "dtype": problem.result.dtype,
             **problem.facts,
             "layout": self.output.layout.name,

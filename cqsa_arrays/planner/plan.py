@@ -94,6 +94,10 @@ class Plan:
     reads: str = "auto"
     # What a run may skip after its first pass over the inputs. The plan counts every pair, so its time is a bound.
     may_skip: str = ""
+    # Why a large run skips nothing.
+    why_all_pairs: str = ""
+    # The disk space for sorted inputs, for putting outputs into the caller's order, and for the search of a job.
+    skipping_disk_bytes: int = 0
 
     @property
     def read_methods(self) -> dict[str, ReadMethod]:
@@ -237,13 +241,15 @@ class Plan:
             "durability": {**asdict(self.durability), "lanes": self.lanes} if self.durability else None,
             **({"skipped": self.problem.skipping.to_dict()} if self.problem.skipping else {}),
             **({"may_skip": self.may_skip} if self.may_skip else {}),
+            **({"why_all_pairs": self.why_all_pairs} if self.why_all_pairs else {}),
         }
 
     def to_json(self) -> str:
         """Return the plan as JSON text."""
         rate = {"rate_is_estimate": self.rate_is_estimate, "rate_source": self.rate_source}
         reads = {name: asdict(method) for name, method in self.read_methods.items()}
-        return json.dumps({**self.to_dict(), "reads": reads, "expected_s": self.expected_s, **rate}, indent=1)
+        disk = {"skipping_disk_bytes": self.skipping_disk_bytes} if self.skipping_disk_bytes else {}
+        return json.dumps({**self.to_dict(), **disk, "reads": reads, "expected_s": self.expected_s, **rate}, indent=1)
 
     def __str__(self) -> str:
         lines = [*self._problem_lines(), "", *self._cover_lines(), "", *self._memory_lines(), "", *self._cost_lines()]
@@ -272,6 +278,7 @@ class Plan:
             f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
             *([f"  skipped      {p.skipping}"] if p.skipping else []),
             *([f"  may skip     {self.may_skip}"] if self.may_skip else []),
+            *([f"  all pairs    {self.why_all_pairs}"] if self.why_all_pairs else []),
             *([f"  kernel       {self.kernel}"] if self.kernel else []),
             *(f"  {name:<12} {one_line(one.description)}{methods.get(name, '')}" for name, one in p.named.items()),
             f"  output       {one_line(p.result.description)}, {p.result.dtype}, {format_bytes(p.output_bytes)}",
@@ -353,6 +360,8 @@ class Plan:
             rows.append(self._cost_row(self.alternative, seconds, "not chosen"))
         if self.may_skip:
             rows.append("  time         an upper bound, with every pair computed")
+        if self.skipping_disk_bytes:
+            rows.append(f"  disk space   includes about {format_bytes(self.skipping_disk_bytes)} for skipping")
         if self.kernel:
             basis = "an estimate from" if self.rate_is_estimate else "measured with"
             rows.append(f"  rate         {basis} {self.rate_source}")
@@ -360,7 +369,7 @@ class Plan:
 
     def _cost_row(self, c: Candidate, seconds: float, remark: str) -> str:
         t = c.traffic
-        disk = c.scratch_bytes + t.output_written_bytes + self._lane_disk_bytes(c)
+        disk = c.scratch_bytes + t.output_written_bytes + self._lane_disk_bytes(c) + self.skipping_disk_bytes
         cells = (
             f"{format_seconds(seconds):>12}", f"{format_bytes(lanes_read_bytes(self.problem, c, self.lanes)):>14}",
             f"{format_bytes(t.state_read_bytes + t.state_written_bytes):>14}",

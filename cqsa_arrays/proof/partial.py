@@ -241,6 +241,8 @@ class _Check:
         problem = self.job.plan.problem
         inputs = exact_sources(problem.order.inputs if problem.order else self.job.inputs)
         attention = problem.asked if place.finished else problem.attention  # a state may lack all keys that matter
+        if place.finished and problem.skipping is not None and problem.skipping.visible is not None:
+            attention = replace(attention, mask=problem.skipping.visible)  # the caller's mask, for the sorted tokens
         with closing(ShareBar("verify", progress and len(rows) * sum(map(len, place.keys)) >= LONG_PAIRS)) as bar:
             reference = reference_rows(
                 inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from ..scoring.attention import Attention
-from ..scoring.masking.algebra import is_listed
+from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition
-from ..scoring.ranges import Range
+from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..storage.inputs import Inputs
 from ..system.lazy import lazy_attribute
+from ..system.units import format_bytes
 from .boxes import MAX_NODES
+from .errors import NoSkipping
 from .reading import Resources, Side
 from .verdict import Relevance, Verdict
+from .visibility import Visibility
 
 # The first pass must save this many pairs for each token that it reads: of a search for points, and of a window.
 MIN_TOKEN_PAIRS: Mapping[type[Score], int] = {Distance: 6000, DotProduct: 250}
@@ -34,38 +36,58 @@ MAX_LAYERS = 4
 # The share of the budget for temporary arrays, and the least that is left to the plan.
 RESERVED_SHARE = 1 / 8
 SAMPLE_POINTS = 64
+TOO_SMALL = "a first pass would take longer than the pairs that it can save"
 
 
-def has_bounds(attention: Attention, inputs: Inputs, *, on_gpu: bool, at_any_size: bool) -> bool:
-    """Whether the scores can be bounded, and are enough to try. An array or a formula can hide or raise any key."""
-    score, mask = attention.score, attention.mask
-    if (type(score) is Distance) != (attention.bias is None) or score.formula is not None or inputs.bias is not None:
-        return False
-    (batch, heads, rows, _), keys = inputs.q.shape, inputs.k.shape[2]
-    if batch * heads * rows * keys <= (0 if at_any_size else _cost(inputs.q.shape, keys, score, on_gpu)):
-        return False
-    return not isinstance(mask, Condition) and is_listed(mask) and len(mask.layers) <= MAX_LAYERS
+def pair_flops(score: Score, dim: int, value_dim: int) -> int:
+    """Return about the operations of a pair. The values of products are taken to be as wide as the keys."""
+    return 4 * dim + EXP_FLOPS + 2 * value_dim * isinstance(score, Distance)
 
 
-def _cost(shape: Sequence[int], keys: int, score: Score, on_gpu: bool, passes: int = 1) -> float:
+def pass_pairs(
+    score: Score, shape: tuple[int, ...], keys: int, value_dim: int, *, on_gpu: bool, passes: int = 1
+) -> float:
     """Return the pairs that take as long as planning twice, or as so many ``passes`` for queries of ``shape``."""
     batch, heads, rows, dim = shape
-    reading = passes * batch * heads * (rows + keys) * MIN_TOKEN_PAIRS[type(score)]
-    return max(reading, MIN_SAVED_FLOPS / (4 * dim + EXP_FLOPS)) * (GPU_SPEEDS[type(score)] if on_gpu else 1)
+    token_flops = MIN_TOKEN_PAIRS[type(score)] * pair_flops(score, dim, 0)
+    if isinstance(score, Distance):  # values are sorted at the speed of a window's pass
+        token_flops += MIN_TOKEN_PAIRS[DotProduct] * 2 * value_dim
+    flops = max(passes * batch * heads * (rows + keys) * token_flops, MIN_SAVED_FLOPS)
+    return flops / pair_flops(score, dim, value_dim) * (GPU_SPEEDS[type(score)] if on_gpu else 1)
+
+
+def falls_with_distance(attention: Attention) -> bool:
+    """Whether the scores depend on the distance of points or of tokens. Plain products have nothing to skip."""
+    return attention.bias is not None or isinstance(attention.score, Distance)
+
+
+def require_bounds(attention: Attention) -> None:
+    """Raise NoSkipping unless the scores can be bounded by the distance of points or of tokens."""
+    score = attention.score
+    if not falls_with_distance(attention):
+        raise NoSkipping("products without a bias by distance, such as ALiBi, can be large for any key")
+    if isinstance(score, DotProduct) and score.formula is not None:
+        raise NoSkipping("a function of products, or a scale for each head, has no bound")
+    if isinstance(score, Distance) and attention.bias is not None:
+        raise NoSkipping("distances of points have no bound beside a bias by the distance of tokens")
+    if variables_of(score.node) & {"query", "key"}:
+        raise NoSkipping("a score function of the query's or the key's index has no bound")
 
 
 @dataclass(frozen=True)
 class FirstPass(ABC):
-    """The first pass of a problem that ``has_bounds``.
+    """The first pass of a problem whose scores have bounds. Its methods raise NoSkipping if it cannot pay.
 
     It may keep ``room_bytes`` of the host's memory, less a reserve. ``outputs`` says of each output whether it lies
-    along the keys. Only if it ``may_sort`` can the kernel take tokens in another order.
+    along the keys. Only if it ``may_sort`` can the kernel take tokens in another order. Without skipping, a pair would
+    take ``dense_time`` of its usual time.
     """
 
     attention: Attention
     relevance: Relevance
     queries: Side
     keys: Side
+    visibility: Visibility
     outputs: Mapping[str, bool]
     room_bytes: int
     threads: int
@@ -73,60 +95,109 @@ class FirstPass(ABC):
     may_sort: bool
     scratch: str | None = None
     keys_are_rows: bool = False  # the plan then transposes the mask
+    dense_time: float = 1.0
 
-    def may_pay(self) -> bool:
-        """Whether the pass may pay and fits the budget, by shapes and parameters alone."""
-        return self._resources.size_bytes <= self.room_bytes * RESERVED_SHARE and self._saves(0)
+    def check_shapes(self) -> None:
+        """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
+        if self.resources.size_bytes > self.room_bytes * RESERVED_SHARE or self._vector_bytes > self.room_bytes / 2:
+            needed_bytes = max(self.resources.size_bytes / RESERVED_SHARE, 2 * self._vector_bytes)
+            raise NoSkipping(
+                f"a first pass needs {format_bytes(int(needed_bytes - self.room_bytes))} more of the budget"
+            )
+        if not self._saves(0):
+            raise NoSkipping(TOO_SMALL)
 
     @abstractmethod
-    def sample_pays(self) -> bool:
-        """Whether a sample of the tokens lets the pass seem worth trying."""
+    def check_sample(self) -> None:
+        """Check that a sample of the tokens lets the pass seem worth trying."""
 
     @abstractmethod
     def describe(self) -> str:
         """Say what may be skipped. Nothing is read."""
 
-    @abstractmethod
-    def _decide(self) -> Verdict | None:
-        """Read the inputs, and return the pairs that may matter; None if they cannot be listed."""
+    def disk_bytes(self, output_bytes: Mapping[str, int], *, durable: bool) -> int:
+        """Return about how much disk space skipping takes besides the outputs, which have these sizes."""
+        return 0
 
     @abstractmethod
-    def _repeat(self, method: object, parameters: list[int]) -> Verdict | None:
-        """Return the verdict with these ``parameters``, if they are valid."""
+    def _decide(self) -> Verdict:
+        """Read the inputs, and return the pairs that may matter."""
 
-    def run(self) -> Verdict | None:
-        """Return the pairs that may matter; None if that saves too little."""
+    @abstractmethod
+    def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
+        """Return the verdict with the ``stored`` parameters, if they are valid."""
+
+    def _overhead(self, verdict: Verdict) -> float:
+        """Return the pairs that take as long as stepping through the ranges of a verdict's mask."""
+        return 0
+
+    def run(self) -> Verdict:
+        """Return the pairs that may matter."""
         verdict = self._decide()
-        return verdict if verdict and self._count(verdict.live) <= MAX_LIVE_SHARE * self._pairs else None
+        live_pairs = self._count(verdict.live)
+        if live_pairs + self._overhead(verdict) > MAX_LIVE_SHARE * self.dense_time * self._pairs:
+            share = live_pairs / max(1, self._pairs)
+            raise NoSkipping(f"a first pass has left {share:.0%} of the pairs, too many or too scattered to gain time")
+        return verdict
 
-    def repeat(self, stored: object) -> Verdict | None:
-        """Return the verdict that a job has ``stored``; None if that cannot be one of this problem."""
-        match stored:
-            case {"method": method, "parameters": [_, *_] as parameters}:
-                if all(type(x) is int and -1 <= x < 2**60 for x in parameters):
-                    return self._repeat(method, list(parameters))
-        return None
+    def repeat(self, stored: object, findings_path: str = "") -> Verdict | None:
+        """Return the verdict that a job has ``stored``; None if that cannot be one of this problem.
+
+        A search is not repeated if its findings are intact in the file at ``findings_path``.
+        """
+        if not isinstance(stored, dict) or not isinstance(parameters := stored.get("parameters"), list):
+            return None
+        if not (parameters and all(type(x) is int and -1 <= x < 2**60 for x in parameters)):
+            return None
+        try:
+            return self._repeat(stored, findings_path)
+        except NoSkipping:  # an input has changed
+            return None
 
     @lazy_attribute
-    def _resources(self) -> Resources:
-        token_bytes = max(self.queries.token_bytes, self.keys.token_bytes)
-        return Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads, MAX_NODES * token_bytes)
+    def resources(self) -> Resources:
+        widest_bytes = max(self.queries.widest_bytes, self.keys.widest_bytes)
+        min_slice_bytes = max(MAX_NODES * self.keys.point_bytes, widest_bytes)
+        return Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads, min_slice_bytes)
+
+    @property
+    def _vector_bytes(self) -> int:
+        """The memory for the weights and flags of one head."""
+        return self.visibility.size_bytes
+
+    @property
+    def _value_dim(self) -> int:
+        return self.keys.sources["v"].shape[3] if "v" in self.keys.sources else 0
 
     @lazy_attribute
     def _pairs(self) -> int:
         return self._count(self.attention.mask)
 
+    @property
+    def _rows_are_separate(self) -> bool:
+        """Whether the NaN of a query stays in its own results, which are sums over the keys."""
+        return self.relevance.bits is not None and not any(self.outputs.values())
+
     def _count(self, mask: Mask) -> int:
-        batch, heads, rows, _ = self.queries.points.shape
-        tokens = Range(0, rows), Range(0, self.keys.tokens)
+        """Return the pairs in the intervals of ``mask``."""
+        mask = intervals_of(mask)
+        batch, heads, _, _ = self.queries.points.shape
         counts = batch if mask.by_batch else 1, heads if mask.by_head else 1
-        return batch * heads // math.prod(counts) * sum(mask.of(*head).pairs(*tokens) for head in np.ndindex(counts))
+        pairs = sum(self.visibility.pairs(mask.of(*head)) for head in np.ndindex(counts))
+        return batch * heads // math.prod(counts) * pairs
 
     def _saves(self, live_pairs: float, passes: int = 1) -> bool:
         """Whether leaving ``live_pairs`` would pay for so many ``passes``."""
-        cost = _cost(self.queries.points.shape, self.keys.tokens, self.attention.score, self.on_gpu, passes)
+        shape = self.queries.points.shape
+        cost = pass_pairs(
+            self.attention.score, shape, self.keys.tokens, self._value_dim, on_gpu=self.on_gpu, passes=passes
+        )
         return live_pairs <= min(MAX_LIVE_SHARE * self._pairs, self._pairs - cost)
 
-    def _is_usable(self, mask: Mask) -> bool:
+    def _require_few_layers(self) -> None:
+        if len(self.visibility.intervals.layers) > MAX_LAYERS:
+            raise NoSkipping(f"the mask shows a query more than {MAX_LAYERS} separate ranges of keys")
+
+    def _is_usable(self, intervals: Mask) -> bool:
         """The transpose of too many ranges would be evaluated pair by pair."""
-        return not (self.keys_are_rows and isinstance(mask.transposed(), Condition))
+        return not (self.keys_are_rows and isinstance(intervals.transposed(), Condition))

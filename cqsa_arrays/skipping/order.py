@@ -2,34 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import ArraySink, OutputFile, RawFile, Sink
+from ..storage import rows as stored
 from ..storage.inputs import Inputs
-from ..storage.rows import Rows
 from ..system.forks import preload
 from ..system.gpu_scope import is_cupy, scope_of, to_host
-from ..system.maps import allocate
-from .reading import Resources
-
-
-def scatter(target: np.ndarray, rows: np.ndarray, block: np.ndarray) -> None:
-    """``target[rows] = block``, with each row as one element, which is several times as fast for short ones."""
-    row = np.dtype((np.void, target[0].nbytes))
-    target.view(row)[:, 0][rows] = np.ascontiguousarray(block).view(row)[:, 0]
+from .permutation import Rows, permuted
+from .reading import Resources, each_block
+from .scratch import ScratchFile
 
 
 @dataclass(frozen=True, eq=False)
 class Order:
     """Sorted ``inputs``, and the caller's token at each place of ``queries`` and ``keys``, (batch, heads, tokens).
 
-    ``outputs`` says of each output whether it lies along the keys. Restoring its order takes ``spare_bytes``, or one
-    number for each token.
+    ``outputs`` says of each output whether it lies along the keys. Restoring its order takes ``spare_bytes``, and a
+    file in ``scratch`` if that is too little. ``reads`` are the bytes that this has read.
     """
 
     inputs: Inputs
@@ -37,7 +32,14 @@ class Order:
     keys: np.ndarray
     outputs: Mapping[str, bool]
     resources: Resources
+    scratch: str | None
     spare_bytes: int = 0
+    reads: list[int] = field(default_factory=list)
+
+    @property
+    def bytes_read(self) -> int:
+        """What was read so far besides the caller's inputs: to sort them, of their copies, and to restore outputs."""
+        return sum(self.reads) + self.inputs.bytes_read
 
     def of_output(self, name: str) -> np.ndarray:
         """Return the order in which an output is computed."""
@@ -54,42 +56,55 @@ class Order:
                 bits = array.view(f"u{array.itemsize}")  # CuPy cannot copy every element type
                 for head in np.ndindex(array.shape[:2]):
                     rows = bits[head] if array.ndim == 4 else bits[head][:, None]
-                    self._restore(self.of_output(name)[head], rows, rows.shape[1] * rows.itemsize)
+                    self._restore_array(self.of_output(name)[head], rows)
 
     def restore_file(self, output: OutputFile, file: RawFile) -> None:
         """Put the outputs in ``file``, which is that of ``output`` or a copy of it, into the caller's order."""
-        for order, rows in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
-            for head in np.ndindex(order.shape[:2]):
-                self._restore(order[head], _HeadInFile(file, rows, head), rows.row_bytes)
+        for order, data_set in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
+            for batch, heads, tokens in data_set.blocks(order.shape[2]):
+                [run] = data_set.runs(batch, heads, tokens)
+                self._restore_run(order[batch.start, heads.slice], data_set, run.position, file)
 
-    def _restore(self, order: np.ndarray, rows: Any, token_bytes: int) -> None:
-        """Move ``rows`` (tokens, columns) to their places in ``order``. Accessing one takes ``token_bytes``."""
-        slices, xp = self.resources.slices(len(order), max(8, token_bytes)), preload("cupy") if is_cupy(rows) else np
-        for columns in Range(0, rows.shape[1]).split(max(1, self.spare_bytes // (len(order) * rows.dtype.itemsize))):
-            restored = allocate((len(order), len(columns)), rows.dtype)
-            for some in slices:
-                scatter(restored, order[some.slice], to_host(rows[some.slice, columns.slice]))
-            for some in slices:
-                rows[some.slice, columns.slice] = xp.asarray(restored[some.slice])
-            del restored  # before the next is allocated
+    def _restore_array(self, order: np.ndarray, array: Any) -> None:
+        xp = preload("cupy") if is_cupy(array) else np
 
+        def read(tokens: Range) -> Rows:
+            return Rows(order[tokens.slice], to_host(array[tokens.slice]))
 
-class _HeadInFile:
-    """The rows of one head, which are sliced like an array. The file may hold them between those of other heads."""
+        def write(places: Range, vectors: np.ndarray) -> None:
+            array[places.slice] = xp.asarray(vectors.view(array.dtype))
 
-    def __init__(self, file: RawFile, stored: Rows, head: tuple[int, ...]) -> None:
-        [self._run] = stored.runs(Range(head[0], head[0] + 1), Range(head[1], head[1] + 1), Range(0, stored.shape[2]))
-        self._file, self._stored, self.shape, self.dtype = file, stored, stored.shape[2:], stored.dtype
+        self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write)
 
-    def _read(self, rows: slice) -> tuple[np.ndarray, int]:
-        block = np.empty((rows.stop - rows.start, *self._stored.row_shape), self.dtype)
-        self._file.read_into(block, position := self._run.position + rows.start * self._stored.row_bytes)
-        return block, position
+    def _restore_run(self, order: np.ndarray, data_set: stored.Rows, position: int, file: RawFile) -> None:
+        """Restore the heads that a file interleaves all at once, so that each byte is read once. Most have one."""
+        heads, tokens = order.shape
+        vector_bytes = data_set.row_bytes // heads
 
-    def __getitem__(self, at: tuple[slice, slice]) -> np.ndarray:
-        return self._read(at[0])[0][:, self._run.pick.start, at[1]]
+        def read(tokens: Range) -> Rows:
+            vectors = np.empty((len(tokens), heads, vector_bytes), np.uint8)
+            file.read_into(vectors, position + tokens.start * data_set.row_bytes)
+            self.reads.append(vectors.nbytes)
+            return Rows(order[:, tokens.slice].T.astype(np.int64) * heads + np.arange(heads), vectors)
 
-    def __setitem__(self, at: tuple[slice, slice], values: np.ndarray) -> None:
-        block, position = self._read(at[0])
-        block[:, self._run.pick.start, at[1]] = values
-        self._file.write_from(block, position)
+        def write(places: Range, vectors: np.ndarray) -> None:
+            file.write_from(vectors, position + places.start * vector_bytes)
+
+        self._restore(tokens, heads, vector_bytes, read, write)
+
+    def _restore(
+        self,
+        tokens: int,
+        heads: int,
+        vector_bytes: int,
+        read: Callable[[Range], Rows],
+        write: Callable[[Range, np.ndarray], None],
+    ) -> None:
+        block_tokens = max(1, self.resources.slice_bytes // (heads * max(8, vector_bytes)))
+        blocks = map(read, each_block(Range(0, tokens), block_tokens))
+        room_bytes = max(self.spare_bytes, self.resources.slice_bytes)
+        file = ScratchFile(self.scratch)
+        for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, file):
+            for some in self.resources.slices(len(places), vector_bytes):
+                write(Range(places.start + some.start, places.start + some.stop), vectors[some.slice])
+        self.reads.append(file.bytes_read)

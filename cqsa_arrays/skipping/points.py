@@ -1,270 +1,371 @@
-"""Scores of distances: finds the keys near each block of queries, and makes a mask of them."""
+"""Scores of distances: sorts the points, finds the keys near each block of queries, and makes a mask of them."""
 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import cast
+from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
 
-from ..scoring.masking import algebra
-from ..scoring.masking.base import ANY, Mask
-from ..scoring.masking.head_masks import head_masks
-from ..scoring.masking.intervals import Full, Window
-from ..scoring.masking.patterns import of_intervals, runs_of
-from ..scoring.ranges import Range
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import FIRST_ARRAY, Condition
 from ..scoring.scores.score import Distance
-from ..storage import HostSource
 from ..system.lazy import lazy_attribute
-from .boxes import MAX_NODES, Tree, boxes_of
-from .first_pass import RESERVED_SHARE, SAMPLE_POINTS, FirstPass
-from .reading import MIN_SLICE_BYTES, Side, identity, read_block
-from .sorting import CELL, MAX_TOKENS, Sorting
+from ..system.units import format_bytes
+from .arrangement import CELL, Arrangement, Arranger
+from .boxes import MAX_NODES, Tree
+from .clouds import SortedCloud
+from .decay import Rounding, decay_of, nan_has_no_weight
+from .errors import NoSkipping
+from .findings import Findings
+from .first_pass import RESERVED_SHARE, FirstPass, pair_flops
+from .floors import Floors
+from .heads import HeadClouds, array_of, largest_square, sorted_head, stored_head
+from .near_masks import near_mask, sorted_intervals
+from .order import Order
+from .permutation import PLACE_BYTES
+from .reading import MIN_SLICE_BYTES, Head, read_block
+from .sample import Sample
+from .search import PROBES, HeadSearch
+from .sorting import MAX_TOKENS, Sorting
 from .verdict import SORTED, STORED, Verdict
 
 # Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
 RUN_BYTES = 224
-# So many pairs of a sample must be negligible.
-MIN_FAR_SHARE = 0.5
+# While the tree exists, a run is only three numbers, which are copied once.
+FOUND_RUN_BYTES = 48
+# About so many bytes of runs for each query are stored with a job.
+STORED_RUN_BYTES = 4
+# So many pairs of a sample must be negligible, in so many of the heads.
+MIN_FAR_SHARE, MIN_HEAD_SHARE = 0.5, 0.25
 # Queries that share a search: a panel of the CPU kernel, or a part of a GPU's launch; more if there are too many.
 CPU_LEAF, GPU_LEAF, MAX_LEAVES = 48, 384, 1 << 19
-# The distances that a sorted query computes for each key that it needs. The host of a GPU has no time for them.
-PROBES = 3
-# The search of a head ends if so many leaves from all over it need more than this share of the keys.
-TRIALS, DENSE_SHARE = 6, 0.9
+# For each of its rows, a run takes as long as so many operations besides those of its pairs.
+RUN_FLOPS = 7000
+COSTLY_KEYS = 512
+COSTLY_KEYS_PER_RANK = 16
+MIN_PLAN_BYTES = 7 << 19
+NO_LIMIT = 2**62
+
+
+class Settings(NamedTuple):
+    """Whether a search ``sorts`` the points, the queries of a ``leaf``, and whether each ``probes`` single keys."""
+
+    sorts: bool
+    leaf: int
+    probes: bool
+
+    @classmethod
+    def from_record(cls, stored: Mapping[str, Any]) -> Settings | None:
+        leaf, *probes = stored["parameters"]
+        is_known = (stored.get("method"), *probes) in ((SORTED, PROBES), (SORTED,), (STORED,))
+        if not (is_known and 0 < leaf // CPU_LEAF <= MAX_TOKENS):
+            return None
+        return cls(stored["method"] == SORTED, leaf, bool(probes))
+
+    @property
+    def method(self) -> str:
+        return SORTED if self.sorts else STORED
+
+    @property
+    def parameters(self) -> tuple[int, ...]:
+        return (self.leaf, PROBES) if self.probes else (self.leaf,)
+
+    @property
+    def cell(self) -> int:
+        """The keys in a leaf of the tree."""
+        return max(CELL, self.leaf // 8)
+
+
+class Arranged(NamedTuple):
+    """The tokens of a search: in an ``order`` by their ``arrangements``, or as they are stored if there are none."""
+
+    arrangements: tuple[Arrangement, ...]
+    order: Order | None
 
 
 class PointPass(FirstPass):
     """Searches a tree of boxes. Its parameters are the queries of a leaf, and any ``PROBES``."""
 
-    def may_pay(self) -> bool:
-        return super().may_pay() and bool(np.isfinite(self._factors).all())
+    def check_shapes(self) -> None:
+        super().check_shapes()
+        if not np.isfinite(self._factors).all():
+            raise NoSkipping("the bandwidth is so small that its inverse overflows")
+        if not self._is_separable:
+            self._require_few_layers()
 
-    def sample_pays(self) -> bool:
+    def check_sample(self) -> None:
         if self._saves(0, passes=100):  # the larger the call, the less is risked
-            return True
-        looseness = 3 - sum(self._saves(0, passes) for passes in (2, 5)) / 2
-        if self._far_share(looseness, in_stored_order=False) < MIN_FAR_SHARE:
-            return False
-        return not self._compared._obstacle or self._far_share(looseness, in_stored_order=True) >= MIN_FAR_SHARE
+            return
+        looseness = 2 - sum(self._saves(0, passes) for passes in (2, 5)) / 2
+        sample = Sample(
+            self.queries, self.keys, self.visibility, self._score, self._factors, self._gap, looseness, self.resources
+        )
+        if not self._has_far_pairs(sample, in_stored_order=False):
+            raise NoSkipping("in a sample of the points, too few keys are provably negligible")
+        obstacle = self._compared._obstacle
+        if obstacle and not self._has_far_pairs(sample, in_stored_order=True):
+            raise NoSkipping(f"points that follow each other are not near, and they keep their order: {obstacle}")
+
+    def _has_far_pairs(self, sample: Sample, *, in_stored_order: bool) -> bool:
+        lacking = MIN_HEAD_SHARE * len(self.queries.heads)
+        for head in self.queries.heads:
+            lacking -= sample.far_share(head, in_stored_order=in_stored_order) >= MIN_FAR_SHARE
+            if lacking <= 0:
+                return True
+        return False
 
     def describe(self) -> str:
         order = f"in stored order: {self._obstacle}" if self._obstacle else "sorted in space"
         return f"distant keys, after a first pass, with the points {order}"
 
-    def _decide(self) -> Verdict | None:
-        # With a negligible weight, an infinite value gives infinity or NaN, depending on all keys and on their order.
-        if (v := self.keys.sources.get("v")) is not None:
-            blocks = self.keys.blocks(self._resources)
-            if any(self._resources.map(lambda at: np.isinf(read_block(v, *at, self.keys.dtype)).any(), blocks)):
-                return None
-        leaf, sorts = GPU_LEAF if self.on_gpu else CPU_LEAF, not self._compared._obstacle
+    def disk_bytes(self, output_bytes: Mapping[str, int], *, durable: bool) -> int:
+        rows = len(self.queries.heads) * self.queries.tokens
+        of_job = STORED_RUN_BYTES * rows
+        if self._obstacle:
+            return of_job * durable
+        of_job += self._sorting.order_bytes + sum(output_bytes.values())  # it restores the order in a copy
+        to_restore = 0
+        for name, size_bytes in output_bytes.items():
+            if size_bytes > self._sorting.spare_bytes:
+                side = self.keys if self.outputs[name] else self.queries
+                to_restore = max(to_restore, size_bytes + PLACE_BYTES * len(side.heads) * side.tokens)
+        return self._sorting.disk_bytes + to_restore + of_job * durable
+
+    def _decide(self) -> Verdict:
+        leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
         leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
-        min_slice_tokens = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.token_bytes)  # must hold a query's probes
+        sorts = not self._compared._obstacle
+        # A slice must hold the probes of a query. The host of a GPU has no time for them.
+        min_slice_tokens = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.point_bytes)
         probes = sorts and not self.on_gpu and 2 * PROBES * (self.relevance.rank + 1) <= min_slice_tokens
-        return self._compared._near_keys(leaf, PROBES * probes, sorts=sorts, is_bound=False)
+        return self._compared._search(Settings(sorts, leaf, probes))
 
-    def _repeat(self, method: object, parameters: list[int]) -> Verdict | None:
-        leaf, *probes = parameters
-        if (method, *probes) not in ((SORTED, PROBES), (SORTED,), (STORED,)) or not 0 < leaf // CPU_LEAF <= MAX_TOKENS:
+    def _search(self, settings: Settings) -> Verdict:
+        """Search for the keys near each leaf of queries, with larger leaves while the mask does not fit."""
+        if not settings.sorts:
+            self._require_few_layers()
+        arranged = self._arranged(self._arrange() if settings.sorts else ())
+        while settings.leaf <= max(CPU_LEAF, GPU_LEAF, min(self.queries.tokens, self.keys.tokens)):
+            runs = self._runs(arranged, settings, self._max_runs(arranged, settings))
+            if runs is not None and (verdict := self._verdict(arranged, settings, runs)) is not None:
+                return verdict
+            settings = settings._replace(leaf=2 * settings.leaf)
+        raise NoSkipping("the list of the near keys does not fit the budget")
+
+    def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
+        if (settings := Settings.from_record(stored)) is None or type(stored.get("checksum")) is not int:
             return None
-        return self._compared._near_keys(leaf, sum(probes), sorts=method == SORTED, is_bound=True)
+        search = self._compared
+        sides = search._sorting.sides if settings.sorts else ()
+        if (findings := Findings.read(findings_path, stored["checksum"], sides, len(self.queries.heads))) is not None:
+            return search._verdict(search._arranged(findings.arrangements), settings, findings.runs)
+        arranged = search._arranged(search._arrange() if settings.sorts else ())
+        runs = search._runs(arranged, settings, NO_LIMIT)
+        return None if runs is None else search._verdict(arranged, settings, runs)
+
+    @property
+    def _score(self) -> Distance:
+        return cast(Distance, self.attention.score)
 
     @lazy_attribute
-    def _is_square(self) -> bool:
-        """Whether q and k are known to be the same without reading them."""
-        return identity(self.queries.points) == identity(self.keys.points)
+    def _factors(self) -> np.ndarray:
+        with np.errstate(all="ignore"):
+            return self._score.factors(self.keys.points.shape[3]).astype(self.keys.dtype)
+
+    @property
+    def _gap(self) -> int:
+        return self.relevance.score_gap(self.keys.dtype, self.keys.tokens)
 
     @lazy_attribute
-    def _compared(self) -> PointPass:
+    def _compared(self) -> Self:
         """This pass, with k in place of q if they have the same elements."""
         q, k, dtype = self.queries.points, self.keys.points, self.keys.dtype
-        pairs = ((read_block(q, *at, dtype), read_block(k, *at, dtype)) for at in self.keys.blocks(self._resources))
-        is_equal = self._is_square or (q.shape == k.shape and all(np.array_equal(*x, equal_nan=True) for x in pairs))
-        return replace(self, queries=self.queries.reading({"q": k if is_equal else q}))
+        if self._sorting.is_square or q.shape != k.shape:
+            return self
+        for head in self.keys.heads:
+            for some in self.resources.slices(self.keys.tokens, self.keys.point_bytes):
+                if not np.array_equal(
+                    read_block(q, head, some, dtype), read_block(k, head, some, dtype), equal_nan=True
+                ):
+                    return self
+        return replace(self, queries=self.queries.reading({"q": k}))
+
+    @property
+    def _held_room_bytes(self) -> int:
+        """What the sorted inputs and the mask may take. The rest is left to the plan."""
+        return min(int(self.room_bytes * (1 - 2 * RESERVED_SHARE)), self.room_bytes - MIN_PLAN_BYTES)
 
     @lazy_attribute
     def _sorting(self) -> Sorting:
-        return Sorting(self.queries, self.keys, int(self.room_bytes * (1 - 2 * RESERVED_SHARE)), self._resources)
+        room_bytes = self._held_room_bytes
+        peak_room_bytes = int(self.room_bytes * (1 - RESERVED_SHARE))
+        return Sorting(
+            self.queries, self.keys, self.visibility, room_bytes, peak_room_bytes, self.resources, self.scratch
+        )
+
+    @lazy_attribute
+    def _hides_own(self) -> dict[Mask, bool]:
+        """The intervals of the heads in which not all rows see the same keys, and whether each only lacks its own."""
+        distinct = {self.visibility.intervals.of(*head) for head in self.queries.heads}
+        return {mask: self.visibility.hides_only_own(mask) for mask in distinct if self.visibility.hidden_pairs(mask)}
+
+    def _leaves_one_out(self, head: Head) -> bool:
+        return self._hides_own.get(self.visibility.intervals.of(*head), False)
+
+    @property
+    def _is_separable(self) -> bool:
+        """Whether the mask only selects queries and keys, and perhaps hides the diagonal."""
+        return all(self._hides_own.values())
 
     @lazy_attribute
     def _obstacle(self) -> str | None:
         """Why the points stay in stored order, if they do."""
         if not self.may_sort:
             return "this kernel needs it"
-        if not (self._hides_nothing or self._hides_only_own):
+        if not self._is_separable or (self._hides_own and not self._sorting.is_square):
             return "the mask depends on it"
-        return None if self._sorting.fits else "the coordinates do not fit the budget"
+        if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
+            return "they are too many to sort"
+        if self._sorting.lacking_bytes > 0:
+            more = format_bytes(int(self._sorting.lacking_bytes / (1 - 2 * RESERVED_SHARE)))
+            return f"the coordinates do not fit the budget, by {more}"
+        return None
 
-    def _near_keys(self, leaf: int, probes: int, *, sorts: bool, is_bound: bool) -> Verdict | None:
-        """Search for the keys near each ``leaf`` queries: for more if memory is short, unless a job ``is_bound``."""
-        search, order, sorted_bytes = self, None, 0
-        if sorts:
-            order, sorted_bytes = self._sorting.run(self._factors, self.outputs, self.scratch), self._sorting.held_bytes
-            queries, keys = (side.reading(order.inputs.named) for side in (self.queries, self.keys))
-            search = replace(self, queries=queries, keys=keys)
-        room_bytes = self._sorting.room_bytes - sorted_bytes
-        while (live := search._live_mask(leaf, probes, 2**62 if is_bound else room_bytes)) is None:
-            if (leaf := 2 * leaf) > min(self.queries.tokens, self.keys.tokens):
-                return None
-        mask, mask_bytes, checksum = live
-        if order is not None:
-            order = replace(order, spare_bytes=room_bytes - mask_bytes)
-            checksum = zlib.crc32(order.keys.data, zlib.crc32(order.queries.data, checksum))
-        method, parameters = SORTED if sorts else STORED, (leaf, probes) if probes else (leaf,)
-        return Verdict(method, parameters, self.attention.mask, mask, checksum, sorted_bytes + mask_bytes, order)
+    def _arrange(self) -> tuple[Arrangement, ...]:
+        sorting = self._sorting
+        keys_for_nan = 0
+        # Of equal scores, top_k returns the first keys. One more stands in for the query's own.
+        is_enough = not any(self.outputs.values()) and not sorting.needs_booleans
+        if is_enough and nan_has_no_weight(self._score, self.queries.points.shape[1]):
+            keys_for_nan = self.relevance.rank + 1
+        return Arranger(
+            self.queries, self.keys, self.visibility, sorting.is_square, keys_for_nan, self._factors, self.resources,
+            sorting.spare_bytes,
+        ).run()  # fmt: skip
 
-    @lazy_attribute
-    def _factors(self) -> np.ndarray:
-        with np.errstate(all="ignore"):
-            return cast(Distance, self.attention.score).factors(self.keys.points.shape[3]).astype(self.keys.dtype)
+    def _arranged(self, arrangements: tuple[Arrangement, ...]) -> Arranged:
+        if not arrangements:
+            return Arranged((), None)
+        return Arranged(arrangements, self._sorting.run([each.order for each in arrangements], self.outputs))
 
-    def _key_head(self, head: tuple[int, int]) -> tuple[int, int]:
-        return head[0], head[1] * self.keys.points.shape[1] // self.queries.points.shape[1]
+    def _room_for_mask(self, arranged: Arranged) -> int:
+        return self._sorting.room_bytes - (0 if arranged.order is None else self._sorting.held_bytes)
 
-    @lazy_attribute
-    def _hides_nothing(self) -> bool:
-        return self._hidden(Full()) == {0}
+    @property
+    def _run_bytes(self) -> int:
+        return RUN_BYTES * (3 if self.keys_are_rows else 1)
 
-    @lazy_attribute
-    def _hides_only_own(self) -> bool:
-        """Whether each point sees all others, as in leave-one-out estimates."""
-        return self._is_square and self._hidden(Window(0, 0)) == self._hidden(Full()) == {self.keys.tokens}
+    def _max_runs(self, arranged: Arranged, settings: Settings) -> int:
+        """Return how many runs fit the budget: beside the tree, and later as a mask."""
+        has_weights = self.visibility.has_weights
+        search_bytes = Tree.size_bytes(self.keys.tokens, settings.cell, self._factors.nbytes, has_weights=has_weights)
+        search_bytes += self.visibility.size_bytes
+        if settings.sorts:  # with the kind of each token
+            search_bytes += self._sorting.held_bytes + self.queries.tokens + self.keys.tokens
+        beside_tree = (self._sorting.peak_room_bytes - search_bytes) // FOUND_RUN_BYTES
+        mask_bytes = self._room_for_mask(arranged)
+        if settings.sorts and self._sorting.disk_bytes:  # the smaller a plan's blocks, the more often it reads the file
+            mask_bytes //= 3
+        return min(beside_tree, mask_bytes // self._run_bytes)
 
-    def _hidden(self, among: Mask) -> set[int]:
-        """Return the numbers of the pairs of ``among`` that the masks of the heads hide."""
-        tokens = Range(0, self.queries.tokens), Range(0, self.keys.tokens)
-        masks = {self.attention.mask.of(*head) for head in self.queries.heads}
-        return {among.pairs(*tokens) - (among & mask).pairs(*tokens) for mask in masks}
-
-    def _radii(self, anchors: np.ndarray) -> np.ndarray:
-        """Return the distances beyond which no key matters, for rows that have enough keys within ``anchors``.
-
-        They allow for the rounding of these bounds and of the kernel's scores, also where squares underflow.
-        """
-        gap, info = self.relevance.score_gap(self.keys.dtype, self.keys.tokens), np.finfo(self.keys.dtype)
-        is_gaussian = cast(Distance, self.attention.score).kind == "gaussian"
-        radii = anchors + gap if is_gaussian else np.square(np.sqrt(anchors) + gap)
-        roundings = 4 * (len(self._factors) + 8)
-        return radii * (1 + roundings * info.eps) + roundings * info.tiny
-
-    @np.errstate(all="ignore")
-    def _far_share(self, looseness: float, *, in_stored_order: bool) -> float:
-        """Estimate the share of the pairs that can be skipped, if boxes multiply distances by ``looseness``."""
-        head, far = self.queries.heads[-1], 0
-        places = np.arange(SAMPLE_POINTS) * (self.keys.tokens - CELL) // SAMPLE_POINTS
-        keys, extent = _points_at(self.keys, self._key_head(head), places.clip(0)), 0.0
-        if in_stored_order:  # of the box of consecutive keys
-            following = _points_at(self.keys, self._key_head(head), places + CELL - 1)
-            extent = np.median(np.square((following - keys) * self._factors).sum(axis=1))
-        places = (4 * np.arange(SAMPLE_POINTS // 2) + 1) * self.queries.tokens // (2 * SAMPLE_POINTS)
-        queries = _points_at(self.queries, head, places)
-        for some in self._resources.slices(len(queries), keys.nbytes):
-            differences = (queries[some.slice, None] - keys) * self._factors
-            squares = np.einsum("qkd,qkd->qk", differences, differences)
-            nearest = np.fmax(np.fmin.reduce(squares, axis=1, keepdims=True), extent)
-            far += int(np.count_nonzero(squares > self._radii(nearest * looseness**2)))
-        return far / (len(queries) * len(keys))
-
-    def _live_mask(self, leaf: int, probes: int, room_bytes: int) -> tuple[Mask, int, int] | None:
-        """Return the mask in which each ``leaf`` queries see the keys near them, its memory and its checksum.
-
-        Return None if that takes more than ``room_bytes``, or cannot be used.
-        """
-        cell, run_bytes = max(CELL, leaf // 8), RUN_BYTES * (3 if self.keys_are_rows else 1)
-        room_bytes -= Tree.size_bytes(self.keys.tokens, cell, self._factors.nbytes)
-        masks, held_bytes, checksum = [], 0, 0
+    def _runs(self, arranged: Arranged, settings: Settings, max_runs: int) -> tuple[np.ndarray, ...] | None:
+        """Return the runs of each query head; None if they are more than ``max_runs``."""
+        of_heads = []
         for head in self.queries.heads:
-            if (runs := self._runs(head, leaf, probes, cell, (room_bytes - held_bytes) // run_bytes)) is None:
+            if max_runs < self.queries.tokens // settings.leaf:
                 return None
-            held_bytes, checksum = held_bytes + run_bytes * runs.shape[1], zlib.crc32(runs.data, checksum)
-            firsts, starts = runs_of(runs[0])
-            live = of_intervals(starts, np.diff(firsts, append=runs.shape[1]), runs[1], runs[2], (ANY, ANY))
-            mask, is_exact = algebra.combined("and", live, self.attention.mask.of(*head))
-            assert is_exact, "the mask has few layers"
-            masks.append(mask)
-        heads = self.queries.points.shape[1]
-        mask = head_masks([masks[at : at + heads] for at in range(0, len(masks), heads)])
-        return (mask, held_bytes, checksum) if self._is_usable(mask) else None
+            if (runs := self._runs_of_head(self._clouds(arranged, head), settings, head, max_runs)) is None:
+                return None
+            of_heads.append(runs.astype(np.int64, copy=False))
+            max_runs -= runs.shape[1]
+        return tuple(of_heads)
 
-    def _runs(self, head: tuple[int, int], leaf: int, probes: int, cell: int, max_runs: int) -> np.ndarray | None:
-        """Return the runs of keys of all leaves of a head, as ``_search`` does; None if they are too many."""
-        if max_runs < (leaves := self.queries.tokens // leaf):
+    def _clouds(self, arranged: Arranged, head: Head) -> HeadClouds:
+        if arranged.order is None:
+            return stored_head(self.queries, self.keys, self.visibility, head, self.resources)
+        of_queries = arranged.arrangements[0]
+        of_keys = arranged.arrangements[-1]
+        sees_own = not self._leaves_one_out(head)
+        return sorted_head(arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype, sees_own=sees_own)
+
+    def _runs_of_head(self, clouds: HeadClouds, settings: Settings, head: Head, max_runs: int) -> np.ndarray | None:
+        if not clouds.keys.tokens:
+            return np.zeros((3, 1), np.int64)
+        tree = Tree(clouds.keys, settings.cell, self._factors, self.resources)
+        rounding = Rounding.of(len(self._factors), self.keys.dtype)
+        limit = np.inf
+        if self._score.formula is not None:
+            limit = float(rounding.raised(largest_square(clouds.queries, tree, self._factors, self.resources)))
+        rank = self.relevance.rank
+        if clouds.layers is None and not clouds.sees_own:  # one of the keys that a row finds may be its own
+            rank += 1
+        floors = Floors(
+            tree=tree,
+            decay=decay_of(self._score, head[1], limit, rounding),
+            rank=rank,
+            layers=clouds.layers,
+            keys=cast(SortedCloud, clouds.keys).points if settings.probes else None,
+            weights=clouds.keys.weights,
+            resources=self.resources,
+        )
+        return HeadSearch(
+            queries=clouds.queries,
+            floors=floors,
+            gap=self._gap,
+            leaf=settings.leaf,
+            costly_keys=self._costly_keys(settings),
+            run_keys=self._run_keys,
+            borders=clouds.borders,
+            is_square=self._sorting.is_square,
+            sees_own=clouds.sees_own,
+            factors=self._factors,
+            resources=self.resources,
+        ).runs(max_runs)
+
+    @property
+    def _run_keys(self) -> float:
+        return RUN_FLOPS / pair_flops(self._score, len(self._factors), self._value_dim)
+
+    def _overhead(self, verdict: Verdict) -> float:
+        assert verdict.findings is not None
+        return self._run_keys * verdict.parameters[0] * sum(runs.shape[1] for runs in verdict.findings.runs)
+
+    def _costly_keys(self, settings: Settings) -> float:
+        """Return the keys of a leaf that take as long as a closer search. Near keys double with each coordinate."""
+        keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.relevance.rank) * 2.0 ** min(len(self._factors), 64)
+        return keys * settings.leaf / CPU_LEAF  # not by the device, which a job may change
+
+    def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
+        """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used."""
+        visible = self.visibility.intervals
+        if arranged.order is not None:
+            visible = sorted_intervals(arranged.arrangements[0], arranged.arrangements[-1], self._leaves_one_out)
+        live = near_mask(runs, visible, self.queries.points.shape[1])
+        if not self._is_usable(live):
             return None
-        tree, counts = Tree(self.keys, self._key_head(head), cell, self._factors, self._resources), list[int]()
-        near = partial(self._search, tree, head, leaf, probes)
-
-        def search(rows: Range) -> np.ndarray:
-            runs = near(rows) if sum(counts) <= max_runs else np.zeros((3, 0), np.intp)
-            counts.append(runs.shape[1])
-            return runs
-
-        def is_dense(number: int) -> bool:
-            start = (2 * number + 1) * leaves // (2 * TRIALS) * leaf
-            _, low, high = near(Range(start, start + leaf))
-            return (high - low).sum() > DENSE_SHARE * tree.tokens
-
-        with np.errstate(all="ignore"):
-            if leaves > 32 * TRIALS and all(map(is_dense, range(TRIALS))):
-                return np.array([[0], [0], [tree.tokens]])
-        slices = self._resources.slices(self.queries.tokens, max(16, self.queries.token_bytes), leaf)
-        found = self._resources.map(search, slices)
-        return None if sum(counts) > max_runs else np.ascontiguousarray(np.hstack(found))
-
-    def _search(self, tree: Tree, head: tuple[int, int], leaf: int, probes: int, rows: Range) -> np.ndarray:
-        """Return the runs (3, n) that the leaves of ``rows`` need: first row, first key, end. The nearest is first."""
-        points, _, special = self.queries.read(head, rows)
-        starts, found = np.arange(0, len(rows), leaf), []
-        boxes, has_special = boxes_of(points, special, leaf)
-        radii = self._radii(np.maximum.reduceat(self._anchors(tree, head, probes, rows, points), starts))
-        radii[has_special] = np.inf
-        homes = rows.start + starts if self._is_square else tree.descend(points[::leaf], 0) * tree.cell
-        for some in self._resources.slices(len(starts), MAX_NODES * max(8, self._factors.nbytes)):
-            runs = tree.within(boxes[:, some.slice], radii[some.slice], (leaf // 2 // tree.cell).bit_length() - 1)
-            home = homes[some.slice][runs[0]]
-            runs[0] = rows.start + starts[some.slice][runs[0]]
-            found.append(runs[:, np.argsort(runs[0] - ((runs[1] <= home) & (home < runs[2])), kind="stable")])
-        return np.hstack(found)
-
-    @lazy_attribute
-    def _own_key_suffices(self) -> bool:
-        return self._is_square and self.relevance.rank == 1 and self._hidden(Window(0, 0)) == {0}
-
-    def _anchors(self, tree: Tree, head: tuple[int, int], probes: int, rows: Range, points: np.ndarray) -> np.ndarray:
-        """Return for each row a distance within which it sees ``rank`` keys, from a visible node near it."""
-        if self._own_key_suffices:
-            return np.zeros(len(rows), points.dtype)
-        rank = self.relevance.rank + self._hides_only_own
-        level = (((probes or 1) * rank - 1) // tree.cell).bit_length()
-        size, anchors = tree.cell << level, np.full(len(rows), np.inf, points.dtype)
-        if level >= len(tree.levels) or size > tree.tokens:
-            return anchors
-        homes = [] if self._is_square else [tree.descend(points, level)]
-        if self._is_square or not self._hides_nothing:  # in stored order, tokens that are near often are so in space
-            homes.append(np.arange(rows.start, rows.stop) // size)
-        last_node, coordinates = tree.tokens // size - 1, np.ascontiguousarray(points.T)
-        if probes:  # the corners of a box are far from its keys, the more so in many dimensions
-            keys = cast(HostSource, self.keys.points).array[self._key_head(head)][: (last_node + 1) * size]
-            keys, nodes = keys.reshape(-1, size, len(self._factors)), homes[0].clip(0, last_node)
-            for some in self._resources.slices(len(rows), size * self._factors.nbytes):
-                squares = tree.distances(coordinates[:, some.slice], keys.take(nodes[some.slice], axis=0))
-                anchors[some.slice] = np.sort(squares)[:, rank - 1]
-            return np.fmin(anchors, np.inf)
-        for layer in [None] if self._hides_nothing or self._hides_only_own else self.attention.mask.of(*head).layers:
-            low, high = (0, tree.tokens) if layer is None else layer.bounds(rows).clip(0, tree.tokens)
-            first, last = -(-low // size), high // size - 1
-            for nodes in (home + step for home in homes for step in (-1, 0, 1)):
-                bounds = tree.farthest(coordinates, level, nodes.clip(first, last).clip(0, last_node))
-                np.fmin(anchors, bounds, out=anchors, where=first <= last)
-        return anchors
+        findings = Findings(arranged.arrangements, tuple(runs))
+        mask_bytes = self._run_bytes * sum(each.shape[1] for each in runs)
+        asked = self.attention.mask
+        verdict = Verdict(settings.method, settings.parameters, asked, live, findings.checksum, findings=findings)
+        if arranged.order is None:
+            return replace(verdict, live=self.visibility.within(live), held_bytes=mask_bytes)
+        order = replace(arranged.order, spare_bytes=self._room_for_mask(arranged) - mask_bytes)
+        if order.inputs.masks:
+            live = Condition(FIRST_ARRAY, live)
+            visible = Condition(FIRST_ARRAY, visible)
+        return replace(
+            verdict, live=live, visible=visible, order=order, held_bytes=self._sorting.held_bytes + mask_bytes,
+            points_checksum=_points_checksum(order),
+        )  # fmt: skip
 
 
-def _points_at(side: Side, head: tuple[int, int], places: np.ndarray) -> np.ndarray:
-    """Return the points at ascending ``places``. Those that are near each other are read together."""
-    if side.points.in_place and isinstance(side.points, HostSource):
-        return side.points.array[head][places]
-    reads = np.split(places, np.flatnonzero(np.diff(places * side.token_bytes // MIN_SLICE_BYTES)) + 1)
-    blocks = (read_block(side.points, head, Range(int(at[0]), int(at[-1]) + 1), side.dtype)[at - at[0]] for at in reads)
-    return np.concatenate(list(blocks))
+def _points_checksum(order: Order) -> int:
+    """Return the CRC-32 of the sorted inputs on which the search rests, so that a stale one is never used."""
+    checksum = 0
+    for source in (order.inputs.q, order.inputs.k, order.inputs.bias):
+        if source is not None:
+            checksum = zlib.crc32(array_of(source).view(np.uint8).data, checksum)
+    return checksum

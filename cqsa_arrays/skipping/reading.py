@@ -1,11 +1,12 @@
-"""Reads the inputs of one head in slices, for the first pass."""
+"""Reads the inputs in slices for the first pass, and flags the tokens that have no bounds."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -15,8 +16,13 @@ from ..system.workers import reusable_workers
 
 T = TypeVar("T")
 R = TypeVar("R")
+Head = tuple[int, int]  # a batch entry and a head
 # A thread's temporary arrays are at most this many slices large. Longer slices than the largest would leave the cache.
 TEMPORARY_SLICES, MIN_SLICE_BYTES, MAX_SLICE_BYTES = 12, 64 << 10, 1 << 20
+# The flags of a token. A special one has a NaN or an infinity in some input, or numbers whose products may overflow.
+IS_SPECIAL = 1
+HAS_NAN_POINT = 2
+HAS_INFINITE_VALUE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +47,14 @@ class Resources:
         """Split ``tokens`` into slices that begin at multiples of ``multiple``."""
         return Range(0, tokens).split(max(1, self.slice_bytes // (token_bytes * multiple)) * multiple)
 
+    def block_tokens(self, source: TokenSource, token_bytes: int, spare_bytes: int) -> int:
+        """Return how many tokens to read at once: a slice, or more if ``spare_bytes`` hold a chunk of the file."""
+        tokens = max(1, self.slice_bytes // token_bytes)
+        chunk = source.cell[2]
+        if chunk <= tokens:
+            return tokens - tokens % chunk
+        return min(chunk, max(tokens, spare_bytes // token_bytes))
+
     def map(self, work: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Return ``work(item)`` of each item, in order. Infinite bounds are expected, so NumPy does not warn."""
         numbered, results = list(enumerate(items)), dict[int, R]()
@@ -55,6 +69,14 @@ class Resources:
             with reusable_workers(self.threads, "bounds") as workers:
                 workers.run(numbered, run)
         return [results[number] for number in range(len(numbered))]
+
+
+class Scan(NamedTuple):
+    """The ``points`` (n, D) of some tokens, their squared ``norms``, and their ``flags`` in all inputs."""
+
+    points: np.ndarray
+    norms: np.ndarray
+    flags: np.ndarray
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +95,11 @@ class Side:
         return self.points.shape[2]
 
     @property
-    def token_bytes(self) -> int:
+    def point_bytes(self) -> int:
+        return self.points.shape[3] * np.dtype(self.dtype).itemsize
+
+    @property
+    def widest_bytes(self) -> int:
         """The size of the longest vector."""
         return max(source.shape[3] for source in self.sources.values()) * np.dtype(self.dtype).itemsize
 
@@ -83,25 +109,52 @@ class Side:
         return {identity(one): one for name, one in self.sources.items() if name != "m"}
 
     @property
-    def heads(self) -> list[tuple[int, int]]:
+    def heads(self) -> list[Head]:
         return list(product(range(self.points.shape[0]), range(self.points.shape[1])))
-
-    def blocks(self, resources: Resources) -> Iterable[tuple[tuple[int, int], Range]]:
-        """Return each slice of each head."""
-        return product(self.heads, resources.slices(self.tokens, self.token_bytes))
 
     def reading(self, others: Mapping[str, TokenSource]) -> Side:
         """Return this side with ``others`` in place of its inputs of their names."""
         return Side({name: others.get(name, source) for name, source in self.sources.items()}, self.dtype)
 
-    def read(self, head: tuple[int, int], tokens: Range) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the points (n, D) of a batch entry and head, their squared norms, and which tokens are special.
+    def read(self, head: Head, tokens: Range, resources: Resources) -> Scan:
+        """Read a slice of the points of one head. The other inputs may be much wider, and are read in parts."""
+        first, *others = self.distinct.values()
+        points = read_block(first, head, tokens, self.dtype)
+        norms = np.einsum("nd,nd->n", points, points)
+        flags = self._flags(first, points, norms)
+        for source in others:
+            for some in each_block(tokens, resources.block_tokens(source, source.shape[3] * points.itemsize, 0)):
+                block = read_block(source, head, some, self.dtype)
+                flags[some.within(tokens)] |= self._flags(source, block, np.einsum("nd,nd->n", block, block))
+        return Scan(points, norms, flags)
 
-        A special token has a NaN or an infinity in some input, or numbers whose products may overflow.
-        """
-        blocks = [read_block(source, head, tokens, self.dtype) for source in self.distinct.values()]
-        norms, limit = [np.einsum("nd,nd->n", block, block) for block in blocks], np.finfo(self.dtype).max / 16
-        return blocks[0], norms[0], ~np.logical_and.reduce([norm < limit for norm in norms])
+    def flag_all(self, flags: np.ndarray, resources: Resources, spare_bytes: int) -> None:
+        """Set the flags of all tokens in ``flags`` (batch, heads, tokens). Each input is read once."""
+
+        def flag(source: TokenSource, batch: int, heads: Range, block_tokens: int, tokens: Range) -> None:
+            for some in each_block(tokens, block_tokens):
+                block = read_heads(source, batch, heads, some, self.dtype)
+                norms = np.einsum("hnd,hnd->hn", block, block)
+                flags[batch, heads.slice, some.slice] |= self._flags(source, block, norms)
+                del block  # before the next is read
+
+        for source in self.distinct.values():
+            for batch, heads in stored_together(source):
+                token_bytes = len(heads) * max(8, source.shape[3] * np.dtype(self.dtype).itemsize)
+                tokens = resources.block_tokens(source, token_bytes, spare_bytes // resources.threads)
+                shares = Range(0, self.tokens).split(-(-self.tokens // (tokens * resources.threads)) * tokens)
+                resources.map(partial(flag, source, batch, heads, tokens), shares)
+
+    def _flags(self, source: TokenSource, vectors: np.ndarray, norms: np.ndarray) -> np.ndarray:
+        is_special = ~(norms < np.finfo(self.dtype).max / 16)
+        flags = is_special.astype(np.uint8)
+        if not is_special.any():
+            return flags
+        if identity(source) == identity(self.points):
+            flags[np.isnan(norms)] |= HAS_NAN_POINT
+        if "v" in self.sources and identity(source) == identity(self.sources["v"]):
+            flags[np.isinf(vectors).any(axis=-1)] |= HAS_INFINITE_VALUE
+        return flags
 
 
 def identity(source: TokenSource) -> Hashable:
@@ -109,10 +162,27 @@ def identity(source: TokenSource) -> Hashable:
     return source.content_key or id(source)
 
 
-def read_block(source: TokenSource, head: tuple[int, int], tokens: Range, dtype: str | np.dtype) -> np.ndarray:
+def each_block(tokens: Range, size: int) -> Iterator[Range]:
+    """Yield ``tokens.split(size)``. For wide inputs, the list would exceed the budget."""
+    return (Range(start, min(start + size, tokens.stop)) for start in range(tokens.start, tokens.stop, size))
+
+
+def stored_together(source: TokenSource) -> Iterator[tuple[int, Range]]:
+    """Yield each batch entry with the heads that a read of one of them would read anyway."""
+    batch, heads, _, _ = source.shape
+    return product(range(batch), Range(0, heads).split(source.cell[1]))
+
+
+def read_heads(source: TokenSource, batch: int, heads: Range, tokens: Range, dtype: str | np.dtype) -> np.ndarray:
+    """Return the vectors (heads, n, D) of a batch entry. They may be a view of the caller's array."""
+    entry = Range(batch, batch + 1)
+    if source.in_place and source.dtype == dtype and isinstance(view := source.view(entry, heads, tokens), np.ndarray):
+        return view[0]
+    block = np.empty((1, len(heads), len(tokens), source.shape[3]), dtype)
+    source.read(entry, heads, tokens, block)
+    return block[0]
+
+
+def read_block(source: TokenSource, head: Head, tokens: Range, dtype: str | np.dtype) -> np.ndarray:
     """Return the vectors (n, D) of a batch entry and head. They may be a view of the caller's array."""
-    batch, heads = (Range(index, index + 1) for index in head)
-    if source.in_place and source.dtype == dtype and isinstance(view := source.view(batch, heads, tokens), np.ndarray):
-        return view[0, 0]
-    source.read(batch, heads, tokens, block := np.empty((1, 1, len(tokens), source.shape[3]), dtype))
-    return block[0, 0]
+    return read_heads(source, head[0], Range(head[1], head[1] + 1), tokens, dtype)[0]

@@ -7,9 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ..scoring.masking.base import Mask
+from .findings import Findings
 from .order import Order
 
 WINDOW, STORED, SORTED = "window", "stored", "sorted"
+# It rises whenever the same parameters give another mask, because unfinished jobs must keep theirs.
+VERSION = 2
 
 
 class Relevance(NamedTuple):
@@ -40,9 +43,10 @@ NORMALIZER = Relevance((25, 54))
 class Verdict:
     """The mask of the ``live`` pairs, and how it came from the one that the caller has ``asked`` for.
 
-    ``parameters`` make the same mask again: the reach of each window, or the rows that share a search for
-    points and any probes. The ``checksum`` of that search shows whether they did. ``held_bytes`` is the memory of the
-    mask, and of any ``order`` with its sorted inputs.
+    ``parameters`` make the same mask again: the reach of each window, or the rows that share a search for points and
+    any probes. The ``checksum`` of the ``findings`` of that search shows whether they did. ``held_bytes`` is the memory
+    of the mask, and of any ``order`` with its sorted inputs. In that order, the caller's mask shows the ``visible``
+    pairs, and the points have the ``points_checksum``.
     """
 
     method: str
@@ -52,10 +56,17 @@ class Verdict:
     checksum: int = 0
     held_bytes: int = 0
     order: Order | None = field(default=None, compare=False)
+    visible: Mask | None = field(default=None, compare=False)
+    findings: Findings | None = field(default=None, compare=False)
+    points_checksum: int = 0
+    version: int = VERSION
 
     def to_dict(self) -> dict[str, Any]:
-        """Return what a job stores."""
-        return {"method": self.method, "parameters": list(self.parameters), "checksum": self.checksum}
+        """Return what the record of a job stores."""
+        stored = {"method": self.method, "parameters": list(self.parameters), "checksum": self.checksum}
+        if self.version > 1:
+            stored |= {"points": self.points_checksum, "version": self.version}
+        return stored
 
     def __str__(self) -> str:
         if self.method == WINDOW:

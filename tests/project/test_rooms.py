@@ -34,7 +34,7 @@ HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
 # Any room may call ``compat``. These of its modules work with the parts of a room, and import what that room may.
 SERVES = {
     "cover_check": "planner", "earlier_masks": "durable", "format1": "durable", "records": "durable",
-    "reference": "proof", "retired": "proof",
+    "first_verdicts": "skipping", "reference": "proof", "retired": "proof",
 }  # fmt: skip
 
 

@@ -85,6 +85,7 @@ def skip_at_any_size():
     first_pass.MAX_LIVE_SHARE = 1
     window.MAX_LIVE_SHARE = 1
     points.MIN_FAR_SHARE = 0
+    points.RUN_FLOPS = 0
 
 
 if __name__ == "__main__":

@@ -2,17 +2,23 @@
 
 import numpy as np
 import pytest
-from support.cases.skipping_cases import CLOUDS, cloud
+from support.cases.skipping_cases import CLOUDS, FORMULAS, cloud, log_weights
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.compat.first_verdicts import pass_for
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
+from cqsa_arrays.scoring.expressions.formula import evaluate
+from cqsa_arrays.scoring.expressions.tracing import trace
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
+from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
 from cqsa_arrays.skipping import boxes, first_pass, points, window
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
+from cqsa_arrays.skipping.visibility import Visibility
 from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage.inputs import Inputs
 
 RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevance(None, 30)
 
@@ -22,12 +28,16 @@ def keep_every_mask(monkeypatch):
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(points, "CPU_LEAF", 24)  # tighter bounds show more faults
+    monkeypatch.setattr(points, "COSTLY_KEYS", 100)
+    monkeypatch.setattr(points, "RUN_FLOPS", 0)
 
 
-def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True):
+def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True, weights=None):
     queries, keys = (Side({name: as_source(x, name)}, x.dtype.name) for name, x in (("q", q), ("k", k)))
     kind = points.PointPass if attention.bias is None else window.WindowPass
-    return kind(attention, relevance, queries, keys, {}, room_bytes, threads, False, may_sort)
+    inputs = Inputs(q=queries.points, k=keys.points, bias=None if weights is None else as_source(weights, "bias"))
+    visibility = Visibility.of(attention.mask, inputs, keys.dtype)
+    return kind(attention, relevance, queries, keys, visibility, {}, room_bytes, threads, False, may_sort)
 
 
 def outside(width):
@@ -49,7 +59,7 @@ def assert_negligible(scores, asked, live, relevance, dtype):
     else:
         bits = relevance.bits[dtype == "float64"]
         assert (np.exp(hidden[rows] - anchors[rows]).sum(axis=1) < 2.0**-bits).all()
-    return live.sum() / asked.sum()
+    return live.sum() / max(1, asked.sum())
 
 
 @pytest.mark.parametrize("kind", CLOUDS)
@@ -117,13 +127,89 @@ def test_a_large_norm_widens_only_the_windows_near_it(monkeypatch):
     assert by_blocks > 15
 
 
-def test_a_search_without_probes_is_repeated_as_it_was_stored():
+@pytest.mark.parametrize("name", [*FORMULAS, "gaussian", "laplacian"])
+def test_keys_are_negligible_with_their_weights(name):
+    rng = np.random.default_rng(len(name))
+    shares = []
+    for trial in range(10):
+        dtype = rng.choice(["float32", "float64"])
+        relevance = RELEVANCES[trial % 5]
+        k = cloud(rng.choice(["uniform", "clusters", "duplicates", "skewed"]), rng, 900, 2, dtype)
+        k = k[k[:, 0].argsort(kind="stable")]
+        q = k if trial % 2 else cloud("uniform", rng, 500, 2, dtype) * 2
+        weights = log_weights(rng, len(k)).astype(dtype)
+        score = Distance(formula=trace(FORMULAS[name])) if name in FORMULAS else Distance(name, (0.001,))
+        first = first_pass_of(Attention(Full(), score), relevance, q, k, may_sort=trial < 7, weights=weights[None])
+        verdict = first.run()
+        if order := verdict.order:
+            q = q[order.queries[0, 0]]
+            k = k[order.keys[0, 0]]
+            weights = weights[order.keys[0, 0]]
+        squares = np.square((q.astype("f8")[:, None] - k) * score.factors(2)).sum(axis=2)
+        with np.errstate(all="ignore"):
+            scores = evaluate(score.node, {"squared_distance": squares, "head": 0}, {})[0] + weights
+        live = shown(verdict.live, len(q), len(k))
+        assert live[np.isnan(scores) & (weights > -np.inf)].all()
+        assert_negligible(scores, scores > -np.inf, live & (scores > -np.inf), relevance, dtype)
+        shares.append(live.mean())
+    assert min(shares) < 0.3
+
+
+@pytest.mark.parametrize("relevance", [NORMALIZER, Relevance(None, 10)])
+@pytest.mark.parametrize("kind", ["log-normal", "Cauchy", "a cluster far away"])
+def test_queries_far_from_most_keys_need_few_of_them(kind, relevance):
+    rng = np.random.default_rng(0)
+    k = {"log-normal": rng.lognormal, "Cauchy": rng.standard_cauchy, "a cluster far away": rng.normal}[kind](
+        size=(10_000, 2)
+    )
+    ends = (k.min(axis=0), k.max(axis=0)) if kind != "a cluster far away" else ([-300, -300], [300, 300])
+    q = np.stack(np.meshgrid(*np.linspace(*ends, 60).T), -1).reshape(-1, 2)
+    verdict = first_pass_of(Attention(Full(), Distance("gaussian", (0.01,))), relevance, q, k).run()
+    rows = verdict.order.queries[0, 0][:600]
+    scores = -np.square((q[rows, None] - k[verdict.order.keys[0, 0]]) / 0.01).sum(axis=2) / 2
+    assert_negligible(scores, np.ones(scores.shape, bool), shown(verdict.live, *scores.shape), relevance, "float64")
+    assert verdict.live.pairs(Range(0, len(q)), Range(0, len(k))) < 0.1 * len(q) * len(k)
+
+
+@pytest.mark.slow
+def test_the_window_reaches_past_hidden_and_light_keys():
+    rng = np.random.default_rng(3)
+    shares = []
+    for trial in range(20):
+        relevance = RELEVANCES[trial % 5]
+        q = np.ones((1200, 1), "f")
+        k = rng.choice(np.float32([-1, 1]), (1200, 1))
+        weights = rng.choice(np.float32([0, -rng.uniform(0, 200)]), 1200)
+        weights[rng.random(1200) < rng.choice([0, 0.5, 0.9])] = -np.inf
+        for start in rng.integers(-200, 1200, 2):
+            weights[max(start, 0) : max(start + rng.integers(500), 0)] = -np.inf
+        mask = [Full(), Causal(int(rng.integers(-50, 200))), cqsa.lengths(700), outside(60)][rng.integers(4)]
+        bias = cqsa.alibi([rng.uniform(3, 8)], offset=int(rng.integers(-100, 100)))
+        first = first_pass_of(Attention(mask, DotProduct(3.0), bias), relevance, q, k, weights=weights[None])
+        verdict = first.run()
+        assert first.repeat(verdict.to_dict()) == verdict
+        scores = 3 * q.astype("f8") @ k.T + bias.at(np.arange(1200) - np.arange(1200)[:, None])[0] + weights
+        asked = shown(mask, 1200, 1200) & (weights > -np.inf)
+        shares.append(assert_negligible(scores, asked, shown(verdict.live, 1200, 1200) & asked, relevance, "float32"))
+    assert np.median(shares) < 0.4
+
+
+@pytest.mark.parametrize(
+    ("mask", "stored"),
+    [
+        (Full(), {"method": "sorted", "parameters": [48], "checksum": 3657086276}),
+        (outside(0), {"method": "sorted", "parameters": [48, 3], "checksum": 2854320273}),
+        (Causal(), {"method": "stored", "parameters": [96], "checksum": 3708794272}),
+    ],
+)
+def test_a_search_of_the_first_version_is_repeated_as_it_was_stored(mask, stored):
     x = cloud("uniform", np.random.default_rng(0), 3000, 3)
-    first = first_pass_of(Attention(Full(), Distance("gaussian", (1.0,))), Relevance(None, 10), x, x)
-    stored = {"method": "sorted", "parameters": [48], "checksum": 3657086276}
-    verdict = first.repeat(stored)
-    assert verdict.to_dict() == stored
-    assert first._count(first.repeat(stored | {"parameters": [48, 3]}).live) < 0.8 * first._count(verdict.live)
+    if mask != Full():
+        x = x[x[:, 0].argsort(kind="stable")]
+        x *= x
+        x[[5, 2000], 1] = np.nan, np.inf
+    first = first_pass_of(Attention(mask, Distance("gaussian", (1.0,))), Relevance(None, 10), x, x)
+    assert pass_for(first, stored).repeat(stored).to_dict() == stored
 
 
 def test_probes_that_exceed_a_slice_are_not_made():

@@ -9,7 +9,7 @@ from itertools import product
 import h5py
 import numpy as np
 import pytest
-from support.cases.skipping_cases import CLOUDS, cloud, skipped
+from support.cases.skipping_cases import CLOUDS, cloud, epanechnikov, skipped
 from support.fresh_process import in_fresh_process
 from support.peak import added_by
 
@@ -18,6 +18,7 @@ from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.masking import patterns
 from cqsa_arrays.skipping import first_pass, order, points, sorting, window
+from cqsa_arrays.skipping.reading import Resources
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
 rng = np.random.default_rng(0)
@@ -134,14 +135,17 @@ def test_a_mask_keeps_the_stored_order_and_may_hide_the_nearest_keys(verdicts):
     assert "stored order: the mask depends on it" in str(cqsa.plan(walk, walk, VALUES, score=NARROW, causal=True))
 
 
-def test_scores_without_a_bound_compute_every_pair(verdicts):
+def test_scores_without_a_bound_compute_every_pair(verdicts, monkeypatch):
+    monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 0.999)
     for keywords in (
-        {"score": NARROW, "bias": np.linspace(0, 1e5, 3000)}, {"score": NARROW, "mask": X[:, 0] < 0.1},
+        {"score": NARROW, "bias": 1e5 * X[:, :1] * X[:, 1]}, {"score": NARROW, "mask": X[:, :1] < X[:, 1]},
+        {"score": lambda squared_distance, key: key - 1e5 * squared_distance},
+        {"score": lambda squared_distance: np.sqrt(0.5 - squared_distance) - 1e5 * squared_distance},
         {"score": lambda squared_distance: squared_distance}, {"score": NARROW, "bias": cqsa.alibi([-50.0])},
         {"bias": cqsa.alibi([-1.0])},
     ):  # fmt: skip
         assert_same(cqsa.log_sum_exp, X, X, **keywords, tolerance=0)
-    assert all(share == 1 for _, share in verdicts)
+    assert not verdicts
 
 
 def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
@@ -161,7 +165,8 @@ def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
 
 
 @pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
-def test_a_file_gets_the_callers_order_column_by_column(verdicts, tmp_path, monkeypatch, out):
+def test_a_file_gets_the_callers_order_through_a_scratch_file(verdicts, tmp_path, monkeypatch, out):
+    monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
     monkeypatch.setattr(points, "replace", order_without_room)
     q, v = (np.stack([x, x[::-1]], axis=1) for x in (X, VALUES))
     expected = cqsa.attention(q, q, v, score=NARROW, layout="nhd", options=ALL_PAIRS)
@@ -214,3 +219,94 @@ def test_the_plan_that_skips_still_says_why_the_cpu_computes(verdicts):
     with prepared(request) as job, skipping(job) as decided:
         assert decided.plan.problem.skipping is not None
         assert decided.plan.device_reason == job.plan.device_reason == "little work"
+
+
+@pytest.mark.parametrize("padding", ["lengths", "booleans", "booleans at the start", "a bias"])
+def test_alibi_keeps_its_window_whatever_the_padding_holds(verdicts, padding):
+    q, k, v = np.random.default_rng(9).random((3, 2, 1, 3000, 4), "f")
+    valid = np.arange(3000) < np.array([3000, 1500])[:, None]
+    if padding == "booleans at the start":
+        valid = valid[:, ::-1]
+    for array in (q, k, v):
+        array[:, 0][~valid] = np.nan
+    keywords = {"bias": cqsa.alibi([1.0]), "mask": valid[:, None, None]}
+    if padding == "lengths":
+        keywords["mask"] = cqsa.lengths([3000, 1500])
+    elif padding == "a bias":
+        keywords = {"bias": cqsa.alibi([1.0]) + np.where(valid, 0, -np.inf)[:, None, None]}
+    out = assert_same(cqsa.attention, q, k, v, **keywords, causal=True)
+    assert np.isfinite(out[:, 0][valid]).all()
+    assert skipped(verdicts, "window", share=0.1)
+
+
+@pytest.mark.parametrize("visible_share", [0.9, 0.3])
+def test_points_that_are_hidden_because_they_are_nan_cost_nothing(verdicts, visible_share):
+    valid = VALUES[:, 0] < visible_share
+    x = np.where(valid[:, None], X, np.float32(np.nan))
+    assert_same(cqsa.log_sum_exp, x, x, score=NARROW, mask=valid)
+    assert_same(cqsa.top_k, x, x, 5, score=NARROW, mask=~cqsa.window(0, 0) & valid, tolerance=0)
+    assert skipped(verdicts, "sorted", 2, share=0.15 * visible_share)
+
+
+def test_any_head_with_distant_points_lets_a_call_skip(monkeypatch):
+    shares = []
+    run = first_pass.FirstPass.run
+
+    def recorded(self):
+        verdict = run(self)
+        shares.append(self._count(verdict.live) / self._pairs)
+        return verdict
+
+    monkeypatch.setattr(first_pass.FirstPass, "run", recorded)
+    x = np.random.default_rng(10).random((3, 14_000, 2), "f")
+    x[2] *= 0.001
+    cqsa.log_sum_exp(x, x, score=cqsa.gaussian(0.002))
+    assert shares == [pytest.approx(0.35, abs=0.02)]
+
+
+@pytest.mark.parametrize(
+    ("keywords", "reason"),
+    [
+        ({}, "products without a bias"),
+        ({"bias": cqsa.alibi([1e-6])}, "falls too slowly"),
+        ({"score": lambda product: product, "bias": cqsa.alibi([1.0])}, "function of products"),
+        ({"score": lambda squared_distance, key: key - squared_distance}, "index has no bound"),
+        ({"score": NARROW, "mask": lambda query, key: (query * key) % 7 == 0}, "selects single pairs"),
+        ({"score": NARROW, "bias": np.zeros((20_000, 1), "f")}, "differs from query to query"),
+        ({"score": NARROW, "memory": "4MiB"}, "more of the budget"),
+    ],
+)
+def test_the_plan_of_a_large_call_says_why_it_does_not_skip(keywords, reason):
+    x = np.zeros((20_000, 2), "f")
+    assert reason in str(cqsa.plan(x, x, x, **keywords))
+    assert not cqsa.plan(x[:100], x[:100], x[:100], score=NARROW).why_all_pairs
+
+
+@pytest.mark.parametrize(("tokens", "columns", "memory"), [(400_000, 18_000, "1GiB"), (5000, 5000, "64MiB")])
+def test_wide_values_are_sorted_in_a_file_whose_space_the_plan_counts(tmp_path, tokens, columns, memory):
+    x = np.zeros((tokens, 2), "f")
+    v = np.broadcast_to(np.ones(columns, "f"), (tokens, columns))
+    plan = cqsa.plan(x, x, v, score=NARROW, memory=memory, out=tmp_path / "out.h5")
+    assert "sorted in space" in plan.may_skip
+    assert plan.skipping_disk_bytes == pytest.approx(2 * v.nbytes, rel=0.01)
+
+
+@pytest.mark.parametrize("keywords", [{"score": epanechnikov}, {"score": NARROW, "mask": np.zeros(3000, bool)}])
+def test_a_call_in_which_no_pair_matters_gives_empty_rows(verdicts, keywords):
+    assert not assert_same(cqsa.attention, OTHERS + 2, X, VALUES, **keywords).any()
+    assert (assert_same(cqsa.top_k, OTHERS + 2, X, 3, **keywords, tolerance=0)[1] == -1).all()
+    assert not assert_same(cqsa.column_sums, OTHERS + 2, X, **keywords).any()
+    assert skipped(verdicts, "sorted", 4, share=1e-9)
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float64"])
+def test_values_and_results_that_do_not_fit_are_sorted_through_files(verdicts, monkeypatch, dtype):
+    monkeypatch.setattr(sorting.Sorting, "_spills", True)
+    monkeypatch.setattr(sorting.Sorting, "spare_bytes", 0)
+    monkeypatch.setattr(points, "replace", order_without_room)
+    monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
+    x, v = (np.stack([array, array[::-1]], axis=1).astype(dtype) for array in (X, VALUES))
+    same = partial(assert_same, score=NARROW, layout="nhd", tolerance=2e-3 if dtype == "float16" else 1e-12)
+    same(cqsa.attention, x, x, v)
+    same(cqsa.attention_backward, x, x, v, v)
+    assert skipped(verdicts, "sorted", 3)

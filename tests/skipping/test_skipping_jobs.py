@@ -2,11 +2,12 @@
 
 import json
 import os
+from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
-from support.cases.skipping_cases import cloud, skipped
+from support.cases.skipping_cases import FORMULAS, cloud, skipped
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
@@ -15,10 +16,16 @@ from cqsa_arrays.distributed.cluster import attend_on
 from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import status
 from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.skipping.points import PointPass
+from cqsa_arrays.skipping.search import HeadSearch
 
 Q, K, V = "x.h5:/q", "x.h5:/k", "x.h5:/v"
-SCORES = {"sorted": {"score": cqsa.gaussian(0.004)}, "window": {"bias": cqsa.alibi([1.0]), "causal": True}}
+SCORES = {
+    "sorted": {"score": cqsa.gaussian(0.004)},
+    "sorted, with weights": {"score": cqsa.gaussian(0.004), "bias": "x.h5:/weights", "mask": "x.h5:/valid"},
+    "sorted, with padding": {"score": FORMULAS["matern"], "mask": cqsa.lengths(2000, 2200)},
+    "window": {"bias": cqsa.alibi([1.0]), "causal": True},
+    "window, with booleans": {"bias": cqsa.alibi([1.0]), "mask": "x.h5:/valid"},
+}
 CALLS = {
     "attention": (Q, K, V), "log_sum_exp": (Q, K), "top_k": (Q, K, 3), "column_sums": (Q, K),
     "attention_backward": (Q, K, V, V),
@@ -31,6 +38,22 @@ def inputs(tmp_path, monkeypatch):
     with h5py.File("x.h5", "w") as file:
         for number, name in enumerate("qkv"):
             file[name] = cloud("uniform", np.random.default_rng(number), 2500, 2)
+        file["weights"] = np.where(file["v"][:, 0] < 0.1, -np.inf, 40 * file["v"][:, 0])
+        file["valid"] = file["v"][:, 1] < 0.7
+
+
+@pytest.fixture
+def searches(monkeypatch):
+    """The list gets the number of queries of each search."""
+    counts = []
+    runs = HeadSearch.runs
+
+    def counted(self, max_runs):
+        counts.append(self.queries.tokens)
+        return runs(self, max_runs)
+
+    monkeypatch.setattr(HeadSearch, "runs", counted)
+    return counts
 
 
 def begin(name="attention", method="sorted", out="out.h5", **options):
@@ -48,12 +71,14 @@ def arrays_of(results):
     [
         *((name, "sorted", {}) for name in CALLS), ("attention", "sorted", {"chunks": 3}),
         ("attention", "window", {"chunks": 3}), ("column_sums", "window", {}),
+        ("attention", "sorted, with weights", {"chunks": 3}), ("column_sums", "sorted, with weights", {}),
+        ("attention", "sorted, with padding", {}), ("attention", "window, with booleans", {}),
     ],
 )  # fmt: skip
 def test_a_stopped_job_is_checked_and_ends_with_the_bits_of_an_unbroken_one(verdicts, name, method, options):
     function, arguments = getattr(cqsa, name), CALLS[name]
     unbroken = function(*arguments, **SCORES[method], out="a.h5", options=Options(durable=True, lanes=3, **options))
-    assert skipped(verdicts, method, {"column_sums": 2, "attention_backward": 3}.get(name, 1))
+    assert skipped(verdicts, method.partition(",")[0], {"column_sums": 2, "attention_backward": 3}.get(name, 1))
     begin(name, method, **options)
     cqsa.run_lane("out.h5")
     assert verify_partial("out.h5", rows=16).passed
@@ -61,6 +86,35 @@ def test_a_stopped_job_is_checked_and_ends_with_the_bits_of_an_unbroken_one(verd
         np.testing.assert_array_equal(found, expected)
     assert cqsa.verify("out.h5", rows=16).passed
     assert sorted(os.listdir()) == ["a.h5", "out.h5", "x.h5"]
+
+
+@pytest.mark.parametrize("damage", [None, "removed", "cut", "one bit"])
+def test_only_a_process_that_finds_no_intact_search_repeats_it(verdicts, searches, damage):
+    options = Options(durable=True, lanes=3)
+    unbroken = cqsa.attention(Q, K, V, **SCORES["sorted, with weights"], out="a.h5", options=options)
+    begin(method="sorted, with weights")
+    [findings] = Path("out.h5.job").glob("*/findings")
+    intact = findings.read_bytes()
+    if damage == "removed":
+        findings.unlink()
+    elif damage == "cut":
+        findings.write_bytes(intact[:-24])
+    elif damage == "one bit":
+        findings.write_bytes(bytes([intact[0] ^ 1]) + intact[1:])
+    searches.clear()
+    cqsa.run_lane("out.h5")
+    assert findings.read_bytes() == intact
+    np.testing.assert_array_equal(cqsa.resume("out.h5")[...], unbroken[...])
+    assert len(searches) == (damage is not None)
+
+
+def test_the_plan_counts_the_disk_space_of_a_sorted_job(verdicts):
+    plan = cqsa.plan(Q, K, V, **SCORES["sorted"], out="out.h5", options=Options(durable=True))
+    begin()
+    [findings] = Path("out.h5.job").glob("*/findings")
+    needed_bytes = findings.stat().st_size + plan.problem.output_bytes
+    assert needed_bytes <= plan.skipping_disk_bytes < 1.5 * needed_bytes
+    assert "for skipping" in str(plan)
 
 
 def test_the_status_counts_the_pairs_that_are_computed(verdicts):
@@ -117,18 +171,32 @@ def test_an_interrupted_end_publishes_the_callers_order(verdicts, monkeypatch, o
 def test_the_summary_of_a_command_says_what_was_skipped(verdicts, capsys, flags):
     outcome = run_without_trial(capsys, "log-sum-exp", "x.h5", "-o", "out.h5", "--gaussian", "0.004", *flags)
     assert (outcome.code, "skipped distant keys" in outcome.out) == (0, not flags)
+    assert ("computed all pairs: the options ask for that" in outcome.out) == bool(flags)
+
+
+def test_the_summary_says_what_the_first_pass_has_found_against_skipping(verdicts, capsys):
+    with h5py.File("x.h5", "r+") as file:
+        file["v"][7] = np.inf
+    outcome = run_without_trial(capsys, "attend", "x.h5", "-o", "out.h5", "--gaussian", "0.004")
+    assert "computed all pairs: a value is infinite" in outcome.out
+
+
+def test_the_command_top_k_can_leave_out_the_point_itself(verdicts, capsys):
+    flags = "--k", Q, "--count", "2", "--laplacian", "1", "--exclude-self"
+    assert run_without_trial(capsys, "top-k", "x.h5", "-o", "out.h5", *flags).code == 0
+    assert skipped(verdicts, "sorted")
+    with h5py.File("out.h5") as file:
+        np.testing.assert_array_equal(file["indices"], cqsa.top_k(Q, Q, 3, score=cqsa.laplacian(1))[1][:, 1:])
+    assert cqsa.verify("out.h5", rows=16).passed
 
 
 @pytest.mark.parametrize(("name", "passes"), [("attention", 1), ("column_sums", 2)])
-def test_a_worker_of_a_cluster_does_not_search_for_each_lane(verdicts, monkeypatch, name, passes):
-    searches, live_mask = [], PointPass._live_mask
-    monkeypatch.setattr(PointPass, "_live_mask", lambda *arguments: searches.append(1) or live_mask(*arguments))
-
+def test_a_worker_of_a_cluster_does_not_search_for_each_lane(verdicts, searches, name, passes):
     def one_worker(function, arguments, count, _):
         return [function(*arguments) for _ in range(count)]
 
     options = Options(durable=True, lanes=8, threads=1)
     request = getattr(cqsa, name).request(*CALLS[name], **SCORES["sorted"], out="out.h5", options=options)
     attend_on(one_worker, request, Copies(), 0)
-    assert len(searches) <= 3 * passes  # to begin, to compute and to finish
+    assert len(searches) == passes
     assert cqsa.verify("out.h5", rows=16).passed

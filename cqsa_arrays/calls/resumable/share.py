@@ -15,7 +15,7 @@ from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Shar
 from ...durable.call_record import PassesRecord
 from ...durable.inputs import read_known_inputs
 from ...durable.temporary import remove_abandoned
-from ...engine import Progress, ProgressBar, Silent, make_ready
+from ...engine import Progress, ProgressBar, RunReport, Silent, make_ready
 from ...planner import Plan
 from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
@@ -62,7 +62,9 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
     After an error, the job keeps its committed progress. It commits and raises JobStopped when ``stop`` asks for it, or
     when one of its signals arrives; see ``supervised``.
     """
+    read_before = job.inputs.bytes_read
     with supervised(job.request, job.began, stop) as stop, skipping(job) as job:
+        first_pass_bytes = job.inputs.bytes_read - read_before
         make_ready(job.plan)
         if (scratch := job.plan.budget.scratch) is not None:
             remove_abandoned(scratch)
@@ -78,7 +80,14 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
                 setups = [replace(setup, plan=one.plan, adopt_plan=partial(plan_of, one)) for one in each]
                 ended = durable.run_together(setups, stop)
         learn(job.plan, job.gpu, ended.report, job.cpu_s)
-        return ended
+        return replace(ended, report=_with_all_reads(ended.report, job.plan, first_pass_bytes))
+
+
+def _with_all_reads(report: RunReport, plan: Plan, first_pass_bytes: int) -> RunReport:
+    """Return ``report`` with what the first pass has read, and what was read to sort and to restore the order."""
+    order = plan.problem.order
+    read_bytes = report.input_read_bytes if order is None else order.bytes_read
+    return replace(report, input_read_bytes=first_pass_bytes + read_bytes)
 
 
 @contextmanager
@@ -111,7 +120,8 @@ def processes(ended: Ended) -> str:
 
 def plan_of(job: Job, record: durable.JobRecord) -> Plan:
     """Return the plan that continues a job: the choices of its first run, with this job's device and budget."""
-    return adopted_plan(job.plan.problem, job.plan.budget, job.request.options, job.gpu, job.plan.device, record)
+    plan = adopted_plan(job.plan.problem, job.plan.budget, job.request.options, job.gpu, job.plan.device, record)
+    return replace(plan, why_all_pairs=job.plan.why_all_pairs, skipping_disk_bytes=job.plan.skipping_disk_bytes)
 
 
 def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:

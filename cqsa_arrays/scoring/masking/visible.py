@@ -30,7 +30,7 @@ _ZERO = Range(0, 1)
 def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
     """Return ``mask`` with tight intervals, for axes of these ``lengths``. Raises ArgumentError if it does not fit."""
     check_tables(mask.node, lengths, "mask")
-    parts, arrays = _parts("and", mask.node), nodes_of(mask.node, "array")
+    parts, arrays = parts_of("and", mask.node), nodes_of(mask.node, "array")
     if not (others := [part for part in parts if part not in arrays]):
         return mask
     node = joined_by("and", others)
@@ -89,15 +89,16 @@ def _only_variable(node: Node) -> str | None:
     return "difference" if is_of_difference(node) else None
 
 
-def _parts(operation: str, node: Node) -> list[Node]:
+def parts_of(operation: str, node: Node) -> list[Node]:
+    """Return the parts that ``operation``, "and" or "or", joins in ``node``."""
     is_joined = isinstance(node, tuple) and node[0] == operation
-    return [part for side in node[1:] for part in _parts(operation, side)] if is_joined else [node]  # type: ignore[index]
+    return [part for side in node[1:] for part in parts_of(operation, side)] if is_joined else [node]  # type: ignore[index]
 
 
 def _grouped(operation: str, node: Node) -> list[Node]:
     """Return the parts that ``operation`` joins in ``node``; those of the same single variable are one part."""
     groups: dict[str | None, list[Node]] = {}
-    for part in _parts(operation, node):
+    for part in parts_of(operation, node):
         groups.setdefault(_only_variable(part), []).append(part)
     return [*groups.pop(None, []), *(joined_by(operation, parts) for parts in groups.values())]
 

@@ -5,7 +5,30 @@ import pytest
 
 from cqsa_arrays.skipping import first_pass, points, window
 
-CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales"
+CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales", "skewed"
+
+
+def epanechnikov(squared_distance):
+    return np.where(squared_distance < 4e-4, np.log(np.maximum(1 - squared_distance / 4e-4, 1e-30)), -np.inf)
+
+
+def matern(squared_distance):
+    r = np.sqrt(squared_distance) / 5e-4
+    return np.log(1 + r + r * r / 3) - r
+
+
+# Functions of the distance for the unit square.
+FORMULAS = {
+    "epanechnikov": epanechnikov,
+    "triangular": lambda squared_distance: np.log(np.maximum(1 - np.sqrt(squared_distance) / 0.03, 0)),
+    "top hat": lambda squared_distance: np.where(squared_distance <= 1 / 256, 0.0, -np.inf),
+    "matern": matern,
+    "ring": lambda squared_distance: -(((np.sqrt(squared_distance) - 0.05) / 0.003) ** 2),
+    "second peak": lambda squared_distance: np.where(abs(squared_distance - 0.02) < 1e-4, 9, -1e6 * squared_distance),
+    "pole": lambda squared_distance: np.log(squared_distance) - 1e5 * squared_distance,
+    "nan nearby": lambda squared_distance: np.sqrt(squared_distance - 1e-6) - 1e5 * squared_distance,
+    "by head": lambda squared_distance, head: -squared_distance * 1e6 / (1 + 9 * head),
+}
 
 
 def cloud(kind, rng, points, dim, dtype="float32"):
@@ -24,7 +47,16 @@ def cloud(kind, rng, points, dim, dtype="float32"):
         x = x[:, :1] * np.arange(dim)[::-1].clip(dim == 1)
     elif kind == "scales":  # squares underflow
         x *= 10.0 ** rng.integers(-25, 1, (points, 1))
+    elif kind == "skewed":
+        x = rng.lognormal(size=x.shape) / 20
     return x.astype(dtype)
+
+
+def log_weights(rng, shape):
+    """Return logarithms of weights that are alike or span many orders of magnitude. Some weights may be 0."""
+    weights = rng.standard_normal(shape) * rng.choice([0.3, 30, 300])
+    weights[rng.random(shape) < rng.choice([0, 0.1, 0.9])] = -np.inf
+    return weights
 
 
 @pytest.fixture
@@ -33,14 +65,16 @@ def verdicts(monkeypatch):
     monkeypatch.setattr(first_pass, "MIN_TOKEN_PAIRS", dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0))
     monkeypatch.setattr(first_pass, "MIN_SAVED_FLOPS", 0)
     monkeypatch.setattr(points, "MIN_FAR_SHARE", 0)
+    monkeypatch.setattr(points, "COSTLY_KEYS", 50)
+    monkeypatch.setattr(points, "RUN_FLOPS", 0)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
     seen, run = [], first_pass.FirstPass.run
 
     def recorded(self):
-        if (found := run(self)) is not None:
-            seen.append((found.method, self._count(found.live) / self._pairs))
-        return found
+        verdict = run(self)
+        seen.append((verdict.method, self._count(verdict.live) / self._pairs))
+        return verdict
 
     monkeypatch.setattr(first_pass.FirstPass, "run", recorded)
     return seen

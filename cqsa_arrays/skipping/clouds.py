@@ -1,0 +1,85 @@
+"""The queries or the keys of one head as a search sees them, in stored order or sorted in space."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from .errors import NoSkipping
+from .reading import HAS_INFINITE_VALUE, IS_SPECIAL, Head, Resources, Side
+from .visibility import Shown
+
+# The kinds of tokens. Bounds hold between ordinary ones. Every query sees the special keys, and a special query sees
+# all keys. An undefined query has a NaN coordinate, and the special keys alone give it its result.
+ORDINARY, SPECIAL, UNDEFINED, HIDDEN = range(4)
+KINDS = 4
+
+
+class Tokens(NamedTuple):
+    """The ``points`` (n, D) and the ``kinds`` of some tokens."""
+
+    points: np.ndarray
+    kinds: np.ndarray
+
+
+class Cloud(Protocol):
+    """So many ``tokens``. Keys may have ``weights``, which are added to their scores."""
+
+    @property
+    def tokens(self) -> int: ...
+
+    @property
+    def weights(self) -> np.ndarray | None: ...
+
+    def read(self, tokens: Range) -> Tokens: ...
+
+
+@dataclass(frozen=True)
+class StoredCloud:
+    """Reads the inputs of a ``head`` whenever it is asked."""
+
+    side: Side
+    head: Head
+    resources: Resources
+    shown: Shown
+    weights: np.ndarray | None = None
+
+    @property
+    def tokens(self) -> int:
+        return self.side.tokens
+
+    def read(self, tokens: Range) -> Tokens:
+        points, _, flags = self.side.read(self.head, tokens, self.resources)
+        if self.weights is not None:
+            flags |= ~(self.weights[tokens.slice] < np.inf)
+        return Tokens(points, kinds_of(flags, self.shown.within(tokens)))
+
+
+@dataclass(frozen=True)
+class SortedCloud:
+    """Points in memory, which are read as ``dtype``."""
+
+    points: np.ndarray
+    dtype: str
+    kinds: np.ndarray
+    weights: np.ndarray | None = None
+
+    @property
+    def tokens(self) -> int:
+        return len(self.kinds)
+
+    def read(self, tokens: Range) -> Tokens:
+        return Tokens(self.points[tokens.slice].astype(self.dtype, copy=False), self.kinds[tokens.slice])
+
+
+def kinds_of(flags: np.ndarray, shown: np.ndarray) -> np.ndarray:
+    """Return the kinds of tokens with these ``flags``. Raises NoSkipping if a visible one has an infinite value."""
+    kinds = (flags & IS_SPECIAL).astype(np.uint8)
+    kinds[~shown] = HIDDEN
+    if (flags[kinds == SPECIAL] & HAS_INFINITE_VALUE).any():
+        # With a negligible weight it gives infinity or NaN, depending on the running maximum.
+        raise NoSkipping("a value is infinite, so the result depends on all keys and on their order")
+    return kinds

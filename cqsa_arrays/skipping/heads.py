@@ -1,0 +1,85 @@
+"""Prepares one head for a search: its clouds, and which keys a row may use for its floor."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, cast
+
+import numpy as np
+
+from ..scoring.masking.base import IntervalMask
+from ..scoring.masking.intervals import Window
+from ..scoring.ranges import Range
+from ..storage import HostSource, TokenSource
+from ..storage.inputs import Inputs
+from .arrangement import KEY_KINDS, QUERY_KINDS, Arrangement
+from .boxes import Tree, boxes_of
+from .clouds import ORDINARY, Cloud, SortedCloud, StoredCloud
+from .reading import Head, Resources, Side
+from .visibility import Visibility
+
+
+class HeadClouds(NamedTuple):
+    """The ``queries`` of a head, whose kind changes only at ``borders`` if there are any, and its ``keys``.
+
+    The ``layers`` say which keys a row sees. If they are None it sees all, but its own only if it ``sees_own``.
+    """
+
+    queries: Cloud
+    keys: Cloud
+    borders: np.ndarray
+    layers: Sequence[IntervalMask] | None
+    sees_own: bool
+
+
+def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, resources: Resources) -> HeadClouds:
+    """Return a query ``head`` in stored order."""
+    key_head = head[0], head[1] * keys.points.shape[1] // queries.points.shape[1]
+    intervals = visibility.intervals.of(*head)
+    hides_pairs = visibility.pairs(intervals) < queries.tokens * keys.tokens
+    return HeadClouds(
+        queries=StoredCloud(queries, head, resources, visibility.shown_queries(head)),
+        keys=StoredCloud(keys, key_head, resources, visibility.shown_keys(head), visibility.key_weights(head)),
+        borders=np.zeros(0, np.intp),
+        layers=intervals.layers if hides_pairs else None,
+        sees_own=not hides_pairs or visibility.pairs(intervals & Window(0, 0)) == keys.tokens,
+    )
+
+
+def sorted_head(
+    inputs: Inputs, of_queries: Arrangement, of_keys: Arrangement, head: Head, dtype: str, *, sees_own: bool
+) -> HeadClouds:
+    """Return a query ``head`` of the sorted ``inputs``, without the hidden keys at their end."""
+    key_head = head[0], head[1] * inputs.k.shape[1] // inputs.q.shape[1]
+    keys = of_keys.visible_keys(key_head)
+    weights = None if inputs.bias is None else array_of(inputs.bias)[head][0, :keys]
+    if inputs.masks:
+        is_visible = array_of(inputs.masks[0])[head][0, :keys]
+        weights = np.where(is_visible, np.zeros(keys, dtype) if weights is None else weights, -np.inf)
+    key_kinds = KEY_KINDS.repeat(of_keys.group_sizes[key_head])[:keys]
+    return HeadClouds(
+        queries=SortedCloud(array_of(inputs.q)[head], dtype, QUERY_KINDS.repeat(of_queries.group_sizes[head])),
+        keys=SortedCloud(array_of(inputs.k)[key_head][:keys], dtype, key_kinds, weights),
+        borders=np.cumsum(of_queries.group_sizes[head]),
+        layers=None,
+        sees_own=sees_own,
+    )
+
+
+def array_of(source: TokenSource) -> np.ndarray:
+    """Return the elements of a sorted input that is in memory."""
+    return cast(HostSource, source).array
+
+
+@np.errstate(all="ignore")
+def largest_square(queries: Cloud, tree: Tree, factors: np.ndarray, resources: Resources) -> np.ndarray:
+    """Return the squared distance of the farthest corners of the boxes of all ordinary queries and keys."""
+
+    def box(rows: Range) -> np.ndarray:
+        points, kinds = queries.read(rows)
+        return boxes_of(points, kinds == ORDINARY, np.zeros(1, np.intp))
+
+    boxes = resources.map(box, resources.slices(queries.tokens, factors.nbytes))
+    sides = -np.add(np.min(boxes, axis=0), np.roll(tree.box, len(factors), axis=0), dtype=np.float64)
+    longest = sides.reshape(2, -1).max(axis=0).clip(0)
+    return np.square(longest * factors).sum()

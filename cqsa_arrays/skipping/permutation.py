@@ -1,0 +1,104 @@
+"""Moves rows to given places within a memory budget. Rows that do not fit pass once through a scratch file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from ..system.maps import allocate
+from .scratch import ScratchFile
+
+# In the scratch file, each row follows the number of its place.
+PLACE_BYTES = 8
+# Sorting the rows of a buffer by their buckets takes so much for each.
+SORTING_BYTES = 24
+# The scratch file is read and written in pieces of at most this size, or of one row.
+PIECE_BYTES = 128 << 10
+
+
+class Rows(NamedTuple):
+    """The ``vectors`` (..., D) of some tokens, and the ``places`` (...) to which they go."""
+
+    places: np.ndarray
+    vectors: np.ndarray
+
+
+def scatter(target: np.ndarray, rows: Rows) -> None:
+    """``target[places] = vectors``, with each row as one element, which is several times as fast for short ones."""
+    _as_elements(target)[rows.places.ravel()] = _as_elements(rows.vectors)
+
+
+def _as_elements(vectors: np.ndarray) -> np.ndarray:
+    return np.ascontiguousarray(vectors).view((np.void, vectors.shape[-1] * vectors.itemsize)).ravel()
+
+
+def permuted(
+    blocks: Iterable[Rows], count: int, row_bytes: int, room_bytes: int, file: ScratchFile, offset: int = 0
+) -> Iterator[tuple[Range, np.ndarray]]:
+    """Yield ascending ranges of the ``count`` places, with the bytes (n, row_bytes) that ``blocks`` send there.
+
+    Each place must get one row. All blocks are read before the first range is yielded, and each range overwrites the
+    bytes of the one before. The ``file`` is used from ``offset`` on; the caller may write each range to its place in
+    it.
+    """
+    if count * row_bytes <= room_bytes:
+        target = allocate((count, row_bytes), np.uint8)
+        for rows in blocks:
+            scatter(target, rows)
+        yield Range(0, count), target
+        return
+    record = np.dtype([("place", np.int64), ("vector", np.void, row_bytes)])
+    bucket_rows = max(1, room_bytes // row_bytes)
+    buckets = _Buckets(file, offset, record, np.arange(0, count, bucket_rows), bucket_rows)
+    _distribute(blocks, buckets, max(1, room_bytes // (record.itemsize + SORTING_BYTES)))
+    target = allocate((bucket_rows, row_bytes), np.uint8)
+    for places in Range(0, count).split(bucket_rows):
+        for piece in places.split(buckets.piece_rows):
+            records = file.read(len(piece), record, offset + piece.start * record.itemsize)
+            _as_elements(target)[records["place"] - places.start] = records["vector"]
+        yield places, target[: len(places)]
+
+
+class _Buckets(NamedTuple):
+    """Bucket i collects the records for ``rows`` places from ``i * rows`` on. Its next one goes to ``ends[i]``."""
+
+    file: ScratchFile
+    offset: int
+    record: np.dtype
+    ends: np.ndarray
+    rows: int
+
+    @property
+    def piece_rows(self) -> int:
+        return max(1, PIECE_BYTES // self.record.itemsize)
+
+    def append(self, records: np.ndarray) -> None:
+        numbers = records["place"] // self.rows
+        order = np.argsort(numbers, kind="stable")
+        counts = np.bincount(numbers)
+        stops = np.cumsum(counts)
+        for number in np.flatnonzero(counts).tolist():
+            for piece in Range(int(stops[number] - counts[number]), int(stops[number])).split(self.piece_rows):
+                position = self.offset + int(self.ends[number]) * self.record.itemsize
+                self.file.write(records.take(order[piece.slice]), position)
+                self.ends[number] += len(piece)
+
+
+def _distribute(blocks: Iterable[Rows], buckets: _Buckets, buffer_rows: int) -> None:
+    """Append all rows to their buckets, a buffer at a time, so that writes are long."""
+    buffer = allocate(buffer_rows, buckets.record)
+    filled = 0
+    for rows in blocks:
+        places = rows.places.ravel()
+        vectors = _as_elements(rows.vectors)
+        for some in Range(0, len(places)).split(buffer_rows):
+            if filled + len(some) > buffer_rows:
+                buckets.append(buffer[:filled])
+                filled = 0
+            buffer["place"][filled : filled + len(some)] = places[some.slice]
+            buffer["vector"][filled : filled + len(some)] = vectors[some.slice]
+            filled += len(some)
+    buckets.append(buffer[:filled])

@@ -1,0 +1,99 @@
+"""Estimates from a few points of a head whether a search would find many distant pairs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from ..scoring.scores.score import Distance
+from ..storage import HostSource
+from .arrangement import CELL
+from .decay import Rounding, decay_of
+from .first_pass import SAMPLE_POINTS
+from .reading import MIN_SLICE_BYTES, Head, Resources, Side, read_block
+from .visibility import Visibility
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The boxes of a search overstate the distance of the nearest key by ``looseness`` times the spacing of keys."""
+
+    queries: Side
+    keys: Side
+    visibility: Visibility
+    score: Distance
+    factors: np.ndarray
+    gap: int
+    looseness: float
+    resources: Resources
+
+    @np.errstate(all="ignore")
+    def far_share(self, head: Head, *, in_stored_order: bool) -> float:
+        """Estimate the share of the pairs of a query ``head`` that can be skipped."""
+        key_head = head[0], head[1] * self.keys.points.shape[1] // self.queries.points.shape[1]
+        key_places, query_places = self._places(head)
+        keys = _points_at(self.keys, key_head, key_places)
+        squares = self._squares(_points_at(self.queries, head, query_places), keys)
+        squares = squares[np.isfinite(squares).any(axis=1)]
+        if not squares.size:  # the pass will tell
+            return 1.0
+        between_keys = self._squares(keys, keys)
+        np.fill_diagonal(between_keys, np.inf)
+        spacing = _median(np.sqrt(np.fmin.reduce(between_keys)))
+        nearest = np.sqrt(np.fmin.reduce(squares, axis=1, keepdims=True))
+        if in_stored_order:  # the boxes of consecutive keys may be large
+            following = _points_at(self.keys, key_head, np.minimum(key_places + CELL - 1, self.keys.tokens - 1))
+            extent = _median(np.linalg.norm((following - keys) * self.factors, axis=1))
+            nearest = np.maximum(nearest, extent)
+            spacing = max(spacing, extent)
+        nearest += self.looseness * np.minimum(nearest, spacing)
+
+        squares = np.where(np.isfinite(squares), squares, np.nan)
+        rounding = Rounding.of(len(self.factors), self.keys.dtype)
+        decay = decay_of(self.score, head[1], float(np.nanmax(squares)), rounding)
+        thresholds = np.maximum(decay.floor_at(np.square(nearest)) - self.gap, -np.finfo(np.float64).max)
+        return np.count_nonzero(squares > decay.reach(thresholds)) / np.count_nonzero(squares >= 0)
+
+    def _places(self, head: Head) -> tuple[np.ndarray, np.ndarray]:
+        """Return evenly spread keys, and half as many queries between them. Padding is left out."""
+        rows, keys = self.visibility.extent(self.visibility.intervals.of(*head))
+        if not len(rows):
+            return np.zeros(1, np.intp), np.zeros(1, np.intp)
+        steps = np.arange(SAMPLE_POINTS)
+        key_places = keys[0, 0] + steps * (keys[-1, 1] - keys[0, 0]) // SAMPLE_POINTS
+        query_places = rows[0, 0] + (2 * steps[::2] + 1) * (rows[-1, 1] - rows[0, 0]) // (2 * SAMPLE_POINTS)
+        if self.visibility.has_weights:
+            key_places = _spread_among(self.visibility.visible_keys(head), key_places)
+        if (shown := self.visibility.shown_queries(head).flags) is not None:
+            query_places = _spread_among(shown, query_places)
+        return key_places, query_places
+
+    def _squares(self, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
+        squares = np.empty((len(queries), len(keys)))
+        for some in self.resources.slices(len(queries), keys.nbytes):
+            differences = (queries[some.slice, None] - keys) * self.factors
+            squares[some.slice] = np.einsum("qkd,qkd->qk", differences, differences)
+        return squares
+
+
+def _median(numbers: np.ndarray) -> float:
+    finite = np.sort(numbers[np.isfinite(numbers)])
+    return float(finite[len(finite) // 2]) if len(finite) else 0.0
+
+
+def _spread_among(shown: np.ndarray, places: np.ndarray) -> np.ndarray:
+    """Return the first token that is ``shown`` from each of the ascending ``places`` up to the next."""
+    stops = np.append(places[1:], len(shown))
+    moved = np.array([start + shown[start : stop + 1].argmax() for start, stop in zip(places, stops, strict=True)])
+    return moved[shown[moved]] if shown[moved].any() else places
+
+
+def _points_at(side: Side, head: Head, places: np.ndarray) -> np.ndarray:
+    """Return the points at ascending ``places``. Those that are near each other are read together."""
+    if side.points.in_place and isinstance(side.points, HostSource):
+        return side.points.array[head][places]
+    reads = np.split(places, np.flatnonzero(np.diff(places * side.point_bytes // MIN_SLICE_BYTES)) + 1)
+    blocks = (read_block(side.points, head, Range(int(at[0]), int(at[-1]) + 1), side.dtype)[at - at[0]] for at in reads)
+    return np.concatenate(list(blocks))

@@ -1,0 +1,100 @@
+"""Files without a name, for arrays that are sorted outside of memory."""
+
+from __future__ import annotations
+
+import math
+import os
+import tempfile
+import weakref
+from collections.abc import Iterator
+from contextlib import suppress
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from ..storage import Layout, RawFile, TokenSource, copy_elements
+from ..storage.dtypes import check_widening, dtype_name
+from ..storage.layout import Shape4
+from ..storage.rows import Rows
+from ..system.errors import StorageError
+from ..system.lazy import lazy_attribute
+
+# Rows that are converted, or whose target has gaps, pass through a buffer of this size, or of one row.
+STAGE_BYTES = 256 << 10
+_REMEDY = "Choose a directory with room for the sorted arrays."
+
+
+class ScratchFile:
+    """A file in ``directory``, which is made at its first use and ends with this object. Raises StorageError."""
+
+    def __init__(self, directory: str | None) -> None:
+        self._directory = directory
+
+    @lazy_attribute
+    def raw(self) -> RawFile:
+        try:
+            with tempfile.TemporaryFile(dir=self._directory) as file:
+                raw = RawFile.of_descriptor(os.dup(file.fileno()), "scratch")
+        except OSError as error:
+            raise StorageError(f"scratch: {error}. {_REMEDY}") from error
+        raw.is_temporary = True
+        weakref.finalize(self, raw.close)
+        return raw
+
+    @property
+    def bytes_read(self) -> int:
+        return self.raw.bytes_read if "raw" in vars(self) else 0
+
+    def write(self, array: np.ndarray, position: int) -> None:
+        raw = self.raw
+        try:
+            raw.write_from(array.view(np.uint8), position)
+        except StorageError as error:
+            raise StorageError(f"{error}. {_REMEDY}") from error
+
+    def read(self, count: int, dtype: np.dtype, position: int) -> np.ndarray:
+        array = np.empty(count, dtype)
+        self.raw.read_into(array.view(np.uint8), position)
+        return array
+
+
+class ScratchSource(TokenSource):
+    """The array at the beginning of a ``file``. It is read by position: a map would take 5 MiB of the budget."""
+
+    def __init__(self, file: ScratchFile, shape: Shape4, dtype: np.dtype, label: str) -> None:
+        self.shape = shape
+        self.dtype = dtype
+        self.layout = Layout("bhnd")
+        self.cell = 1, 1, 1, shape[3]
+        self.description = f"{label}, in a scratch file"
+        self.identity = {"shape": list(shape), "dtype": dtype_name(dtype)}
+        self._file = file
+        self._rows = Rows(shape, dtype, 0, token_major=False)
+        self._stage_tokens = max(1, STAGE_BYTES // self._rows.row_bytes)
+        os.ftruncate(file.raw.descriptor, math.prod(shape) * dtype.itemsize)
+
+    @property
+    def bytes_read(self) -> int:  # type: ignore[override]
+        """Also those that were read to sort the file."""
+        return self._file.bytes_read
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        return self._stage_tokens * self._rows.row_bytes
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self.description)
+        for run in self._rows.runs(batch, heads, tokens):
+            target = run.of(out)[:, 0]
+            if target.dtype == self.dtype and target.flags.c_contiguous:
+                self._file.raw.read_into(target, run.position)
+                continue
+            for some in Range(0, len(tokens)).split(self._stage_tokens):
+                position = run.position + some.start * self._rows.row_bytes
+                stage = self._file.read(len(some) * self.shape[3], self.dtype, position)
+                copy_elements(target[some.slice], stage.reshape(len(some), -1))
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        for start, stop in self._rows.spans(batch, heads, tokens):
+            with suppress(AttributeError, OSError):  # it is only advice, which some systems lack
+                os.posix_fadvise(self._file.raw.descriptor, start, stop - start, os.POSIX_FADV_WILLNEED)
+            yield

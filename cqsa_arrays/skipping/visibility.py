@@ -1,0 +1,200 @@
+"""Takes a mask and a bias array apart: intervals of keys, a weight for each key, and a flag for each query."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from ..scoring.expressions.integers import values
+from ..scoring.expressions.tree import Node, nodes_of, substituted, variables_of
+from ..scoring.masking import tables
+from ..scoring.masking.algebra import is_listed
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import Condition, intervals_of
+from ..scoring.masking.intervals import PiecewiseMask, Window
+from ..scoring.masking.visible import parts_of, resolved
+from ..scoring.ranges import Range
+from ..storage import HostSource, TokenSource, unconverted
+from ..storage.inputs import Inputs
+from .errors import NoSkipping
+from .reading import Head, read_block
+
+# Conditions are computed on this many tokens at once, in 64-bit integers.
+CONDITION_TOKENS = 1 << 13
+_FIRST = Range(0, 1)
+
+
+class Extent(NamedTuple):
+    """The runs (n, 2) of the ``rows`` that may see a key under some intervals, and of the ``keys`` that a row sees."""
+
+    rows: np.ndarray
+    keys: np.ndarray
+
+
+class Shown(NamedTuple):
+    """The tokens of a head that occur in visible pairs: they lie in sorted ``runs`` (n, 2), and have any ``flags``."""
+
+    runs: np.ndarray
+    flags: np.ndarray | None
+
+    def within(self, tokens: Range) -> np.ndarray:
+        """Return which of the ``tokens`` are shown."""
+        edges = self.runs.ravel().clip(tokens.start, tokens.stop)
+        lengths = np.diff(edges, prepend=tokens.start, append=tokens.stop)
+        shown = np.repeat(np.arange(len(lengths)) % 2 == 1, lengths)
+        return shown if self.flags is None else shown & self.flags[tokens.slice]
+
+
+@dataclass(frozen=True)
+class Visibility:
+    """A pair is visible if it lies in the ``intervals``, and its key and its query fulfil their conditions.
+
+    ``mask`` is the caller's, with the ``arrays``. The ``bias`` has one number for each key.
+    """
+
+    mask: Mask
+    intervals: Mask
+    key_conditions: tuple[Node, ...]
+    query_conditions: tuple[Node, ...]
+    arrays: tuple[TokenSource, ...]
+    bias: TokenSource | None
+    lengths: Mapping[str, int]
+    dtype: str
+
+    @classmethod
+    def of(cls, mask: Mask, inputs: Inputs, dtype: str) -> Visibility:
+        """Take ``mask`` apart. Nothing is read. Raises NoSkipping if it or the bias can single out any pair."""
+        if inputs.bias is not None and "query" in _axes_of(inputs.bias):
+            raise NoSkipping("the bias array differs from query to query, so it can raise any score")
+        intervals = intervals_of(mask)
+        conditions: dict[str, list[Node]] = {"key": [], "query": []}
+        for part in parts_of("and", mask.node) if isinstance(mask, Condition) else ():
+            arrays = [inputs.masks[number] for _, number in nodes_of(part, "array")]
+            axes = (variables_of(part) & conditions.keys()).union(*map(_axes_of, arrays))
+            if len(axes) < 2:
+                conditions["query" if "query" in axes else "key"].append(part)
+                continue
+            if not arrays:
+                intervals &= resolved(Condition(part), inputs.lengths)
+            if arrays or isinstance(intervals, Condition):
+                raise NoSkipping("the mask selects single pairs, so it can hide the nearest keys of any query")
+        if not is_listed(intervals):
+            raise NoSkipping("the mask is of a class of your own")
+        of_keys = tuple(conditions["key"])
+        return cls(
+            mask, intervals, of_keys, tuple(conditions["query"]), inputs.masks, inputs.bias, inputs.lengths, dtype
+        )
+
+    @property
+    def has_weights(self) -> bool:
+        return self.bias is not None or bool(self.key_conditions)
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory in which the weights and flags of one head are made."""
+        flag_bytes = 3 + len(self.arrays)
+        key_bytes = (2 * np.dtype(self.dtype).itemsize + flag_bytes) * self.has_weights
+        return key_bytes * self.lengths["key"] + flag_bytes * bool(self.query_conditions) * self.lengths["query"]
+
+    def differs_by(self, axis: str) -> bool:
+        """Whether the "batch" entries, or each "head", may see other keys or give them other weights."""
+        number = ("batch", "head").index(axis)
+        sources = self.arrays if self.bias is None else (*self.arrays, self.bias)
+        return (self.mask.by_batch, self.mask.by_head)[number] or any(source.shape[number] > 1 for source in sources)
+
+    def within(self, intervals: Mask) -> Mask:
+        """Return the caller's mask with these narrower ``intervals``."""
+        return Condition(self.mask.node, intervals) if isinstance(self.mask, Condition) else intervals
+
+    def key_bias(self, head: Head) -> np.ndarray:
+        """Return the bias of each key. It may be a view of the caller's array."""
+        assert self.bias is not None
+        return _vector(self.bias, head, "key", self.lengths["key"], self.dtype)
+
+    def key_weights(self, head: Head) -> np.ndarray | None:
+        """Return the bias of each key, and -inf if a condition hides it. None stands for zeros."""
+        if not self.has_weights:
+            return None
+        weights = np.zeros(self.lengths["key"], self.dtype) if self.bias is None else self.key_bias(head).copy()
+        if self.key_conditions:
+            weights[~self._fulfils(self.key_conditions, head, "key")] = -np.inf
+        return weights
+
+    def shown_keys(self, head: Head) -> Shown:
+        """Return the keys that some row may see. A bias of -inf hides its key."""
+        weights = self.key_weights(head)
+        return Shown(self.extent(self.intervals.of(*head)).keys, None if weights is None else weights != -np.inf)
+
+    def shown_queries(self, head: Head) -> Shown:
+        """Return the queries that may see a key."""
+        flags = self._fulfils(self.query_conditions, head, "query") if self.query_conditions else None
+        return Shown(self.extent(self.intervals.of(*head)).rows, flags)
+
+    def visible_keys(self, head: Head) -> np.ndarray:
+        """Return the ``shown_keys`` as a flag for each."""
+        return self.shown_keys(head).within(Range(0, self.lengths["key"]))
+
+    def _fulfils(self, conditions: Iterable[Node], head: Head, axis: str) -> np.ndarray:
+        shown = np.ones(self.lengths[axis], bool)
+        for condition in conditions:
+            node = substituted(condition, {"batch": float(head[0]), "head": float(head[1])})
+            numbers = [number for _, number in nodes_of(node, "array")]
+            vectors = {number: _vector(self.arrays[number], head, axis, len(shown), "bool") for number in numbers}
+            for some in Range(0, len(shown)).split(CONDITION_TOKENS):
+                tile = (_FIRST, some) if axis == "key" else (some, _FIRST)
+                shape = tuple(map(len, tile))
+                arrays = [
+                    vectors[n][some.slice].reshape(shape) if n in vectors else None for n in range(len(self.arrays))
+                ]
+                shown[some.slice] &= values(node, *tile, arrays).ravel().astype(bool)
+        return shown
+
+    def extent(self, intervals: Mask) -> Extent:
+        """Return the rows and the keys that occur in the ``intervals`` of one head."""
+        layers = [layer.table for layer in intervals.layers if isinstance(layer, PiecewiseMask)]
+        rows, keys, _ = tables.rectangles(layers, Range(0, self.lengths["query"]))
+        keys = keys.clip(0, self.lengths["key"])
+        has_keys = keys[0] < keys[1]
+        return Extent(*(tables.bridged(np.sort(ends[:, has_keys]).T, 0) for ends in (rows, keys)))
+
+    def hidden_pairs(self, intervals: Mask) -> int:
+        """Return how many pairs of its rows and keys the ``intervals`` of one head hide."""
+        rows, keys = self.extent(intervals)
+        return _length(rows) * _length(keys) - self.pairs(intervals)
+
+    def hides_only_own(self, intervals: Mask) -> bool:
+        """Whether each of its rows sees all its keys but the one of the same number, as in leave-one-out estimates."""
+        rows, keys = self.extent(intervals)
+        either = tables.bridged(np.sort(np.concatenate([rows, keys]), axis=0), 0)
+        both = _length(rows) + _length(keys) - _length(either)
+        return self.hidden_pairs(intervals) == both > 0 and self.pairs(intervals & Window(0, 0)) == 0
+
+    def pairs(self, intervals: Mask) -> int:
+        return intervals.pairs(Range(0, self.lengths["query"]), Range(0, self.lengths["key"]))
+
+
+def _length(runs: np.ndarray) -> int:
+    return int(np.diff(runs).sum())
+
+
+def _axes_of(source: TokenSource) -> set[str]:
+    """Return whether an array of pairs varies with the "query" and with the "key". A broadcast one does not."""
+    stored = unconverted(source)
+    strides = stored.array.strides if isinstance(stored, HostSource) else (1, 1, 1, 1)
+    return {name for axis, name in ((2, "query"), (3, "key")) if source.shape[axis] > 1 and strides[axis]}
+
+
+def _vector(source: TokenSource, head: Head, axis: str, length: int, dtype: str) -> np.ndarray:
+    """Return the elements of one head along the only ``axis`` with which they vary."""
+    head = head[0] % source.shape[0], head[1] % source.shape[1]
+    stored = unconverted(source)
+    if axis == "key":
+        vector = read_block(source, head, _FIRST, dtype)[0]
+    elif isinstance(stored, HostSource):  # it may be broadcast to all keys
+        vector = stored.array[head][:, 0].astype(dtype)
+    else:
+        vector = read_block(source, head, Range(0, source.shape[2]), dtype)[:, 0]
+    return np.broadcast_to(vector, length)
