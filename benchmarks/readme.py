@@ -168,7 +168,8 @@ SKIPPING_JOBS = {
 
 def skipping() -> str:
     """Return the tables of ``skipping.py``, as far as they are stored."""
-    names = [name for name in ("skipping", *SKIPPING_JOBS, "skipping_alibi_gpu") if (RESULTS / f"{name}.json").exists()]
+    every = "skipping", "skipping_data", "skipping_traffic", *SKIPPING_JOBS, "skipping_alibi_gpu"
+    names = [name for name in every if (RESULTS / f"{name}.json").exists()]
     return "\n\n".join(map(table, names)) or "`python benchmarks/skipping.py` measures this; no run is stored yet."
 
 

@@ -1,22 +1,31 @@
 """What skipping gains, as ratios to peers in the same run; and two jobs that would take days without it.
 
     python benchmarks/skipping.py calls [--json benchmarks/results/skipping.json]
+    python benchmarks/skipping.py data [--json benchmarks/results/skipping_data.json]
+    python benchmarks/skipping.py traffic --directory DIR [--json benchmarks/results/skipping_traffic.json]
     python benchmarks/skipping.py alibi --directory DIR [--tokens N] [--slope 0.00390625 --device cuda] [--json ...]
     python benchmarks/skipping.py density --directory DIR [--tokens N] [--json ...]
 
-"calls" needs scikit-learn and SciPy. Each job is killed after a commit, resumed, and verified on 16 rows against all
-keys. DIR needs 37 bytes a token for "alibi", whose q, k and v are one data set, and 24 for "density".
+"calls" and "data" need scikit-learn and SciPy. "data" has weights, masks, formulas and uneven clouds. "traffic" counts
+the reads and pairs of sorted jobs with wide values, and needs 7 GiB in DIR.
+
+Each of the other two jobs is killed after a commit, resumed, and verified on 16 rows against all keys. DIR needs 37
+bytes a token for "alibi", whose q, k and v are one data set, and 28 for "density".
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import os
 import shutil
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import chdir
 from functools import partial
 from pathlib import Path
 
@@ -28,7 +37,7 @@ from report import machine, store, table
 import cqsa_arrays as cqsa
 
 TIMING_S, MIN_TURNS = 3.0, 3
-JOBS = {"alibi": (1 << 30, 37), "density": (10**8, 24)}  # tokens, and bytes on the disk for each
+JOBS = {"alibi": (1 << 30, 37), "density": (10**8, 28)}  # tokens, and bytes on the disk for each
 ALL_PAIRS = cqsa.Options(skip=False)
 Row = dict[str, object]
 
@@ -90,6 +99,79 @@ def calls() -> Iterator[Row]:
     yield compared("density of 200,000 points, D = 2", "ten times the points", few, many)
 
 
+def uneven_data() -> Iterator[Row]:
+    from sklearn.neighbors import KernelDensity
+
+    rng = np.random.default_rng(0)
+    x = rng.random((100_000, 2))
+    valid = rng.random(len(x)) < 0.9
+    density = partial(cqsa.log_sum_exp, x, x, score=cqsa.gaussian(0.002))
+    neighbours = partial(cqsa.top_k, x, x, 10, score=cqsa.laplacian(1))
+    for name, weights in (
+        ("0.5 to 2", rng.uniform(0.5, 2, len(x))),
+        ("1e-20 to 1e20", 10 ** rng.uniform(-20, 20, len(x))),
+    ):
+        yield compared(f"density, weights from {name}", "no weights", partial(density, bias=np.log(weights)), density)
+    yield compared("density, 90 % of the keys visible", "no mask", partial(density, mask=valid), density)
+    yield compared("10 neighbours, 90 % of the keys visible", "no mask", partial(neighbours, mask=valid), neighbours)
+
+    def epanechnikov(squared_distance):
+        return np.where(
+            squared_distance < 0.005**2, np.log(np.maximum(1 - squared_distance / 0.005**2, 1e-30)), -np.inf
+        )
+
+    tree = KernelDensity(bandwidth=0.005, kernel="epanechnikov")
+    ours = partial(density, score=epanechnikov)
+    yield compared("Epanechnikov density, h = 0.005", "scikit-learn's tree", ours, lambda: tree.fit(x).score_samples(x))
+
+    skewed = rng.lognormal(size=x.shape).astype("f")
+    grid = np.stack(np.meshgrid(*np.linspace(skewed.min(0), skewed.max(0), 316).T), -1).reshape(-1, 2)
+    by_head = (x[:50_000, None] * [[1], [1e-3]]).astype("f")
+    q, k, v = rng.standard_normal((3, 2, 1, 48_000, 16), np.float32)
+    is_token = np.arange(48_000) < np.array([[48_000], [24_000]])
+    k[:, 0][~is_token] = v[:, 0][~is_token] = np.nan
+    alibi = partial(cqsa.attention, q, k, v, bias=cqsa.alibi(0.25), causal=True)
+    one_point = np.zeros_like(skewed)
+    two_points = rng.random((2, 2), np.float32)[rng.integers(2, size=len(x))]
+    eight = rng.random((len(x), 8), np.float32)
+    narrow = partial(cqsa.log_sum_exp, score=cqsa.gaussian(0.003))
+    for name, call in {
+        "density of log-normal samples on a grid": partial(narrow, grid, skewed),
+        "10 neighbours among log-normal samples, on a grid": partial(cqsa.top_k, grid, skewed, 10, **narrow.keywords),
+        "density of two heads of 50,000 points, one without distant pairs": partial(
+            narrow, by_head, by_head, layout="nhd"
+        ),
+        "ALiBi, 2 x 48,000 tokens, NaN behind lengths": partial(alibi, mask=cqsa.lengths([48_000, 24_000])),
+        "ALiBi, 2 x 48,000 tokens, NaN behind booleans": partial(alibi, mask=is_token[:, None, None]),
+        "little to skip: 10 neighbours, one distinct point": partial(
+            cqsa.top_k, one_point, one_point, 10, **narrow.keywords
+        ),
+        "little to skip: 10 neighbours, two distinct points": partial(
+            cqsa.top_k, two_points, two_points, 10, **narrow.keywords
+        ),
+        "little to skip: density, two distinct points": partial(narrow, two_points, two_points),
+        "little to skip: density, D = 8, h = 0.025": partial(narrow, eight, eight, score=cqsa.gaussian(0.025)),
+    }.items():
+        yield compared(name, "skip=False", call, partial(call, options=ALL_PAIRS))
+
+
+def traffic() -> Iterator[Row]:
+    """Smooth values of 4 and 40 times the budget over the plane, and values of thousands of columns."""
+    rng = np.random.default_rng(0)
+    for points, columns, mebibytes in ((128_000, 256, 32), (1_280_000, 256, 32), (60_000, 5000, 256)):
+        np.save("x.npy", rng.random((points, 2), np.float32))
+        values = np.lib.format.open_memmap("v.npy", "w+", np.float32, (points, columns))
+        np.add(rng.random((points, 1), np.float32), rng.random(columns, np.float32), out=values)
+        flags = f"--gaussian {0.7 / math.sqrt(points)} --memory {mebibytes}MiB --device cpu --overwrite --quiet --json"
+        command = f"-m cqsa_arrays attend --q x.npy --k x.npy --v v.npy -o out.h5 {flags}"
+        summary = json.loads(subprocess.check_output([sys.executable, *command.split()]))
+        yield {
+            "points": points, "columns": columns, "values / budget": values.nbytes / (mebibytes << 20),
+            "bytes read / values": summary["input_read_bytes"] / values.nbytes,
+            "keys for each query": summary["plan"]["pairs"] / points,
+        }  # fmt: skip
+
+
 def symmetric() -> Iterator[Row]:
     """Compare q is k with the same keys in another order, at a bandwidth at which no pair is negligible."""
     x, lse = np.random.default_rng(0).random((60_000, 3), np.float32), partial(cqsa.log_sum_exp, device="cpu")
@@ -125,7 +207,7 @@ def job(name: str, tokens: int, slope: float, device: str) -> Iterator[Row]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=["calls", *JOBS])
+    parser.add_argument("what", choices=["calls", "data", "traffic", *JOBS])
     parser.add_argument("--tokens", type=int, help="enough for a job of some seconds")
     parser.add_argument("--slope", type=float, default=0.25)
     parser.add_argument("--device", default="cpu")
@@ -134,6 +216,11 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.what == "calls":
         results = {"rows": table(calls())}
+    elif arguments.what == "data":
+        results = {"rows": table(uneven_data())}
+    elif arguments.what == "traffic":
+        with tempfile.TemporaryDirectory(dir=arguments.directory) as folder, chdir(folder):
+            results = {"rows": table(traffic())}
     else:
         tokens, token_bytes = arguments.tokens or JOBS[arguments.what][0], JOBS[arguments.what][1]
         if arguments.directory is None or shutil.disk_usage(arguments.directory).free < token_bytes * tokens:
