@@ -21,6 +21,8 @@ from .scratch import ScratchFile, ScratchSource
 from .visibility import Visibility
 
 MAX_TOKENS = 2**31 - 1
+# The room that must be left for the mask, for each query. With less, thousands of queries would share their keys.
+MIN_MASK_BYTES = 1
 
 
 class _Copy(NamedTuple):
@@ -115,7 +117,8 @@ class Sorting:
     @property
     def lacking_bytes(self) -> int:
         """By how much the room is too small, if this is positive."""
-        return max(self.held_bytes - self.room_bytes, self.peak_bytes - self.peak_room_bytes)
+        mask_bytes = MIN_MASK_BYTES * len(self.queries.heads) * self.queries.tokens
+        return max(self.held_bytes + mask_bytes - self.room_bytes, self.peak_bytes - self.peak_room_bytes)
 
     @property
     def disk_bytes(self) -> int:
