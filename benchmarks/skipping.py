@@ -126,7 +126,7 @@ def uneven_data() -> Iterator[Row]:
 
     skewed = rng.lognormal(size=x.shape).astype("f")
     grid = np.stack(np.meshgrid(*np.linspace(skewed.min(0), skewed.max(0), 316).T), -1).reshape(-1, 2)
-    by_head = (x[:50_000, None] * [[1], [1e-3]]).astype("f")
+    by_head = (x[:50_000, None] * [[1], [2], [3], [1e-3]]).astype("f")
     q, k, v = rng.standard_normal((3, 2, 1, 48_000, 16), np.float32)
     is_token = np.arange(48_000) < np.array([[48_000], [24_000]])
     k[:, 0][~is_token] = v[:, 0][~is_token] = np.nan
@@ -138,7 +138,7 @@ def uneven_data() -> Iterator[Row]:
     for name, call in {
         "density of log-normal samples on a grid": partial(narrow, grid, skewed),
         "10 neighbours among log-normal samples, on a grid": partial(cqsa.top_k, grid, skewed, 10, **narrow.keywords),
-        "density of two heads of 50,000 points, one without distant pairs": partial(
+        "density of four heads of 50,000 points, one without distant pairs": partial(
             narrow, by_head, by_head, layout="nhd"
         ),
         "ALiBi, 2 x 48,000 tokens, NaN behind lengths": partial(alibi, mask=cqsa.lengths([48_000, 24_000])),

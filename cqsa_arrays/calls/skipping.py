@@ -14,7 +14,7 @@ from ..durable.job_record import JobRecord
 from ..planner import Plan
 from ..planner.groups import ROWS
 from ..planner.reduction import Compiled, Scored
-from ..planner.symmetry import SYMMETRIC, TIME_SHARE, gains_by_symmetry, q_is_k
+from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
 from ..skipping.errors import NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pass_pairs, require_bounds
 from ..skipping.points import PointPass
@@ -32,6 +32,8 @@ from .request import Job, Pass, unfinished_job
 from .results import gpu_of_results
 
 logger = logging.getLogger("cqsa_arrays")
+# Symmetric mode computes all pairs in the time that this share of them takes under a sparse mask.
+SYMMETRIC_BREAK_EVEN = 0.55
 
 
 def may_skip(one: Pass) -> FirstPass | None:
@@ -137,7 +139,7 @@ def _first_pass(one: Pass) -> FirstPass:
     may_sort = not (one.gpus and relevance.bits is None)  # top_k breaks ties by the caller's indices only on the CPU
     return (PointPass if one.attention.bias is None else WindowPass)(
         one.attention, relevance, queries, keys, visibility, outputs, room_bytes, threads, bool(one.gpus), may_sort,
-        budget.scratch, keys_are_rows=axes["k"] == ROWS, dense_time=TIME_SHARE if _is_symmetric(one) else 1.0,
+        budget.scratch, keys_are_rows=axes["k"] == ROWS, break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(one) else 1.0,
     )  # fmt: skip
 
 

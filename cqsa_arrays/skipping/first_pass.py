@@ -79,8 +79,8 @@ class FirstPass(ABC):
     """The first pass of a problem whose scores have bounds. Its methods raise NoSkipping if it cannot pay.
 
     It may keep ``room_bytes`` of the host's memory, less a reserve. ``outputs`` says of each output whether it lies
-    along the keys. Only if it ``may_sort`` can the kernel take tokens in another order. Without skipping, a pair would
-    take ``dense_time`` of its usual time.
+    along the keys. Only if it ``may_sort`` can the kernel take tokens in another order. If all pairs can be computed
+    in a faster way, that takes as long as the share ``break_even`` of them under a sparse mask.
     """
 
     attention: Attention
@@ -95,7 +95,7 @@ class FirstPass(ABC):
     may_sort: bool
     scratch: str | None = None
     keys_are_rows: bool = False  # the plan then transposes the mask
-    dense_time: float = 1.0
+    break_even: float = 1.0
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
@@ -135,7 +135,7 @@ class FirstPass(ABC):
         """Return the pairs that may matter."""
         verdict = self._decide()
         live_pairs = self._count(verdict.live)
-        if live_pairs + self._overhead(verdict) > MAX_LIVE_SHARE * self.dense_time * self._pairs:
+        if live_pairs + self._overhead(verdict) > min(MAX_LIVE_SHARE, self.break_even) * self._pairs:
             share = live_pairs / max(1, self._pairs)
             raise NoSkipping(f"a first pass has left {share:.0%} of the pairs, too many or too scattered to gain time")
         return verdict

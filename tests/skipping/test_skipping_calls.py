@@ -258,10 +258,10 @@ def test_any_head_with_distant_points_lets_a_call_skip(monkeypatch):
         return verdict
 
     monkeypatch.setattr(first_pass.FirstPass, "run", recorded)
-    x = np.random.default_rng(10).random((3, 14_000, 2), "f")
-    x[2] *= 0.001
+    x = np.random.default_rng(10).random((2, 20_000, 2), "f")
+    x[1] *= 0.001
     cqsa.log_sum_exp(x, x, score=cqsa.gaussian(0.002))
-    assert shares == [pytest.approx(0.35, abs=0.02)]
+    assert shares == [pytest.approx(0.51, abs=0.01)]
 
 
 @pytest.mark.parametrize(
