@@ -101,11 +101,11 @@ struct Restoring {
     uint32 irregular_keys[WARPS];  // a bit for each thread
 };
 
-// A barrier of the first THREADS threads; others may have ended.
+// A barrier of the first THREADS threads; others may have ended. So it is not the one of `__syncthreads`, nor 1 or 2 of half.cu.
 template <int THREADS>
 __device__ __forceinline__ void sync_threads() {
     __syncwarp();
-    asm volatile("bar.sync 0, %0;" ::"n"(THREADS) : "memory");
+    asm volatile("bar.sync 3, %0;" ::"n"(THREADS) : "memory");
 }
 
 // Whether the arrays of mask and bias show `token` to one of the first `rows` rows of the block.
