@@ -26,7 +26,7 @@ DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40,<3"]
 TOKENIZERS = "tokenizers>=0.20,<2"
 TEST = [
     "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
-    "ipykernel>=6.29", NVRTC, TOKENIZERS, *PLOT, *FORMATS, *DASK,
+    "ipykernel>=6.29", "psutil>=5.9", NVRTC, TOKENIZERS, *PLOT, *FORMATS, *DASK,
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older llvmlite: its LLVM spills registers.
@@ -34,10 +34,11 @@ TEST = [
 # ml_dtypes 0.7.0 takes more than a second to import; 0.6.0 takes 10 ms.
 # deflate, the binding of libdeflate, decodes gzip chunks faster than zlib, and takes 70 kB.
 # threadpoolctl, a single file, keeps BLAS from starting threads beside ours; system/blas.py relies on the
-# limits per thread of 3.8. Upper bounds exclude the next major release of each library that our code calls.
+# limits per thread of 3.8. psutil tells what /proc tells on Linux.
+# Upper bounds exclude the next major release of each library that our code calls.
 NEEDS = [
     "numpy>=2.1.2,<3", "h5py>=3.12.1,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
-    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1",
+    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1", 'psutil>=5.9,<9; sys_platform != "linux"',
 ]  # fmt: skip
 
 setup(

@@ -14,6 +14,7 @@ from llvmlite.binding import get_host_cpu_features
 from support import mock_cuda, older_gpu
 from support.effort import ALL
 from support.journal import Journal
+from support.systems import IS_LINUX
 
 # A shell starts background jobs with SIGINT ignored. Python then installs no handler and an interrupt would do nothing.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -32,12 +33,28 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # A folder without plugins. Else netCDF4 names its own when it is imported, and HDF5 keeps filters that tests must miss.
 os.environ["HDF5_PLUGIN_PATH"] = os.path.dirname(__file__)
 
+# These need the mock of CUDA, FUSE, or the limits and locks of Linux, already to be imported.
+LINUX_TESTS = [
+    "gpu", "cli/test_fuzz_inputs.py", "durable/test_nfs_like.py", "durable/test_shared_disks.py",
+    "system/test_limits.py", "system/test_memory_limits.py",
+]  # fmt: skip
+collect_ignore = [] if IS_LINUX else LINUX_TESTS
+
+if sys.platform == "win32":
+    vars(sys.modules["_winapi"]).pop("CopyFile2", None)  # Wine 8 lacks it, and shutil does without
+
 # Each process holds up to a gigabyte, and compiles the kernels that it needs.
 MAX_PROCESSES = 4
 
 
+def allowed_cores() -> list[int]:
+    if hasattr(os, "sched_getaffinity"):
+        return sorted(os.sched_getaffinity(0))
+    return list(range(os.cpu_count() or 1))
+
+
 def pytest_xdist_auto_num_workers() -> int:
-    return min(MAX_PROCESSES, len(os.sched_getaffinity(0)))
+    return min(MAX_PROCESSES, len(allowed_cores()))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -53,8 +70,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     # Each core gets a thread, whose memory counts against small budgets. So every process that runs tests has two.
-    if not config.getoption("numprocesses"):
-        cores, worker = sorted(os.sched_getaffinity(0)), int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
+    if not config.getoption("numprocesses") and hasattr(os, "sched_setaffinity"):
+        cores, worker = allowed_cores(), int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
         os.sched_setaffinity(0, {cores[(2 * worker + i) % len(cores)] for i in range(2)})
     # Tiles, plans and bits depend on the instruction set. These variables are read once.
     if not (config.getoption("--native") or "NUMBA_CPU_NAME" in os.environ) and get_host_cpu_features().get("avx2"):
@@ -100,7 +117,7 @@ def nothing_measured(tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
     (home / ".cache").mkdir()
     (home / ".cache" / "cqsa_arrays").touch()  # a file, so that nothing can be stored in it
-    os.environ.update(PYTHONUSERBASE=site.getuserbase(), HOME=str(home))
+    os.environ.update(PYTHONUSERBASE=site.getuserbase(), HOME=str(home), USERPROFILE=str(home))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -108,5 +125,5 @@ def small_process():
     """What the tests of a file have freed goes back to the system: with a gigabyte resident a fork takes 50 ms."""
     yield
     gc.collect()
-    if hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+    if IS_LINUX and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)

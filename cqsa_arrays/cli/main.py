@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, one_line
-from ..system.limits import own_limits
+from ..system.platforms import host
 from . import process
 from .options import OPERATIONS
 from .parser import build_parser, check_not_empty, parsed
@@ -52,7 +52,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         sys.stdout.reconfigure(errors="backslashreplace")  # for names in files that this terminal cannot encode
     arguments.termination = process.Termination(TERMINATED)
     try:
-        if arguments.command in RUNS_JOBS or own_limits():  # OpenBLAS ends the process if it cannot reserve memory
+        if arguments.command in RUNS_JOBS or host.own_limits():  # OpenBLAS ends the process if memory is refused
             process.limit_reservations()
         check_not_empty(parser, arguments)
         from . import commands

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import mmap
 import os
 import signal
 import sys
@@ -12,10 +11,11 @@ from contextlib import suppress
 from types import FrameType
 
 from ..system.errors import JobStopped
+from ..system.platforms import host
 
 # Reasons to stop a job. They are printed, and decide the exit code. A second Ctrl-C ends it at once.
 INTERRUPTED_BY, TERMINATED_BY = "interrupted", "terminated"
-REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, signal.SIGTERM: TERMINATED_BY, signal.SIGHUP: TERMINATED_BY}
+REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, **dict.fromkeys(host.ENDING_SIGNALS, TERMINATED_BY)}
 # ulimit -d counts the whole stack that a thread reserves, by default 8 MiB. Our threads use 0.1 MiB of it.
 STACK_BYTES = 1 << 20
 # Memory that Python and the libraries of a job reserve. With less, each would fail to load with its own message.
@@ -25,7 +25,7 @@ REFUSALS = ("failed to map segment", "cannot allocate memory", "can't start new 
 
 
 class Termination:
-    """Makes SIGTERM and SIGHUP raise SystemExit with ``code``, so that unfinished files are removed.
+    """Makes signals such as SIGTERM raise SystemExit with ``code``, so that unfinished files are removed.
 
     A library may swallow the exception, in a callback or while it is imported. ``reason`` stays set, so that a job can
     check it before it starts. A signal that arrives while the command is already ending does not interrupt that.
@@ -34,7 +34,7 @@ class Termination:
     def __init__(self, code: int) -> None:
         self._code = code
         self.reason: str | None = None
-        for number in (signal.SIGTERM, signal.SIGHUP):
+        for number in host.ENDING_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
                 signal.signal(number, self._handle)
 
@@ -63,7 +63,7 @@ def limit_reservations() -> None:
     if "numpy" not in sys.modules:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         threading.stack_size(STACK_BYTES)
-        mmap.mmap(-1, LIBRARIES_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS).close()
+        host.private_pages(LIBRARIES_BYTES).close()
 
 
 def memory_was_refused(error: BaseException | None) -> bool:

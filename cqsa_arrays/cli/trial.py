@@ -1,15 +1,11 @@
 """A trial read of the input files in a child process, because HDF5 crashes or hangs on some damaged files.
 
 A process cannot recover from either; not even Ctrl-C ends a loop inside HDF5. Only the command does this: a library
-must not fork its caller.
+must not fork its caller. Windows cannot fork, and goes without the trial.
 """
 
 from __future__ import annotations
 
-import faulthandler
-import os
-import resource
-import signal
 from argparse import Namespace
 from collections.abc import Callable
 from functools import partial
@@ -18,13 +14,11 @@ from ..planner import INPUTS
 from ..proof.verification import opened_inputs
 from ..storage import dataset, describe, split_reference
 from ..system.errors import StorageError
+from ..system.platforms import host
 from .parser import input_references
 
 CPU_SECONDS = 60
 """Limit on processor time, without waits for the disk. Reading the structure of 100,000 data sets takes a quarter."""
-
-# Signals that mean that the file made HDF5 fail. Others come from outside.
-CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGXCPU)
 
 
 def try_inputs(arguments: Namespace) -> None:
@@ -54,33 +48,7 @@ def run_in_child(place: str, read: Callable[[], object]) -> None:
     """
     import h5py  # noqa: F401 - once here, not in every child
 
-    child = os.fork()
-    if child == 0:
-        try:
-            _prepare_child()
-            read()
-        finally:
-            os._exit(0)
-    try:
-        _, status = os.waitpid(child, 0)
-    except BaseException:  # interrupted
-        os.kill(child, signal.SIGKILL)
-        os.waitpid(child, 0)
-        raise
-    code = os.waitstatus_to_exitcode(status)
-    if -code in CRASHES:
-        failure = "hangs" if -code == signal.SIGXCPU else f"crashes ({signal.Signals(-code).name})"
+    failure = host.failure_in_child(read, CPU_SECONDS)
+    if failure is not None:
         remedy = "Restore it from a copy, or write it again."
         raise StorageError(f"{place} is damaged: HDF5 {failure} while reading its structure. {remedy}")
-
-
-def _prepare_child() -> None:
-    """Let signals end this process at once, silence its output, and limit its processor time to CPU_SECONDS."""
-    faulthandler.disable()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_DFL)
-    null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, 1)
-    os.dup2(null, 2)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_CPU, (CPU_SECONDS, CPU_SECONDS + 1))

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-_STATUS, _CLEAR = Path("/proc/self/status"), Path("/proc/self/clear_refs")
+from ..system.platforms import host
 
 
 class PeakMemory:
@@ -14,20 +12,10 @@ class PeakMemory:
     """
 
     def __init__(self) -> None:
-        try:
-            _CLEAR.write_text("5")  # proc(5): resets the mark, VmHWM, to the memory that is resident now
-            self._before = _status_bytes("VmRSS")
-        except OSError:
-            self._before = None
+        self._before = host.reset_peak_memory()
 
     def increase_bytes(self) -> int | None:
         """Return the peak resident memory since creation, minus that at creation; None if it cannot be measured."""
-        if self._before is None or (peak := _status_bytes("VmHWM")) is None:
+        if self._before is None or (peak := host.peak_memory_bytes()) is None:
             return None
         return max(0, peak - self._before)  # Linux counts resident pages only roughly
-
-
-def _status_bytes(field: str) -> int | None:
-    """Return a field of /proc/self/status, converted from KiB to bytes; None if the system does not report it."""
-    fields = dict(line.split(":", 1) for line in _STATUS.read_text().splitlines())
-    return int(fields[field].split()[0]) << 10 if field in fields else None

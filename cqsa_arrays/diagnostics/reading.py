@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 import time
@@ -17,6 +16,7 @@ from ..calls.request import Request
 from ..scoring.ranges import Range
 from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource, dataset_in, split_reference
 from ..system.errors import CqsaError, one_line
+from ..system.platforms import host
 from ..system.units import format_bytes, format_seconds
 
 # Blocks that are read, the bytes of each, and the time after which no other one is read.
@@ -92,7 +92,7 @@ def _measured(source: TokenSource, heads: int, tokens: int) -> float:
 def disk_rates(folder: str) -> tuple[float, float] | None:
     """Return the bytes per second at which an unnamed file in ``folder`` is read and written; None if that fails."""
     block = np.frombuffer(np.random.default_rng(0).bytes(1 << 20), np.uint8)  # file systems may compress
-    with suppress(OSError, AttributeError), tempfile.TemporaryFile(dir=folder) as unnamed:
+    with suppress(OSError), tempfile.TemporaryFile(dir=folder) as unnamed:
         if shutil.disk_usage(folder).free < 16 * DISK_TRIAL_BYTES:  # running jobs may need the rest
             return None
         file, read_s, write_s = RawFile.of_descriptor(unnamed.fileno(), folder), [], []
@@ -102,7 +102,8 @@ def disk_rates(folder: str) -> tuple[float, float] | None:
                 file.write_from(block, position)
             file.sync()
             write_s.append(time.perf_counter() - began)
-            os.posix_fadvise(file.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            if not host.drop_from_cache(file.descriptor, 0, 0):  # reading would measure the memory
+                return None
             began = time.perf_counter()
             list(file.read_ahead([(0, DISK_TRIAL_BYTES)]))
             read_s.append(time.perf_counter() - began)

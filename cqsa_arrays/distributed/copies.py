@@ -20,6 +20,7 @@ from ..storage.conventions import library_of, missing_marks
 from ..storage.dtypes import BFLOAT16
 from ..storage.zarr.store import metadata_file
 from ..system.errors import ArgumentError, as_storage_error
+from ..system.platforms import host
 
 # The name of the values of an xarray.DataArray, in a group with their labels.
 VALUES = "cqsa_values"
@@ -94,7 +95,7 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
         if compute(lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=flags, dtype=bool, name=task).any()):
             check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
             shutil.rmtree(store, ignore_errors=True)
-            os.rename(unfinished, store)
+            host.rename(unfinished, store)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
 

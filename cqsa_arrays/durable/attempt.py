@@ -12,6 +12,7 @@ from ..engine.schedule import Schedule
 from ..engine.statefile import StateFile
 from ..planner import Plan
 from ..system.disks import remove_if_present, sync_directory
+from ..system.platforms import host
 from .folder import MAX_RETRIES, JobPaths, Listing, list_files
 from .journal import Extent, Journal
 from .lane_record import LaneRecord, parse_lane_record
@@ -63,9 +64,9 @@ class Attempt:
         before = self._path_before
         try:
             # Only one attempt can create this link, so the file has one writer. (If the reply is lost, copy the file.)
-            os.link(before, f"{before}.heir")
+            host.link(before, f"{before}.heir")
             self._is_successor = True
-            os.link(before, self._path)
+            host.link(before, self._path)
         except FileExistsError:
             if not (os.path.samefile(before, self._path) if self._is_successor else self._adopt_from_successor()):
                 return None
@@ -82,7 +83,7 @@ class Attempt:
             if os.path.exists(f"{states}.over"):  # it has committed, but its checkpoint is not visible yet
                 return False
             try:
-                os.rename(states, self._path)
+                host.rename(states, self._path)
             except FileNotFoundError:
                 if not os.path.exists(self._path):  # else the rename succeeded, but its reply was lost
                     continue

@@ -14,16 +14,16 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from functools import cache
 from typing import NamedTuple, Self
 
 from ..system.errors import StorageError
+from ..system.platforms import host
 from .folder import NAME, WORKER, JobFolder, Listing
 from .record_file import GONE, Fields, failed, link_once, read_file
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
 BEAT_S, STALE_S = 2.0, 20.0
-UNKNOWN = -1
+_UNKNOWN_MOUNT = -1
 _MAX_FILE_BYTES = 4096
 _TRIES = 9
 
@@ -41,7 +41,7 @@ class ProcessInfo:
     @classmethod
     def parse(cls, fields: Fields) -> Self:
         """The inverse of ``asdict``. Raises StorageError if a field is invalid."""
-        pid, started = fields.whole("pid"), fields.whole("started", UNKNOWN)
+        pid, started = fields.whole("pid"), fields.whole("started", host.UNKNOWN_START)
         return cls(fields.text("host"), fields.text("machine"), pid, started, fields.number("since"))
 
     def __str__(self) -> str:
@@ -50,51 +50,23 @@ class ProcessInfo:
     @property
     def is_local(self) -> bool:
         """Whether the process runs on this machine."""
-        return self.machine == _machine() != ""
+        return self.machine == host.machine_id() != ""
 
     @property
     def is_dead(self) -> bool:
         """Whether the process is certainly dead: it ran on this machine and no longer exists."""
-        now = _start_ticks(self.pid) if self.is_local else UNKNOWN
-        return now == 0 or (now != self.started and UNKNOWN not in (now, self.started))
+        if not self.is_local:
+            return False
+        started = host.process_start(self.pid)
+        if started == host.NO_PROCESS:
+            return True
+        return started != self.started and host.UNKNOWN_START not in (started, self.started)
 
 
 def this_process() -> ProcessInfo:
     """Describe the current process."""
-    return ProcessInfo(socket.gethostname(), _machine(), os.getpid(), _start_ticks(os.getpid()), time.time())
-
-
-@cache
-def _machine() -> str:
-    """An identifier of this boot of this machine and of the pid namespace; "" on systems that do not provide one."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id") as file:
-            return f"{file.read().strip()} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return ""
-
-
-def _start_ticks(pid: int) -> int:
-    """When the process ``pid`` started, in clock ticks since boot; 0 if there is no such process, or UNKNOWN."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            state, *rest = file.read().rpartition(b")")[2].split()
-        if state not in (b"Z", b"X"):
-            return int(rest[18])
-        # Other threads of a zombie may still be in a system call, which a kill does not interrupt.
-        return UNKNOWN if len(os.listdir(f"/proc/{pid}/task")) > 1 else 0
-    except (FileNotFoundError, ProcessLookupError):
-        return 0 if os.path.exists("/proc/self/stat") and not _is_there(pid) else UNKNOWN
-    except (OSError, ValueError, IndexError):  # out of file descriptors, or other users' processes are hidden
-        return UNKNOWN
-
-
-def _is_there(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except (OSError, OverflowError) as error:
-        return not isinstance(error, ProcessLookupError)
-    return True
+    pid = os.getpid()
+    return ProcessInfo(socket.gethostname(), host.machine_id(), pid, host.process_start(pid), time.time())
 
 
 class WorkerFile(NamedTuple):
@@ -165,7 +137,7 @@ class Worker:
         self.path = os.path.join(self.folder.path, f"worker-{self.name}")
         self._who, self._beats, self._end = this_process(), 0, threading.Event()
         self._thread = threading.Thread(target=self._beat, name="cqsa-heartbeat", daemon=True)
-        self._last, self._gap_s, self._mount = time.monotonic(), 0.0, UNKNOWN
+        self._last, self._gap_s, self._mount = time.monotonic(), 0.0, _UNKNOWN_MOUNT
 
     def __enter__(self) -> Self:
         for again in range(_TRIES, -1, -1):
@@ -183,7 +155,7 @@ class Worker:
         self._end.set()
         self._thread.join()
         with suppress(OSError):
-            os.remove(self.path)
+            host.remove(self.path)
 
     def _beat(self) -> None:
         while not self._end.wait(BEAT_S):
@@ -203,7 +175,8 @@ class Worker:
         temporary, self._mount = f"{self.path}.new-{self.name}", os.stat(self.folder.path).st_dev
         self.write(temporary, os.O_CREAT)
         try:
-            os.rename(temporary, self.path)  # a process killed before this leaves no file that looks like a live worker
+            # A process killed before this leaves no file that looks like a live worker.
+            host.rename(temporary, self.path)
         except FileNotFoundError:
             if not os.path.exists(self.path):  # else the rename succeeded, but its reply was lost
                 raise
@@ -211,11 +184,11 @@ class Worker:
     def write(self, path: str, flags: int) -> None:
         """Write this worker's file or a claim, always of one length. Closing it makes a network file system send it."""
         facts = {"name": self.name, **asdict(self._who), "mount": self._mount, "beats": f"{self._beats:012}"}
-        descriptor = os.open(path, os.O_WRONLY | flags, 0o666)
+        descriptor = host.open_file(path, os.O_WRONLY | flags, 0o666)
         try:
             os.write(descriptor, json.dumps(facts).encode())
             if flags:  # after a power loss, others would have to wait STALE_S for a claim that names no worker
-                os.fsync(descriptor)
+                host.sync_file(descriptor)
         finally:
             os.close(descriptor)
 

@@ -34,6 +34,7 @@ from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
+from ..system.platforms import host
 from .inputs import describe_input
 from .record_file import read_record, write_record
 
@@ -113,7 +114,7 @@ def _opened(out: str, new: list[Output], mark: str, record: str, *, overwrite: b
         if found.text("mark") == mark:
             return OutputFile.reopen(out, new, attributes, part, overwrite=overwrite), found.whole("done")
     with suppress(FileNotFoundError):  # before there is a new file, to which it would seem to belong
-        os.remove(record)
+        host.remove(record)
         sync_directory(os.path.dirname(record))
     return OutputFile.create(out, new, attributes=attributes, overwrite=overwrite), 0
 

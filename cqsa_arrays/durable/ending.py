@@ -17,6 +17,7 @@ from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
+from ..system.platforms import host
 from .call_record import read_passes, record_path
 from .claims import BEAT_S, STALE_S, Observer
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, NAME, WORKER, JobFolder, JobPaths, remove_files
@@ -86,12 +87,12 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
             if "skipping" in job.problem and exists_now(paths.ordered):
                 _remove_part_link(folder, paths)
                 with suppress(FileNotFoundError):  # another process was first
-                    os.replace(paths.ordered, paths.finished)
+                    host.replace(paths.ordered, paths.finished)
             if zarr_output.is_zarr_name(folder.out):
                 if not _publish_store(folder, job, overwrite=overwrite):
                     raise StorageError(appeared)
             elif overwrite:
-                os.replace(paths.finished, folder.out)
+                host.replace(paths.finished, folder.out)
             elif link_once(paths.finished, folder.out):
                 sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed
                 remove_if_present(paths.finished)
@@ -124,7 +125,7 @@ def _publish_store(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> boo
 def rename_if_present(source: str, target: str) -> bool:
     """Rename a file or directory. Return False if it is gone: another process was first, or the reply was lost."""
     with suppress(FileNotFoundError, NotADirectoryError):
-        os.rename(source, target)
+        host.rename(source, target)
         return True
     return False
 
@@ -202,7 +203,7 @@ def _remove_part_link(folder: JobFolder, paths: JobPaths) -> None:
     for own in (paths.output, paths.finished, paths.dropped, folder.out):
         with suppress(FileNotFoundError):
             if os.path.samefile(own, part):
-                os.remove(part)
+                host.remove(part)
                 return
 
 
@@ -257,7 +258,7 @@ def _remove_record(folder: JobFolder, key: str) -> None:
     """Remove the record of the job with this key ("": an unreadable record), but never that of a later job."""
     aside = f"{folder.record}.new-{secrets.token_hex(4)}"
     with suppress(FileNotFoundError):
-        os.rename(folder.record, aside)
+        host.rename(folder.record, aside)
         try:
             found = read_record(aside).text("key", KEY)
         except StorageError:
@@ -298,7 +299,7 @@ def remove_ended_passes(out: str) -> None:
     with suppress(FileNotFoundError):  # another process was first
         if (record := read_passes(out)) is not None and record.is_finished:
             # This cannot take the record of the next call, which removes the directory before it begins.
-            os.rename(record_path(out), os.path.join(record.directory, "ended"))
+            host.rename(record_path(out), os.path.join(record.directory, "ended"))
             sync_directory(folder)
     calls = _jobs_of_calls(out)
     if exists_now(record_path(out)):

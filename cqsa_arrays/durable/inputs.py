@@ -20,6 +20,7 @@ from ..planner.reduction import Reduction
 from ..storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, split_reference, unconverted
 from ..storage.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
+from ..system.platforms import host
 from ..system.wording import Choice
 from .record_file import Fields
 
@@ -40,10 +41,10 @@ class Hints:
     def of(cls, path: str, *, parts: bool = True) -> Hints:
         """The hints of the input in the file ``path``; with ``parts``, a Zarr array has its newest times."""
         status = os.stat(path)
-        ctime_ns, mtime_ns = status.st_ctime_ns, status.st_mtime_ns
+        ctime_ns, mtime_ns = host.change_time_ns(path), status.st_mtime_ns
         for part in part_statuses(path) if parts else ():
             ctime_ns, mtime_ns = max(ctime_ns, part.st_ctime_ns), max(mtime_ns, part.st_mtime_ns)
-        return cls(status.st_ino, ctime_ns, mtime_ns)
+        return cls(status.st_ino % LARGEST, ctime_ns, mtime_ns)
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,7 +138,7 @@ def parse_job(fields: Fields) -> JobRecord:
     return JobRecord(
         mark=fields.text("mark", KEY), key=fields.text("key", KEY), package=fields.text("package", VERSION),
         lanes=fields.whole("lanes", 1, MAX_LANES), problem=fields.mapping("problem"), inputs=fields.mapping("inputs"),
-        states=fields.file_name("states", r"(/[^\0]*)?"), overwrite=fields.flag("overwrite"),
+        states=fields.file_name("states", r"((/|[A-Za-z]:\\|\\\\)[^\0]*)?"), overwrite=fields.flag("overwrite"),
         pairs=fields.whole("pairs"), flops=fields.whole("flops"),
         begun=fields.number("begun"), cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
         cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC), deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),

@@ -19,6 +19,7 @@ from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.zarr import output as zarr_output
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..system.platforms import host
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
@@ -159,7 +160,7 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
         store_findings(paths, plan)
     output = _reopen_output(setup, job, paths, paths.output)
     with suppress(OSError):  # no hard links on this disk, or the link exists
-        os.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
+        host.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
     return OpenJob(setup, stop, paths, worker, output, job, plan)
 
 
@@ -227,7 +228,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
         store_findings(new, setup.plan)
         write_record(new.record, job.to_dict())
         sync_directory(new.directory)
-        os.rename(new.directory, directory)
+        host.rename(new.directory, directory)
     except OSError:
         if os.path.isdir(new.directory):
             raise

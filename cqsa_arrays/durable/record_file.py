@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from ..system.errors import START_OVER, StorageError
+from ..system.platforms import host
 
 FORMAT = 5
 # Format 4 has no file of findings, and format 3 also lacks some fields of the job's record. Format 1 has no records:
@@ -40,7 +41,7 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
     """
     with _written(path, facts) as (temporary, data):
         try:
-            os.replace(temporary, path)
+            host.replace(temporary, path)
         except FileNotFoundError:
             with open(path, "rb") as file:
                 if file.read() != data:  # else the call succeeded, but its reply was lost
@@ -65,23 +66,23 @@ def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]
             left = memoryview(data)
             while left:
                 left = left[os.write(descriptor, left) :]
-            os.fsync(descriptor)
+            host.sync_file(descriptor)
         finally:
             os.close(descriptor)
         yield temporary, data
     finally:
         with suppress(OSError):
-            os.remove(temporary)
+            host.remove(temporary)
 
 
 def create_own(path: str) -> int:
     """Create and open a file with a unique name."""
     try:
-        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+        return host.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
     except FileExistsError:
         if os.stat(path).st_size:
             raise
-        return os.open(path, os.O_RDWR)  # the call succeeded, but its reply was lost
+        return host.open_file(path, os.O_RDWR)  # the call succeeded, but its reply was lost
 
 
 def read_record(path: str) -> Fields:
@@ -132,7 +133,7 @@ def link_once(source: str, target: str, instead: Callable[[str, str], None] | No
     the same moment. Raises FileNotFoundError if ``source`` or the directory is gone.
     """
     try:
-        os.link(source, target)
+        host.link(source, target)
     except FileExistsError:
         with suppress(FileNotFoundError):
             return exists_now(target) and os.path.samefile(source, target)  # it succeeded, but the reply was lost
@@ -142,7 +143,7 @@ def link_once(source: str, target: str, instead: Callable[[str, str], None] | No
             raise
         if os.path.exists(target):
             return False
-        (instead or os.rename)(source, target)
+        (instead or host.rename)(source, target)
     return True
 
 

@@ -18,11 +18,12 @@ from dataclasses import asdict
 
 from ..storage.partfile import PASSES_SUFFIX
 from ..system.disks import is_in_use, mark_in_use
+from ..system.platforms import host
 from .claims import ProcessInfo, this_process
 from .folder import KEY, MAX_RETRIES
 
 OWNER_SUFFIX = ".owner"
-_USER = os.getuid()
+_USER = host.user_id()
 
 
 @contextmanager
@@ -35,7 +36,7 @@ def temporary_folder(scratch: str) -> Iterator[str]:
         stack.callback(_remove, folder)
         json.dump([asdict(this_process()), mark_in_use(owner.fileno(), folder)], owner)
         owner.flush()
-        os.fsync(owner.fileno())  # an empty file could be that of a call that begins
+        host.sync_file(owner.fileno())  # an empty file could be that of a call that begins
         os.mkdir(folder)
         stack.callback(owner.close)  # NFS keeps an open file under another name
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -70,7 +71,7 @@ def _create_owner(folder: str) -> int:
             os.mkdir(parent, 0o700)
         with suppress(FileNotFoundError):  # another call has removed the empty folder
             _require_own(parent)
-            return os.open(folder + OWNER_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            return host.open_file(folder + OWNER_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     raise FileNotFoundError(f"{parent} keeps being removed")
 
 
@@ -86,5 +87,5 @@ def _remove(folder: str) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     with suppress(OSError):  # other calls use the parent, too
         if not os.path.lexists(folder):
-            os.remove(folder + OWNER_SUFFIX)
+            host.remove(folder + OWNER_SUFFIX)
             os.rmdir(os.path.dirname(folder))

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from ..system.disks import sync_directory
+from ..system.platforms import host
 from ..version import __version__
 from .folder import JobPaths
 from .record_file import Fields, damaged, exists_now, read_record, write_record_once
@@ -71,7 +72,14 @@ def _apply(record: Fields, paths: JobPaths) -> None:
         if not all(0 <= position <= 2 * end for position, _ in patch):
             raise record.wrong("patch")
         for position, data in patch:
-            while data and os.pread(output.fileno(), len(data), position) != data:
-                written = os.pwrite(output.fileno(), data, position)
+            while data and not _holds(output.fileno(), data, position):
+                written = host.write_at(output.fileno(), data, position)
                 position, data = position + written, data[written:]
-        os.fsync(output.fileno())
+        host.sync_file(output.fileno())
+
+
+def _holds(descriptor: int, data: bytes, position: int) -> bool:
+    """Whether the file has ``data`` at ``position``."""
+    stored = memoryview(bytearray(len(data)))
+    count = host.read_at(descriptor, stored, position)
+    return stored[:count] == data

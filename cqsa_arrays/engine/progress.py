@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -11,6 +10,7 @@ from functools import lru_cache
 from typing import Any, Protocol
 
 from ..system.forks import preload
+from ..system.platforms import host
 from ..system.units import format_seconds
 
 LINE_S = 60.0
@@ -57,7 +57,7 @@ def _bar_class() -> Any:
         Bar.set_lock(threading.RLock())
 
     renew_lock()
-    os.register_at_fork(after_in_child=renew_lock)
+    host.at_fork(after_in_child=renew_lock)
     return Bar
 
 

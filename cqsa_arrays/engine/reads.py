@@ -16,6 +16,7 @@ from ..storage.halves import load_conversions
 from ..storage.source import PlainRuns
 from ..system.errors import KernelError
 from ..system.forks import once, preload
+from ..system.platforms import host
 
 MIN_BLOCK_BYTES, MIN_RUN_BYTES = 1 << 20, 16 << 10
 _READER = "cqsa_arrays.kernels.cpu.reader"
@@ -52,7 +53,8 @@ def locate(
         return None
     itemsize, address = source.dtype.itemsize, ctypes.cast(widen, ctypes.c_void_p).value or 0
     count_read = partial(plain.count_read, out.size * itemsize)
-    return StoredBlock(plain.descriptor, itemsize, address, np.array(positions, np.int64), count_read), list(targets)
+    file = host.native_file(plain.descriptor) if plain.descriptor >= 0 else -1
+    return StoredBlock(file, itemsize, address, np.array(positions, np.int64), count_read), list(targets)
 
 
 def read_compiled(source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray, threads: int) -> bool:

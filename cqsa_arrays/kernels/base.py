@@ -33,7 +33,8 @@ class KeyBlock(NamedTuple):
 class StoredBlock:
     """Runs of elements that compiled code can read: at ``positions`` in a file, or in memory if ``descriptor`` is -1.
 
-    ``widen`` is the address of a loop of ``storage.half_loops``, or 0. Call ``count_read`` once they were read.
+    ``descriptor`` is a ``host.native_file``. ``widen`` is the address of a loop of ``storage.half_loops``, or 0. Call
+    ``count_read`` once they were read.
     """
 
     descriptor: int

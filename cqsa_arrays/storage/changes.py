@@ -14,6 +14,7 @@ from typing import Any
 
 from ..system.disks import is_local
 from ..system.errors import StorageError
+from ..system.platforms import host
 from .content import sampled_hash
 from .conventions import library_of
 from .converted import unconverted
@@ -67,7 +68,7 @@ class ChangeWatch:
     def _watch_open_file(self, name: str, path: str, source: TokenSource) -> None:
         """The source keeps reading the old file after a rename or removal, so that alone does no harm."""
         if path not in self._statuses:
-            descriptor = os.open(path, getattr(os, "O_PATH", os.O_RDONLY))
+            descriptor = host.open_for_status(path)
             self._stack.callback(os.close, descriptor)
             self._statuses[path] = before = os.fstat(descriptor)
             self._checks[path] = name, path, partial(_is_unwritten, descriptor, path, before)

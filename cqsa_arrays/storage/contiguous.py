@@ -10,10 +10,11 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate, heap_bytes
+from ..system.platforms import host
 from .archives import UnpackedFile
 from .converted import ConvertedSource, unconverted
 from .dtypes import SLICE_BYTES, check_widening, copy_elements
-from .mapped import can_map, read_mapped, suits_maps
+from .mapped import read_mapped
 from .rawfile import RawFile, coalesce
 from .rows import Rows, Run
 from .source import PlainRuns, TokenSource
@@ -65,11 +66,11 @@ class ContiguousSource(TokenSource):
         """Return the bytes of a window of the file's map, 0 if it cannot be mapped, and what speaks against a map."""
         if type(self._file) is not RawFile:
             return 0, "unpacked while it is read"
-        if not can_map():
+        if not host.can_copy_from_map():
             return 0, "this system cannot copy from a map without the risk of SIGBUS"
         stage_bytes = max(STAGE_BYTES, self._rows.row_bytes)
         window_bytes = max(MIN_WINDOW_BYTES, self.staging_bytes(self.dtype) - stage_bytes)
-        return window_bytes, "" if suits_maps(self._file.descriptor) else "on a network or unknown file system"
+        return window_bytes, "" if host.suits_maps(self._file.descriptor) else "on a network or unknown file system"
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)

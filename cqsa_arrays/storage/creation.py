@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import shutil
 from collections.abc import Mapping, Sequence
@@ -11,6 +10,7 @@ from contextlib import ExitStack
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, CqsaError, StorageError
 from ..system.forks import preload
+from ..system.platforms import host
 from ..system.units import format_bytes
 from .dtypes import SLICE_BYTES
 from .flat import flat_file, npy, safetensors
@@ -19,7 +19,6 @@ from .stored_array import Output
 
 # The format of the unfinished file, by the extension of an output. All others are HDF5.
 FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
-_NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM)  # the last from a sandbox
 _HDF5 = "cqsa_arrays.storage.h5.create"
 
 
@@ -40,8 +39,8 @@ def create_contiguous(
     """
     try:
         with ExitStack() as undo:
-            descriptor = os.open(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
-            undo.callback(os.remove, part)  # O_EXCL ensures that the file is ours
+            descriptor = host.open_file(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
+            undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
             with open(descriptor, "wb", buffering=0):
                 if extension in FLAT_FORMATS:
                     offsets = _write_headers(descriptor, extension, outputs, attributes)
@@ -50,7 +49,7 @@ def create_contiguous(
                 for one, offset in zip(outputs, offsets, strict=True):
                     reserve(descriptor, offset, offset + one.size_bytes)
                 if sync:
-                    os.fsync(descriptor)
+                    host.sync_file(descriptor)
                     sync_directory(os.path.dirname(part))
             undo.pop_all()
     except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
@@ -109,12 +108,8 @@ def reserve(descriptor: int, start: int, stop: int) -> None:
 
     Writes zeros if the system cannot reserve space.
     """
-    if stop > start and hasattr(os, "posix_fallocate"):
-        try:
-            return os.posix_fallocate(descriptor, start, stop - start)
-        except OSError as error:
-            if error.errno not in _NO_RESERVATION:
-                raise
+    if stop > start and host.reserve_space(descriptor, start, stop):
+        return
     zeros = bytes(SLICE_BYTES)
     os.lseek(descriptor, start, os.SEEK_SET)
     while start < stop:

@@ -273,9 +273,10 @@ def split_reference(reference: str) -> tuple[str, str | None]:
     colons = [i for i, letter in enumerate(reference) if letter == ":"]
     for i in reversed(colons):
         if _is_store(reference[:i]):
-            return reference[:i], reference[i + 1 :]
-    path, colon, name = reference.rpartition(":")
-    return (path, name) if colon else (reference, None)
+            return reference[:i], reference[i + 1 :].replace(os.sep, "/")  # a Path of Windows turns the slashes
+    drive, rest = os.path.splitdrive(reference)  # on Windows, the colon of "C:" names no data set
+    path, colon, name = rest.rpartition(":")
+    return (drive + path, name) if colon else (reference, None)
 
 
 def _is_store(path: str) -> bool:

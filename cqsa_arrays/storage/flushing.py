@@ -5,9 +5,10 @@ Starting the writeback is not enough: virtual disks and file servers keep what t
 
 from __future__ import annotations
 
-import os
 import threading
 from contextlib import suppress
+
+from ..system.platforms import host
 
 # A flush in the background begins when this much was written since the last one began, and that has ended.
 FLUSH_BYTES = 16 << 20
@@ -35,7 +36,7 @@ class Flusher:
     def _flush_early(self) -> None:
         with self._flushing:
             try:
-                os.fsync(self._descriptor)
+                host.sync_file(self._descriptor)
             except OSError as error:  # the system reports lost pages only once
                 self._error = error
 
@@ -44,7 +45,7 @@ class Flusher:
         with self._flushing:
             if self._error is not None:
                 raise self._error
-            os.fsync(self._descriptor)
+            host.sync_file(self._descriptor)
 
     def close(self) -> None:
         """Wait until the descriptor is no longer in use."""

@@ -15,7 +15,8 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.disks import mark_in_use, sync_directory
-from ..system.errors import ArgumentError, StorageError, as_storage_error
+from ..system.errors import ArgumentError, StorageError
+from ..system.platforms import host
 from .creation import contiguous_offsets, create_contiguous, extension_of
 from .dtypes import NAMES, SUPPORTED, copy_elements
 from .partfile import PART_SUFFIX, check_target, remove_leftover
@@ -169,8 +170,14 @@ class OutputFile:
         if os.path.exists(self.path) and not self._overwrite:
             self.file.close()
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
-        with as_storage_error(f"{self.part} cannot be renamed to {self.path}"):
-            os.replace(self.part, self.path)
+        try:
+            host.replace(self.part, self.path)
+        except OSError as error:
+            refusal = f"{self.part} cannot be renamed to {self.path}: {error.strerror}."
+            if not host.is_held_open(error):
+                raise StorageError(refusal) from error
+            self.file.close()  # so that it stays
+            raise StorageError(f"{refusal} It is the complete result: close the other file, and rename it.") from error
         self.file.close()
         if not self.file.is_temporary:
             sync_directory(os.path.dirname(self.path))
@@ -206,7 +213,7 @@ class OutputFile:
                 self.file.close()
             finally:  # the wait for a flush may be interrupted
                 if mine:
-                    os.remove(self.part)
+                    host.remove(self.part)
 
     def __enter__(self) -> Self:
         return self

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from ..system.disks import is_in_use
 from ..system.errors import ArgumentError
+from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase
 from .creation import FLAT_FORMATS, extension_of
 from .zarr import output as zarr_output
@@ -126,6 +127,6 @@ def remove_leftover(part: str) -> None:
         if is_in_use(part):
             found = f"{part}, which another call is writing"
             raise ArgumentError("out", found, "a new file", "Wait for that call, or choose another name.")
-        os.remove(part)
+        host.remove(part)
         for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
             shutil.rmtree(staging, ignore_errors=True)

@@ -13,12 +13,11 @@ from deflate import crc32  # several times as fast as that of zlib
 
 from ..system.errors import StorageError, as_storage_error
 from ..system.maps import heap_bytes
-from .dtypes import SLICE_BYTES
+from ..system.platforms import host
 from .flushing import Flusher
 
-READ_AHEAD_BYTES, SCRATCH_BYTES = 4 << 20, 64 << 10
-"""Bytes read ahead by one call, and the size of the buffer for them. All data go to the same buffer, which fits in a
-core's cache."""
+READ_AHEAD_BYTES = 4 << 20
+"""Bytes read ahead by one call."""
 
 WRITE_BACK_BYTES = 256 << 10
 CHECKSUM_BYTES = 64 << 10
@@ -36,7 +35,7 @@ class RawFile:
 
     def __init__(self, path: str, label: str, *, write: bool = False) -> None:
         try:
-            self._attach(os.open(path, os.O_RDWR if write else os.O_RDONLY), label)
+            self._attach(host.open_file(path, os.O_RDWR if write else os.O_RDONLY), label)
         except OSError as error:
             raise StorageError(f"{label}: cannot open {path}: {error.strerror}") from error
 
@@ -67,7 +66,7 @@ class RawFile:
         done = 0
         while done < len(target):
             try:
-                count = self._read_some(target[done:], position + done)
+                count = host.read_at(self.descriptor, target[done:], position + done)
             except OSError as error:
                 raise StorageError(f"{self.label}: reading at byte {position + done}: {error.strerror}") from error
             if count == 0:
@@ -99,7 +98,7 @@ class RawFile:
         done = 0
         while done < len(source):
             try:
-                done += os.pwrite(self.descriptor, source[done:], position + done)
+                done += host.write_at(self.descriptor, source[done:], position + done)
             except OSError as error:
                 raise StorageError(f"{self.label}: writing at byte {position + done}: {error.strerror}") from error
         self._start_writeback(position, done)
@@ -117,28 +116,19 @@ class RawFile:
         The bytes are discarded, not mapped. Advice (POSIX_FADV_WILLNEED) would return at once, but queue hundreds of
         megabytes before the next reads and writes of others, in an order that the disk chooses.
         """
-        with suppress(OSError), open(os.devnull, "wb", buffering=0) as null:  # reading the data will raise any error
+        with suppress(OSError):  # reading the data will raise any error
             for start, stop in spans:
                 for position in range(start, stop, READ_AHEAD_BYTES):
-                    self._discard(position, min(READ_AHEAD_BYTES, stop - position), null.fileno())
+                    host.read_into_cache(self.descriptor, position, min(READ_AHEAD_BYTES, stop - position))
                     yield
-
-    def _discard(self, position: int, size_bytes: int, null: int) -> None:
-        try:
-            os.sendfile(null, self.descriptor, position, size_bytes)  # Linux copies nothing
-        except (AttributeError, OSError):
-            if hasattr(os, "preadv"):
-                scratch, (count, rest) = memoryview(bytearray(SCRATCH_BYTES)), divmod(size_bytes, SCRATCH_BYTES)
-                os.preadv(self.descriptor, [scratch] * count + [scratch[:rest]], position)
 
     def _start_writeback(self, position: int, size_bytes: int) -> None:
         """Start to flush large writes to disk at once. Otherwise all of a result stays in memory until ``sync``.
 
         Linux does so when it is told that the pages are not needed. Pages that are still dirty stay in memory.
         """
-        if size_bytes >= WRITE_BACK_BYTES and not self.is_temporary and hasattr(os, "posix_fadvise"):
-            with suppress(OSError):  # a file system may refuse the advice
-                os.posix_fadvise(self.descriptor, position, size_bytes, os.POSIX_FADV_DONTNEED)
+        if size_bytes >= WRITE_BACK_BYTES and not self.is_temporary:
+            host.drop_from_cache(self.descriptor, position, size_bytes)
 
     def sync(self) -> None:
         """Return once everything written is on the disk."""
@@ -167,15 +157,6 @@ class RawFile:
             self._flusher.close()
             self.closed = True
             os.close(self.descriptor)
-
-    def _read_some(self, target: memoryview, position: int) -> int:
-        if hasattr(os, "preadv"):
-            # With one byte more, Linux already reads the next part of the file while this one is used.
-            more = 1 if len(target) >= READ_AHEAD_BYTES else 0
-            return min(len(target), os.preadv(self.descriptor, [target, memoryview(bytearray(more))], position))
-        data = os.pread(self.descriptor, min(len(target), SLICE_BYTES), position)
-        target[: len(data)] = data
-        return len(data)
 
 
 def _bytes_of(array: np.ndarray) -> memoryview:

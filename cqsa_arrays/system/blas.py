@@ -5,7 +5,6 @@ The limit belongs to the user. It is put back afterwards, unless they have set a
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .forks import once, preload
+from .platforms import host
 
 # BLAS packs the operands of a product into a buffer for each caller. A block touches this much of it.
 BLAS_THREAD_BYTES = 2 << 20
@@ -36,7 +36,7 @@ def _forget_runs() -> None:
     _lock.release()
 
 
-os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_forget_runs)
+host.at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_forget_runs)
 
 
 @once

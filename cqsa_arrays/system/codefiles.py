@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from .platforms import host
+
 logger = logging.getLogger("cqsa_arrays")
 _DIGEST_BYTES = hashlib.sha256().digest_size
 
@@ -79,7 +81,7 @@ def write_atomically(path: Path, content: bytes) -> None:
     try:
         with temporary.open("xb") as file:
             file.write(content)
-        temporary.replace(path)
+        host.replace(str(temporary), str(path))
     except BaseException:
         with suppress(OSError):
             temporary.unlink()

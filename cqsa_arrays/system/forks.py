@@ -11,17 +11,18 @@ from __future__ import annotations
 # our lock. The handler that is registered last is called first, so these modules are imported first.
 import concurrent.futures.thread  # noqa: F401
 import logging  # noqa: F401
-import os
 import threading
 from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
 from typing import Any, TypeVar
 
+from .platforms import host
+
 Answer = TypeVar("Answer")
 # Held during every load, and during a fork.
 _LOADING = threading.RLock()
-os.register_at_fork(before=_LOADING.acquire, after_in_parent=_LOADING.release, after_in_child=_LOADING.release)
+host.at_fork(before=_LOADING.acquire, after_in_parent=_LOADING.release, after_in_child=_LOADING.release)
 
 
 def once(load: Callable[..., Answer]) -> Callable[..., Answer]:

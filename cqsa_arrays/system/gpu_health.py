@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -12,6 +11,7 @@ from textwrap import shorten
 
 from . import cupy_internals
 from .errors import one_line
+from .platforms import host
 
 MIN_CAPABILITY = (7, 5)
 # The requirements of the extras, by major version of CUDA. "ctk" brings the compiler, its headers and the libraries.
@@ -145,9 +145,8 @@ def driver_version() -> str:
 
     version = cupy.cuda.runtime.driverGetVersion()
     cuda = f"CUDA {version // 1000}.{version % 1000 // 10}"
-    with suppress(OSError):
-        return f"{Path('/sys/module/nvidia/version').read_text().strip()} for {cuda}"
-    return cuda
+    driver = host.nvidia_driver_version()
+    return f"{driver} for {cuda}" if driver else cuda
 
 
 def _summary(error: BaseException) -> str:

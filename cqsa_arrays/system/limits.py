@@ -2,78 +2,23 @@
 
 from __future__ import annotations
 
-import os
-import resource
-import sys
-from collections.abc import Iterator
-from contextlib import suppress
-from functools import lru_cache
-from itertools import product
-from pathlib import Path, PurePosixPath
-
-from .disks import mount_point
+from .platforms import host
 from .workers import stack_bytes
-
-PROCESS = Path("/proc/self")
-MOUNTS = Path("/sys/fs/cgroup")
-
-# Files that hold a limit, in version 2 and 1. Above memory.high a group is slowed so much that a job would never end.
-_LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")
-# Files that hold a quota of processor time and its period, in version 2 and 1.
-_QUOTAS = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
-# Line of version 1's memory.stat: includes the limits of parent groups that a container does not see.
-_HIERARCHICAL = "hierarchical_memory_limit"
 
 
 def machine_bytes() -> int:
     """Memory of the machine, or the limit of the container, batch job or service in which this process runs."""
-    return _limited_bytes(PROCESS, MOUNTS)
-
-
-@lru_cache(maxsize=4)
-def _limited_bytes(process: Path, mounts: Path) -> int:
-    """Cached, because it takes half a millisecond. These limits are set before a process starts."""
-    texts = []
-    for folder in _control_groups("memory"):
-        texts += ["".join(_lines(folder / name)) for name in _LIMITS]
-        texts += [line.removeprefix(_HIERARCHICAL) for line in _lines(folder / "memory.stat")]
-    limits = [int(text) for text in texts if text.strip().isdigit()]  # not "max", nor a missing file
-    return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *filter(None, limits)])
+    return host.memory_bytes()
 
 
 def available_bytes() -> int:
     """Memory that the machine has free or can free, as that of the page cache; 0 if the system does not say."""
-    sizes = dict(line.split()[:2] for line in _lines(PROCESS.parent / "meminfo"))
-    return int(sizes.get("MemAvailable:", 0)) << 10
+    return host.available_bytes()
 
 
 def processors() -> int:
     """Processors that this process may use: those it is allowed, or the quota of its container, rounded up."""
-    try:
-        allowed = len(os.sched_getaffinity(0))
-    except (AttributeError, OSError):  # another system, or a sandbox
-        allowed = os.cpu_count() or 1
-    return min(allowed, _quota(PROCESS, MOUNTS) or allowed)
-
-
-@lru_cache(maxsize=4)
-def _quota(process: Path, mounts: Path) -> int | None:
-    """The smallest quota of processor time, in processors; None if there is none."""
-    quotas = []
-    for folder, names in product({mounts / "cpu", *_control_groups("cpu")}, _QUOTAS):
-        text = " ".join(line for name in names for line in _lines(folder / name))  # "250000 100000": 2.5 processors
-        numbers = [int(word) for word in text.split() if word.isdigit()]
-        if len(numbers) == 2 and numbers[1]:
-            quotas.append(-(-numbers[0] // numbers[1]))
-    return max(1, min(quotas)) if quotas else None
-
-
-def own_limits() -> dict[str, int]:
-    """The limits of this process (``ulimit -v`` and ``-d``), by the field of /proc/self/status that each applies to."""
-    if sys.platform != "linux":  # elsewhere they are not enforced, or usage is not reported
-        return {}
-    size, data = resource.getrlimit(resource.RLIMIT_AS)[0], resource.getrlimit(resource.RLIMIT_DATA)[0]
-    return {field: limit for field, limit in (("VmSize", size), ("VmData", data)) if limit != resource.RLIM_INFINITY}
+    return host.processors()
 
 
 def room_bytes() -> int | None:
@@ -81,55 +26,18 @@ def room_bytes() -> int | None:
 
     Rounded down to sixteenths of a limit: the size of libraries varies, but the same call must give the same plan.
     """
-    if not (limits := own_limits()):
+    limits = host.own_limits()
+    if not limits:
         return None
-    used = dict(line.partition(":")[::2] for line in _lines(PROCESS / "status"))
+    usage = host.own_usage()
     left = []
-    for field, limit in limits.items():
+    for name, limit in limits.items():
         step = max(1, limit // 16)
-        kilobytes = used.get(field, "0 kB").split()[0]
-        left.append(max(0, limit - (int(kilobytes) << 10)) // step * step)
-    return min(left, default=None)
+        left.append(max(0, limit - usage[name]) // step * step)
+    return min(left)
 
 
 def has_room_for_compiler() -> bool:
     """Whether the limits of this process leave ample memory and stack for compiled code that it can also do without."""
     room = room_bytes()
     return machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20) and stack_bytes() >= 1 << 20
-
-
-def _control_groups(controller: str) -> Iterator[Path]:
-    """Yield the visible groups of version 1 and 2 that limit this process's "memory" or "cpu": its own, and parents."""
-    for line in _lines(PROCESS / "cgroup"):
-        number, _, rest = line.partition(":")
-        controllers, _, path = rest.partition(":")
-        if number == "0" and not controllers:
-            mounts = dict.fromkeys((MOUNTS, MOUNTS / "unified"), "/") | _mounts("cgroup2", "")
-        elif controller in controllers.split(","):
-            mounts = dict.fromkeys((MOUNTS / controller, MOUNTS / controllers), "/") | _mounts("cgroup", controller)
-        else:
-            continue
-        own = PurePosixPath("/" + path.lstrip("/"))
-        for mount, root in mounts.items():
-            # If a container has no namespace of its own, the path begins with the group that is mounted.
-            inside = own.relative_to(root if own.is_relative_to(root) else "/")
-            if ".." not in inside.parts:  # leads to groups that this container does not see
-                yield from (mount / group for group in (inside, *inside.parents))
-            yield mount
-
-
-def _mounts(kind: str, controller: str) -> dict[Path, str]:
-    """The mount points of file systems of this ``kind``, with the ``controller`` if any, and the group of each."""
-    mounts = {}
-    for line in _lines(PROCESS / "mountinfo"):
-        fields, described = (side.split() for side in line.partition(" - ")[::2])
-        is_of_kind = len(fields) >= 5 and len(described) >= 3 and described[0] == kind
-        if is_of_kind and controller in ("", *described[2].split(",")):
-            mounts[Path(mount_point(fields[4]))] = mount_point(fields[3])
-    return mounts
-
-
-def _lines(path: Path) -> list[str]:
-    with suppress(OSError):
-        return path.read_text(errors="surrogateescape").splitlines()
-    return []

@@ -20,6 +20,7 @@ from . import IMPORTED_NS
 from .codefiles import CodeFile, home_folder
 from .llvm_target import Target, target
 from .maps import allocate, check_address_space
+from .platforms import host
 from .workers import Pool
 
 T = TypeVar("T")
@@ -36,6 +37,7 @@ _PACKAGE = Path(__file__).parents[1]
 _SHARED_SOURCES = (
     "system/compiled.py", "system/exponentials.py", "system/ir_builder.py",
     "system/machine_code.py", "scoring/masking/base.py", "scoring/masking/tables.py", "kernels/plain/loops.py",
+    "system/platforms/compiled_calls.py",
 )  # fmt: skip
 # A file from further in the future shows a wrong clock, not a change.
 MAX_CLOCK_SKEW_NS = 60 * 10**9
@@ -115,7 +117,7 @@ def code_file(function: Any, variant: object, versions: object = (), folders: Se
     cached if the sources are missing, or were upgraded under this process: they do not describe its code.
     """
     source = Path(function.__code__.co_filename)
-    digest = hashlib.sha256(repr((str(source), variant, tuple(target()))).encode()).hexdigest()
+    digest = hashlib.sha256(repr((str(source), variant, tuple(target()), host.NAME)).encode()).hexdigest()
     sources = sorted(file for folder in {source.parent, *folders} for file in folder.glob("*.py"))
     sources += map(_PACKAGE.joinpath, _SHARED_SOURCES)
     texts = [file.read_bytes() for file in sources if os.access(file, os.R_OK)]
@@ -128,9 +130,9 @@ def code_file(function: Any, variant: object, versions: object = (), folders: Se
 
 def _changed_since_import(file: Path) -> bool:
     try:
-        return (
-            file.is_relative_to(_PACKAGE) and IMPORTED_NS < file.stat().st_ctime_ns < time.time_ns() + MAX_CLOCK_SKEW_NS
-        )
+        if not file.is_relative_to(_PACKAGE):
+            return False
+        return IMPORTED_NS < host.change_time_ns(str(file)) < time.time_ns() + MAX_CLOCK_SKEW_NS
     except OSError:  # such as an editor's lock, a link to nothing
         return False
 

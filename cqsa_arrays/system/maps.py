@@ -5,11 +5,13 @@ from __future__ import annotations
 import errno
 import math
 import mmap
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
 
+from .platforms import host
 from .units import format_bytes
 
 CACHE_LINE_BYTES = 64
@@ -27,7 +29,9 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     np.float32(0.0)
     """
     count = int(math.prod(shape) if isinstance(shape, (tuple, list)) else shape)
-    pages = _anonymous_map(max(1, count * np.dtype(dtype).itemsize), "memory", mmap.MAP_PRIVATE)
+    size_bytes = max(1, count * np.dtype(dtype).itemsize)
+    with _as_memory_error(size_bytes, "memory"):
+        pages = host.private_pages(size_bytes)
     advise(pages, "MADV_HUGEPAGE", 0, len(pages))  # one page fault per 2 MiB instead of 512
     return np.frombuffer(pages, dtype, count).reshape(shape)
 
@@ -57,12 +61,14 @@ def check_address_space(size_bytes: int) -> None:
     Nothing stays allocated. Shared libraries, and what allocators reserve for threads, count towards this limit but are
     not requested through ``allocate``.
     """
-    _anonymous_map(size_bytes, "address space (ulimit -v)", mmap.MAP_SHARED, prot=mmap.PROT_READ).close()
+    with _as_memory_error(size_bytes, "address space (ulimit -v)"):
+        host.try_addresses(size_bytes)
 
 
-def _anonymous_map(size_bytes: int, what: str, flags: int, prot: int = mmap.PROT_READ | mmap.PROT_WRITE) -> mmap.mmap:
+@contextmanager
+def _as_memory_error(size_bytes: int, what: str) -> Iterator[None]:
     try:
-        return mmap.mmap(-1, size_bytes, flags=flags | mmap.MAP_ANONYMOUS, prot=prot)
+        yield
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from contextlib import suppress
 from itertools import count
 from typing import TypeVar
 
 from .limits import machine_bytes, processors, room_bytes
+from .platforms import host
 from .workers import Pool
 
 Item = TypeVar("Item")
@@ -32,14 +31,6 @@ def threads_for(item_bytes: int) -> int:
     return max(1, threads)
 
 
-def _move_to_processor(number: int) -> None:
-    """Move this thread, without binding it. Linux can leave new threads on their parent's processor for seconds."""
-    with suppress(AttributeError, OSError):
-        allowed = sorted(os.sched_getaffinity(0))
-        os.sched_setaffinity(0, [allowed[(os.getpid() + number) % len(allowed)]])
-        os.sched_setaffinity(0, allowed)
-
-
 def in_order(
     items: Iterable[Item], compute: Callable[[Item], Result], take: Callable[[Item, Result], None], threads: int
 ) -> None:
@@ -56,7 +47,7 @@ def in_order(
     def run(item: Item) -> Result:
         if not hasattr(own, "number"):
             own.number = next(numbers)
-            _move_to_processor(own.number)
+            host.move_to_processor(own.number)
         return compute(item)
 
     pool = Pool(threads, "stream")

@@ -10,20 +10,20 @@ import json
 import logging
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from .codefiles import write_atomically
+from .platforms import host
 
 logger = logging.getLogger("cqsa_arrays")
 # Spans that are kept: of a longer run, the last ones. They take about 70 MiB while they are written.
 MOST_SPANS = 100_000
 # What was done, by which thread or track, and when in nanoseconds.
 Span = tuple[str, int | str, int, int]
-now = time.perf_counter_ns
+now = host.now_ns
 _BEGINS = b'{"traceEvents"'
 
 
@@ -45,7 +45,7 @@ class Recorder:
 
 # Several calls may record at the same time. Readers iterate over a copy, so nobody needs a lock.
 _recorders: set[Recorder] = set()
-os.register_at_fork(after_in_child=_recorders.clear)
+host.at_fork(after_in_child=_recorders.clear)
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -11,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from .platforms import host
 from .trace import span
 
 T = TypeVar("T")
@@ -168,7 +168,7 @@ class Workers:
 # Idle workers for reuse, by number of threads and name. To start and end a thread takes half a millisecond, as long as
 # reading 4 MB.
 _KEPT: dict[tuple[int, str], Workers] = {}
-os.register_at_fork(after_in_child=_KEPT.clear)
+host.at_fork(after_in_child=_KEPT.clear)
 
 
 @contextmanager

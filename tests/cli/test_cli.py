@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
-import pty
 import re
 import signal
 import struct
 import subprocess
 import sys
-import termios
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import fields
@@ -318,6 +315,9 @@ def test_no_progress_where_there_is_no_terminal(made):
 
 def on_a_terminal(folder: Path, *words: object) -> str:
     """What the command writes to standard error where that is a terminal."""
+    termios = pytest.importorskip("termios", reason="Windows lacks pseudo-terminals")
+    pty = pytest.importorskip("pty", reason="Windows lacks pseudo-terminals")
+    fcntl = pytest.importorskip("fcntl", reason="Windows lacks pseudo-terminals")
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 24, 100, 0, 0))  # rows and columns
     process = start(folder, *words, stderr=theirs)

@@ -65,7 +65,9 @@ def test_an_interruption_ends_the_child_too(monkeypatch):
             signal.raise_signal(signal.SIGINT)
         codes.append(os.waitstatus_to_exitcode(waitpid(child, options)[1]))
 
-    monkeypatch.setattr(trial, "os", SimpleNamespace(**vars(os) | {"waitpid": interrupted_once}))
+    monkeypatch.setattr(
+        "cqsa_arrays.system.platforms.posix.os", SimpleNamespace(**vars(os) | {"waitpid": interrupted_once})
+    )
     with pytest.raises(KeyboardInterrupt):
         trial.run_in_child("x.h5", compute_for_ever)
     assert codes == [-signal.SIGKILL]

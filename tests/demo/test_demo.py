@@ -158,11 +158,8 @@ def test_peak_ignores_what_was_before():
 def test_a_run_in_memory_that_was_resident_is_reported_and_drawn(increase_bytes, tmp_path, monkeypatch):
     """The heap of an older process has room for the run, and Linux counts resident pages only roughly."""
     pytest.importorskip("matplotlib")
-    (tmp_path / "clear_refs").touch()
-    monkeypatch.setattr("cqsa_arrays.demo.peak._CLEAR", tmp_path / "clear_refs")
-    monkeypatch.setattr(
-        "cqsa_arrays.demo.peak._status_bytes", {"VmRSS": 1 << 28, "VmHWM": (1 << 28) + increase_bytes}.get
-    )
+    monkeypatch.setattr("cqsa_arrays.system.platforms.host.reset_peak_memory", lambda: 1 << 28)
+    monkeypatch.setattr("cqsa_arrays.system.platforms.host.peak_memory_bytes", lambda: (1 << 28) + increase_bytes)
     report = run_demo(tmp_path, samples=500)
     assert report.memory.peak_bytes == 0
     assert "0 B measured" in str(report)

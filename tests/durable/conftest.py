@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.cases.durable_cases import CASES, KilledAtCommit, command, folder, make, run, unbroken
 from support.cases.fault_cases import CASE
+from support.systems import IS_LINUX
 
 from cqsa_arrays.cli import main, trial
 from cqsa_arrays.cli.parser import build_parser
@@ -67,9 +68,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(trial, "run_in_child", lambda place, read: None)
     monkeypatch.setattr(sys.modules[main.__module__], "build_parser", _shared_parser)
     monkeypatch.chdir(tmp_path)
-    before = {name for name in os.listdir("/proc/self/fd") if _deleted(name)}  # of other tests
+    before = _open_outputs()  # of other tests
     yield tmp_path
-    assert not {name for name in os.listdir("/proc/self/fd") if _deleted(name)} - before
+    assert not _open_outputs() - before
 
 
 @pytest.fixture
@@ -79,6 +80,10 @@ def begun(here: Path) -> str:
     expected = unbroken(CASE)
     assert run(command(CASE), KilledAtCommit(5)) == -signal.SIGKILL
     return expected
+
+
+def _open_outputs() -> set[str]:
+    return set(filter(_deleted, os.listdir("/proc/self/fd"))) if IS_LINUX else set()
 
 
 def _deleted(name: str) -> bool:

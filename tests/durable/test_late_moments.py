@@ -19,7 +19,7 @@ from support.cases.durable_steps import expire_claims
 
 from cqsa_arrays.calls.resumable import share as resumable
 from cqsa_arrays.durable import attempt, claims
-from cqsa_arrays.durable.claims import ProcessInfo, _start_ticks, this_process
+from cqsa_arrays.durable.claims import ProcessInfo, this_process
 from cqsa_arrays.durable.folder import JobFolder
 from cqsa_arrays.durable.job_record import read_job_record
 
@@ -28,7 +28,7 @@ CASE = CASES[0]
 
 def of_machine(name: str) -> None:
     """This process is one of a machine of which others know nothing; whose processes are soon taken for gone."""
-    claims._machine = lambda: name
+    claims.host.machine_id = lambda: name
     expire_claims()
 
 
@@ -126,7 +126,7 @@ def test_what_is_left_of_a_job_that_is_over_goes_with_the_next_run(here, again, 
 
     def before() -> None:
         if machine:
-            claims._machine = lambda: machine
+            claims.host.machine_id = lambda: machine
         Fault("rename", 1, dies, always=True)()
 
     assert run([*command(CASE), "--scratch", "scratch"], before) == -signal.SIGKILL
@@ -149,7 +149,7 @@ def test_a_zombie_that_still_has_threads_is_not_dead_for_certain() -> None:
     try:
         assert os.WIFSTOPPED(os.waitpid(process, os.WUNTRACED)[1])
         me = this_process()
-        who = ProcessInfo(me.host, me.machine, process, _start_ticks(process), 0.0)
+        who = ProcessInfo(me.host, me.machine, process, claims.host.process_start(process), 0.0)
         os.kill(process, signal.SIGCONT)
         while b") Z " not in Path(f"/proc/{process}/stat").read_bytes():
             time.sleep(0.01)

@@ -74,7 +74,7 @@ def test_states_that_were_closed_are_gone_on_with_on_any_machine(here, case) -> 
 
     def elsewhere() -> None:
         name = f"machine {time.monotonic_ns()}"
-        claims._machine = lambda: name
+        claims.host.machine_id = lambda: name
         StateFile.copy_from = lambda *_: copied.touch()
 
     for stops in range(1, 4):

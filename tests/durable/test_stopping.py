@@ -21,6 +21,7 @@ from cqsa_arrays.durable import stop as stopping
 from cqsa_arrays.engine import OutputResults
 from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.storage import RawFile
+from cqsa_arrays.system.platforms import host
 
 CASE = CASES[0]
 
@@ -273,7 +274,7 @@ def test_only_ctrl_c_as_a_second_signal_does_what_it_did_before(first, second) -
             signal.signal(number, handler)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", host.ENDING_SIGNALS)
 def test_repeated_signals_cut_neither_the_last_commit_nor_its_message_short(here, number) -> None:
     make(CASE)
 

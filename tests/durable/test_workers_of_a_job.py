@@ -103,15 +103,15 @@ def test_a_process_of_this_machine_that_is_no_more_is_gone_at_once(folder) -> No
 
 def test_a_worker_that_could_not_read_its_own_start_is_dead_only_once_its_process_is(folder) -> None:
     me = this_process()
-    another(folder, machine=me.machine, pid=me.pid, started=claims.UNKNOWN)
+    another(folder, machine=me.machine, pid=me.pid, started=claims.host.UNKNOWN_START)
     assert not Observer(folder).is_gone("0000abcd")
-    another(folder, machine=me.machine, pid=2**22 + 1, started=claims.UNKNOWN)  # above the largest pid of Linux
+    another(folder, machine=me.machine, pid=2**22 + 1, started=claims.host.UNKNOWN_START)  # above any pid
     assert Observer(folder).is_gone("0000abcd")
 
 
 def test_a_job_finishes_where_the_start_of_a_process_is_unknown(here, monkeypatch) -> None:
     """Systems without /proc do not tell it. The checkpoints that such a process writes must be readable."""
-    monkeypatch.setattr(claims, "_start_ticks", lambda pid: claims.UNKNOWN)
+    monkeypatch.setattr(claims.host, "process_start", lambda pid: claims.host.UNKNOWN_START)
     x = np.ones((40, 4), "float32")
     out = cqsa.attention(x, x, x, out="out.h5", device="cpu", options=cqsa.Options(durable=True))
     assert np.allclose(out[...], 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import subprocess
 import sys
@@ -33,6 +32,7 @@ UNLOCKED = Options(locking=False)
 @contextmanager
 def locked(*paths: Path) -> Iterator[None]:
     """What HDF5 meets where another program writes a file."""
+    fcntl = pytest.importorskip("fcntl", reason="Windows lacks flock")
     files = [path.open("rb") for path in paths]
     try:
         for file in files:

@@ -18,8 +18,10 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import RawFile, contiguous, mapped, open_file
+from cqsa_arrays.system.platforms import host, linux_maps
 
-pytestmark = pytest.mark.skipif(not mapped.can_map(), reason="this system cannot copy from a map")
+pytestmark = pytest.mark.skipif(not host.can_copy_from_map(), reason="this system cannot copy from a map")
+SUITS_MAPS = host.suits_maps  # before a fixture replaces it
 INPUTS = tuple(f"in.h5:/{name}" for name in "qkv")
 DATA = np.random.default_rng(0).integers(1, 256, 10 * PAGE + 100, np.uint8)
 
@@ -27,7 +29,7 @@ DATA = np.random.default_rng(0).integers(1, 256, 10 * PAGE + 100, np.uint8)
 @pytest.fixture(autouse=True)
 def local_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(contiguous, "suits_maps", lambda descriptor: True)  # wherever the tests run
+    monkeypatch.setattr(host, "suits_maps", lambda descriptor: True)  # wherever the tests run
 
 
 @pytest.fixture
@@ -40,13 +42,13 @@ def reader():
 @pytest.fixture
 def mapped_bytes(monkeypatch):
     """The sizes of all successful copies from maps."""
-    sizes, copy = [], mapped._copy
+    sizes, copy = [], linux_maps._copy
 
     def counted(libc, target, source, size_bytes):
         sizes.append(size_bytes * (worked := copy(libc, target, source, size_bytes)))
         return worked
 
-    monkeypatch.setattr(mapped, "_copy", counted)
+    monkeypatch.setattr(linux_maps, "_copy", counted)
     return sizes
 
 
@@ -79,20 +81,20 @@ def test_any_range_comes_through_one_window(reader, mapped_bytes, start, stop):
 @pytest.mark.parametrize("window", [0, 2, 5])
 def test_a_file_that_is_truncated_under_a_window_is_an_error(reader, monkeypatch, size, window):
     """Also within the last page, whose rest a map shows as zeros."""
-    copies, copy = iter(range(6)), mapped._copy
+    copies, copy = iter(range(6)), linux_maps._copy
 
     def truncating(*arguments):
         if next(copies) == window:
             os.truncate("data", size)
         return copy(*arguments)
 
-    monkeypatch.setattr(mapped, "_copy", truncating)
+    monkeypatch.setattr(linux_maps, "_copy", truncating)
     with pytest.raises(cqsa.StorageError, match=f"data: the file ends at byte {size},"):
         reader(np.empty_like(DATA), 0)
 
 
 def test_a_map_that_the_system_refuses_gives_way_to_a_positioned_read(reader, monkeypatch):
-    monkeypatch.setattr(mapped._c_library(), "mmap", lambda *arguments: mapped._MAP_FAILED)
+    monkeypatch.setattr(linux_maps._c_library(), "mmap", lambda *arguments: linux_maps._MAP_FAILED)
     reader(out := np.empty_like(DATA), 0)
     assert np.array_equal(out, DATA)
 
@@ -127,9 +129,9 @@ def test_a_job_maps_by_default_and_survives_a_truncated_input(monkeypatch):
     expected = cqsa.attention(*INPUTS, out="whole.h5", device="cpu", options=options)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*INPUTS, out="out.h5", device="cpu", options=replace(options, max_time_s=1e-9))
-    committed, copy = cqsa.status("out.h5").done_pairs, mapped._copy
+    committed, copy = cqsa.status("out.h5").done_pairs, linux_maps._copy
     with monkeypatch.context() as patch:
-        patch.setattr(mapped, "_copy", lambda *arguments: os.truncate("in.h5", 0) or copy(*arguments))
+        patch.setattr(linux_maps, "_copy", lambda *arguments: os.truncate("in.h5", 0) or copy(*arguments))
         with pytest.raises(cqsa.StorageError, match=r"in\.h5"):
             cqsa.resume("out.h5")
     Path("in.h5").write_bytes(whole)
@@ -151,10 +153,10 @@ def test_the_plan_says_how_inputs_are_read_and_why(monkeypatch):
     assert json.loads(methods().to_json())["reads"]["q"]["mapped"] is True
     assert "positioned reads (bound by reading: a map would add about" in str(methods(mask=cqsa.window(127, 0)))
     assert "positioned reads (asked for)" in str(methods(reads="positioned"))
-    monkeypatch.setattr(contiguous, "suits_maps", lambda descriptor: False)
+    monkeypatch.setattr(host, "suits_maps", lambda descriptor: False)
     assert "positioned reads (on a network or unknown file system)" in str(methods())
     assert "memory-mapped (asked for)" in str(methods(reads="mapped"))
-    monkeypatch.setattr(contiguous, "can_map", lambda: False)
+    monkeypatch.setattr(host, "can_copy_from_map", lambda: False)
     assert "positioned reads (this system cannot" in str(methods(reads="mapped"))
     with pytest.raises(cqsa.ArgumentError, match=r"reads: found 'mmap'; expected one of auto, mapped, positioned"):
         methods(reads="mmap")
@@ -176,7 +178,7 @@ def test_maps_change_neither_the_plan_nor_its_memory(memory):
 def test_the_file_system_of_an_open_file_is_recognized():
     for path, suits_maps in (("/dev/shm", True), ("/proc", False)):
         descriptor = os.open(path, os.O_RDONLY)
-        assert mapped.suits_maps(descriptor) == suits_maps
+        assert SUITS_MAPS(descriptor) == suits_maps
         os.close(descriptor)
 
 

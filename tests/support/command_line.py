@@ -16,6 +16,7 @@ import pytest
 
 import cqsa_arrays
 from cqsa_arrays.cli import main
+from cqsa_arrays.system.platforms import host
 
 
 def environment(**changes: str) -> dict[str, str]:
@@ -39,7 +40,7 @@ def without_compiler_notices(err: str) -> str:
 @contextmanager
 def restored_handlers() -> Iterator[None]:
     """Let the command set up signals and logging as in a new process, and undo that afterwards."""
-    signals = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
+    signals = {number: signal.getsignal(number) for number in host.ENDING_SIGNALS}
     logger = logging.getLogger("cqsa_arrays")
     handlers, level = logger.handlers[:], logger.level
     logger.handlers.clear()

@@ -23,6 +23,9 @@ def in_fresh_process(function, *arguments, steady_heap=True):
     The process has no transparent huge pages and at most two processors, so that its resident memory is repeatable.
     Tests of the budget of a whole call turn ``steady_heap`` off: the budget must hold with the heap that users have.
     """
+    from support.systems import require_linux  # it imports pytest, which the new interpreter does without
+
+    require_linux("a peak of resident memory that can be reset")
     environment = os.environ | (STEADY_HEAP if steady_heap else {})
     with TemporaryDirectory() as folder:
         result = Path(folder, "result")

@@ -1,7 +1,6 @@
 """Machine code on disk: it is there whole, or it is compiled anew; nothing that happens to it stops anything."""
 
 import os
-import resource
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +25,7 @@ def place(file: CodeFile, folder: int = 0) -> Path:
 
 @contextmanager
 def no_file_longer_than(size_bytes: int):
+    resource = pytest.importorskip("resource", reason="Windows lacks ulimit")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
     try:

@@ -208,7 +208,7 @@ with h5py.File("in.h5", "w") as file:
     for name in "qkv":
         file[name] = x[None]
 raw = RawFile("in.h5", "in.h5")
-paused(lambda: raw.read_into(np.empty(8, "u1"), 0), "RawFile._read_some")
+paused(lambda: raw.read_into(np.empty(8, "u1"), 0), "RawFile.count_read")
 found = np.empty(8, "u1")
 print(in_child(lambda: raw.read_into(found, 0) is None and bytes(found) == b"\\x89HDF\\r\\n\\x1a\\n"))
 """

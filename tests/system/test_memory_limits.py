@@ -14,6 +14,7 @@ from support.peak import cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.system import limits
+from cqsa_arrays.system.platforms import linux_limits
 
 MIB = 1 << 20
 LIMIT = str(512 * MIB)
@@ -75,8 +76,8 @@ def pretend(tmp_path, monkeypatch):
         (process / "cgroup").write_text(groups + "\n")
         lines = [f"31 23 0:28 {group} {escaped(top / place)} rw shared:9 - {kind}" for place, group, kind in mounts]
         (process / "mountinfo").write_text("\n".join(["22 1 0:1 / / rw - ext4 /dev/sda rw", *lines]) + "\n")
-        monkeypatch.setattr(limits, "MOUNTS", top)
-        monkeypatch.setattr(limits, "PROCESS", process)
+        monkeypatch.setattr(linux_limits, "MOUNTS", top)
+        monkeypatch.setattr(linux_limits, "PROCESS", process)
 
     return set_up
 
@@ -138,14 +139,16 @@ def test_quotas_of_version_1(mounts, limited, pretend, monkeypatch):
 )
 def test_without_a_limit_it_is_the_memory_of_the_machine(case, pretend):
     pretend(*case)
-    assert limits.machine_bytes() == limits.os.sysconf("SC_PHYS_PAGES") * limits.os.sysconf("SC_PAGE_SIZE")
+    assert limits.machine_bytes() == linux_limits.os.sysconf("SC_PHYS_PAGES") * linux_limits.os.sysconf("SC_PAGE_SIZE")
 
 
 @pytest.mark.parametrize(("kind", "field"), [(resource.RLIMIT_AS, "VmSize"), (resource.RLIMIT_DATA, "VmData")])
 def test_what_ulimit_leaves_is_the_room(kind, field, pretend, monkeypatch):
     pretend("", [], {})
     used_mib = {"VmSize": 900, "VmData": 300}
-    (limits.PROCESS / "status").write_text("".join(f"{name}:\t{mib << 10:8} kB\n" for name, mib in used_mib.items()))
+    (linux_limits.PROCESS / "status").write_text(
+        "".join(f"{name}:\t{mib << 10:8} kB\n" for name, mib in used_mib.items())
+    )
     ulimits = {}
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (ulimits.get(kind, resource.RLIM_INFINITY),) * 2)
     assert limits.room_bytes() is None

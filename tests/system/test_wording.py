@@ -79,7 +79,10 @@ PYTHON_ALONE = (
     "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'.",
     "Pass out=numpy.empty(shape, ",
 )  # fmt: skip
-COMMAND_ALONE = ("Please report this with the output of cqsa doctor --check.",)
+COMMAND_ALONE = (
+    "Please report this with the output of cqsa doctor --check --json.",
+    "Please report this with the output of cqsa doctor --check.",
+)
 
 
 def messages() -> list[tuple[str, str]]:

@@ -11,9 +11,10 @@ from contextlib import ExitStack, contextmanager
 import cupy
 import numpy as np
 
+from ...system.platforms import host
 from ...system.workers import Workers, reusable_workers
 from .arena import StagingPool
-from .transfer import SEMAPHORE_NUMBERS, CopyRequest, Transfers, semaphores
+from .transfer import CopyRequest, Transfers
 
 # Slots of the request ring. At most two requests are in flight, unless a thread gets no processor for a while.
 _RING_SLOTS = 64
@@ -33,9 +34,9 @@ class CopyThreads:
 
     def __init__(self, transfers: Transfers, staging: StagingPool, copy_stream: cupy.cuda.Stream, size: int) -> None:
         self._transfers, self._staging, self._copy_stream = transfers, staging, copy_stream
-        memory = np.zeros(SEMAPHORE_NUMBERS * size + 1 + _RING_SLOTS, np.int64)
-        self._ring = memory[SEMAPHORE_NUMBERS * size :]  # a view: threads that hold it keep the semaphores alive, too
-        self._semaphores = semaphores(memory[: SEMAPHORE_NUMBERS * size])
+        self._ring = np.zeros(1 + _RING_SLOTS, np.int64)
+        self._semaphores = [host.Semaphore() for _ in range(size)]
+        self._handles = np.array([semaphore.handle for semaphore in self._semaphores], np.int64)
         self._threads: list[Future[None]] = []
         self._loans = ExitStack()
         self._in_flight: deque[CopyRequest] = deque()
@@ -47,11 +48,14 @@ class CopyThreads:
 
     def start(self, workers: Workers) -> None:
         """Have threads of ``workers`` serve requests until ``end``."""
-        transfers, stream = self._transfers, self._copy_stream.ptr
-        for address in self._semaphores:
+        for semaphore in self._semaphores:
             buffer = self._loans.enter_context(self._staging.lent())
-            given = (transfers.functions, buffer.send_descriptor, self._ring, int(address), stream, _FIRST_POLLS)
-            self._threads.append(workers.submit(transfers.serve, *given))
+            self._threads.append(workers.submit(self._serve, buffer.send_descriptor, semaphore.handle))
+
+    def _serve(self, staging: np.ndarray, semaphore: int) -> None:
+        """A method, so that each thread keeps the semaphores alive."""
+        transfers = self._transfers
+        transfers.serve(transfers.functions, staging, self._ring, semaphore, self._copy_stream.ptr, _FIRST_POLLS)
 
     def send(self, request: CopyRequest) -> None:
         """Start to copy the blocks of ``request``; wait only if the ring is full."""
@@ -65,7 +69,7 @@ class CopyThreads:
 
     def _post(self, address: int) -> None:
         transfers = self._transfers
-        transfers.post(transfers.functions, self._ring, self._semaphores, address)
+        transfers.post(transfers.functions, self._ring, self._handles, address)
 
     def _is_done(self, request: CopyRequest) -> bool:
         return request.threads_done == len(self._threads)

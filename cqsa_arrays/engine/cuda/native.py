@@ -3,7 +3,7 @@
 Data passes through page-locked staging buffers: while the device copies some slots, the processor fills or empties
 others. The loops call the driver, and the C library, by function address. Arguments are vectors of 64-bit integers:
 
-    functions  the CUDA context, then addresses in the order of ``DRIVER_FUNCTIONS`` and ``SYSTEM_FUNCTIONS``
+    functions  the CUDA context, then addresses in the order of ``DRIVER_FUNCTIONS`` and ``host.copy_loop_functions``
     staging    address, bytes of a slot, and for each slot an event, recorded after the last copy that uses the slot
     block      address, inner count, outer stride, inner stride, bytes of a row, bytes of all rows, address on the
                device, and the index of the block's first slice in its request
@@ -30,7 +30,6 @@ DRIVER_FUNCTIONS = (
     "cuCtxSetCurrent", "cuMemcpyHtoDAsync_v2", "cuMemcpyDtoHAsync_v2", "cuEventRecord", "cuEventSynchronize",
     "cuStreamWaitEvent",
 )  # fmt: skip
-SYSTEM_FUNCTIONS = ("sem_wait", "sem_trywait", "sem_post", "memcpy")
 # Indices into the vectors above.
 _CONTEXT, _SET_CONTEXT, _TO_DEVICE, _TO_HOST, _RECORD, _SYNCHRONIZE, _STREAM_WAIT = range(7)
 _SEM_WAIT, _SEM_TRYWAIT, _SEM_POST, _MEMCPY = range(7, 11)
@@ -166,9 +165,9 @@ def serve(functions, staging, ring, semaphore, stream, polls):
     """
     taken = 0
     while True:
-        while polls > 0 and call_c(functions[_SEM_TRYWAIT], (semaphore,)) != 0:
+        while polls > 0 and call_c(functions[_SEM_TRYWAIT], (semaphore, 0)) != 0:
             polls -= 1
-        while polls <= 0 and call_c(functions[_SEM_WAIT], (semaphore,)) != 0:
+        while polls <= 0 and call_c(functions[_SEM_WAIT], (semaphore, -1)) != 0:
             pass  # interrupted by a signal
         polls = 0
         request = load_atomic(ring.ctypes.data + 8 * (1 + taken % (len(ring) - 1)))
@@ -187,7 +186,7 @@ def post(functions, ring, semaphores, request):
     store_atomic(ring.ctypes.data + 8 * (1 + posted % (len(ring) - 1)), request)
     ring[0] = posted + 1
     for semaphore in semaphores:
-        call_c(functions[_SEM_POST], (semaphore,))
+        call_c(functions[_SEM_POST], (semaphore, 1, 0))
 
 
 @cached_on_disk

@@ -15,10 +15,10 @@ import numpy as np
 from cupy.cuda import Event
 
 from ...system.cupy_internals import driver_error
+from ...system.platforms import host
 from .arena import StagingBuffer
 from .strided import Axis, joined_axes
 
-_DRIVER = "libcuda.so.1"
 _NO_AXIS = Axis(1, (0,))
 
 
@@ -50,8 +50,6 @@ def block_copies(block: np.ndarray, device_address: int) -> list[BlockCopy]:
     return [BlockCopy(entry, device_address + number * entry.nbytes) for number, entry in enumerate(block)]
 
 
-# 64-bit integers from one semaphore to the next: twice the size of a semaphore.
-SEMAPHORE_NUMBERS = 8
 # Fields of a request's descriptor; see ``native``.
 _NEXT_SLICE, _SLICES_DONE, _ERROR, _THREADS_DONE = 7, 8, 9, 10
 
@@ -132,7 +130,7 @@ def open_transfers() -> Transfers:
     from ...system.compiled import entry_point
     from . import native
 
-    functions = [*_driver(native.DRIVER_FUNCTIONS), *_addresses(None, native.SYSTEM_FUNCTIONS)]
+    functions = [*_driver(native.DRIVER_FUNCTIONS), *host.copy_loop_functions()]
     loops = (entry_point(loop, signature, "copies between host and GPU") for loop, signature in native.LOOPS)
     return Transfers(np.array(functions, np.int64), *loops)
 
@@ -140,29 +138,19 @@ def open_transfers() -> Transfers:
 def _driver(names: tuple[str, ...]) -> list[int]:
     """Return the current context and the addresses of the driver functions ``names``."""
     context = ctypes.c_void_p()
-    _check(_library(_DRIVER).cuCtxGetCurrent(ctypes.byref(context)))
+    _check(_library().cuCtxGetCurrent(ctypes.byref(context)))
     assert context.value is not None, "this thread has no CUDA context"
-    return [context.value, *_addresses(_DRIVER, names)]
+    return [context.value, *_addresses(names)]
 
 
 @lru_cache
-def _library(name: str | None) -> ctypes.CDLL:
-    """Return a shared library; None stands for all that this process has loaded, including the C library."""
-    return ctypes.CDLL(name)
+def _library() -> ctypes.CDLL:
+    return ctypes.CDLL(host.CUDA_DRIVER)
 
 
 @lru_cache
-def _addresses(library: str | None, names: tuple[str, ...]) -> tuple[int, ...]:
-    return tuple(ctypes.cast(getattr(_library(library), name), ctypes.c_void_p).value or 0 for name in names)
-
-
-def semaphores(memory: np.ndarray) -> np.ndarray:
-    """Fill ``memory`` with C library semaphores of value 0 and return their addresses."""
-    size_bytes = 8 * SEMAPHORE_NUMBERS
-    addresses = memory.ctypes.data + size_bytes * np.arange(memory.nbytes // size_bytes)
-    for address in addresses:
-        _library(None).sem_init(ctypes.c_void_p(int(address)), 0, 0)
-    return addresses
+def _addresses(names: tuple[str, ...]) -> tuple[int, ...]:
+    return tuple(ctypes.cast(getattr(_library(), name), ctypes.c_void_p).value or 0 for name in names)
 
 
 def _check(status: int) -> None:

@@ -1,15 +1,13 @@
-"""Finds the instruction set that kernels are compiled for, without importing LLVM."""
+"""Finds the instruction set that kernels are compiled for, on Linux without importing LLVM."""
 
 from __future__ import annotations
 
 import os
 import platform
-from functools import lru_cache
-from pathlib import Path
 
+from ...system.forks import preload
+from ...system.platforms import host
 from .tiles import instruction_set
-
-_CPU_INFO = Path("/proc/cpuinfo")
 
 
 def this_instruction_set() -> str:
@@ -21,28 +19,22 @@ def this_instruction_set() -> str:
     generic = os.environ.get("NUMBA_CPU_NAME", "").lower() == "generic"
     features = os.environ.get("NUMBA_CPU_FEATURES", "" if generic else None)
     if features is None:
-        features = _features()
+        flags = host.processor_flags()
+        if flags is None:
+            return _instruction_set_of_llvm()
+        features = ",".join(f"+{flag}" for flag in flags)
         if os.environ.get("NUMBA_ENABLE_AVX") == "0":
             features = ",".join(one for one in features.split(",") if not one.startswith("+avx"))
-    return instruction_set(f"{platform.machine()}-", features)
+    return instruction_set(f"{platform.machine().lower()}-", features)
 
 
 def processor_name() -> str:
     """The model of this processor, or its architecture if the system does not say."""
-    return _listed("model name") or platform.machine()
+    return host.processor_name()
 
 
-@lru_cache(maxsize=1)
-def _features() -> str:
-    """The features of this processor in LLVM's notation; empty if the system does not list them."""
-    return ",".join(f"+{flag}" for flag in _listed("flags").split())
+def _instruction_set_of_llvm() -> str:
+    preload("cqsa_arrays.system.llvm_target")
+    from ...system.llvm_target import target
 
-
-@lru_cache(maxsize=2)
-def _listed(name: str) -> str:
-    """What the system lists of the first processor under ``name``."""
-    try:
-        lines = _CPU_INFO.read_text().splitlines()
-    except OSError:
-        return ""
-    return next((line.partition(":")[2].strip() for line in lines if line.startswith(name)), "")
+    return instruction_set(target().triple, target().features)

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
+from ...system.ir_builder import I8, I64, POINTER, Builder, Field, Record, Value, subroutine
+from ...system.platforms.compiled_calls import calls
 from ..base import StoredBlock
 from .code import address_of
 from .emitter import Emitter
@@ -109,7 +110,7 @@ def read_elements(
     position = e.variable((source.positions + run * 8).load(I64) + first * source.itemsize)
     with e.when(source.descriptor >= 0):
         buffer, size = e.where(source.widen.is_set, stage, target), count * source.itemsize
-        with e.when(e.call("pread", source.descriptor.astype(I32), buffer, size, position.value, returns=I64) != size):
+        with e.when(calls.read_at(e, source.descriptor, buffer, size, position.value) != size):
             failed.store(e.value(1))
         position.value = buffer.astype(I64)
     with (

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import atexit
 import ctypes
-import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from functools import cache
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,6 +19,7 @@ import numpy as np
 from ...system import trace
 from ...system.forks import once
 from ...system.maps import allocate
+from ...system.platforms import host
 from .addresses import bytes_address
 from .code import address_of
 from .work_queue import (
@@ -60,16 +58,12 @@ def _command(command: int, thread: int = 0) -> bytes:
     return Launch.layout.pack(command, 0, 0, 0, thread, *[0] * 8)
 
 
-_STOP, _LIBC = _command(STOP), ctypes.CDLL(None)
+_STOP = _command(STOP)
 
 
-@cache
-def _filtered() -> bool:
-    """Whether system calls are filtered: one that is not allowed may end the process."""
-    try:
-        return b"Seccomp:\t2" in Path("/proc/self/status").read_bytes()
-    except OSError:
-        return True
+def _help(use: Any, queue: np.ndarray, number: int, semaphore: host.Semaphore) -> None:
+    """Be the helper ``number`` until the queue ends. The arguments keep the queue and the semaphore alive."""
+    use(queue.ctypes.data, _command(HELP, number))
 
 
 class ThreadPool:
@@ -78,10 +72,11 @@ class ThreadPool:
     def __init__(self, waking_flops: int = WAKING_FLOPS) -> None:
         self.waking_flops = waking_flops
         self.queue = allocate((THREADS_OFFSET + MAX_THREADS * LINE_BYTES) // 8, np.int64)
-        Queue.layout.pack_into(self.queue.data, 0, CLOSED, 0, 0, -1, False, not _filtered())
+        Queue.layout.pack_into(self.queue.data, 0, CLOSED, 0, 0, -1, False, host.can_move_threads())
         self.states = self.queue[THREADS_OFFSET // 8 :].reshape(MAX_THREADS, -1)
         self.queue_address, self.memory, self.memory_address = self.queue.ctypes.data, np.empty(0, np.uint8), 0
         self.helpers: list[threading.Thread] = []
+        self._semaphores: list[host.Semaphore] = []
         self._refused_at = -RETRY_S
 
     def reserve(self, size_bytes: int) -> None:
@@ -93,25 +88,30 @@ class ThreadPool:
     def start_helpers(self, count: int) -> None:
         """Have at least ``count`` helpers, if the system grants them."""
         while len(self.helpers) < count and time.monotonic() - self._refused_at >= RETRY_S:
-            number = len(self.helpers) + 1
-            _LIBC.sem_init(self._semaphore(number), 0, 0)
-            arguments = self.queue.ctypes, _command(HELP, number)  # the thread keeps the queue alive
-            thread = threading.Thread(target=load_queue(), args=arguments, name=f"cqsa-kernel_{number}", daemon=True)
-            self.helpers.append(thread)  # first: an interrupt may arrive when it has started
             try:
-                thread.start()
-            except RuntimeError:  # too many threads, or the interpreter is about to end
-                self.helpers.pop()
+                self._start_helper(len(self.helpers) + 1)
+            except (RuntimeError, OSError):  # too many threads, or the interpreter is about to end
                 self._refused_at = time.monotonic()
 
-    def _semaphore(self, thread: int) -> ctypes.c_void_p:
-        return ctypes.c_void_p(self.states[thread].ctypes.data + ThreadState.semaphore.offset)
+    def _start_helper(self, number: int) -> None:
+        if len(self._semaphores) < number:
+            self._semaphores.append(host.Semaphore())
+        semaphore = self._semaphores[number - 1]
+        self.states[number, ThreadState.semaphore.offset // 8] = semaphore.handle
+        arguments = load_queue(), self.queue, number, semaphore
+        thread = threading.Thread(target=_help, args=arguments, name=f"cqsa-kernel_{number}", daemon=True)
+        self.helpers.append(thread)  # first: an interrupt may arrive when it has started
+        try:
+            thread.start()
+        except RuntimeError:
+            self.helpers.pop()
+            raise
 
     def end(self) -> None:
         """Stop the helpers. Callers then compute alone."""
         self.queue[Queue.is_ending.offset // 8], self._refused_at = True, np.inf
-        for number, thread in enumerate(self.helpers, 1):
-            _LIBC.sem_post(self._semaphore(number))
+        for thread, semaphore in zip(self.helpers, self._semaphores, strict=False):
+            semaphore.post()
             if thread.is_alive():
                 thread.join()
 
@@ -136,7 +136,7 @@ def _end() -> None:
 
 _start_again()
 atexit.register(_end)
-os.register_at_fork(after_in_child=_start_again)
+host.at_fork(after_in_child=_start_again)
 
 
 def run_items(

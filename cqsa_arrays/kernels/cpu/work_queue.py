@@ -2,15 +2,19 @@
 
 The queue holds the items of one call while its caller works on it. Any thread may take the next item. The caller
 returns when all are done, and waits for no thread that has taken none.
+
+All atomic operations are sequentially consistent, which ARM needs in three places. The caller's change of ``working``
+publishes the call. A helper's change of it publishes its results. And a helper that goes to sleep sets its state before
+it looks for a call, while the caller opens the call before it reads that state, so one of them sees the other.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
 from ...system.llvm_target import target
+from ...system.platforms.compiled_calls import calls
 
 MAX_PARTS, MAX_THREADS, CLOSED = 16, 1024, -(1 << 40)
 # The queue's record, then the number of items left in each part, then the threads' states; each in a cache line.
@@ -47,9 +51,9 @@ class Queue(Record):
 
 
 class ThreadState(Record):
-    """Whether a thread sleeps, and when it last ran out of items. Its ``sem_t`` takes the rest of the line."""
+    """Whether a thread sleeps, when it last ran out of items, and the handle of the semaphore that wakes it."""
 
-    is_asleep, ended_ns, semaphore = Field(), Field(), Field()
+    is_asleep, ended_ns, semaphore = Field(), Field(), Field(POINTER)
 
 
 def use_queue(e: Builder, queue: Queue, launch: Launch) -> Value:
@@ -79,11 +83,11 @@ def _open(e: Builder, queue: Queue, launch: Launch) -> None:
         _left(queue, part).store(launch.items * (part + 1) // launch.parts)
     queue.launch, queue.number = launch.pointer, queue.number + 1
     with e.when(queue.may_move != 0):
-        queue.caller_cpu = e.call("sched_getcpu", returns=I32).astype(I64)
+        queue.caller_cpu = calls.processor(e)
     update_atomic("add", queue.pointer, -CLOSED)
     with e.range(1, launch.woken) as thread, e.when(load_atomic(state := _state_of(queue, thread).pointer) != 0):
         update_atomic("xchg", state, 0)
-        e.call("sem_post", state + ThreadState.semaphore.offset)
+        calls.post(e, ThreadState(state).semaphore)
 
 
 @subroutine
@@ -117,7 +121,7 @@ def _help(e: Builder, queue: Queue, thread: Value) -> None:
 
     with e.repeat(lambda: load_atomic(queue.pointer + Queue.is_ending.offset) == 0):
         with e.when((polls.value % YIELD_POLLS == 0) & (queue.may_move != 0)):
-            _leave_processor(e, queue.caller_cpu)
+            calls.leave_processor(e, queue.caller_cpu)
         with e.when(has_new_call()):
             # The caller does not return, nor change the call, while somebody takes part in it.
             with e.when(update_atomic("add", queue.pointer, 1) >= 0):
@@ -130,27 +134,8 @@ def _help(e: Builder, queue: Queue, thread: Value) -> None:
         with e.when(_wait(e, polls.value, sleep_at.value) != 0):
             update_atomic("xchg", state.pointer, 1)
             with e.when(~has_new_call()):  # whose caller may have found this thread awake
-                e.call("sem_wait", state.pointer + ThreadState.semaphore.offset)
+                calls.wait(e, state.semaphore)
             sleep_at.value = _now(e, SPIN_NS)
-
-
-def _leave_processor(e: Builder, cpu: Value) -> None:
-    """Go to another processor than the caller's, if this thread was woken there.
-
-    Linux treats descheduled virtual CPUs as busy, and may leave both threads on one processor for 100 ms.
-    """
-    allowed = e.stack(I64, MAX_THREADS // 64)
-    arguments = e.value(0, I32), MAX_THREADS // 8, allowed
-    with (
-        e.when((e.call("sched_getcpu", returns=I32).astype(I64) == cpu) & (cpu // MAX_THREADS == 0)),
-        e.when(e.call("sched_getaffinity", *arguments, returns=I32) == 0),
-    ):
-        word = allowed + cpu // 64 * 8
-        before = word.load(I64)
-        word.store(before & ~(1 << cpu % 64))
-        with e.when(e.call("sched_setaffinity", *arguments, returns=I32) == 0):  # it fails if there is no other
-            word.store(before)
-            e.call("sched_setaffinity", *arguments)
 
 
 def wait_while(e: Builder, condition: Callable[[], Value]) -> None:
@@ -159,7 +144,7 @@ def wait_while(e: Builder, condition: Callable[[], Value]) -> None:
     with e.repeat(condition):
         polls.value += 1
         with e.when(_wait(e, polls.value, sleep_at) != 0):
-            e.call("usleep", e.value(50, I32))
+            calls.sleep_briefly(e)
 
 
 @subroutine
@@ -167,19 +152,17 @@ def _wait(e: Builder, polls: Value, sleep_at_ns: Value) -> Value:
     """Wait for a moment, and return 1 if it is time to sleep. Another thread may need this processor."""
     if target().triple.startswith("x86"):
         e.call("llvm.x86.sse2.pause")
-    elif target().triple.startswith("aarch64"):
+    elif target().triple.startswith(("aarch64", "arm64")):
         e.call("llvm.aarch64.hint", e.value(1, I32))
     with e.when(polls % YIELD_POLLS != 0):
         e.leave(0)
-    e.call("sched_yield")
+    calls.yield_processor(e)
     return (_now(e, 0) > sleep_at_ns).astype(I64)
 
 
 @subroutine
 def _now(e: Builder, later_ns: Value) -> Value:
-    timespec = e.stack(I64, 2)
-    e.call("clock_gettime", e.value(time.CLOCK_MONOTONIC, I32), timespec)
-    return timespec.load(I64) * 10**9 + (timespec + 8).load(I64) + later_ns
+    return calls.now_ns(e) + later_ns
 
 
 def _left(queue: Queue, part: Value) -> Value:

@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 from textwrap import shorten
 
 import cupy
@@ -16,6 +17,7 @@ from ...system.cupy_internals import architecture, compile_cubin, is_out_of_memo
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceError, KernelError
 from ...system.gpu_health import MIN_NVRTC, newer_compiler_advice
+from ...system.platforms import host
 from ...version import __version__
 from .cache import cache_file
 from .failures import record_failure, require_no_failure
@@ -23,8 +25,6 @@ from .source import flattened
 from .variant import Variant
 
 logger = logging.getLogger("cqsa_arrays")
-# Where code may lie while CuPy loads it: the usual temporary folder, or the one that read-only containers still have.
-_TEMPORARY_FOLDERS = (None, "/dev/shm")
 _REGISTERS = 1 << 16  # of a multiprocessor
 
 
@@ -74,12 +74,12 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
 
 def _raw_kernel(code: bytes, digest: str) -> cupy.RawKernel:
     """RawModule takes machine code only from a file, and knows modules by their paths."""
-    for folder in _TEMPORARY_FOLDERS:
+    for parent in (None, *host.SPARE_FOLDERS):
         try:
-            with tempfile.NamedTemporaryFile(prefix=f"cqsa_{digest}_", suffix=".cubin", dir=folder) as file:
-                file.write(code)
-                file.flush()
-                return cupy.RawModule(path=file.name).get_function("attend")
+            with tempfile.TemporaryDirectory(prefix="cqsa_", dir=parent, ignore_cleanup_errors=True) as folder:
+                path = Path(folder, f"{digest}.cubin")
+                path.write_bytes(code)  # closed before the driver opens it, as Windows requires
+                return cupy.RawModule(path=str(path)).get_function("attend")
         except OSError as error:
             reason = error
     raise DeviceError(f"CuPy loads kernels from temporary files: {reason}. Set TMPDIR to a writable directory.")

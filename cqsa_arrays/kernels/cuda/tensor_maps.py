@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from ...system.cupy_internals import driver_error
+from ...system.platforms import host
 from .variant import Variant
 
 _ATOM, _ELEMENT_BYTES, _MAP_BYTES = 64, 2, 192
@@ -79,4 +80,4 @@ def encode(address: int, shape: tuple[int, int, int], strides: tuple[int, int], 
 
 @cache
 def _driver() -> ctypes.CDLL:
-    return ctypes.CDLL("libcuda.so.1")
+    return ctypes.CDLL(host.CUDA_DRIVER)

@@ -36,7 +36,6 @@ MAX_SEGMENTS, SEGMENT_STEP = 512, 0.618
 MIN_PAIR_DIM, MAX_SINGLE_ROWS = 16, 3
 # Threads that share the keys of a row each find a list of their own, so each takes this many keys for a place in it.
 MIN_KEYS_PER_PLACE = 64
-MUTEX_BYTES = 64
 _SCORE_FIELD = (SearchCall.score_block.offset - SearchCall.batches.offset) // 8  # in ``Descriptor.fields``
 
 
@@ -106,7 +105,7 @@ class HostTopK(PanelKernel):
         # If there are few rows, each item takes a share of the segments.
         shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))
         shares = _power_of_2(min(shares, ITEMS_PER_THREAD * (threads - 1) // items))
-        mutex = np.zeros(MUTEX_BYTES, np.uint8)  # zeros are an unlocked pthread_mutex_t
+        mutex = np.zeros(1, np.int64)  # 1 while a thread holds it
         fields = list(inputs.fields)
         fields[_SCORE_FIELD] = self._code.score_rows or fields[_SCORE_FIELD]
         call = SearchCall.layout.pack(

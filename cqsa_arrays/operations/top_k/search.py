@@ -13,7 +13,7 @@ from ...kernels.cpu.panels import Group, groups, scored_blocks
 from ...kernels.cpu.records import Block, Item, Keys, Panel, item_of
 from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
 from ...kernels.cpu.visible import parts
-from ...kernels.cpu.work_queue import Work
+from ...kernels.cpu.work_queue import Work, update_atomic, wait_while
 from ...scoring.masking.base import FAR
 from ...system.ir_builder import I1, I32, I64, Value, subroutine
 from . import screen
@@ -168,11 +168,11 @@ def _flush(
 
 @contextmanager
 def _locked(e: Emitter, call: SearchCall) -> Iterator[None]:
-    with e.when(call.mutex.is_set):
-        e.call("pthread_mutex_lock", call.mutex)
+    with e.when(call.mutex.is_set), e.when(update_atomic("xchg", call.mutex, 1) != 0):
+        wait_while(e, lambda: update_atomic("xchg", call.mutex, 1) != 0)
     yield
     with e.when(call.mutex.is_set):
-        e.call("pthread_mutex_unlock", call.mutex)
+        update_atomic("xchg", call.mutex, 0)
 
 
 @contextmanager

@@ -17,6 +17,7 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError, StorageError, as_storage_error
+from ...system.platforms import host
 from ..advice import column_advice
 from ..archives import READ_ERRORS
 from ..chunk_grid import ChunkGrid
@@ -34,7 +35,7 @@ _SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
 NETCDF_LOCK = threading.RLock()
 # A lock held by another thread would stay locked in the child.
-os.register_at_fork(before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release)
+host.at_fork(before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, after_in_child=NETCDF_LOCK.release)
 
 
 @dataclass(frozen=True, slots=True)

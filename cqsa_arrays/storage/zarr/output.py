@@ -22,6 +22,7 @@ import numpy as np
 
 from ...system.disks import sync_directory
 from ...system.errors import ArgumentError
+from ...system.platforms import host
 from ...system.wording import Choice, Phrase
 from ..content import Check, never_stop
 from ..creation import extension_of, no_room
@@ -200,19 +201,19 @@ def _write_metadata(folder: str, metadata: Mapping[str, object], staging: str) -
 def _new_file(path: str, staging: str) -> Iterator[RawFile]:
     """Yield a temporary file outside the store, then sync it and rename it to ``path``."""
     temporary = os.path.join(staging, f"chunk.new-{secrets.token_hex(4)}")
-    descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT, 0o666)
+    descriptor = host.open_file(temporary, os.O_RDWR | os.O_CREAT, 0o666)
     try:
         with closing(RawFile.of_descriptor(descriptor, path)) as file:
             yield file
             file.sync()
         try:
-            os.replace(temporary, path)
+            host.replace(temporary, path)
         except FileNotFoundError:  # on a network file system, the rename may have succeeded
             os.utime(os.path.dirname(path))  # forget that the name was missing
             os.stat(path)
     finally:
         with suppress(OSError):
-            os.remove(temporary)
+            host.remove(temporary)
 
 
 def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
@@ -226,14 +227,14 @@ def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
             _rename_once(out, replaced)
     # From here on that name is taken, so no late process can move the new store away in place of an old one.
     with suppress(FileExistsError):
-        os.close(os.open(replaced, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
+        os.close(host.open_file(replaced, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
     sync_directory(staging)
     return _rename_once(os.path.join(staging, NEW_STORE), out)
 
 
 def _rename_once(folder: str, target: str) -> bool:
     try:
-        os.rename(folder, target)
+        host.rename(folder, target)
     except OSError as error:
         if error.errno in _NAME_TAKEN:
             return False

@@ -179,7 +179,7 @@ class Job:
             enter(worker.client.mount.path, self._common)
             shorten_waits()
             log_writes(self._writes)
-            claims._machine = lambda: worker.client.machine
+            claims.host.machine_id = lambda: worker.client.machine
 
         one_lane = (self._server / "out.h5.job" / "job").exists() and self._rng.random() < 0.3
         argv = ["lane", "out.h5", "--quiet", *NO_LOCKS] if one_lane else command(self._case, *NO_LOCKS)

@@ -20,6 +20,7 @@ from tempfile import TemporaryFile
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.storage import InputSpec, make_inputs
+from support.systems import IS_WINDOWS, require_posix
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,9 @@ def make(case: Case) -> None:
 
 def await_next_file_time() -> None:
     """Wait until a changed file gets a later time than all files before it: that clock advances in steps."""
+    if IS_WINDOWS:
+        time.sleep(0.05)  # steps take 16 ms, and a file cannot be touched through its descriptor
+        return
     with TemporaryFile(dir=".") as file:
         created = os.fstat(file.fileno()).st_ctime_ns
         while os.fstat(file.fileno()).st_ctime_ns == created:
@@ -86,13 +90,31 @@ def unbroken(case: Case) -> str:
     return _OUTPUT_DIGESTS[key]
 
 
-def run(argv: list[str], before: Callable[[], None] = lambda: None) -> int:
+def run(argv: list[str], before: Callable[[], None] | None = None) -> int:
     """Exit code of ``cqsa``, or minus the signal that killed it, as a process of its own; ``before`` runs in it."""
-    return wait(start(argv, before))
+    if IS_WINDOWS and before is None:
+        code = _run_here(argv)
+        if code == 0:
+            os.remove("run.log")
+        return code
+    return wait(start(argv, before or (lambda: None)))
+
+
+def _run_here(argv: list[str]) -> int:
+    """For systems that cannot fork."""
+    with open("run.log", "w") as printed, contextlib.redirect_stdout(printed), contextlib.redirect_stderr(printed):
+        logging.getLogger("cqsa_arrays").handlers.clear()
+        try:
+            return main(argv)
+        except SystemExit as left:
+            return left.code
+        finally:
+            logging.getLogger("cqsa_arrays").handlers.clear()
 
 
 def start(argv: list[str], before: Callable[[], None] = lambda: None, said: str = "run.log") -> int:
     """A process with ``cqsa argv`` that prints to ``said``, in a copy of this one: a tenth of a second, not one."""
+    require_posix("fork")
     sys.stdout.flush()
     sys.stderr.flush()
     printed = open(said, "w", buffering=1)  # noqa: SIM115 - before the copy, which may be killed at once
@@ -137,8 +159,10 @@ def wait(process: int) -> int:
 
 def run_and_read(argv: list[str]) -> str:
     """What a run that succeeds has printed."""
-    process = start(argv)
-    _, status = os.waitpid(process, 0)
+    if IS_WINDOWS:
+        status = _run_here(argv)
+    else:
+        _, status = os.waitpid(start(argv), 0)
     assert status == 0, log()
     said = log()
     os.remove("run.log")

@@ -1,0 +1,230 @@
+"""Linux. See ``posix`` and ``portable`` for what each name means."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import platform
+import struct
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from . import posix
+from .linux_limits import available_bytes, memory_bytes, mount_point, own_limits, own_usage, processors, status_bytes
+from .linux_maps import can_copy_from_map, copy_from_map
+from .portable import NO_PROCESS, UNKNOWN_START
+from .posix import (
+    CUDA_DRIVER,
+    ENDING_SIGNALS,
+    at_fork,
+    change_time_ns,
+    copy_loop_functions,
+    failure_in_child,
+    is_held_open,
+    link,
+    native_file,
+    now_ns,
+    open_file,
+    private_pages,
+    remove,
+    rename,
+    replace,
+    sync_directory,
+    sync_file,
+    try_addresses,
+    user_id,
+    write_at,
+)
+
+NAME = "linux"
+# Read-only containers still have it.
+SPARE_FOLDERS: tuple[str, ...] = ("/dev/shm",)
+# On network file systems page faults are slow, and ZFS would cache mapped data twice.
+MAP_FILE_SYSTEMS = frozenset((
+    "bcachefs", "btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "squashfs", "tmpfs", "xfs",
+))  # fmt: skip
+# After a read of this size, the next part of the file is worth reading ahead.
+_LONG_READ_BYTES = 4 << 20
+# Discarded data all go to one buffer, which fits in a core's cache.
+_SCRATCH_BYTES = 64 << 10
+_NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM)  # the last from a sandbox
+# struct flock of 64-bit Linux: type, whence, start, length, process.
+_FLOCK = struct.Struct("hhqqi4x")
+_WRITE_LOCK = _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 1, 0)
+# Twice the size of a sem_t.
+_SEMAPHORE_WORDS = 8
+_CLEAR_REFS = Path("/proc/self/clear_refs")
+
+
+# Files
+
+
+def open_for_status(path: str) -> int:
+    return os.open(path, os.O_PATH)
+
+
+def read_at(descriptor: int, target: memoryview, position: int) -> int:
+    if len(target) < _LONG_READ_BYTES or not hasattr(os, "preadv"):
+        return posix.read_at(descriptor, target, position)
+    # With one byte more, Linux already reads the next part of the file while this one is used.
+    return min(len(target), os.preadv(descriptor, [target, bytearray(1)], position))
+
+
+def read_into_cache(descriptor: int, position: int, size_bytes: int) -> None:
+    try:
+        with open(os.devnull, "wb", buffering=0) as null:
+            os.sendfile(null.fileno(), descriptor, position, size_bytes)  # this copies nothing
+    except (AttributeError, OSError):
+        if hasattr(os, "preadv"):
+            scratch = memoryview(bytearray(_SCRATCH_BYTES))
+            count, rest = divmod(size_bytes, _SCRATCH_BYTES)
+            os.preadv(descriptor, [scratch] * count + [scratch[:rest]], position)
+
+
+def reserve_space(descriptor: int, start: int, stop: int) -> bool:
+    if not hasattr(os, "posix_fallocate"):
+        return False
+    try:
+        os.posix_fallocate(descriptor, start, stop - start)
+    except OSError as error:
+        if error.errno not in _NO_RESERVATION:
+            raise
+        return False
+    return True
+
+
+def drop_from_cache(descriptor: int, position: int, size_bytes: int) -> bool:
+    with suppress(OSError, AttributeError):  # a file system may refuse the advice
+        os.posix_fadvise(descriptor, position, size_bytes, os.POSIX_FADV_DONTNEED)
+        return True
+    return False
+
+
+def file_system(path: str) -> str:
+    kinds = {}
+    with suppress(OSError, ValueError), open("/proc/self/mounts", errors="surrogateescape") as mounts:
+        for _, escaped, kind, *_ in map(str.split, mounts):
+            kinds[mount_point(escaped)] = kind
+    return posix.kind_of_mount(path, kinds)
+
+
+def suits_maps(descriptor: int) -> bool:
+    return file_system(f"/proc/self/fd/{descriptor}") in MAP_FILE_SYSTEMS
+
+
+def lock_until_closed(descriptor: int) -> bool:
+    with suppress(OSError, AttributeError):
+        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _WRITE_LOCK)
+        return True
+    return False
+
+
+def is_locked(path: str) -> bool | None:
+    with suppress(OSError, AttributeError), open(path, "rb") as file:
+        holder = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _WRITE_LOCK)
+        return bool(_FLOCK.unpack(holder)[0] != fcntl.F_UNLCK)
+    return None
+
+
+# Memory
+
+
+def reset_peak_memory() -> int | None:
+    try:
+        _CLEAR_REFS.write_text("5")  # proc(5): resets the mark, VmHWM, to the memory that is resident now
+    except OSError:
+        return None
+    return status_bytes("VmRSS")
+
+
+def peak_memory_bytes() -> int | None:
+    return status_bytes("VmHWM")
+
+
+# Processes
+
+
+@cache
+def machine_id() -> str:
+    """This boot of this machine, and the pid namespace."""
+    try:
+        with open("/proc/sys/kernel/random/boot_id") as file:
+            return f"{file.read().strip()} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return ""
+
+
+def process_start(pid: int) -> int:
+    """Clock ticks since boot."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            state, *rest = file.read().rpartition(b")")[2].split()
+        if state not in (b"Z", b"X"):
+            return int(rest[18])
+        # Other threads of a zombie may still be in a system call, which a kill does not interrupt.
+        return UNKNOWN_START if len(os.listdir(f"/proc/{pid}/task")) > 1 else NO_PROCESS
+    except (FileNotFoundError, ProcessLookupError):
+        if os.path.exists("/proc/self/stat") and not posix.has_process(pid):
+            return NO_PROCESS
+        return UNKNOWN_START
+    except (OSError, ValueError, IndexError):  # out of file descriptors, or other users' processes are hidden
+        return UNKNOWN_START
+
+
+# Processors and threads
+
+
+def processor_name() -> str:
+    return _processor_fact("model name") or platform.machine()
+
+
+def processor_flags() -> list[str] | None:
+    return _processor_fact("flags").split()
+
+
+@cache
+def _processor_fact(name: str) -> str:
+    """What the system lists of the first processor under ``name``."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+    except OSError:
+        return ""
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith(name)), "")
+
+
+@cache
+def can_move_threads() -> bool:
+    """Not if system calls are filtered: one that is not allowed may end the process."""
+    try:
+        return b"Seccomp:\t2" not in Path("/proc/self/status").read_bytes()
+    except OSError:
+        return False
+
+
+def move_to_processor(number: int) -> None:
+    """Linux can leave new threads on their parent's processor for seconds."""
+    with suppress(AttributeError, OSError):
+        allowed = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, [allowed[(os.getpid() + number) % len(allowed)]])
+        os.sched_setaffinity(0, allowed)
+
+
+class Semaphore:
+    """One without a name, which needs no writable /dev/shm."""
+
+    def __init__(self) -> None:
+        self._memory = (ctypes.c_int64 * _SEMAPHORE_WORDS)()
+        self.handle = ctypes.addressof(self._memory)
+        posix.c_library().sem_init(self._memory, 0, 0)
+
+    def post(self) -> None:
+        posix.c_library().sem_post(self._memory)
+
+
+def nvidia_driver_version() -> str | None:
+    with suppress(OSError):
+        return Path("/sys/module/nvidia/version").read_text().strip()
+    return None

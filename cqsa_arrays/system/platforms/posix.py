@@ -1,0 +1,307 @@
+"""POSIX systems other than Linux, above all macOS. The docstrings here and in ``portable`` define the interface."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import faulthandler
+import fcntl
+import mmap
+import os
+import resource
+import secrets
+import signal
+import socket
+import time
+import weakref
+from collections.abc import Callable
+from functools import cache
+
+from .portable import (
+    NO_PROCESS,
+    UNKNOWN_START,
+    available_bytes,
+    can_copy_from_map,
+    can_move_threads,
+    copy_from_map,
+    drop_from_cache,
+    memory_bytes,
+    move_to_processor,
+    nvidia_driver_version,
+    own_limits,
+    own_usage,
+    peak_memory_bytes,
+    processor_flags,
+    processor_name,
+    processors,
+    reserve_space,
+    reset_peak_memory,
+    suits_maps,
+)
+
+NAME = "posix"
+# Signals, besides Ctrl-C, that ask a process to end.
+ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+CUDA_DRIVER = "libcuda.so.1"
+# Temporary folders to try if the usual one cannot be written.
+SPARE_FOLDERS: tuple[str, ...] = ()
+# Signals by which a library ends its own process. Others come from outside.
+CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL)
+# macOS refuses to read or write 2 GiB or more in one call.
+_MAX_CALL_BYTES = 1 << 30
+_SCRATCH_BYTES = 1 << 20
+
+
+# Files
+
+
+def open_file(path: str, flags: int, mode: int = 0o666) -> int:
+    """Like ``os.open``. The file is binary, and can be renamed and removed while it is open."""
+    return os.open(path, flags, mode)
+
+
+def open_for_status(path: str) -> int:
+    """Open a file only to pass it to ``os.fstat``."""
+    return os.open(path, os.O_RDONLY)
+
+
+def read_at(descriptor: int, target: memoryview, position: int) -> int:
+    """Read some bytes from ``position`` on, and return their number: 0 at the end. Any thread may call this."""
+    if hasattr(os, "preadv"):  # macOS 11 and later
+        return os.preadv(descriptor, [target[:_MAX_CALL_BYTES]], position)
+    data = os.pread(descriptor, min(len(target), _SCRATCH_BYTES), position)
+    target[: len(data)] = data
+    return len(data)
+
+
+def write_at(descriptor: int, source: memoryview | bytes, position: int) -> int:
+    """Write some bytes at ``position``, and return their number. Any thread may call this."""
+    return os.pwrite(descriptor, source[:_MAX_CALL_BYTES], position)
+
+
+def read_into_cache(descriptor: int, position: int, size_bytes: int) -> None:
+    """Read these bytes into the page cache, and discard them."""
+    scratch = memoryview(bytearray(min(size_bytes, _SCRATCH_BYTES)))
+    for done in range(0, size_bytes, _SCRATCH_BYTES):
+        read_at(descriptor, scratch[: size_bytes - done], position + done)
+
+
+def sync_file(descriptor: int) -> None:
+    """Return once all that was written to the file would survive a power loss."""
+    if hasattr(fcntl, "F_FULLFSYNC"):  # the fsync of macOS leaves data in the cache of the drive
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):  # these: a file system without it
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def sync_directory(path: str) -> None:
+    """Make the names in the directory ``path`` survive a power loss."""
+    directory = os.open(path, os.O_RDONLY)
+    try:
+        sync_file(directory)
+    finally:
+        os.close(directory)
+
+
+def rename(source: str, target: str) -> None:
+    """Rename a file or directory to a name that should be free."""
+    os.rename(source, target)
+
+
+def replace(source: str, target: str) -> None:
+    """Rename a file in one step, in place of any that has the name ``target``."""
+    os.replace(source, target)
+
+
+def remove(path: str) -> None:
+    """Remove the name of a file."""
+    os.remove(path)
+
+
+def link(source: str, target: str) -> None:
+    """Create a hard link."""
+    os.link(source, target)
+
+
+def is_held_open(error: OSError) -> bool:
+    """Whether a rename or a removal has failed only because some process has a file open."""
+    return False
+
+
+def change_time_ns(path: str) -> int:
+    """When the content or the status of a file last changed. Unlike the time of modification, it cannot be set."""
+    return os.stat(path).st_ctime_ns
+
+
+def file_system(path: str) -> str:
+    """Return the type of the file system of ``path``, which need not exist, such as "apfs"; "" if it is unknown."""
+    import psutil
+
+    return kind_of_mount(path, {one.mountpoint: one.fstype for one in psutil.disk_partitions(all=True)})
+
+
+def kind_of_mount(path: str, kinds: dict[str, str]) -> str:
+    """Return the entry of ``kinds`` for the innermost mount point above ``path``."""
+    folder = os.path.join(os.path.realpath(path), "")
+    points = [point for point in kinds if folder.startswith(os.path.join(point, ""))]
+    if not points:
+        return ""
+    return kinds[max(points, key=len)]
+
+
+def lock_until_closed(descriptor: int) -> bool:
+    """Lock the file in a way that other threads see, and that hinders no reader. Return False if there is none.
+
+    The locks of ``flock`` would keep HDF5 out, and those of ``lockf`` end when any thread closes the file.
+    """
+    return False
+
+
+def is_locked(path: str) -> bool | None:
+    """Whether a live process has called ``lock_until_closed`` for the file; None if that cannot be known."""
+    return None
+
+
+def native_file(descriptor: int) -> int:
+    """The number by which the system's own functions know an open file."""
+    return descriptor
+
+
+# Memory
+
+
+def private_pages(size_bytes: int) -> mmap.mmap:
+    """Map zeroed memory of this process alone. Raises OSError, with ENOMEM if the system refuses so much."""
+    return mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+
+def try_addresses(size_bytes: int) -> None:
+    """Raise OSError with ENOMEM if a limit on the addresses of this process leaves fewer than ``size_bytes``."""
+    mmap.mmap(-1, size_bytes, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ).close()
+
+
+# Processes
+
+
+def user_id() -> int:
+    """The number that ``os.stat`` reports as the owner of this user's files."""
+    return os.getuid()
+
+
+@cache
+def machine_id() -> str:
+    """A text that is equal only for processes that can look each other up by pid; "" if there is none."""
+    import psutil
+
+    return f"{socket.gethostname()} {psutil.boot_time():.0f}"
+
+
+def process_start(pid: int) -> int:
+    """A number that tells processes with this pid apart; NO_PROCESS if none exists; else UNKNOWN_START.
+
+    Start times move here when the clock is set, which would make a live process look like another one.
+    """
+    return UNKNOWN_START if has_process(pid) else NO_PROCESS
+
+
+def has_process(pid: int) -> bool:
+    """Whether a process may have this pid, even one that is hidden from this user."""
+    try:
+        os.kill(pid, 0)
+    except (OSError, OverflowError) as error:
+        return not isinstance(error, ProcessLookupError)
+    return True
+
+
+def at_fork(**handlers: Callable[[], object]) -> None:
+    """Like ``os.register_at_fork``."""
+    os.register_at_fork(**handlers)
+
+
+def failure_in_child(call: Callable[[], object], cpu_seconds: int) -> str | None:
+    """Try ``call`` in a copy of this process, if the system can make one.
+
+    Return "hangs" if it computes for ``cpu_seconds``, or for example "crashes (SIGSEGV)"; else None.
+    """
+    child = os.fork()
+    if child == 0:
+        try:
+            _prepare_child(cpu_seconds)
+            call()
+        finally:
+            os._exit(0)
+    try:
+        _, status = os.waitpid(child, 0)
+    except BaseException:  # interrupted
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+        raise
+    number = -os.waitstatus_to_exitcode(status)
+    if number == signal.SIGXCPU:
+        return "hangs"
+    if number in CRASHES:
+        return f"crashes ({signal.Signals(number).name})"
+    return None
+
+
+def _prepare_child(cpu_seconds: int) -> None:
+    """Let signals end this process at once, silence its output, and limit its processor time."""
+    faulthandler.disable()
+    for number in (signal.SIGINT, *ENDING_SIGNALS):
+        signal.signal(number, signal.SIG_DFL)
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, 1)
+    os.dup2(null, 2)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_CPU, (cpu_seconds, cpu_seconds + 1))
+
+
+# Threads
+
+
+def now_ns() -> int:
+    """The clock that compiled code reads, too."""
+    return time.clock_gettime_ns(time.CLOCK_MONOTONIC)
+
+
+@cache
+def c_library() -> ctypes.CDLL:
+    """All that this process has loaded, including the C library."""
+    return ctypes.CDLL(None, use_errno=True)
+
+
+def copy_loop_functions() -> list[int]:
+    """Addresses of ``wait(semaphore, -1)``, ``try_wait(semaphore, 0)``, ``post(semaphore, 1, 0)`` and ``memcpy``.
+
+    The first two return 0 if they have taken the semaphore. The numbers are for Windows; other systems ignore them.
+    """
+    functions = (getattr(c_library(), name) for name in ("sem_wait", "sem_trywait", "sem_post", "memcpy"))
+    return [ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions]
+
+
+class Semaphore:
+    """A semaphore of value 0, which compiled code can use by its ``handle`` while this object lives. Raises OSError.
+
+    macOS has only semaphores with a name, of at most 31 characters: its ``sem_init`` always fails.
+    """
+
+    def __init__(self) -> None:
+        library = c_library()
+        sem_open = library["sem_open"]
+        sem_open.argtypes = ctypes.c_char_p, ctypes.c_int  # Apple's ARM passes the variadic rest differently
+        sem_open.restype = ctypes.c_ssize_t
+        name = f"/cqsa-{secrets.token_hex(8)}".encode()
+        self.handle: int = sem_open(name, os.O_CREAT | os.O_EXCL, ctypes.c_uint(0o600), ctypes.c_uint(0))
+        if self.handle in (0, -1):  # SEM_FAILED differs between systems
+            raise OSError(ctypes.get_errno(), "cannot create a semaphore")
+        library.sem_unlink(name)
+        weakref.finalize(self, library.sem_close, ctypes.c_void_p(self.handle)).atexit = False
+
+    def post(self) -> None:
+        """Let one wait end."""
+        c_library().sem_post(ctypes.c_void_p(self.handle))
