@@ -42,6 +42,7 @@ from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
 from ..storage.partfile import names_other_format
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
+from ..system.platforms import host
 
 logger = logging.getLogger("cqsa_arrays")
 # Later releases with other kernels have the same version number.
@@ -190,6 +191,8 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
                 raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
         yield None if exists_now(folder.record) else _read_ledger(folder)  # the last holder may have committed since
         sync_directory(folder.path)  # the new record must be on the disk before the old files go
+        if not host.REMOVES_OPEN_FILES:
+            locks.close()  # that release never ran on such a system
         remove_if_present(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
         _remove_old_files(folder)
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from contextlib import suppress
 
 from ..planner import Plan
 from ..skipping.findings import file_checksum
 from ..system.disks import remove_if_present
+from ..system.platforms import host
 from .folder import JobPaths
 from .record_file import create_own
 
@@ -29,7 +29,7 @@ def store_findings(paths: JobPaths, plan: Plan) -> None:
         with open(create_own(temporary), "wb") as file:
             verdict.findings.write(file)
             file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, paths.findings)
+            host.sync_file(file.fileno())
+        host.replace(temporary, paths.findings)
     finally:
         remove_if_present(temporary)

@@ -113,12 +113,21 @@ def describe_inputs(
             continue
         if (place := (path, dataset, source.layout.name)) not in by_place:
             by_place[place] = describe_input(unconverted(source), full=full, check=check)
-        argument, relative = given.get(name), os.path.relpath(path, os.path.dirname(os.path.abspath(out)))
+        argument = given.get(name)
+        relative = _relative_path(path, os.path.dirname(os.path.abspath(out)))
         typed = split_reference(os.fspath(argument))[0] if isinstance(argument, (str, os.PathLike)) else None
         if typed is not None and os.path.abspath(typed) != path:  # the given path leads to another file by now
             typed = None
         records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=typed, path=path)
     return records
+
+
+def _relative_path(path: str, folder: str) -> str | None:
+    """The way from ``folder`` to ``path``, with slashes on every system; None if they are on different drives."""
+    try:
+        return os.path.relpath(path, folder).replace(os.sep, "/")
+    except ValueError:
+        return None
 
 
 def describe_input(source: TokenSource, *, full: bool = False, check: Check = never_stop) -> KnownInput:

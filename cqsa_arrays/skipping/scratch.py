@@ -7,7 +7,6 @@ import os
 import tempfile
 import weakref
 from collections.abc import Iterator
-from contextlib import suppress
 
 import numpy as np
 
@@ -18,6 +17,7 @@ from ..storage.layout import Shape4
 from ..storage.rows import Rows
 from ..system.errors import StorageError
 from ..system.lazy import lazy_attribute
+from ..system.platforms import host
 
 # Rows that are converted, or whose target has gaps, pass through a buffer of this size, or of one row.
 STAGE_BYTES = 256 << 10
@@ -95,6 +95,5 @@ class ScratchSource(TokenSource):
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         for start, stop in self._rows.spans(batch, heads, tokens):
-            with suppress(AttributeError, OSError):  # it is only advice, which some systems lack
-                os.posix_fadvise(self._file.raw.descriptor, start, stop - start, os.POSIX_FADV_WILLNEED)
+            host.expect_read(self._file.raw.descriptor, start, stop - start)
             yield

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 
-from ..system.disks import sync_directory
+from ..system.disks import SEPARATORS, sync_directory
 from ..system.errors import START_OVER, CqsaError, StorageError
 from ..system.forks import preload
 from ..system.platforms import host
@@ -24,7 +24,7 @@ _HDF5 = "cqsa_arrays.storage.h5.create"
 
 def extension_of(path: str) -> str:
     """Return the extension of a file or folder in lower case."""
-    return os.path.splitext(path.rstrip(os.sep))[1].lower()
+    return os.path.splitext(path.rstrip(SEPARATORS))[1].lower()
 
 
 def create_contiguous(

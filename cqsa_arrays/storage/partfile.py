@@ -8,7 +8,7 @@ import shutil
 import stat
 from collections.abc import Sequence
 
-from ..system.disks import is_in_use
+from ..system.disks import SEPARATORS, is_in_use
 from ..system.errors import ArgumentError
 from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase
@@ -50,7 +50,7 @@ def target_of(path: str) -> str:
 
     Raises ArgumentError if links form a cycle.
     """
-    path = path.rstrip(os.sep) if is_zarr_name(path) else path
+    path = path.rstrip(SEPARATORS) if is_zarr_name(path) else path
     if not os.path.islink(path):
         return path
     found = os.path.realpath(path)
@@ -87,7 +87,7 @@ def check_name(path: str) -> None:
 def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: bool = False) -> None:
     """Raise ArgumentError unless a new file can be created at ``path``. It must not be one of ``inputs``."""
     check_name(path)
-    if path.endswith(os.sep):
+    if path.endswith(tuple(SEPARATORS)):
         raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
     folder = os.path.dirname(os.path.abspath(path))
     if not os.path.isdir(folder):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 
 from .platforms import host
@@ -11,6 +12,8 @@ LOCAL_FILE_SYSTEMS = frozenset((
     "bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "jfs", "ntfs3", "overlay", "ramfs", "tmpfs", "vfat",
     "xfs", "zfs", "apfs", "hfs", "ufs", "local drive",
 ))  # fmt: skip
+# Windows has two.
+SEPARATORS = os.sep + (os.altsep or "")
 
 
 def is_local(path: str) -> bool:

@@ -19,6 +19,7 @@ from ...durable.status import call_status
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
 from ...storage.partfile import PASSES_SUFFIX
+from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
 from ..arguments import check_depth
@@ -279,7 +280,7 @@ def output_path(out: str | os.PathLike[str]) -> str:
         found, remedy = f"type {type(out).__name__}", 'Name the file that the job writes, such as "out.h5".'
         raise ArgumentError("out", found, "a path", remedy) from None
     for suffix in (JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX):
-        named = path.rstrip(os.sep)
+        named = path.rstrip(SEPARATORS)
         if named.endswith(suffix) and is_unfinished(named.removesuffix(suffix)):
             expected = "the file that the job writes, not a temporary file of the job"
             raise ArgumentError("out", repr(path), expected, f"Name {named.removesuffix(suffix)!r}.")

@@ -42,7 +42,7 @@ def with_forward(request: Request, forward: Any) -> Request:
             arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
         else:
             path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
-            path = path.removesuffix(f"/out/{zarr_output.METADATA}")
+            path = path.removesuffix(os.sep + os.path.join("out", zarr_output.METADATA))
             arrays = _file_arrays(path, request, inputs.updated(grad_output=None), attention)
     dtype, acc = compute_dtype(inputs.q.dtype), arrays["acc"]
     if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:

@@ -105,7 +105,7 @@ def _names_in_folder(path: str) -> Iterator[str]:
         if metadata_file(folder) is None:
             inner.sort()
         else:
-            yield os.path.relpath(folder, path)
+            yield os.path.relpath(folder, path).replace(os.sep, "/")
             inner.clear()  # these hold chunks
 
 

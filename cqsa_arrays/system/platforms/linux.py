@@ -19,6 +19,7 @@ from .portable import NO_PROCESS, UNKNOWN_START
 from .posix import (
     CUDA_DRIVER,
     ENDING_SIGNALS,
+    REMOVES_OPEN_FILES,
     at_fork,
     change_time_ns,
     copy_loop_functions,
@@ -101,6 +102,11 @@ def drop_from_cache(descriptor: int, position: int, size_bytes: int) -> bool:
         os.posix_fadvise(descriptor, position, size_bytes, os.POSIX_FADV_DONTNEED)
         return True
     return False
+
+
+def expect_read(descriptor: int, position: int, size_bytes: int) -> None:
+    with suppress(OSError, AttributeError):
+        os.posix_fadvise(descriptor, position, size_bytes, os.POSIX_FADV_WILLNEED)
 
 
 def file_system(path: str) -> str:

@@ -86,6 +86,10 @@ def drop_from_cache(descriptor: int, position: int, size_bytes: int) -> bool:
     return False
 
 
+def expect_read(descriptor: int, position: int, size_bytes: int) -> None:
+    """Let the system read these bytes in the background, if it takes such advice."""
+
+
 def can_copy_from_map() -> bool:
     """Whether ``copy_from_map`` works: this system can copy from a map and report, not signal, an unreadable page."""
     return False

@@ -25,6 +25,7 @@ from .portable import (
     can_move_threads,
     copy_from_map,
     drop_from_cache,
+    expect_read,
     memory_bytes,
     move_to_processor,
     nvidia_driver_version,
@@ -42,6 +43,8 @@ from .portable import (
 NAME = "posix"
 # Signals, besides Ctrl-C, that ask a process to end.
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+# Whether a file can be removed while any library has it open.
+REMOVES_OPEN_FILES = True
 CUDA_DRIVER = "libcuda.so.1"
 # Temporary folders to try if the usual one cannot be written.
 SPARE_FOLDERS: tuple[str, ...] = ()

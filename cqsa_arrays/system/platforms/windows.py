@@ -30,6 +30,7 @@ from .portable import (
     can_move_threads,
     copy_from_map,
     drop_from_cache,
+    expect_read,
     memory_bytes,
     move_to_processor,
     nvidia_driver_version,
@@ -45,6 +46,7 @@ from .portable import (
 
 NAME = "windows"
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGBREAK)
+REMOVES_OPEN_FILES = False
 CUDA_DRIVER = "nvcuda.dll"
 SPARE_FOLDERS: tuple[str, ...] = ()
 # How long a rename or removal waits for a file to be closed. Virus scanners and other workers open files briefly.
@@ -52,7 +54,8 @@ OPEN_FILE_WAIT_S = 3.0
 # Larger calls can fail on network drives for want of system memory.
 _MAX_CALL_BYTES = 16 << 20
 _SCRATCH_BYTES = 1 << 20
-# Locks keep readers out, so the locked byte lies beyond the end of any file.
+# Locks keep readers out, so the locked byte lies beyond the end of any file. It does keep HDF5 from taking its own
+# lock, under which our writes would fail.
 _LOCKED_POSITION = 1 << 62
 _TICKS_BEFORE_1970 = 116_444_736 * 10**9
 _NOT_OFFERED = (win32.ERROR_INVALID_FUNCTION, win32.ERROR_NOT_SUPPORTED)
