@@ -307,7 +307,7 @@ def test_advice_that_moves_an_argument():
         ({"v": None}, "call log_sum_exp"),
         ({"q": "s3://bucket/q.zarr"}, "found the URL"),
         ({"out": "s3://bucket/out.zarr"}, "Write a local file"),
-        ({"out": "~/out.h5"}, "expected a path without ~. Pass '/"),
+        ({"out": "~/out.h5"}, f"expected a path without ~. Pass '{os.path.expanduser('~')[0]}"),
         ({"out": [np.empty(30)]}, "Pass one array, or a tuple"),
         ({"out": pandas.Series(Y)}, "store the result yourself"),
     ],

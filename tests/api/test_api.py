@@ -17,6 +17,7 @@ import h5py
 import ml_dtypes
 import numpy as np
 import pytest
+from support.systems import IS_WINDOWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -26,6 +27,7 @@ from cqsa_arrays.planner import Buffer, Group
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.state_layout import StateLayout
 from cqsa_arrays.storage import DiskArray, InputSpec, make_inputs
+from cqsa_arrays.system.platforms import host
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 # Largest error of one element, about twice what rounding the exact result to the type makes of values up to 4.
@@ -298,8 +300,8 @@ def big() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 @pytest.mark.parametrize("out", [None, "out.h5"])
 def test_bits_do_not_depend_on_threads_or_the_run(cover, out, folder):
     runs = [
-        cqsa.attention(*big(), causal=True, out=out, options=Options(cover=cover, threads=threads, overwrite=True))[...]
-        for threads in (1, 2, 3, 8, 1)
+        np.array(cqsa.attention(*big(), causal=True, out=out, options=options))  # a copy: Windows keeps mapped files
+        for options in (Options(cover=cover, threads=threads, overwrite=True) for threads in (1, 2, 3, 8, 1))
     ]
     assert all(np.array_equal(runs[0], run) for run in runs[1:])
 
@@ -385,7 +387,7 @@ def test_calls_from_several_threads_do_not_disturb_each_other(folder):
     alone = [call()[...].copy() for call in calls]
     with ThreadPoolExecutor(len(calls)) as pool:
         for _ in range(3):
-            together = [future.result()[...] for future in [pool.submit(call) for call in calls]]
+            together = [future.result()[...].copy() for future in [pool.submit(call) for call in calls]]
             assert all(np.array_equal(a, b) for a, b in zip(alone, together, strict=True))
 
 
@@ -446,7 +448,7 @@ def states(tmp_path):
     with closing(scratch_file(str(tmp_path), space)) as file:
         made = HostStates(layout, [np.zeros((100, 2 * 6), "f4")], None, file, on_disk=True)
         made.begin(Group(Range(0, 1), Range(0, 2), Range(0, 2)))
-        assert os.listdir(tmp_path) == []  # it has no name
+        assert IS_WINDOWS or os.listdir(tmp_path) == []  # it has no name; Windows removes it on closing
         yield made
 
 
@@ -479,7 +481,7 @@ def test_the_old_version_survives_until_the_new_one_is_written(states, versions,
     for version in range(versions):
         for rows in (first, second, third):
             fill(states, rows, rows.start + version)
-    write, calls = os.pwrite, []
+    write, calls = host.write_at, []
 
     def dies(descriptor: int, data: memoryview, position: int) -> int:
         """Half of the state is written over, then the disk is gone."""
@@ -488,7 +490,7 @@ def test_the_old_version_survives_until_the_new_one_is_written(states, versions,
             raise OSError(errno.EIO, "gone")
         return write(descriptor, data[: len(data) // 2], position)
 
-    monkeypatch.setattr(os, "pwrite", dies)
+    monkeypatch.setattr(host, "write_at", dies)
     with pytest.raises(cqsa.StorageError, match=r"scratch: .*gone"):
         fill(states, second, -1.0)
     monkeypatch.undo()
@@ -499,9 +501,9 @@ def test_the_old_version_survives_until_the_new_one_is_written(states, versions,
 
 
 def test_short_transfers_of_states_are_completed(states, monkeypatch):
-    read, write = os.preadv, os.pwrite
-    monkeypatch.setattr(os, "preadv", lambda fd, buffers, at: read(fd, [buffers[0][:1000]], at))
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: write(fd, data[:1000], at))
+    read, write = host.read_at, host.write_at
+    monkeypatch.setattr(host, "read_at", lambda fd, target, at: read(fd, target[:1000], at))
+    monkeypatch.setattr(host, "write_at", lambda fd, data, at: write(fd, data[:1000], at))
     for rows in Range(0, 300).split(100):
         fill(states, rows, rows.start + 5.0)
     assert all(holds(states, rows, rows.start + 5.0) for rows in Range(0, 300).split(100))

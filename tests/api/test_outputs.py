@@ -13,6 +13,7 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import environment, run_without_trial
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
@@ -54,6 +55,7 @@ def stored(path: str | Path) -> np.ndarray:
 
 
 @pytest.mark.parametrize("durable", [False, True])
+@needs_posix("symbolic links for ordinary users")
 def test_what_a_link_leads_to_is_written(durable):
     Path("disk").mkdir()
     Path("disk/result.h5").write_text("old")
@@ -68,6 +70,7 @@ def test_what_a_link_leads_to_is_written(durable):
     assert names() == ["again.h5", "disk", "disk/result.h5", "in.h5", "link.h5"]
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_a_link_to_nothing_makes_what_it_leads_to(capsys):
     Path("disk").mkdir()
     Path("link.h5").symlink_to(Path("disk/new.h5").absolute())
@@ -79,6 +82,7 @@ def test_a_link_to_nothing_makes_what_it_leads_to(capsys):
     assert names() == ["disk", "disk/new.h5", "in.h5", "link.h5"]
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_made_inputs_go_through_links():
     Path("link.h5").symlink_to("real.h5")
     for seed in (0, 1):
@@ -87,6 +91,7 @@ def test_made_inputs_go_through_links():
     assert cqsa.open("real.h5").q.shape == (1, 1, 9, 64)
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_links_that_lead_nowhere_are_refused_and_left_alone(capsys):
     Path("circle.h5").symlink_to("round.h5")
     Path("round.h5").symlink_to("circle.h5")
@@ -103,6 +108,7 @@ def test_links_that_lead_nowhere_are_refused_and_left_alone(capsys):
     assert names() == before
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_a_job_is_found_through_its_link(capsys):
     Path("disk").mkdir()
     Path("link.h5").symlink_to("disk/new.h5")
@@ -177,6 +183,7 @@ def test_other_names_are_written(name):
 
 
 @pytest.mark.parametrize("name", ["file:x.h5", "a:b", "C:out.h5", "x.h5:y.h5", ":memory:", "a?mode=ro"])
+@needs_posix("colons in file names")
 def test_names_with_colons_are_names_like_others(name, capsys):
     done = run_without_trial(capsys, "attend", "in.h5", "-o", name)
     assert done.code == 0, done.err
@@ -187,6 +194,7 @@ def test_names_with_colons_are_names_like_others(name, capsys):
     assert run_without_trial(capsys, "plan", f"in:{name}").code == 0
 
 
+@needs_posix("colons in file names")
 def test_the_longest_file_counts_where_a_name_has_colons(capsys):
     with h5py.File("a", "w") as file:
         file["b"] = X
@@ -204,6 +212,7 @@ def test_an_output_is_no_data_set_in_a_file(name, capsys):
 
 
 @pytest.mark.parametrize("name", ["a\0b.h5", "a\ud800.h5"])
+@needs_posix("a rule against lone surrogates in file names")
 def test_names_that_no_file_can_have_are_refused(name):
     for call in (cqsa.attention, cqsa.plan):
         with pytest.raises(ArgumentError, match=r"^out: found .*No file can have that name"):
@@ -280,6 +289,7 @@ def test_names_are_printed_as_escapes_everywhere():
     assert [line for line in done.stderr.splitlines() if line.startswith(".h5")] == []  # no name ends a line
 
 
+@needs_posix("control characters in file names")
 def test_names_in_python_are_shown_as_escapes(capsys):
     with h5py.File(f"{WILD}.h5", "w") as file:
         for name in "qkv":

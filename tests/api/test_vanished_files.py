@@ -12,6 +12,7 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import run_command
+from support.systems import needs_posix, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -68,10 +69,12 @@ def test_compare_names_a_data_set_of_a_closed_file(place, folder):
 
 
 def unlink() -> None:
+    require_posix("a way to remove a file that HDF5 has open")
     os.remove("in.h5")
 
 
 def replace() -> None:
+    require_posix("a way to replace a file that HDF5 has open")
     """Another file gets the name, as editors and rsync do it, its data in the same places."""
     write(h5py.File("other.h5", "w"), seed=5).close()
     os.replace("other.h5", "in.h5")
@@ -125,6 +128,7 @@ def maps() -> list[np.memmap]:
 
 
 @pytest.mark.parametrize("durable", [False, True])
+@needs_posix("a way to remove a mapped file")
 def test_maps_of_files_that_are_gone_are_read(durable, folder, expected):
     made = maps()
     for name in "qkv":

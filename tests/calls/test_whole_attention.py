@@ -17,6 +17,7 @@ from support.effort import examples
 from support.fresh_process import in_fresh_process
 from support.our_threads import ours_alive
 from support.peak import resident_bytes
+from support.systems import needs_posix
 from support.whole_calls import (
     PlannedError,
     as_whole,
@@ -124,6 +125,7 @@ def test_views_of_memory_maps_and_masked_arrays_are_left_to_the_engine(tmp_path)
             cqsa.attention(X, X, v, device="cpu")
 
 
+@needs_posix("timers of processor time")
 def test_a_long_call_can_be_interrupted() -> None:
     x = np.broadcast_to(np.ones(4, "f4"), (1, 1 << 14, 4))
     q, k = np.broadcast_to(x, (256, *x.shape[1:])), np.broadcast_to(x[0, 0], (1 << 17, 4))

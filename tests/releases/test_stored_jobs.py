@@ -17,6 +17,7 @@ import pytest
 from store_release import INPUTS, JOBS, RELEASES
 from support.cases.durable_cases import Killed, log, run, start, wait
 from support.command_line import run_command
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import placement
@@ -213,6 +214,7 @@ def test_a_commit_that_is_made_while_the_migration_waits_is_kept(unpack, monkeyp
     assert json.loads(run_command(capsys, *RESUME, "--json").out)["computed_pairs"] == status.pairs - status.done_pairs
 
 
+@needs_posix("jobs of format 1 that began on it")
 def test_an_input_that_was_written_in_its_place_is_refused_until_its_time_is_set_back(unpack):
     unpack(FORMAT_1, "cqs-1")
     old_path = require_job(JobFolder("out.h5")).inputs["q"]["path"]

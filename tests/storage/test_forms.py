@@ -18,12 +18,14 @@ from support.cases.storage_files import (
     read,
     write_array,
 )
+from support.systems import needs_posix
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, as_source, dataset, open_file
 from cqsa_arrays.storage.contiguous import ContiguousSource
 from cqsa_arrays.storage.h5.chunked import FILTER_COPIES, LIBRARY_BYTES, ChunkedSource
 from cqsa_arrays.system.errors import ArgumentError, StorageError
+from cqsa_arrays.system.platforms import host
 
 ARRAY = normal((20, 8), BFLOAT16)
 
@@ -89,7 +91,7 @@ def test_chunked_prefetch_asks_for_the_stored_chunks_only(tmp_path, monkeypatch)
     with h5py.File(path) as file:
         chunks = [file["q"].id.get_chunk_info_by_coord((t, 0)) for t in (20, 30)]
     source, asked = open_file(path).q.source(), []
-    monkeypatch.setattr(os, "sendfile", lambda null, fd, at, size: asked.extend(range(at, at + size)))
+    monkeypatch.setattr(host, "read_into_cache", lambda fd, at, size: asked.extend(range(at, at + size)))
     assert list(source.prefetch(Range(0, 1), Range(0, 1), Range(25, 35)))
     assert sorted(asked) == sorted(at for c in chunks for at in range(c.byte_offset, c.byte_offset + c.size))
     source.close()
@@ -164,7 +166,7 @@ def test_slices_of_contiguous_data_are_read_only_views_of_one_map(tmp_path):
     assert "memory-mapped" in repr(q)
 
 
-@pytest.mark.parametrize("colon", ["x.h5", "a:b.h5"])
+@pytest.mark.parametrize("colon", ["x.h5", pytest.param("a:b.h5", marks=needs_posix("colons in file names"))])
 def test_a_reference_names_file_and_data_set(tmp_path, colon):
     with h5py.File(tmp_path / colon, "w") as file:
         file["layers/0/q"] = normal((20, 8))
@@ -296,9 +298,9 @@ def _fifo(path):
     [
         pytest.param(_truncate, "is truncated", id="truncated"),
         pytest.param(_overwrite, "is not an HDF5 file", id="not-hdf5"),
-        pytest.param(_remove, "No such file", id="missing"),
+        pytest.param(_remove, "No such file|File not found|cannot find the file", id="missing"),
         pytest.param(_directory, "is a directory", id="directory"),
-        pytest.param(_fifo, "not a regular file", id="fifo"),
+        pytest.param(_fifo, "not a regular file", id="fifo", marks=needs_posix("FIFOs")),
     ],
 )
 def test_files_that_cannot_be_read_are_named(tmp_path, damage, said):

@@ -12,10 +12,12 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.storage_files import AXES, BFLOAT16, DTYPES, normal, qkv
+from support.systems import needs_linux, needs_posix, require_posix
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, ArraySink, Layout, Output, OutputFile, dataset
 from cqsa_arrays.system.errors import ArgumentError, StorageError
+from cqsa_arrays.system.platforms import host
 
 MIB = 1 << 20
 SHAPE = (1, 2, 50, 8)
@@ -109,12 +111,14 @@ def test_the_name_comes_only_at_the_end(tmp_path):
     assert os.listdir(tmp_path) == ["out.h5"]
 
 
+@needs_linux("posix_fallocate")
 def test_blocks_are_on_the_disk_before_anything_is_written(tmp_path):
     sink = _create(tmp_path / "out.h5", (1, 1, 100_000, 64))
     assert os.stat(tmp_path / "out.h5.part").st_blocks * 512 >= 100_000 * 65 * 4
     sink.abandon()
 
 
+@needs_posix("locks that let HDF5 in")
 def test_an_unfinished_file_is_whole_hdf5_at_any_time(tmp_path):
     sink = _create(tmp_path / "out.h5")
     sink.write("out", Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
@@ -151,6 +155,7 @@ def test_of_two_runs_with_one_output_one_is_told(tmp_path, monkeypatch):
     first = _create(tmp_path / "out.h5")
     with pytest.raises(ArgumentError, match="another call is writing"):
         _create(tmp_path / "out.h5")
+    require_posix("on some disks a way to reuse the name of a removed file that is open")
     monkeypatch.setattr("cqsa_arrays.system.disks.LOCAL_FILE_SYSTEMS", ())  # a shared disk does not tell
     second = _create(tmp_path / "out.h5")
     with pytest.raises(StorageError, match="was replaced"):
@@ -212,6 +217,8 @@ def test_a_folder_without_permission_is_refused(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("alias", [lambda p, a: p, os.link, os.symlink], ids=["itself", "hard-link", "soft-link"])
 def test_an_input_is_never_an_output(tmp_path, alias):
+    if alias is os.symlink:
+        require_posix("symbolic links for ordinary users")
     path = qkv(tmp_path / "in.h5", normal((5, 8)))
     output = tmp_path / "out.h5"
     output = alias(path, output) or output
@@ -238,12 +245,14 @@ def small_disk(tmp_path):
     subprocess.run(["umount", folder], check=True)
 
 
+@needs_linux("tmpfs")
 def test_a_full_disk_is_refused_with_both_sizes_and_leaves_nothing(small_disk):
     with pytest.raises(StorageError, match=r"No space left.*needs 24.8 MiB; [34](\.\d+)? MiB are free"):
         _create(small_disk / "out.h5", (1, 1, 100_000, 64))
     assert os.listdir(small_disk) == []
 
 
+@needs_linux("posix_fallocate")
 def test_a_refused_reservation_leaves_nothing(tmp_path, monkeypatch):
     def full(descriptor, start, size):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -255,6 +264,7 @@ def test_a_refused_reservation_leaves_nothing(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("missing", ["call", "support"])
+@needs_linux("posix_fallocate")
 def test_systems_without_reservation_fill_with_zeros(tmp_path, monkeypatch, missing):
     if missing == "call":
         monkeypatch.delattr(os, "posix_fallocate")
@@ -270,6 +280,7 @@ def test_systems_without_reservation_fill_with_zeros(tmp_path, monkeypatch, miss
     assert not dataset(f"{tmp_path}/out.h5:/out")[...].any()
 
 
+@needs_posix("ulimit")
 def test_a_file_size_limit_is_refused_like_a_full_disk(tmp_path):
     code = f"""
 import numpy as np, os, resource, sys
@@ -293,23 +304,23 @@ def test_errors_while_writing_name_file_and_byte(tmp_path, monkeypatch, code):
         raise OSError(code, os.strerror(code))
 
     with _create(tmp_path / "out.h5") as sink:
-        monkeypatch.setattr(os, "pwrite", fail)
+        monkeypatch.setattr(host, "write_at", fail)
         with pytest.raises(StorageError, match=rf"out.h5: writing at byte \d+: {os.strerror(code)}"):
             sink.write("out", Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
 
 
 def test_short_system_writes_are_completed(tmp_path, monkeypatch):
-    whole_write, out = os.pwrite, normal(SHAPE)
+    whole_write, out = host.write_at, normal(SHAPE)
     with _create(tmp_path / "out.h5") as sink:
-        monkeypatch.setattr(os, "pwrite", lambda fd, data, at: whole_write(fd, data[:100], at))
+        monkeypatch.setattr(host, "write_at", lambda fd, data, at: whole_write(fd, data[:100], at))
         _fill(sink, out, out[..., 0])
         sink.finish()
     assert np.array_equal(dataset(f"{tmp_path}/out.h5:/out")[...], out)
 
 
 def test_whole_token_rows_are_written_in_one_call(tmp_path, monkeypatch):
-    whole_write, calls = os.pwrite, []
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: calls.append(len(data)) or whole_write(fd, data, at))
+    whole_write, calls = host.write_at, []
+    monkeypatch.setattr(host, "write_at", lambda fd, data, at: calls.append(len(data)) or whole_write(fd, data, at))
     with _create(tmp_path / "out.h5", layout="bnhd", lse=None) as sink:
         sink.write("out", Range(0, 1), Range(0, 2), Range(0, 50), normal(SHAPE))
     assert calls == [50 * 2 * 8 * 4]

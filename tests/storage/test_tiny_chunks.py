@@ -20,6 +20,7 @@ from cqsa_arrays.storage import as_source, dataset
 from cqsa_arrays.storage.disk_array import opened
 from cqsa_arrays.storage.h5 import chunkmap
 from cqsa_arrays.storage.h5.slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, METADATA_CACHE_BYTES, _split_axes, read_slab
+from cqsa_arrays.system.platforms import host
 
 MIB = 1 << 20
 MANY = 30_000
@@ -158,7 +159,7 @@ def extents_asked_for(path: Path, monkeypatch, where: tuple[Range, Range, Range]
     """Bytes of the file that are read ahead for ``where``."""
     asked: list[range] = []
     with closing(dataset(f"{path}:/q").source()) as source, monkeypatch.context() as patched:
-        patched.setattr(os, "sendfile", lambda null, fd, at, size: asked.append(range(at, at + size)))
+        patched.setattr(host, "read_into_cache", lambda fd, at, size: asked.append(range(at, at + size)))
         list(source.prefetch(*where))
     assert sum(map(len, asked)) == len(set().union(*asked))  # nothing twice
     return set().union(*asked)
