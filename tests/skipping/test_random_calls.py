@@ -57,8 +57,8 @@ def random_mask(rng, arrays):
 
 def spoil(rng, arrays):
     for array in arrays.values():
-        if rng.random() < 0.15:
-            array.flat[rng.integers(array.size, size=2)] = rng.choice(SPECIAL_NUMBERS)
+        if rng.random() < 0.25:
+            array.flat[rng.integers(array.size, size=4)] = rng.choice(SPECIAL_NUMBERS, rng.choice([1, 4]))
 
 
 def results_of(name, arrays, count, **keywords):

@@ -9,7 +9,7 @@ from itertools import product
 import h5py
 import numpy as np
 import pytest
-from support.cases.skipping_cases import CLOUDS, cloud, epanechnikov, skipped
+from support.cases.skipping_cases import CLOUDS, cloud, epanechnikov, matern, skipped
 from support.fresh_process import in_fresh_process
 from support.peak import added_by
 
@@ -310,3 +310,27 @@ def test_values_and_results_that_do_not_fit_are_sorted_through_files(verdicts, m
     same(cqsa.attention, x, x, v)
     same(cqsa.attention_backward, x, x, v, v)
     assert skipped(verdicts, "sorted", 3)
+
+
+def measured_weighted_regression(path, memory):
+    x = cloud("uniform", rng, 20_000, 2)
+    call = partial(cqsa.attention, score=matern, memory=memory)
+    call(x, x, x, bias=x[:, 0].copy(), mask=x[:, 0] < 0.9, out=f"{path}.first.h5")
+    arrays = f"{path}:/grid", f"{path}:/x", f"{path}:/v"
+    return added_by(call, *arrays, bias=f"{path}:/weights", mask=f"{path}:/valid", out=f"{path}.out.h5")
+
+
+@pytest.mark.slow
+def test_a_search_with_weights_and_a_formula_keeps_the_budget(tmp_path):
+    rng = np.random.default_rng(11)
+    x = 20 * cloud("skewed", rng, 150_000, 2)
+    with h5py.File(path := tmp_path / "x.h5", "w") as file:
+        file["x"] = x
+        file["grid"] = np.stack(np.meshgrid(*np.linspace(x.min(0), x.max(0), 300).T), -1).reshape(-1, 2).astype("f")
+        file["v"] = rng.random((len(x), 40), "f")
+        file["weights"] = rng.standard_normal(len(x), "f")
+        file["valid"] = rng.random(len(x)) < 0.9
+    assert in_fresh_process(measured_weighted_regression, str(path), 14 << 20) <= 14 << 20
+    with h5py.File(f"{path}.out.h5") as file:
+        assert '"method": "sorted"' in file.attrs["plan"]
+    assert cqsa.verify(f"{path}.out.h5", rows=8).passed
