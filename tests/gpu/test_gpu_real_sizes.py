@@ -155,10 +155,13 @@ def draw_call(name, random):
         weight = xp.empty((4 * dim, dim), dtype)
         weights = {"linear": [weight], "feed_forward": [weight, weight.reshape(dim, -1)], "layer_norm": []}[name]
         return (q, *weights), keywords
+    padded = {"mask": cqsa.lengths(random.integers(tokens // 2, tokens, batch))}
     if name == "linear_attention":
-        return (q, k, k), keywords | pick({"causal": True}, {})
-    keywords |= pick({}, {"causal": True}, {"mask": cqsa.window(128, 0)})
-    if keywords.get("mask") is None and name != "attention_backward" and not random.integers(4):
+        return (q, k, k), keywords | pick({"causal": True}, {}, padded)
+    window = {"mask": cqsa.window(128, 0)}
+    mask = pick({}, {"causal": True}, window, padded)
+    keywords |= mask
+    if mask is not window and name != "attention_backward" and not random.integers(4):
         q = array(heads, 1)  # decoding
         keywords.pop("causal", None)
     arguments = {"attention_backward": (q, k, k, q), "top_k": (q, k, 10), "column_sums": (q, k), "log_sum_exp": (q, k)}
