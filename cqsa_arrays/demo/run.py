@@ -96,6 +96,7 @@ def run_demo(
         write_windows(inputs, noisy)
         averaged, plan, elapsed_s, peak_bytes = _attend(inputs, output, bandwidth(noisy), memory, progress)
         denoised = overlap_average(averaged, noisy)
+        del averaged  # Windows does not remove a mapped file
         error = verify(output, rows=256, seed=seed)
     signals = Signals(clean, noisy, recording.moving_average(noisy, width := _best_width(clean, noisy)), denoised)
     signal_report = _signal_report(signals, width)

@@ -197,8 +197,9 @@ def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
                 work_on(request, Share(), Stop(1e-9))  # computes one part, and commits it
             request = resumed(request.out, device=None, memory=None, options=request.options)
         ended, plan = work_on(request, Share())
-        stored = stored_results(request.out, request.reduction, None).values()
-        outputs = tuple(as_numpy(one[...], "out") for one in stored)
+        stored = stored_results(request.out, request.reduction, None)
+        outputs = tuple(as_numpy(one[...], "out").copy() for one in stored.values())
+        stored.clear()  # Windows does not remove a mapped file
         return _Run(outputs, plan.arithmetic, ended.report.elapsed_s, ended.report.rate)
 
 

@@ -71,7 +71,8 @@ class ChangeWatch:
             descriptor = host.open_for_status(path)
             self._stack.callback(os.close, descriptor)
             self._statuses[path] = before = os.fstat(descriptor)
-            self._checks[path] = name, path, partial(_is_unwritten, descriptor, path, before)
+            changed_ns = host.change_time_ns(descriptor)
+            self._checks[path] = name, path, partial(_is_unwritten, descriptor, path, before, changed_ns)
         before, opened = self._statuses[path], (source.identity["size"], source.identity["mtime_ns"])
         if opened != (before.st_size, before.st_mtime_ns) or not os.path.samestat(before, os.stat(path)):
             raise _changed_error(name, path)
@@ -89,8 +90,9 @@ class ChangeWatch:
         self._checks[name, path] = name, path, lambda: sampled_hash(source) == before
 
 
-def _is_unwritten(descriptor: int, path: str, before: os.stat_result) -> bool:
+def _is_unwritten(descriptor: int, path: str, before: os.stat_result, changed_ns: int) -> bool:
     try:
+        has_changed = host.change_time_ns(descriptor) != changed_ns
         now = os.fstat(descriptor)
     except OSError:  # another machine has removed it
         return False
@@ -100,7 +102,7 @@ def _is_unwritten(descriptor: int, path: str, before: os.stat_result) -> bool:
     facts = [(one.st_nlink, one.st_mode, one.st_uid, one.st_gid) for one in (before, now)]
     with suppress(OSError):
         if facts[0] == facts[1] and os.path.samestat(now, os.stat(path)):
-            return now.st_ctime_ns == before.st_ctime_ns or not is_local(path)
+            return not has_changed or not is_local(path)
     return True
 
 

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
+from support.systems import require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
@@ -47,6 +48,7 @@ def write_one_number():
 
 
 def write_and_reset_the_time():
+    require_posix("under Wine a time of the last change")
     before = os.stat("k.npy").st_ctime_ns
     while os.stat("k.npy").st_ctime_ns == before:
         write_one_number()

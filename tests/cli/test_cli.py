@@ -18,6 +18,7 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import environment, run_without_trial, without_compiler_notices
+from support.systems import needs_linux
 
 from cqsa_arrays import Options, alibi, attention, causal, lengths, relative_bias, segments, window
 from cqsa_arrays.durable import status
@@ -404,7 +405,7 @@ def start_signalled(folder: Path, number: int, tokens: int, *flags: object) -> s
 def test_stopped_by_a_signal_what_is_done_is_kept(tmp_path, number, code, says, flags):
     process = start_signalled(tmp_path, number, 60_000, *flags)
     parts, err = process.communicate()
-    assert without_compiler_notices(err.decode()) == says
+    assert without_compiler_notices(err.decode().replace(os.linesep, "\n")) == says
     assert int(parts) == 1
     assert process.returncode == code
     assert sorted(os.listdir(tmp_path)) == ["in.h5", "out.h5.job", "out.h5.part"]
@@ -432,7 +433,9 @@ def patch_signal(number: int, handler: object) -> Iterator[None]:
         signal.signal(number, before)
 
 
-@pytest.mark.parametrize("call", ["posix_fallocate", "fsync", "replace"])
+@pytest.mark.parametrize(
+    "call", [pytest.param("posix_fallocate", marks=needs_linux("posix_fallocate")), "fsync", "replace"]
+)
 def test_interrupted_in_the_system_nothing_is_left(call, command, monkeypatch):
     """Ctrl-C while space is reserved, data go to the disk or the file gets its name: the old output stays."""
     assert command("attend in.h5 -o stays.h5 --overwrite").code == 0

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
+from support.systems import needs_posix
 
 import cqsa_arrays
 from cqsa_arrays.system import workers as workers_module
@@ -270,6 +271,7 @@ print(os.waitpid(child, 0)[1])
 """
 
 
+@needs_posix("fork")
 def test_a_copy_of_the_process_begins_threads_of_its_own() -> None:
     call = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKED]
     assert subprocess.run(call, capture_output=True, text=True, timeout=LONG_S, check=True).stdout == "0\n"
@@ -331,6 +333,7 @@ print([thread.name for thread in threading.enumerate()])
 
 
 @pytest.mark.parametrize("threads", [1, 3])
+@needs_posix("signals to one thread")
 def test_an_interruption_of_the_main_thread_lets_items_in_hand_end_and_begins_no_other(threads) -> None:
     code = INTERRUPTED.replace("{threads}", str(threads))
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)

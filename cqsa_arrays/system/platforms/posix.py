@@ -136,9 +136,9 @@ def is_held_open(error: OSError) -> bool:
     return False
 
 
-def change_time_ns(path: str) -> int:
-    """When the content or the status of a file last changed. Unlike the time of modification, it cannot be set."""
-    return os.stat(path).st_ctime_ns
+def change_time_ns(file: str | int) -> int:
+    """When the content or status of a file, by path or descriptor, last changed. It cannot be set back."""
+    return os.stat(file).st_ctime_ns
 
 
 def file_system(path: str) -> str:
