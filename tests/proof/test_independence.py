@@ -84,7 +84,7 @@ FAULTS = {
         {"mask": cqsa.window(9, 3)},
     ),
     "masks of heads": (
-        lambda patch: wrap(patch, HeadMasks, "of", lambda right, self, b, h: right(self, b, 0)),
+        lambda patch: wrap(patch, HeadMasks, "among", lambda right, self, b, h: right(self, b, Range(0, 1))),
         {"mask": cqsa.block_sparse(np.stack([np.tri(3, dtype=bool), np.eye(3, dtype=bool)]), 100)},
     ),
     "condition": (condition, {"mask": lambda query, key: (query * key) % 7 < 3}),
