@@ -33,7 +33,7 @@ from ..planner import (
 from ..planner.cost import kernel_s
 from ..planner.groups import COLUMNS, ROWS
 from ..planner.kernel import GpuCode
-from ..planner.reduction import Compiled
+from ..planner.protocols import Compiled
 from ..planner.symmetry import is_symmetric
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu

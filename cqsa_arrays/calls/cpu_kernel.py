@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from ..planner import Problem
 from ..planner.kernel import NUMBA, VECTOR
-from ..planner.reduction import Compiled
+from ..planner.protocols import Compiled
 from ..planner.symmetry import SYMMETRIC
 from ..storage import is_on_gpu
 from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from ..durable.call_record import pass_path
 from ..kernels.cuda.failures import warn_of_substitute
-from ..planner.reduction import Fusing, Reduction
+from ..planner.protocols import Fusing
+from ..planner.reduction import Reduction
 from ..storage import is_on_gpu
 from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import BudgetError, GpuKernelError
@@ -22,70 +25,126 @@ from .results import gpu_of_results
 logger = logging.getLogger("cqsa_arrays")
 
 
-def check_call(request: Request, stack: ExitStack, folder: str | None = None, *, weighs: bool = True) -> list[Pass]:
+def check_call(
+    request: Request, stack: ExitStack, folder: str | None = None, *, compares_devices: bool = True
+) -> list[Pass]:
     """Return the passes of a ``checked_request``, with their devices and open inputs, which ``stack`` closes.
 
     The results of earlier passes are files in ``folder``, by default beside an output file; or else new arrays.
-    ``weighs``: "auto" asks whether a GPU would pay. Raises ArgumentError, DeviceError or StorageError.
+    If it ``compares_devices``, "auto" takes a GPU only where that pays. Raises ArgumentError, DeviceError or
+    StorageError.
     """
     if request.out is not None and not given_arrays(request.out):
         folder = f"{request.out}{PASSES_SUFFIX}"
-    fused, options = Fusing.of(request.reduction).fused, request.options
-    if fused is not None and not options.durable and options.lanes == 1 and not is_on_gpu(request.row_array):
-        passes = _check_passes(replace(request, reduction=fused), stack, folder, weighs, on_cpu=True)
-        if passes:  # see ``Fusing.column_outputs``
+    fused = Fusing.of(request.reduction).fused
+    if fused is not None and _may_fuse(request):
+        passes = _check_passes(replace(request, reduction=fused), stack, folder, compares_devices, on_cpu=True)
+        if passes:
             return passes
-    return _check_passes(request, stack, folder, weighs)
+    return _check_passes(request, stack, folder, compares_devices)
+
+
+def _may_fuse(request: Request) -> bool:
+    """See ``Fusing.column_outputs``."""
+    options = request.options
+    return not options.durable and options.lanes == 1 and not is_on_gpu(request.row_array)
 
 
 def reductions_of(reduction: Reduction, request: Request) -> list[Reduction]:
     """Return the passes that make the inputs which the caller has not given, in order, and then ``reduction``."""
-    makers = (one.made_by for one in reduction.inputs if one.made_by and request.argument(one.name) is None)
-    return [*dict.fromkeys(earlier for maker in makers for earlier in reductions_of(maker, request)), reduction]
+    reductions: list[Reduction] = []
+    for needed in reduction.inputs:
+        if needed.made_by is not None and request.argument(needed.name) is None:
+            reductions += [earlier for earlier in reductions_of(needed.made_by, request) if earlier not in reductions]
+    return [*reductions, reduction]
+
+
+@dataclass(slots=True)
+class _EarlierResults:
+    """The outputs of the passes so far, and what they take of the budgets of the host and the GPU."""
+
+    pending: dict[str, Pending] = field(default_factory=dict)
+    host_bytes: int = 0
+    device_bytes: int = 0
+
+    def add(self, checked: Pass, call: Request, *, in_file: bool) -> None:
+        """Count the outputs of a pass of ``call``. Those that it returns on a GPU are outside the budget."""
+        returned = call.reduction.returns if call.out is None else ()
+        gpu = gpu_of_results(checked)
+        for output in checked.outputs:
+            self.pending[output.name] = Pending(output, in_file, gpu)
+            if gpu is None and not in_file:
+                self.host_bytes += output.size_bytes
+            if gpu is not None and output.name not in returned:
+                self.device_bytes += output.size_bytes
 
 
 def _check_passes(
-    request: Request, stack: ExitStack, folder: str | None, weighs: bool, *, on_cpu: bool = False
+    request: Request, stack: ExitStack, folder: str | None, compares_devices: bool, *, on_cpu: bool = False
 ) -> list[Pass]:
     """Return the passes; none if they must be ``on_cpu``, but a GPU computes."""
-    reductions, outs, passes = reductions_of(request.reduction, request), given_arrays(request.out), list[Pass]()
-    pending, earlier_bytes, device = dict[str, Pending](), 0, (request.device, request.device_reason)
-    returned, device_bytes = request.reduction.returns if request.out is None else (), 0
+    reductions = reductions_of(request.reduction, request)
+    passes: list[Pass] = []
+    earlier = _EarlierResults()
+    device = request.device
+    device_reason = request.state.device_reason
     for number, reduction in enumerate(reductions):
-        own = request if len(reductions) == 1 else _request_of(request, reduction, pending, earlier_bytes)
-        if reduction is not request.reduction and folder:
-            own = replace(own, out=pass_path(folder, number), options=replace(own.options, overwrite=False))
-        passes.append(one := check_pass(own, stack))
-        if weighs and not number:
-            device = device_for(request, one)
-        place(one, *device)
-        if on_cpu and one.gpus:
+        is_last = reduction is request.reduction
+        of_pass = request if len(reductions) == 1 else _request_of(request, reduction, earlier)
+        if folder and not is_last:
+            options = replace(of_pass.options, overwrite=False)
+            of_pass = replace(of_pass, out=pass_path(folder, number), options=options)
+        checked = check_pass(of_pass, stack)
+        if compares_devices and number == 0:
+            device, device_reason = device_for(request, checked)
+        place(checked, device, device_reason)
+        if on_cpu and checked.gpus:
             return []
-        for output in one.outputs if reduction is not request.reduction else ():
-            pending[output.name] = Pending(output, folder is not None, gpu := gpu_of_results(one))
-            earlier_bytes += 0 if folder or gpu is not None else output.size_bytes
-            device_bytes += 0 if gpu is None or output.name in returned else output.size_bytes
-        if device_bytes and request.earlier_place == "gpu":
-            one.request = replace(one.request, earlier_device_bytes=device_bytes)
-    if outs and len(passes) > 1:
-        outputs = {output.name: output for one in passes for output in one.outputs}
-        for one in passes:
-            check_arrays(outs, [outputs[name] for name in request.reduction.returns], one.inputs)
+        if not is_last:
+            earlier.add(checked, request, in_file=folder is not None)
+        if earlier.device_bytes and request.state.earlier_place == "gpu":
+            checked.request = checked.request.with_state(earlier_device_bytes=earlier.device_bytes)
+        passes.append(checked)
+    if len(passes) > 1:
+        _check_given_arrays(request, passes)
     return passes
 
 
-def _request_of(request: Request, reduction: Reduction, pending: dict[str, Pending], earlier_bytes: int) -> Request:
+def _check_given_arrays(request: Request, passes: list[Pass]) -> None:
+    """Check the arrays of ``out`` against the outputs and inputs of all passes."""
+    targets = given_arrays(request.out)
+    if not targets:
+        return
+    outputs = {output.name: output for checked in passes for output in checked.outputs}
+    returned = [outputs[name] for name in request.reduction.returns]
+    for checked in passes:
+        check_arrays(targets, returned, checked.inputs)
+
+
+def _request_of(request: Request, reduction: Reduction, earlier: _EarlierResults) -> Request:
     """Return the request of one of several passes. The last gets the arrays of ``out`` that it computes itself."""
-    out, dtype, names = request.out, request.dtype, request.reduction.returns
-    is_last = reduction is request.reduction
-    if outs := given_arrays(out):
-        copied = {one.name for one in request.reduction.inputs if one.copied}
-        computed = tuple(array for name, array in zip(names, outs, strict=False) if name not in copied)
-        out, dtype = computed if len(outs) == len(names) else None, dtype_of(outs, dtype)
-    return replace(
-        request, reduction=reduction, others={**request.others, **pending}, earlier_bytes=earlier_bytes, dtype=dtype,
-        out=out if is_last else None, earlier_place="gpu" if is_last else request.earlier_place,
-    )  # fmt: skip
+    out = request.out
+    dtype = request.dtype
+    targets = given_arrays(out)
+    if targets:
+        out = _computed_targets(request, targets)
+        dtype = dtype_of(targets, dtype)
+    state = replace(request.state, earlier_bytes=earlier.host_bytes)
+    if reduction is request.reduction:
+        state = replace(state, earlier_place="gpu")
+    else:
+        out = None
+    others = {**request.others, **earlier.pending}
+    return replace(request, reduction=reduction, others=others, dtype=dtype, out=out, state=state)
+
+
+def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ...] | None:
+    """The arrays of ``out`` for the results that are not copied from inputs; None if their number is wrong."""
+    names = request.reduction.returns
+    if len(targets) != len(names):
+        return None
+    copied = {needed.name for needed in request.reduction.inputs if needed.copied}
+    return tuple(array for name, array in zip(names, targets, strict=True) if name not in copied)
 
 
 def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
@@ -101,16 +160,18 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
         if not may_leave_gpu(request, passes[0]):
             raise
         warn_of_substitute(failure.cause, "The CPU")
-        request = replace(request, device="cpu", device_reason="no kernel works on the GPU")
+        request = replace(request, device="cpu").with_state(device_reason="no kernel works on the GPU")
         passes = check_call(request, stack)
     except BudgetError as error:
-        outs, first = given_arrays(request.out), passes[0]
-        if passes[-1].request.earlier_device_bytes:
+        if passes[-1].request.state.earlier_device_bytes:
             return _plan_without_room(request, stack, error)
-        if len(passes) > 1 and outs and not is_cupy(outs[0]) and first.request.out is None:
-            passes = check_call(request, stack, "scratch", weighs=first.device != request.device)
-        elif first.device_reason not in (request.device_reason, BEGUN_THERE):
-            passes = check_call(request, stack, weighs=False)
+        first = passes[0]
+        targets = given_arrays(request.out)
+        has_host_targets = bool(targets) and not is_cupy(targets[0])
+        if len(passes) > 1 and has_host_targets and first.request.out is None:
+            passes = check_call(request, stack, "scratch", compares_devices=first.device != request.device)
+        elif first.device_reason not in (request.state.device_reason, BEGUN_THERE):  # too small for the GPU
+            passes = check_call(request, stack, compares_devices=False)
         else:
             raise
     return plan_passes(request, passes, stack)
@@ -119,29 +180,31 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
 def _plan_without_room(request: Request, stack: ExitStack, refusal: BudgetError) -> list[Job]:
     """Return the jobs of a call whose earlier results do not fit the budget of its GPU, as ``refusal`` says."""
     try:
-        on_host = replace(request, earlier_place="host")
+        on_host = request.with_state(earlier_place="host")
         return plan_passes(on_host, check_call(on_host, stack), stack)
     except BudgetError as error:
-        refusal = error if 0 < error.needed_bytes < refusal.needed_bytes else refusal
+        if 0 < error.needed_bytes < refusal.needed_bytes:
+            refusal = error
         try:  # version 0.2.0 did not count them, and its budgets must stay enough
-            jobs = _plan_each(check_call(replace(request, earlier_place="beside the budget"), stack))
+            jobs = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
         except BudgetError:
             raise refusal from None
         logger.warning("the results of earlier passes stay on the GPU, outside the budget. To count them: %s", refusal)
         return jobs
 
 
-def planned_passes(request: Request, folder: str | None, *, weighs: bool = False) -> list[Job]:
+def planned_passes(request: Request, folder: str | None, *, compares_devices: bool = False) -> list[Job]:
     """Return the jobs of the passes of ``request`` as it is, not fused, with closed inputs; see ``check_call``."""
     with ExitStack() as stack:
-        return _plan_each(_check_passes(checked_request(request), stack, folder, weighs))
+        return _plan_each(_check_passes(checked_request(request), stack, folder, compares_devices))
 
 
 def _plan_each(passes: list[Pass]) -> list[Job]:
-    jobs, errors = [], []
-    for one in passes:
+    jobs = []
+    errors = []
+    for checked in passes:
         try:
-            jobs.append(plan_pass(one))
+            jobs.append(plan_pass(checked))
         except BudgetError as error:
             errors.append(error)
     if errors:

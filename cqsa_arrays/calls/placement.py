@@ -8,7 +8,7 @@ from math import prod
 from typing import Any
 
 from ..durable.call_record import unfinished_passes
-from ..planner.reduction import OnGpu
+from ..planner.protocols import OnGpu
 from ..planner.whole import Stateless
 from ..storage import is_on_gpu
 from ..system import devices
@@ -29,7 +29,7 @@ def device_for(request: Request, first: Pass) -> tuple[Any, str]:
     It does so if no GPU would pay for the ``first`` pass. An unfinished job keeps its device.
     """
     if not (isinstance(request.device, str) and request.device == "auto"):
-        return request.device, request.device_reason
+        return request.device, request.state.device_reason
     if not _has_cupy(sys.modules.get("cupy")):
         return "cpu", ""
     continues = request.options.durable and not request.options.restart

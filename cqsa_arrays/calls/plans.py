@@ -14,7 +14,7 @@ from ..kernels.plain.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import GENERAL, NUMBA
 from ..planner.launches import with_short_launches, with_short_parts
-from ..planner.reduction import Compiled, StateOutputs
+from ..planner.protocols import Compiled, StateOutputs
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError

@@ -12,7 +12,7 @@ from functools import partial
 
 from ..compat.format1 import require_hdf5_name
 from ..planner import Plan, Problem
-from ..planner.reduction import Scored
+from ..planner.protocols import Scored
 from ..storage import check_name, target_of, unconverted
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
@@ -20,11 +20,12 @@ from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .gpu_kernel import plan_with_sound_kernel
+from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .placement import place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
-from .request import Pass, Request, earlier_job, is_begun, open_inputs
+from .request import Pass, Request, earlier_job, is_begun
 from .results import checked_outputs, describe_result
 
 logger = logging.getLogger("cqsa_arrays")
@@ -42,7 +43,7 @@ def prepared(request: Request) -> Iterator[Job]:
     """
     request = checked_request(request)
     with ExitStack() as stack:
-        place(one := check_pass(request, stack), request.device, request.device_reason)
+        place(one := check_pass(request, stack), request.device, request.state.device_reason)
         yield plan_pass(one)
 
 
@@ -95,7 +96,7 @@ def problem_of(one: Pass) -> Problem:
 
 def plan_pass(one: Pass) -> Job:
     """Return the pass with its plan. Raises BudgetError, and as ``problem_of`` does."""
-    request = replace(one.request, device=one.device, device_reason=one.device_reason)
+    request = replace(one.request, device=one.device).with_state(device_reason=one.device_reason)
     problem, gpus = problem_of(one), one.gpus
     as_statistics = request.out is None and not request.reduction.keeps_library
     alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done

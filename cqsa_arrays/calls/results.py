@@ -12,7 +12,8 @@ import numpy as np
 
 from ..engine import Inputs
 from ..planner import Result
-from ..planner.reduction import Fusing, Reduction, Reshaping, StateOutputs
+from ..planner.protocols import Fusing, Reshaping, StateOutputs
+from ..planner.reduction import Reduction
 from ..scoring.state_layout import Field
 from ..storage import (
     DiskArray,
@@ -93,7 +94,7 @@ def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
 def gpu_of_results(one: Pass) -> int | None:
     """Return the number of the GPU that holds the results; None if they are on the host or in a file."""
     if (out := one.request.out) is None:
-        return None if one.request.earlier_place == "host" else unconverted(one.rows).device_index
+        return None if one.request.state.earlier_place == "host" else unconverted(one.rows).device_index
     return next((array.device.id for array in given_arrays(out) if is_cupy(array)), None)
 
 
@@ -118,8 +119,8 @@ def describe_result(one: Pass) -> Result:
         together = out.shape[-1] == 1 or out.strides[-1] == out.itemsize  # kernels write whole vectors
         holds_states &= together and (is_cupy(out) or out.flags.aligned)
     return Result(
-        dtype, itemsize, place, fields, 0, description, holds_states, on_device, request.earlier_bytes, columns,
-        request.earlier_device_bytes,
+        dtype, itemsize, place, fields, 0, description, holds_states, on_device, request.state.earlier_bytes, columns,
+        request.state.earlier_device_bytes,
     )  # fmt: skip
 
 
@@ -183,10 +184,10 @@ def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> 
 def handed_back(one: Pass, output: Output, array: Any) -> Any:
     """Return the ``array`` of an ``output`` in the caller's order, and a new one in the caller's library and labels."""
     request = one.request
-    for axis, letter in enumerate(output.layout.name) if request.result_positions else ():
-        if (positions := request.result_positions.get((output.name, letter))) is not None:
+    for axis, letter in enumerate(output.layout.name) if request.state.result_positions else ():
+        if (positions := request.state.result_positions.get((output.name, letter))) is not None:
             _move(array, axis, positions)
-    if request.out is not None or not request.reduction.keeps_library or request.earlier_place == "host":
+    if request.out is not None or not request.reduction.keeps_library or request.state.earlier_place == "host":
         return array
     tokens, features = request.reduction.labelled_like(output.name)
     if is_plain(model := request.argument(tokens)):
@@ -204,7 +205,7 @@ def uploaded(last: Pass, output: Output, array: np.ndarray) -> Any:
     assert index is not None
     with gpu_scope(index):
         copy = copy_result(array, output, result_arrays([output], None, True, None)[0][output.name])
-    return handed_back(replace(last, request=replace(last.request, result_positions={})), output, copy)
+    return handed_back(replace(last, request=last.request.with_state(result_positions={})), output, copy)
 
 
 def _move(array: Any, axis: int, positions: np.ndarray) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Hashable
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -20,13 +19,13 @@ from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded
 from .batches import merged_batches
 from .calibration import learn
-from .call_cache import describe_call, remember, run_cached
+from .call_cache import CallDescription, describe_call, remember, run_cached
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import copy_result, given_arrays
 from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
-from .request import Job, Request
+from .request import Job, Pass, Request
 from .results import file_outputs, handed_back, result_arrays, stored_results, uploaded
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
@@ -37,41 +36,78 @@ from .whole import plan_whole
 def run_call(request: Request) -> dict[str, Any]:
     """Return by name what the reduction of ``request`` returns. A small call like an earlier one only runs."""
     request, restore_batches = merged_batches(checked_request(request))
-    described = describe_call(request)
-    results = (described and run_cached(request, *described)) or _check_plan_run(request, described)
+    description = describe_call(request)
+    results = None
+    if description is not None:
+        results = run_cached(request, description)
+    if results is None:
+        results = _check_plan_run(request, description)
     return restore_batches({name: results[name] for name in request.reduction.returns})
 
 
-def _check_plan_run(request: Request, described: tuple[Hashable, dict[str, Any]] | None) -> dict[str, Any]:
+def _check_plan_run(request: Request, description: CallDescription | None) -> dict[str, Any]:
     with ExitStack() as opened:
-        passes, results, jobs = check_call(request, opened), None, []
-        first = may_skip(passes[0])
-        if not seems_to_skip(passes[0], first) and (whole := plan_whole(passes)):  # all is in memory, and fits
-            call, sources = whole
-            results = call.run(passes[-1].request, {}, sources)
-            if results is not None and described is not None and first is None:
-                remember(*described, passes, call, sources)
-        if results is None:
-            jobs = plan_passes(request, passes, opened)
-            if request.options.durable:
-                require_ended(request.out, _run_durable(jobs, opened, Share(), None)[0])
-                return stored_results(request.out, request.reduction, request.locking)
-            results = _run_jobs(jobs, opened)
-        if len(passes) > 1 and (outs := given_arrays(request.out)):  # the last pass has filled only its own
-            outputs = {output.name: output for one in passes for output in one.outputs}
-            for name, out in zip(request.reduction.returns, outs, strict=True):
-                results[name] = copy_result(results[name], outputs[name], out)
-        elif jobs and jobs[0].request.earlier_place == "host":
-            for output in (one for job in jobs[:-1] for one in job.outputs if one.name in request.reduction.returns):
-                results[output.name] = uploaded(jobs[-1], output, results[output.name])
+        passes = check_call(request, opened)
+
+        results = _try_whole(passes, description)
+        if results is not None:
+            return _with_given_arrays(request, passes, results)
+
+        jobs = plan_passes(request, passes, opened)
+
+        if request.options.durable:
+            ended, _ = _run_durable(jobs, opened, Share(), None)
+            require_ended(request.out, ended)
+            return stored_results(request.out, request.reduction, request.locking)
+        results = _run_jobs(jobs, opened)
+        if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
+            return _with_earlier_on_gpu(request, jobs, results)
+        return _with_given_arrays(request, passes, results)
+
+
+def _try_whole(passes: list[Pass], description: CallDescription | None) -> dict[str, Any] | None:
+    """Run a call whose arrays are in memory and fit the budget, and cache it. Return None for any other."""
+    first_pass = may_skip(passes[0])
+    if seems_to_skip(passes[0], first_pass):
+        return None
+    planned = plan_whole(passes)
+    if planned is None:
+        return None
+    call, sources = planned
+    results = call.run(passes[-1].request, {}, sources)
+    depends_on_data = first_pass is not None  # other elements of the same shapes might skip
+    if results is not None and description is not None and not depends_on_data:
+        remember(description, passes, call, sources)
+    return results
+
+
+def _with_given_arrays(request: Request, passes: list[Pass], results: dict[str, Any]) -> dict[str, Any]:
+    """Copy the results of several passes to the arrays of ``out``, of which the last pass has filled only its own."""
+    targets = given_arrays(request.out)
+    if len(passes) == 1 or not targets:
         return results
+    outputs = {output.name: output for checked in passes for output in checked.outputs}
+    for name, target in zip(request.reduction.returns, targets, strict=True):
+        results[name] = copy_result(results[name], outputs[name], target)
+    return results
+
+
+def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, Any]) -> dict[str, Any]:
+    """Move the returned results of earlier passes, which have waited on the host, to the GPU."""
+    for job in jobs[:-1]:
+        for output in job.outputs:
+            if output.name in request.reduction.returns:
+                results[output.name] = uploaded(jobs[-1], output, results[output.name])
+    return results
 
 
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
-    request = merged_batches(checked_request(replace(request, dry_run=True)))[0]
+    request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
     with ExitStack() as opened:
-        return tuple(map(announced, plan_passes(request, check_call(request, opened), opened)))
+        passes = check_call(request, opened)
+        jobs = plan_passes(request, passes, opened)
+        return tuple(announced(job) for job in jobs)
 
 
 def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[Ended, Plan]:
@@ -81,7 +117,8 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
     """
     request = checked_request(request)
     with ExitStack() as opened:
-        jobs = plan_passes(request, check_call(request, opened), opened)
+        passes = check_call(request, opened)
+        jobs = plan_passes(request, passes, opened)
         return _run_durable(jobs, opened, share, stop)
 
 
@@ -89,40 +126,69 @@ def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | 
     if len(jobs) > 1:  # on the disk, they have a record of the call besides their own
         opened.close()
         return run_durable_passes(jobs, share, stop)
-    ended = run_share(jobs[0], share, stop)
-    return ended, replace(ended.plan or jobs[0].plan, device=jobs[0].plan.device)
+    [job] = jobs
+    ended = run_share(job, share, stop)
+    plan = ended.plan or job.plan
+    return ended, replace(plan, device=job.plan.device)
 
 
 def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
-    """Run the jobs in turn. Of several, each opens its inputs again, with the results of those before it."""
-    request, results, made = jobs[-1].request, dict[str, Any](), dict[str, Any]()
-    with recorded(request.options.trace), ExitStack() as stack:
-        watch, folder = ChangeWatch(stack), None
-        if len(jobs) > 1:
-            for job in jobs:
-                watch.add(job.inputs)
-            if request.out is not None and not given_arrays(request.out):
-                paths = [path for job in jobs for path in input_paths(job.inputs)]
-                check_target(request.out, paths, overwrite=request.options.overwrite, of_job=False)
-            opened.close()
-            try:
-                if jobs[0].request.out is not None:
-                    scratch = jobs[-1].plan.budget.scratch or tempfile.gettempdir()
-                    folder = opened.enter_context(temporary_folder(scratch))
-            except OSError as error:
-                remedy = "Choose a writable directory for the results of passes."
-                raise StorageError(f"scratch: {error}. {remedy}") from error
+    """Run the jobs of a call that is not durable, and return all their outputs."""
+    with recorded(jobs[-1].request.options.trace), ExitStack() as stack:
+        watch = ChangeWatch(stack)
+        if len(jobs) == 1:
+            results, _ = compute(jobs[0], watch)
+            return results
         for job in jobs:
-            own = job.request.with_arrays(made)
-            if in_file := bool(folder) and job is not jobs[-1]:
-                out = os.path.join(str(folder), os.path.basename(own.out))
-                own = replace(own, out=out, options=replace(own.options, sync=False))
-            with prepared(own) if len(jobs) > 1 else nullcontext(job) as ready:
-                results |= compute(ready, watch)[0]
-            for output in job.outputs if job is not jobs[-1] else ():
-                if in_file:
-                    results[output.name] = dataset_in(own.out, f"/{output.name}", locking=False, argument=output.name)
-                made[output.name] = MatchedArray(results[output.name], output.layout, {})
+            watch.add(job.inputs)
+        _check_output_file(jobs)
+        opened.close()  # each pass opens its inputs again
+        folder = _folder_of_passes(jobs, opened)
+        return _run_passes(jobs, folder, watch)
+
+
+def _check_output_file(jobs: list[Job]) -> None:
+    """Refuse the output of the last pass before the first one runs."""
+    request = jobs[-1].request
+    if request.out is None or given_arrays(request.out):
+        return
+    paths = [path for job in jobs for path in input_paths(job.inputs)]
+    check_target(request.out, paths, overwrite=request.options.overwrite, of_job=False)
+
+
+def _folder_of_passes(jobs: list[Job], stack: ExitStack) -> str | None:
+    """Make a folder for the results of earlier passes, which ``stack`` removes; None if they stay in memory."""
+    if jobs[0].request.out is None:
+        return None
+    try:
+        scratch = jobs[-1].plan.budget.scratch or tempfile.gettempdir()
+        return stack.enter_context(temporary_folder(scratch))
+    except OSError as error:
+        remedy = "Choose a writable directory for the results of passes."
+        raise StorageError(f"scratch: {error}. {remedy}") from error
+
+
+def _run_passes(jobs: list[Job], folder: str | None, watch: ChangeWatch) -> dict[str, Any]:
+    """Run several jobs in turn. Each gets the outputs of those before it as inputs."""
+    results: dict[str, Any] = {}
+    earlier_outputs: dict[str, Any] = {}
+    for job in jobs[:-1]:
+        request = job.request.with_arrays(earlier_outputs)
+        if folder is not None:
+            path = os.path.join(folder, os.path.basename(request.out))
+            request = replace(request, out=path, options=replace(request.options, sync=False))
+        results |= _run_pass(request, watch)
+        for output in job.outputs:
+            name = output.name
+            if folder is not None:
+                results[name] = dataset_in(request.out, f"/{name}", locking=False, argument=name)
+            earlier_outputs[name] = MatchedArray(results[name], output.layout, {})
+    return results | _run_pass(jobs[-1].request.with_arrays(earlier_outputs), watch)
+
+
+def _run_pass(request: Request, watch: ChangeWatch) -> dict[str, Any]:
+    with prepared(request) as job:
+        results, _ = compute(job, watch)
     return results
 
 
@@ -136,33 +202,52 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
         watch = watch or ChangeWatch(stack)
         watch.add(job.inputs)
         job = stack.enter_context(skipping(job))
-        request, result = job.request, job.plan.problem.result
         make_ready(job.plan)
-        if (scratch := job.plan.budget.scratch) is not None:
+        scratch = job.plan.budget.scratch
+        if scratch is not None:
             remove_abandoned(scratch)
-        if result.place == "file":
-            with OutputFile.create(
-                request.out, file_outputs(job), attributes=output_attributes(job, known_inputs(job)),
-                overwrite=request.options.overwrite, inputs=input_paths(job.inputs), sync=request.options.sync,
-            ) as file:  # fmt: skip
-                report = _execute(job, file)
-                watch.check()
-                file.finish()
-            return stored_results(request.out, request.reduction, request.locking), report
-        with gpu_scope(job.gpus[0].index) if result.on_device else nullcontext():
-            arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
-        sink = ArraySink(views)
-        report = _execute(job, sink, sink.first if result.holds_states else None)
+        if job.plan.problem.result.place == "file":
+            return _compute_file(job, watch)
+        return _compute_arrays(job, watch)
+
+
+def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
+    request = job.request
+    file = OutputFile.create(
+        request.out,
+        file_outputs(job),
+        attributes=output_attributes(job, known_inputs(job)),
+        overwrite=request.options.overwrite,
+        inputs=input_paths(job.inputs),
+        sync=request.options.sync,
+    )
+    with file:
+        report = _execute(job, file)
         watch.check()
-        return {output.name: handed_back(job, output, arrays[output.name]) for output in job.outputs}, report
+        file.finish()
+    return stored_results(request.out, request.reduction, request.locking), report
+
+
+def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
+    request = job.request
+    result = job.plan.problem.result
+    with gpu_scope(job.gpus[0].index) if result.on_device else nullcontext():
+        arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
+    sink = ArraySink(views)
+    accumulator = sink.first if result.holds_states else None
+    report = _execute(job, sink, accumulator)
+    watch.check()
+    results = {output.name: handed_back(job, output, arrays[output.name]) for output in job.outputs}
+    return results, report
 
 
 def _execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
     problem = job.plan.problem
     results = OutputResults.of_plan(job.plan, sink, accumulator)
     progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
+    plan = job.plan
+    report = None
     with closing(progress), closing(results):
-        plan, report = job.plan, None
         wait_for_inputs(job)
         while report is None:
             try:

@@ -13,7 +13,7 @@ from ..durable.folder import JobFolder
 from ..durable.job_record import JobRecord
 from ..planner import Plan
 from ..planner.groups import ROWS
-from ..planner.reduction import Compiled, Scored
+from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
 from ..skipping.errors import NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pass_pairs, require_bounds
@@ -132,7 +132,7 @@ def _first_pass(one: Pass) -> FirstPass:
     outputs = {output.name: reduction.labelled_like(output.name)[0] in keys.sources for output in one.outputs}
     budget = arguments.resolve_budget(request.memory, request.options, request.out, one.gpus)
     threads = arguments.machine(request.options, None).threads
-    room_bytes = (budget.host_bytes or budget.memory_bytes) - request.earlier_bytes
+    room_bytes = (budget.host_bytes or budget.memory_bytes) - request.state.earlier_bytes
     room_bytes -= sum(source.held_bytes + source.touched_bytes for source in inputs.named.values())
     if request.out is None and gpu_of_results(one) is None:
         room_bytes -= sum(output.size_bytes for output in one.outputs)

@@ -9,7 +9,7 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from ..engine.whole import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
 from ..planner.kernel import NUMBA
 from ..planner.launches import launch_load, with_short_launches
-from ..planner.reduction import Blocked, Compiled
+from ..planner.protocols import Blocked, Compiled
 from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_candidate
 from ..scoring.masking.condition import is_computed
 from ..scoring.masking.intervals import Full
@@ -47,60 +47,86 @@ MAX_WORKSPACE_BYTES = 64 << 20
 MIN_HOST_BYTES = 16 << 20
 MAX_SHORT_CALLS = 256
 _SHORT_CALLS: dict[Hashable, bool] = {}
-_BOOL, _RATES = np.dtype(bool), Rates()
+_BOOL = np.dtype(bool)
+_RATES = Rates()
+
+
+class InputKey(NamedTuple):
+    """An array that kernels read: the input ``name`` in place, or else a copy of it with this shape and type."""
+
+    name: str
+    copy_shape: tuple[int, ...] | None = None
+    copy_dtype: np.dtype | None = None
+
+    @property
+    def is_copy(self) -> bool:
+        return self.copy_shape is not None
+
+
+class WholeStep(NamedTuple):
+    """A pass: its kernel, the array for each of the kernel's inputs, and its outputs."""
+
+    kernel: WholeKernel
+    inputs: dict[str, InputKey]
+    outputs: list[Output]
 
 
 @dataclass(slots=True)
 class WholeCall:
-    """The kernel of each pass, the keys of its inputs by name, and its outputs. It refers to no arrays.
+    """The steps of a call. It refers to no arrays, so it can be run again with others."""
 
-    ``models`` names for each result the argument whose library it gets, if any. ``waits``: other libraries than CuPy
-    own inputs on the ``gpu``, and may reuse their memory on other streams. Copies of inputs on the host have the type
-    ``real``. ``may_grow``: the budget has room for copies of twice the size, and a GPU time for more keys.
-    """
-
-    steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]]
-    models: dict[str, str]
+    steps: list[WholeStep]
+    # For each result, the argument whose library it gets.
+    library_of_result: dict[str, str]
     gpu: int | None
-    waits: bool
-    real: np.dtype
+    # Other libraries than CuPy own inputs on the GPU, and may reuse their memory on other streams.
+    waits_for_gpu: bool
+    # The type of copies of inputs on the host.
+    compute_dtype: np.dtype
+    # The budget has room for copies of twice the size, and a GPU has time for more keys.
     may_grow: bool
 
     def run(
-        self, request: Request, inputs: dict[Hashable, Any], sources: Mapping[Hashable, TokenSource]
+        self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource]
     ) -> dict[str, Any] | None:
         """Return the results by name; None if memory or a kernel is lacking, for which the executor has remedies.
 
-        ``request`` is that of the last pass. ``inputs`` are as kernels read them; the others come from ``sources``.
+        ``request`` is that of the last pass. ``arrays`` are as kernels read them; the others come from ``sources``.
         """
         try:
             if self.gpu is None:
-                return self._run(request, inputs | _host_arrays(sources, self.real) if sources else inputs)
+                if sources:
+                    arrays |= _host_arrays(sources, self.compute_dtype)
+                return self._run_steps(request, arrays)
             with gpu_scope(self.gpu):
-                inputs |= {key: cast("MemorySource", source).array for key, source in sources.items()}
-                results = self._run(request, inputs)
+                for key, source in sources.items():
+                    arrays[key] = cast("MemorySource", source).array
+                results = self._run_steps(request, arrays)
         except (KernelError, MemoryError, DeviceMemoryError):
             return None
         except DeviceError as error:
             if not is_out_of_memory(error.__cause__):
                 raise
             return None
-        if self.waits:
-            synchronize(next(iter(inputs.values())))
+        if self.waits_for_gpu:
+            synchronize(next(iter(arrays.values())))
         return results
 
-    def _run(self, request: Request, inputs: dict[Hashable, Any]) -> dict[str, Any]:
+    def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
         results: dict[str, Any] = {}
-        model = request.row_array
-        for step in self.steps:
-            (kernel, keys, outputs), is_last = step, step is self.steps[-1]
-            arrays, views = result_arrays(outputs, request.out if is_last else None, self.gpu is not None, model)
-            kernel.run({name: inputs[key] for name, key in keys.items()}, views)
-            for output in () if is_last else outputs:
-                inputs[output.name] = output.layout.logical(arrays[output.name])
-            results |= arrays
-        for name, argument in self.models.items():
+        for step in self.steps[:-1]:
+            results |= self._run_step(step, arrays, None, request.row_array)
+            for output in step.outputs:
+                arrays[InputKey(output.name)] = output.layout.logical(results[output.name])
+        results |= self._run_step(self.steps[-1], arrays, request.out, request.row_array)
+        for name, argument in self.library_of_result.items():
             results[name] = like(results[name], request.argument(argument))
+        return results
+
+    def _run_step(self, step: WholeStep, arrays: dict[InputKey, Any], out: Any, row_array: Any) -> dict[str, Any]:
+        results, views = result_arrays(step.outputs, out, self.gpu is not None, row_array)
+        inputs = {name: arrays[key] for name, key in step.inputs.items()}
+        step.kernel.run(inputs, views)
         return results
 
 
@@ -109,92 +135,155 @@ def allows_whole(request: Request) -> bool:
     options = request.options
     if options.durable or options.lanes > 1 or options.cover != "auto" or options.chunks is not None:
         return False
-    return not options.progress and options.trace is None and (request.out is None or bool(given_arrays(request.out)))
+    if options.progress or options.trace is not None:
+        return False
+    return request.out is None or bool(given_arrays(request.out))
 
 
-def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[Hashable, TokenSource]] | None:
-    """Return the call of the ``passes``, and the sources of its inputs by key; None if it needs the executor."""
-    request, gpus = passes[-1].request, passes[-1].gpus
-    if not allows_whole(request) or len(gpus) > 1 or request.result_positions:
+def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenSource]] | None:
+    """Return the call of the ``passes``, and the sources of its inputs; None if it needs the executor."""
+    request = passes[-1].request
+    gpus = passes[-1].gpus
+    if not allows_whole(request) or len(gpus) > 1 or request.state.result_positions:
         return None
-    threads, sources = int(request.options.threads or processors()), dict[Hashable, TokenSource]()
-    steps: list[tuple[WholeKernel, dict[str, Hashable], list[Output]]] = []
-    needed_bytes = 0
+    threads = int(request.options.threads or processors())
+
+    steps: list[WholeStep] = []
+    sources: dict[InputKey, TokenSource] = {}
+    kernel_bytes = 0
     has_time_to_grow = True
-    for one in passes:
-        keys = _input_keys(one, sources) if one.gpus == gpus else None
-        if keys is None or (kernel := _kernel(one, threads)) is None:
+    for checked in passes:
+        if checked.gpus != gpus:
             return None
-        if one.gpu and isinstance(one.request.reduction, Stateless) and not _is_short_for_any_mask(one, one.gpu):
+        inputs = _input_keys(checked, sources)
+        if inputs is None:
+            return None
+        kernel = _kernel(checked, threads)
+        if kernel is None:
+            return None
+        gpu = checked.gpu
+        if gpu and isinstance(checked.request.reduction, Stateless) and not _is_short_for_any_mask(checked, gpu):
             has_time_to_grow = False
-            if launch_load(problem_of(one), one.gpu) > 1:
+            if launch_load(problem_of(checked), gpu) > 1:
                 return None  # the executor launches parts, between which it can be interrupted
         if getattr(kernel, "replaces_passes", False):  # it needs no results of earlier ones
-            steps, keys = [], {name: key for name, key in keys.items() if key in sources}
-        steps.append((kernel, keys, one.outputs))
-        needed_bytes = max(needed_bytes, kernel.size_bytes)
-    real, copied = _real(passes[0]), 0
-    if copies := [source for key, source in sources.items() if not isinstance(key, str)]:
-        copied = sum(math.prod(source.shape) for source in copies)
-        needed_bytes += copied * real.itemsize + 2 * SLICE_BYTES + max(one.staging_bytes(real) for one in copies)
-    for one in () if gpus else passes:
-        needed_bytes += 0 if one.request.out is not None else sum(output.size_bytes for output in one.outputs)
-    if (spare_bytes := _room_bytes(passes[-1], threads) - needed_bytes) < 0:
+            steps = []
+            inputs = {name: key for name, key in inputs.items() if key in sources}
+        steps.append(WholeStep(kernel, inputs, checked.outputs))
+        kernel_bytes = max(kernel_bytes, kernel.size_bytes)
+
+    dtype = _compute_dtype(passes[0])
+    copies = [source for key, source in sources.items() if key.is_copy]
+    copied_elements = sum(math.prod(source.shape) for source in copies)
+    needed_bytes = kernel_bytes
+    if copies:
+        needed_bytes += copied_elements * dtype.itemsize
+        needed_bytes += 2 * SLICE_BYTES + max(source.staging_bytes(dtype) for source in copies)
+    if not gpus:
+        needed_bytes += _new_output_bytes(passes)
+    spare_bytes = _room_bytes(passes[-1], threads) - needed_bytes
+    if spare_bytes < 0:
         return None
-    may_grow = has_time_to_grow and copied <= min(spare_bytes // real.itemsize, MAX_COPIED_ELEMENTS // 2)
-    returned = request.reduction.returns if request.out is None and request.reduction.keeps_library else ()
-    given = (getattr(array, "array", array) for array in request.arrays.values() if type(array) is not Pending)
-    waits = bool(gpus) and not all(map(is_cupy, given))
-    models = {name: request.reduction.labelled_like(name)[0] for name in returned}
-    return WholeCall(steps, models, gpus[0].index if gpus else None, waits, real, may_grow), sources
+    has_room_to_grow = copied_elements <= min(spare_bytes // dtype.itemsize, MAX_COPIED_ELEMENTS // 2)
+
+    call = WholeCall(
+        steps,
+        library_of_result=_libraries_of_results(request),
+        gpu=gpus[0].index if gpus else None,
+        waits_for_gpu=bool(gpus) and _has_foreign_array(request),
+        compute_dtype=dtype,
+        may_grow=has_time_to_grow and has_room_to_grow,
+    )
+    return call, sources
 
 
-def _input_keys(one: Pass, sources: dict[Hashable, TokenSource]) -> dict[str, Hashable] | None:
-    """Return a key for each input that the kernel reads, and add those of the caller to ``sources``.
+def _new_output_bytes(passes: Sequence[Pass]) -> int:
+    """The size of the outputs for which the caller gives no arrays."""
+    allocating = [checked for checked in passes if checked.request.out is None]
+    return sum(output.size_bytes for checked in allocating for output in checked.outputs)
 
-    It is the name of the array if that is used in place, or else a tuple that begins with it.
-    None: the pass is streamed.
+
+def _libraries_of_results(request: Request) -> dict[str, str]:
+    reduction = request.reduction
+    if request.out is not None or not reduction.keeps_library:
+        return {}
+    return {name: reduction.labelled_like(name)[0] for name in reduction.returns}
+
+
+def _has_foreign_array(request: Request) -> bool:
+    """Whether the caller has given an array that is not CuPy's."""
+    given = [array for array in request.arrays.values() if type(array) is not Pending]
+    return not all(is_cupy(getattr(array, "array", array)) for array in given)
+
+
+def _input_keys(checked: Pass, sources: dict[InputKey, TokenSource]) -> dict[str, InputKey] | None:
+    """Return a key for each input that the kernel reads; None if the pass must be streamed.
+
+    The inputs that the caller has given are added to ``sources``.
     """
-    index, real, keys, copied = one.gpus[0].index if one.gpus else None, _real(one), dict[str, Hashable](), 0
-    if one.gpus and (gpu_of_results(one) != index or is_computed(one.attention.mask)):
+    device_index = checked.gpus[0].index if checked.gpus else None
+    if checked.gpus and (gpu_of_results(checked) != device_index or is_computed(checked.attention.mask)):
         return None
-    for name, source in one.inputs.named.items():
-        if source.device_index == index and (one.gpus or (source.in_place and source.dtype in (real, _BOOL))):
-            keys[name] = source.name if type(source) is Pending else name
-        elif one.request.reduction.axis_of(name) is not None:
-            copied += math.prod(source.shape)
-            is_repeated = isinstance(source, RepeatedHeads) and source.original.device_index == index
-            can_copy = is_repeated if one.gpus else type(unconverted(source)) is HostSource
-            if not can_copy or copied > MAX_COPIED_ELEMENTS:
+    dtype = _compute_dtype(checked)
+    keys: dict[str, InputKey] = {}
+    copied_elements = 0
+    for name, source in checked.inputs.named.items():
+        if _is_read_in_place(source, device_index, dtype):
+            key = InputKey(source.name if type(source) is Pending else name)
+        elif checked.request.reduction.axis_of(name) is None:  # the kernel does not read it
+            continue
+        else:
+            copied_elements += math.prod(source.shape)
+            if not _can_copy(source, device_index) or copied_elements > MAX_COPIED_ELEMENTS:
                 return None
-            keys[name] = name, source.shape, source.dtype
-        if name in keys and type(source) is not Pending:
-            sources[keys[name]] = source
+            key = InputKey(name, source.shape, source.dtype)
+        keys[name] = key
+        if type(source) is not Pending:
+            sources[key] = source
     return keys
 
 
-def _real(one: Pass) -> np.dtype:
-    return SUPPORTED[compute_dtype(one.rows.dtype)]
+def _is_read_in_place(source: TokenSource, device_index: int | None, dtype: np.dtype) -> bool:
+    if source.device_index != device_index:
+        return False
+    if device_index is not None:
+        return True
+    return source.in_place and source.dtype in (dtype, _BOOL)
 
 
-def _room_bytes(one: Pass, threads: int) -> float:
-    budget = resolve_budget(one.request.memory, one.request.options, None, one.gpus)
-    if one.gpus:
-        room_of_gpu = min(budget.memory_bytes - one.request.earlier_device_bytes, MAX_WORKSPACE_BYTES)
-        return room_of_gpu if (budget.host_bytes or 0) >= MIN_HOST_BYTES else -1
-    if (room := room_bytes()) is None:
+def _can_copy(source: TokenSource, device_index: int | None) -> bool:
+    """On the host, any NumPy array can be converted. On a GPU, only heads can be repeated."""
+    if device_index is None:
+        return type(unconverted(source)) is HostSource
+    return isinstance(source, RepeatedHeads) and source.original.device_index == device_index
+
+
+def _compute_dtype(checked: Pass) -> np.dtype:
+    return SUPPORTED[compute_dtype(checked.rows.dtype)]
+
+
+def _room_bytes(checked: Pass, threads: int) -> float:
+    request = checked.request
+    budget = resolve_budget(request.memory, request.options, None, checked.gpus)
+    if checked.gpus:
+        if (budget.host_bytes or 0) < MIN_HOST_BYTES:
+            return -1
+        return min(budget.memory_bytes - request.state.earlier_device_bytes, MAX_WORKSPACE_BYTES)
+    room_of_process = room_bytes()
+    if room_of_process is None:
         return budget.memory_bytes
     # A thread that the system refuses cannot be handled.
-    return min(budget.memory_bytes, room * DEFAULT_SHARE - threads * stack_bytes() - HEAP_BYTES)
+    return min(budget.memory_bytes, room_of_process * DEFAULT_SHARE - threads * stack_bytes() - HEAP_BYTES)
 
 
-def _kernel(one: Pass, threads: int) -> WholeKernel | None:
-    reduction, gpu = one.request.reduction, one.gpu
-    if isinstance(reduction, Stateless) and one.request.options.kernel != NUMBA:
-        kernel = reduction.whole_kernel(one.inputs, one.attention, threads, gpu=gpu is not None)
-        if kernel or gpu:
+def _kernel(checked: Pass, threads: int) -> WholeKernel | None:
+    reduction = checked.request.reduction
+    on_gpu = checked.gpu is not None
+    if isinstance(reduction, Stateless) and checked.request.options.kernel != NUMBA:
+        kernel = reduction.whole_kernel(checked.inputs, checked.attention, threads, gpu=on_gpu)
+        if kernel is not None or on_gpu:
             return kernel
-    return _step(problem_of(one), threads, gpu)
+    return _step(problem_of(checked), threads, checked.gpu)
 
 
 def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
@@ -203,7 +292,8 @@ def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
     That holds for all calls that share its place in the cache of calls. The answer is kept, because finding it takes
     longer than a small call.
     """
-    inputs, attention = checked.inputs, checked.attention
+    inputs = checked.inputs
+    attention = checked.attention
     batch, key_heads, keys, _ = inputs.k.shape
     value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
     cache_key = (
@@ -229,30 +319,52 @@ def _step(problem: Problem, threads: int, gpu: Gpu | None) -> WholeKernel | None
     chosen = whole_candidate(problem, machine)
     if chosen is None:
         return None
-    is_one_part = launch_load(problem, gpu) <= 1 if gpu else chosen.part_rows >= problem.query_tokens
-    if not is_one_part:
+    if gpu and launch_load(problem, gpu) > 1:
+        return None
+    if not gpu and chosen.part_rows < problem.query_tokens:
         return None
     plan = Plan(problem, "cuda" if gpu else "cpu", Budget(chosen.memory_bytes, "", None), chosen, None, "")
     if plan.workspace_bytes > MAX_WORKSPACE_BYTES:
         return None
     if gpu:
-        return preload("cqsa_arrays.engine.cuda.whole").DeviceStep(plan)
-    step = HostStep(plan)
-    return Compiled.of(problem.reduction).host_step(problem, chosen.residency, step.size_bytes) or step
+        preload("cqsa_arrays.engine.cuda.whole")
+        from ..engine.cuda.whole import DeviceStep
+
+        return DeviceStep(plan)
+    general = HostStep(plan)
+    specialised = Compiled.of(problem.reduction).host_step(problem, chosen.residency, general.size_bytes)
+    return general if specialised is None else specialised
 
 
-def _host_arrays(sources: Mapping[Hashable, TokenSource], real: np.dtype) -> dict[Hashable, Any]:
-    """Return the inputs as kernels read them. Copies share one block, which the C heap reuses for the next call."""
-    inputs: dict[Hashable, Any] = {
-        key: cast("MemorySource", source).array for key, source in sources.items() if isinstance(key, str)
-    }
-    contents = {key: source.content_key or key for key, source in sources.items() if key not in inputs}
-    if copies := {content: sources[key] for key, content in contents.items()}:
-        load_conversions()
-        block = np.empty(sum([math.prod(source.shape) for source in copies.values()]), real)
-        for content, source in copies.items():
-            size, (batches, heads, tokens, _) = math.prod(source.shape), source.shape
-            copy, block = block[:size].view(_BOOL)[:size] if source.dtype == _BOOL else block[:size], block[size:]
-            source.read(Range(0, batches), Range(0, heads), Range(0, tokens), copy := copy.reshape(source.shape))
-            inputs |= {key: copy for key, own in contents.items() if own == content}
-    return inputs
+def _host_arrays(sources: Mapping[InputKey, TokenSource], dtype: np.dtype) -> dict[InputKey, Any]:
+    """Return the inputs as kernels read them. Inputs with the same elements share one copy."""
+    arrays: dict[InputKey, Any] = {}
+    keys_by_content: dict[Hashable, list[InputKey]] = {}
+    for key, source in sources.items():
+        if key.is_copy:
+            keys_by_content.setdefault(source.content_key or key, []).append(key)
+        else:
+            arrays[key] = cast("MemorySource", source).array
+    if not keys_by_content:
+        return arrays
+
+    load_conversions()
+    # One block for all copies, which the C heap reuses for the next call.
+    sizes = [math.prod(sources[keys[-1]].shape) for keys in keys_by_content.values()]
+    block = np.empty(sum(sizes), dtype)
+    offset = 0
+    for keys, size in zip(keys_by_content.values(), sizes, strict=True):
+        copy = _copied_to(block[offset : offset + size], sources[keys[-1]])
+        arrays |= dict.fromkeys(keys, copy)
+        offset += size
+    return arrays
+
+
+def _copied_to(space: np.ndarray, source: TokenSource) -> np.ndarray:
+    """Read all of ``source`` into the flat array ``space``, and return it in the source's shape."""
+    if source.dtype == _BOOL:
+        space = space.view(_BOOL)[: len(space)]
+    copy = space.reshape(source.shape)
+    batches, heads, tokens, _ = source.shape
+    source.read(Range(0, batches), Range(0, heads), Range(0, tokens), copy)
+    return copy

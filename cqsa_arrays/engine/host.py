@@ -14,7 +14,7 @@ import numpy as np
 from ..planner import Group, Plan
 from ..planner.groups import COLUMNS
 from ..planner.kernel import Block, Part, QueueingKernel, StreamingKernel
-from ..planner.reduction import Blocked
+from ..planner.protocols import Blocked
 from ..planner.symmetry import is_symmetric
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state, rows_of_state

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from ..planner import DEVICE_PART_S, HOST_PART_S, Plan, Rates
-from ..planner.reduction import Blocked
+from ..planner.protocols import Blocked
 from .schedule import Work
 
 # Until the speed is measured, parts are planned to take this fraction of their usual time, for the machine may be slow.

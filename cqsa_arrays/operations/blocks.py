@@ -16,7 +16,8 @@ import numpy as np
 
 from ..planner import Buffer, Problem
 from ..planner.kernel import Block, HostKernel, Part, Slots
-from ..planner.reduction import Blocked, OnGpu, Reduction, Reshaping
+from ..planner.protocols import Blocked, OnGpu, Reshaping
+from ..planner.reduction import Reduction
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state

@@ -15,7 +15,8 @@ from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
 from ..planner.groups import COLUMNS
 from ..planner.kernel import VECTOR, GpuCode, Slots
-from ..planner.reduction import Compiled, OnGpu, Reduction, Scored
+from ..planner.protocols import Compiled, OnGpu, Scored
+from ..planner.reduction import Reduction
 from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed

@@ -11,7 +11,7 @@ from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
 from .operands import INPUTS, MASKS, Operand, Result
 from .plan import Budget, Plan
+from .problem import Problem
 from .reads import READS
-from .reduction import Problem
 from .sizes import DISK, HOST, MEMORY, Buffer
 from .threads import fit_threads

@@ -12,7 +12,8 @@ from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS, tile_keys
 from ..scoring.masking.condition import is_computed
 from .groups import COLUMNS, ROWS, WHOLE
 from .operands import MASKS
-from .reduction import Problem, Reshaping, StateOutputs
+from .problem import Problem
+from .protocols import Reshaping, StateOutputs
 from .sizes import DISK, HOST, MEMORY, Buffer, Residency, aligned
 
 # Size and number of the page-locked staging of memory through which data is copied between host and device. Where

@@ -13,7 +13,8 @@ from .buffers import all_buffers
 from .cost import AccessPattern, Traffic, estimate_device_s, estimate_s, traffic
 from .machine import TILE_TOKENS, Machine, Rates
 from .memory_table import MemoryTerm, host_terms, terms_of, total_bytes
-from .reduction import Blocked, OnGpu, Problem
+from .problem import Problem
+from .protocols import Blocked, OnGpu
 from .sizes import CHUNK_TABLE_BYTES, DISK, MEMORY, Buffer, Residency
 from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
 

@@ -20,7 +20,8 @@ from .lanes import lanes_of, shared_rows, shared_s
 from .machine import DEVICE_TILE_TOKENS, Machine
 from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
-from .reduction import Blocked, Problem
+from .problem import Problem
+from .protocols import Blocked
 from .sizes import DISK, HOST, MEMORY
 from .symmetry import is_symmetric
 from .whole import whole_candidate

@@ -10,7 +10,8 @@ from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Machine, Rates
-from .reduction import Compiled, Problem
+from .problem import Problem
+from .protocols import Compiled
 from .sizes import DISK, HOST, Residency
 from .symmetry import TIME_SHARE, is_symmetric
 

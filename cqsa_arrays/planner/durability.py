@@ -8,7 +8,7 @@ from ..system.units import format_bytes, format_seconds
 from .candidates import Candidate
 from .lanes import shared_rows
 from .machine import Rates
-from .reduction import Problem
+from .problem import Problem
 
 # Share of the run time that commits may take: with 2 %, slower disks stay below 3 %.
 MAX_COMMIT_SHARE = 0.02

@@ -15,7 +15,8 @@ from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_can
 from .lanes import group_count
 from .machine import Machine
 from .memory_table import needed_bytes
-from .reduction import Blocked, Problem, Reshaping
+from .problem import Problem
+from .protocols import Blocked, Reshaping
 from .sizes import DISK, HOST, MEMORY
 from .streaming import has_few_keys, short_tiles
 

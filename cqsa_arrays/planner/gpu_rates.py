@@ -18,7 +18,8 @@ from .candidates import DEVICE_PART_S, Candidate, mean_visible_keys
 from .choose import expected_s
 from .kernel import GpuCode
 from .machine import Machine, Rates
-from .reduction import Blocked, OnGpu, Problem
+from .problem import Problem
+from .protocols import Blocked, OnGpu
 
 REFERENCE = MODELS["h200"]
 # The units that limit each kernel, and its TFLOP/s on the reference. The first four are means of

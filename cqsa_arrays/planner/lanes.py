@@ -12,7 +12,7 @@ from .candidates import Candidate
 from .cost import evenness
 from .groups import COLUMNS
 from .machine import Machine
-from .reduction import Problem
+from .problem import Problem
 
 MAX_LANES = 1 << 16
 # Several lanes for each worker: those that are faster take more of them, and all end together.

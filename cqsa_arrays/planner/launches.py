@@ -23,7 +23,8 @@ from .enumeration import head_groups
 from .gpu_rates import estimated_on, gpu_pair_s, kernel_of, key_parts_of
 from .machine import DEVICE_TILE_TOKENS, Machine, Rates
 from .plan import Plan
-from .reduction import Blocked, Problem
+from .problem import Problem
+from .protocols import Blocked
 from .sizes import MEMORY
 
 # A launch has a part of ``DEVICE_PART_S`` and perhaps one more wave, which is partly empty.

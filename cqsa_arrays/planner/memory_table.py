@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ..kernels.cuda.bounds import BOUND_SLOTS
 from ..kernels.selection import HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
-from .reduction import Problem
+from .problem import Problem
 from .sizes import HOST, MEMORY, Buffer, Residency, aligned
 
 READER_THREADS = 6

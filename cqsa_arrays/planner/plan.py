@@ -21,8 +21,9 @@ from .durability import Durability
 from .groups import Groups
 from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
+from .problem import Problem
+from .protocols import Reshaping
 from .reads import ReadMethod, read_methods
-from .reduction import Problem, Reshaping
 from .sizes import DISK, HOST, MEMORY, Buffer
 
 # Workers merge the rows that lanes share in at most this many ranges. Each reads the records of all lanes.

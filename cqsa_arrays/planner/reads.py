@@ -10,7 +10,7 @@ from .cost import kernel_s
 from .groups import COLUMNS, ROWS
 from .machine import Rates
 from .operands import Operand
-from .reduction import Problem
+from .problem import Problem
 
 READS = ("auto", "mapped", "positioned")
 # Beside the reference ``Rates``: copies from a map of the page cache, and mapping and releasing one window.

@@ -10,7 +10,8 @@ from ..scoring.ranges import Cut, Range
 from ..system.lazy import plan_cache
 from .groups import COLUMNS, ROWS
 from .machine import Machine
-from .reduction import Blocked, Problem
+from .problem import Problem
+from .protocols import Blocked
 
 # Kernels compute whole tiles, so this many keys are read on both sides of the visible ones.
 MARGIN_KEYS = 512

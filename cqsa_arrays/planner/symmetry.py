@@ -6,7 +6,8 @@ from ..scoring.attention import Attention
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..storage.inputs import Inputs
-from .reduction import Compiled, Problem
+from .problem import Problem
+from .protocols import Compiled
 from .sizes import CHUNK_TABLE_BYTES, Residency
 
 # Its name among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.

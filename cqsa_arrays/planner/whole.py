@@ -13,7 +13,7 @@ from .candidates import Candidate, cqs_candidate
 from .enumeration import allows_step, head_groups, min_parts
 from .machine import Machine
 from .memory_table import OUTPUT_PIECE_BYTES, THREAD_BYTES
-from .reduction import Problem
+from .problem import Problem
 from .sizes import CHUNK_TABLE_BYTES, MEMORY
 
 # Larger inputs that need a conversion are left to the search, which reuses one small buffer for all heads.

@@ -16,7 +16,8 @@ from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import ExpectedAttention, TokenBlocks, sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Compiled, Fusing, Reduction, Reshaping, Verified
+from ..planner.protocols import Compiled, Fusing, Reshaping, Verified
+from ..planner.reduction import Reduction
 from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range

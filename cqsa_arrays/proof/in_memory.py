@@ -19,7 +19,7 @@ from ..calls.run import run_call
 from ..engine import Inputs
 from ..operations.attention.reduction import Statistics
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Compiled, StateOutputs, Verified
+from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
 from ..storage.adapters import check_open
@@ -47,7 +47,7 @@ def verify_result(
     request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
     options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
     passes = planned_passes(
-        replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True), None, weighs=True
+        replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True), None, compares_devices=True
     )
     with ExitStack() as stack:
         job = stack.enter_context(prepared(passes[-1].request))
@@ -128,7 +128,7 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     if (dtype.kind in "biu") != (output.dtype.kind in "biu"):
         raise ArgumentError("path", f"{name} of dtype {dtype}", f"{output.dtype}", "Pass the result as it is.")
     for axis, letter in enumerate(output.layout.name):
-        if (positions := request.result_positions.get((name, letter))) is not None:
+        if (positions := request.state.result_positions.get((name, letter))) is not None:
             array = array[(slice(None),) * axis + (positions,)]
     return as_source(MatchedArray(array, output.layout, {}), name)
 

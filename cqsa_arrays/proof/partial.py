@@ -27,7 +27,7 @@ from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import LONG_PAIRS, ReferenceRows, reference_rows
 from ..operations.exact import finite
 from ..planner.kernel import NUMBA
-from ..planner.reduction import Verified
+from ..planner.protocols import Verified
 from ..planner.symmetry import SYMMETRIC
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range

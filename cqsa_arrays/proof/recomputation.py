@@ -20,7 +20,8 @@ from ..calls.run import compute
 from ..engine import Inputs
 from ..operations.attention.reference.rows import ExpectedAttention
 from ..planner.groups import ROWS
-from ..planner.reduction import Compiled, Reduction, Verified
+from ..planner.protocols import Compiled, Verified
+from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Layout, LazyArray, Locking, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS

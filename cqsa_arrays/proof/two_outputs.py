@@ -20,7 +20,7 @@ import numpy as np
 from ..durable import require_finished
 from ..operations.attention.reference.rows import sample_rows
 from ..operations.exact import finite, norms
-from ..planner.reduction import Verified
+from ..planner.protocols import Verified
 from ..scoring.ranges import Range
 from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError

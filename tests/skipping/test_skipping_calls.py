@@ -215,7 +215,7 @@ def test_the_first_pass_keeps_the_budget(tmp_path, mebibytes, width, method):
 
 
 def test_the_plan_that_skips_still_says_why_the_cpu_computes(verdicts):
-    request = replace(cqsa.top_k.request(X, X, 3, score=NARROW, device="cpu"), device_reason="little work")
+    request = cqsa.top_k.request(X, X, 3, score=NARROW, device="cpu").with_state(device_reason="little work")
     with prepared(request) as job, skipping(job) as decided:
         assert decided.plan.problem.skipping is not None
         assert decided.plan.device_reason == job.plan.device_reason == "little work"

@@ -17,7 +17,7 @@ from ...planner import Group, Plan
 from ...planner.buffers import OUTPUT_SLOTS, needs_output_slots
 from ...planner.kernel import Part
 from ...planner.memory_table import READER_THREADS
-from ...planner.reduction import OnGpu
+from ...planner.protocols import OnGpu
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
 from ...storage.inputs import Inputs

@@ -16,7 +16,7 @@ from cupy.cuda import Event, Stream, runtime
 
 from ...planner import Group, Plan
 from ...planner.buffers import output_slot
-from ...planner.reduction import StateOutputs
+from ...planner.protocols import StateOutputs
 from ...scoring.ranges import Range
 from ...scoring.state_layout import part_of_state
 from ...storage import ArraySink

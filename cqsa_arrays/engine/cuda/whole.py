@@ -9,7 +9,7 @@ from typing import Any
 
 import cupy
 
-from ...planner.reduction import OnGpu
+from ...planner.protocols import OnGpu
 from ..whole import HostStep
 from .kernel import DeviceState, QueuedKernel
 

@@ -14,7 +14,9 @@ from ...kernels.plain.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import NUMBA, VECTOR, HostKernel, Slots
-from ...planner.reduction import Compiled, Input, OnGpu, Reduction, Scored, StateOutputs, Verified, visible_pairs
+from ...planner.problem import visible_pairs
+from ...planner.protocols import Compiled, OnGpu, Scored, StateOutputs, Verified
+from ...planner.reduction import Input, Reduction
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k

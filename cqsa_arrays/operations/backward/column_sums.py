@@ -8,7 +8,8 @@ from typing import Any
 from ...kernels.cpu.tiles import BLOCK_KEYS, SPAN_KEYS
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
-from ...planner.reduction import Input, Verified
+from ...planner.protocols import Verified
+from ...planner.reduction import Input
 from ...planner.sizes import Residency
 from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field

@@ -13,8 +13,9 @@ import numpy as np
 
 from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
+from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
-from ...calls.request import Request, open_inputs
+from ...calls.request import Request
 from ...durable import describe_inputs, read_call, read_inputs, require_finished
 from ...durable.inputs import differences
 from ...scoring.attention import Attention

@@ -15,7 +15,8 @@ import numpy as np
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import VECTOR, HostKernel, Slots
-from ...planner.reduction import Fusing, Input, Reduction, Verified
+from ...planner.protocols import Fusing, Verified
+from ...planner.reduction import Input, Reduction
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import Buffer, Residency
 from ...scoring.attention import Attention

@@ -15,9 +15,10 @@ import numpy as np
 
 from ...calls.arguments import FLOATS, compute_dtype, gpu_of_arrays
 from ...calls.batches import merged_batches
+from ...calls.open_inputs import open_inputs
 from ...calls.out_arrays import given_arrays
 from ...calls.prepare import checked_request
-from ...calls.request import Request, open_inputs, unfinished_job
+from ...calls.request import Request, unfinished_job
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.kernel import Block, GpuCode, Slots

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from ...planner import Problem
-from ...planner.reduction import Verified
+from ...planner.protocols import Verified
 from ...scoring.ranges import Range
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError

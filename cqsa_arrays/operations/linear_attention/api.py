@@ -15,9 +15,10 @@ from numpy.typing import ArrayLike
 from ...calls.arguments import checked_flag, shown
 from ...calls.batches import merged_batches
 from ...calls.masks import checked_mask
+from ...calls.open_inputs import open_inputs
 from ...calls.options import DEFAULTS, Options
 from ...calls.prepare import checked_request
-from ...calls.request import Request, open_inputs
+from ...calls.request import Request
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import causal_offsets
 from ...storage.parameters import read_whole

@@ -13,7 +13,8 @@ import numpy as np
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import GpuCode, HostKernel, Slots
-from ...planner.reduction import Blocked, Input, OnGpu, Reduction, Scored, Verified
+from ...planner.protocols import Blocked, OnGpu, Scored, Verified
+from ...planner.reduction import Input, Reduction
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...scoring.attention import Attention

@@ -1,0 +1,282 @@
+"""A reduction with the shapes and types of its operands: all that the planner knows of a pass."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict, dataclass, replace
+from fractions import Fraction
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from ..compat.deprecation import deprecated_property
+from ..scoring.attention import Attention
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import intervals_of
+from ..scoring.ranges import Range
+from ..scoring.state_layout import StateLayout
+from ..skipping.order import Order
+from ..skipping.verdict import Verdict
+from ..storage.inputs import MASKS, PAIRS
+from ..system.lazy import lazy_attribute, plan_cache
+from .groups import COLUMNS, WHOLE
+from .operands import Operand, Result
+from .protocols import Fusing, Reshaping, Scored
+from .reduction import Reduction
+
+
+@dataclass(frozen=True)
+class Problem:
+    """A ``reduction`` of named ``inputs``, with the mask, score and bias by distance of its ``definition``.
+
+    For attention these are q (B, Hq, Nq, D), k (B, Hk, Nk, D) and v (B, Hk, Nk, Dv), and query head h uses key head
+    ``h // heads_per_key``. For other reductions, "query" and "key" in the names below mean row and column.
+    """
+
+    reduction: Reduction
+    inputs: tuple[tuple[str, Operand], ...]
+    result: Result
+    compute_dtype: str
+    definition: Attention
+    # If pairs are skipped, the mask of the definition shows only the others.
+    skipping: Verdict | None = None
+    q_is_k: bool = False  # known to have the same elements
+    general_kernel: bool = False  # a GPU takes it in place of the specialised one
+    # Limits that keep the launches of a GPU short: on the columns of a step, and on the rows of a ``Blocked`` block.
+    max_step_keys: int | None = None
+    max_block_rows: int | None = None
+
+    @lazy_attribute
+    def named(self) -> dict[str, Operand]:
+        """All inputs by name."""
+        return dict(self.inputs)
+
+    @lazy_attribute
+    def axes(self) -> dict[str, str | None]:
+        """The axis of each input."""
+        return {name: self.reduction.axis_of(name) for name in self.named}
+
+    @lazy_attribute
+    def tokens_per_row(self) -> dict[str, int | Fraction]:
+        """How many tokens of each input belong to a row or column."""
+        return {name: self.reduction.tokens_per_row(name) for name in self.named}
+
+    @lazy_attribute
+    def attention(self) -> Attention:
+        """The attention of rows over columns."""
+        return Scored.of(self.reduction).oriented(self)
+
+    def along(self, axis: str) -> dict[str, Operand]:
+        """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name."""
+        return {name: operand for name, operand in self.inputs if self.axes[name] == axis}
+
+    def shared_inputs(self, *, across_axes: bool) -> list[list[str]]:
+        """The names of the inputs, grouped by their elements, and by their axis unless ``across_axes``."""
+        shared: dict[tuple[str, str | None], list[str]] = {}
+        for name, operand in self.inputs:
+            axis = None if across_axes and self.axes[name] != WHOLE else self.axes[name]
+            shared.setdefault((operand.same_as or name, axis), []).append(name)
+        return list(shared.values())
+
+    def distinct_bytes(self, *axes: str) -> int:
+        """Bytes to read for one pass over the inputs along ``axes``, if those with the same elements are read once."""
+        sizes = {one.same_as or name: one.file_bytes for name, one in self.inputs if self.axes[name] in axes}
+        return sum(sizes.values())
+
+    def with_operands(self, **operands: Operand) -> Problem:
+        """Return the problem with these inputs."""
+        return replace(self, inputs=tuple((self.named | operands).items()))
+
+    @lazy_attribute
+    def rows(self) -> Operand:
+        """The input that gives the rows."""
+        return self.named[self.reduction.inputs[0].name]
+
+    @lazy_attribute
+    def column_shape(self) -> tuple[int, int]:
+        """The numbers of heads and tokens of the columns."""
+        return next((operand.shape[1:3] for operand in self.along(COLUMNS).values()), (self.query_heads, 1))
+
+    @lazy_attribute
+    def column_dim(self) -> int:
+        """Number of elements in all vectors of a column."""
+        names = self.along(COLUMNS).keys() - PAIRS
+        return int(sum(self.named[name].shape[3] * self.tokens_per_row[name] for name in names))
+
+    @property
+    def q(self) -> Operand:
+        return self.named["q"]
+
+    @property
+    def k(self) -> Operand:
+        return self.named["k"]
+
+    @property
+    def v(self) -> Operand:
+        return self.named["v"]
+
+    @property
+    def bias(self) -> Operand | None:
+        return self.named.get("bias")
+
+    @property
+    def masks(self) -> tuple[Operand, ...]:
+        return tuple(operand for name, operand in self.inputs if name in MASKS)
+
+    @property
+    def operands(self) -> tuple[Operand, ...]:
+        return tuple(self.named.values())
+
+    @property
+    def keys_in_place(self) -> bool:
+        """Whether keys and values are used in place, so that key blocks of any length take no memory."""
+        return self.columns_in_result and all(operand.in_place for operand in self.along(COLUMNS).values())
+
+    @lazy_attribute
+    def column_state(self) -> StateLayout:
+        """Layout of the running sums of the column outputs."""
+        dtype = Fusing.of(self.reduction).column_dtype(self)
+        return StateLayout(tuple(replace(field, dtype=dtype) for field in self.result.column_outputs), dtype)
+
+    @lazy_attribute
+    def columns_in_result(self) -> bool:
+        """Whether these sums take no memory: there are none, or the result holds them."""
+        result = self.result
+        return not result.column_outputs or (result.holds_states and self.column_state.dtype == result.dtype)
+
+    @property
+    def batch(self) -> int:
+        return self.rows.shape[0]
+
+    heads = deprecated_property("Problem", "heads", "query_heads")
+    mask = deprecated_property("Problem", "mask", "attention.mask")
+    scale = deprecated_property("Problem", "scale", "attention.score.scale")
+
+    @lazy_attribute
+    def query_heads(self) -> int:
+        return Reshaping.of(self.reduction).mixed_heads or self.rows.shape[1]
+
+    @property
+    def key_heads(self) -> int:
+        return self.column_shape[0]
+
+    @property
+    def heads_per_key(self) -> int:
+        """Number of query heads that use each key head."""
+        return max(1, self.query_heads // self.key_heads)
+
+    @lazy_attribute
+    def heads_per_row(self) -> int:
+        """Number of heads of columns that each head of rows sums: several if the rows are grouped keys."""
+        return max(1, self.key_heads // self.query_heads)
+
+    @lazy_attribute
+    def query_tokens(self) -> int:
+        return self.reduction.row_count(self.rows.shape[2])
+
+    @lazy_attribute
+    def key_tokens(self) -> int:
+        return self.column_shape[1]
+
+    @lazy_attribute
+    def head_dim(self) -> int:
+        return self.rows.shape[3]
+
+    @lazy_attribute
+    def value_dim(self) -> int:
+        return self.v.shape[3] if "v" in self.named else 0
+
+    @lazy_attribute
+    def compute_itemsize(self) -> int:
+        return np.dtype(self.compute_dtype).itemsize
+
+    @property
+    def bias_dtype(self) -> str | None:
+        """The type of the elements of ``bias``, or None if there is none."""
+        return None if self.bias is None else self.bias.dtype
+
+    @lazy_attribute
+    def state(self) -> StateLayout:
+        """Layout of the row states in memory and in files."""
+        return StateLayout(self.reduction.state(self), self.compute_dtype)
+
+    @property
+    def state_beside_result(self) -> StateLayout:
+        """Layout of the states without the first field if the result holds it, else the same as ``state``."""
+        return self.state.without_first if self.result.holds_states else self.state
+
+    @property
+    def token_major(self) -> bool:
+        """Whether any input stores all heads of a token together, so that reading all heads at once is cheapest."""
+        return any(operand.token_major for operand in self.operands)
+
+    @property
+    def pairs(self) -> int:
+        """Number of visible (query, key) pairs of all query heads."""
+        return visible_pairs(self.attention.mask, self.batch, self.query_heads, self.query_tokens, self.key_tokens)
+
+    @property
+    def flops_per_pair(self) -> int:
+        """Operations of a (query, key) pair by which its time is estimated: those of the score, too."""
+        return self.reduction.flops_per_pair(self) + self.attention.score.extra_flops(self.head_dim)
+
+    @property
+    def flops(self) -> int:
+        """Floating-point operations of all visible pairs: in attention 2 (D + Dv) each."""
+        return self.reduction.flops_per_pair(self) * self.pairs
+
+    @property
+    def file_bytes(self) -> int:
+        """Bytes to read for one pass over all inputs."""
+        return sum(operand.file_bytes for operand in self.operands)
+
+    @property
+    def on_disk_bytes(self) -> int:
+        """The part of ``file_bytes`` that comes from files and memory maps."""
+        return sum(operand.file_bytes for operand in self.operands if operand.on_disk)
+
+    @property
+    def output_bytes(self) -> int:
+        """Size of the result."""
+        rows = self.batch * self.query_heads * self.query_tokens
+        column_bytes = sum(output.row_bytes for output in self.result.column_outputs)
+        return rows * self.result.row_bytes + self.batch * self.key_heads * self.key_tokens * column_bytes
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """What is computed from the inputs, as JSON-compatible values."""
+        return self.asked.to_dict() | self.reduction.to_dict()
+
+    @property
+    def asked(self) -> Attention:
+        """The definition with the caller's mask."""
+        return self.definition if self.skipping is None else replace(self.definition, mask=self.skipping.asked)
+
+    @property
+    def order(self) -> Order | None:
+        """The order of the tokens, if they are sorted in space."""
+        return None if self.skipping is None else self.skipping.order
+
+    def to_dict(self) -> dict[str, object]:
+        """Return the problem as JSON-compatible values."""
+        operands = {name: asdict(operand) for name, operand in self.named.items()}
+        for entry in operands.values():  # outputs store this, and must not depend on the file system of an input
+            del entry["window_bytes"], entry["map_obstacle"]
+        names = [output.name for output in (*self.result.outputs, *self.result.column_outputs)]
+        result = {name: value for name, value in asdict(self.result).items() if name != "column_outputs"}
+        return {
+            **operands,
+            "result": result | {"outputs": names, "row_scalars": self.result.row_scalars},
+            "compute_dtype": self.compute_dtype,
+            **self.facts,
+        }
+
+
+@plan_cache(maxsize=64)  # needed by every estimate of a problem
+def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
+    """Return the number of pairs in the intervals of ``mask``, of all heads."""
+    masks = batch if mask.by_batch else 1, heads if mask.by_head else 1
+    distinct = Counter(intervals_of(mask).of(*each) for each in product(*map(range, masks)))
+    visible = sum(count * one.work(Range(0, queries), Range(0, keys)) for one, count in distinct.items())
+    return batch * heads // (masks[0] * masks[1]) * visible
