@@ -11,7 +11,6 @@ import argparse
 import io
 import logging
 import os
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -104,7 +103,7 @@ def _resume_hint(arguments: argparse.Namespace) -> str:
             from ..durable.call_record import is_unfinished  # slow to import, as the commands are
 
             if is_unfinished(os.path.realpath(arguments.out)):
-                return f"; committed work is kept, continue with: cqsa resume {one_line(shlex.quote(arguments.out))}"
+                return f"; committed work is kept, continue with: cqsa resume {one_line(host.quote(arguments.out))}"
     return ""
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from argparse import Action, Namespace
 from collections.abc import Callable
 
 from ..system.errors import ArgumentError, CqsaError, one_line
+from ..system.platforms import host
 from ..system.wording import Call, Choice, Named
 from .suggesting import Parser, nearest
 
@@ -43,7 +43,7 @@ def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:
 
 
 def _call(parser: Parser, call: Call) -> str:
-    words = [parser.prog, *([] if call.path is None else [shlex.quote(call.path)])]
+    words = [parser.prog, *([] if call.path is None else [host.quote(call.path)])]
     for choice in call.settings:
         if action := _action_of(parser, choice):
             words.append(_option(action, choice))
@@ -63,4 +63,4 @@ def _option(action: Action, choice: Choice) -> str:
     if choice.value is ...:
         return f"{name} {action.metavar}"
     value = ("off", "on")[choice.value] if isinstance(choice.value, bool) else str(choice.value)
-    return f"{name} {shlex.quote(value)}"
+    return f"{name} {host.quote(value)}"

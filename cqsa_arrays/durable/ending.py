@@ -138,8 +138,17 @@ def remove_job(folder: JobFolder, job: JobRecord) -> None:
             remove_states(paths.scratch, job.key)
         # Fails if another process was first: a job's directory is removed before the next job can begin.
         rename_if_present(folder.record, paths.ended)
-        _remove_directory(folder, paths)
+        _remove_ended_directory(folder, paths)
         remove_unused_folder(Observer(folder))
+
+
+def _remove_ended_directory(folder: JobFolder, paths: JobPaths) -> None:
+    """On Windows it stays while another worker has a file in it open. That worker removes it when it leaves."""
+    try:
+        _remove_directory(folder, paths)
+    except OSError as error:
+        if not host.is_held_open(error):
+            raise
 
 
 def _remove_directory(folder: JobFolder, paths: JobPaths) -> None:
@@ -192,7 +201,7 @@ def _remove_ended_jobs(folder: JobFolder) -> None:
     """Remove the directories of ended jobs, even if a paused process still has one open."""
     for paths in map(JobPaths, folder.directories()):
         if os.path.exists(paths.ended):
-            _remove_directory(folder, paths)
+            _remove_ended_directory(folder, paths)
     for directory in folder.directories(".gone"):
         remove_files(directory, JOB_FILE)
 

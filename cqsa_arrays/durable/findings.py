@@ -21,7 +21,7 @@ def store_findings(paths: JobPaths, plan: Plan) -> None:
     verdict = plan.problem.skipping
     if verdict is None or verdict.findings is None:
         return
-    with suppress(OSError), open(paths.findings, "rb") as stored:
+    with suppress(OSError), open(paths.findings, "rb", opener=host.open_file) as stored:
         if file_checksum(stored) == verdict.checksum:
             return
     temporary = f"{paths.findings}.new-{secrets.token_hex(4)}"

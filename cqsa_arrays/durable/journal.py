@@ -19,6 +19,7 @@ from deflate import crc32
 
 from ..storage import RawFile
 from ..system.errors import START_OVER, StorageError, as_storage_error
+from ..system.platforms import host
 from .record_file import create_own, damaged
 
 PAGE = 4096
@@ -145,7 +146,7 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
         return data
 
     try:
-        with open(path, "rb", buffering=_BUFFER_BYTES) as file:
+        with open(path, "rb", buffering=_BUFFER_BYTES, opener=host.open_file) as file:
             while offset < extent.size_bytes:
                 position, size_bytes, stride, vectors, of_pages = _ENTRY.unpack(read(_ENTRY.size))
                 stop, first = position + stride * max(0, vectors - 1) + size_bytes, offset

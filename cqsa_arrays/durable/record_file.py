@@ -43,7 +43,7 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
         try:
             host.replace(temporary, path)
         except FileNotFoundError:
-            with open(path, "rb") as file:
+            with open(path, "rb", opener=host.open_file) as file:
                 if file.read() != data:  # else the call succeeded, but its reply was lost
                     raise
 
@@ -107,7 +107,7 @@ def read_record(path: str) -> Fields:
 def read_file(path: str, most_bytes: int) -> bytes:
     """Raises FileNotFoundError if another process has removed the file, even while it was read; else StorageError."""
     try:
-        with open(path, "rb") as file:
+        with open(path, "rb", opener=host.open_file) as file:
             return file.read(min(os.fstat(file.fileno()).st_size, most_bytes))
     except OSError as error:
         if error.errno in GONE:

@@ -146,6 +146,7 @@ def _finish(opened: OpenJob) -> None:
             result = _in_order(opened)
             if zarr_output.is_zarr_name(setup.out):
                 zarr_output.write_store(result, paths.directory, opened.stop.check)
+    opened.output.keep()  # Windows neither replaces an open file nor renames its directory
     publish_output(setup.folder, opened.job, overwrite=setup.overwrite or opened.job.overwrite)
     setup.mark_published()
     remove_job(setup.folder, opened.job)

@@ -77,7 +77,7 @@ def _create_owner(folder: str) -> int:
 
 def _is_dead(owner: str) -> bool:
     """A lock also tells of processes in other containers, and of those before a reboot."""
-    with suppress(OSError, ValueError, TypeError, RecursionError), open(owner) as file:
+    with suppress(OSError, ValueError, TypeError, RecursionError), open(owner, opener=host.open_file) as file:
         process, is_marked = json.load(file)
         return ProcessInfo(**process).is_dead or (is_marked is True and is_in_use(owner) is False)
     return False

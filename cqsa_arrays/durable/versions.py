@@ -67,7 +67,7 @@ def _apply(record: Fields, paths: JobPaths) -> None:
     except (TypeError, ValueError):
         raise record.wrong("patch") from None
     sync_directory(paths.directory)  # the record must outlast a power loss in the middle of its writes
-    with open(paths.output, "r+b") as output:
+    with open(paths.output, "r+b", opener=host.open_file) as output:
         end = output.seek(0, os.SEEK_END) + sum(len(data) for _, data in patch)
         if not all(0 <= position <= 2 * end for position, _ in patch):
             raise record.wrong("patch")

@@ -112,3 +112,12 @@ def test_a_result_is_kept_if_the_old_output_is_open(durable, monkeypatch):
     else:
         os.replace("out.npy.part", "out.npy")
     np.testing.assert_allclose(np.load("out.npy"), cqsa.attention(x, x, x), atol=1e-12)
+
+
+@pytest.mark.parametrize("out", ["out.h5", "out.zarr"])
+def test_a_job_that_sorts_its_points_is_published_and_leaves_nothing(out):
+    x = np.random.default_rng(0).random((60_000, 2))
+    call = {"score": cqsa.gaussian(0.001), "out": out, "options": cqsa.Options(durable=True)}
+    result = cqsa.log_sum_exp(x, x, **call)
+    np.testing.assert_allclose(result[:5], cqsa.log_sum_exp(x[:5], x, score=call["score"]), atol=1e-9)
+    assert os.listdir() == [out]

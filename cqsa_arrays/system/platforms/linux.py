@@ -30,6 +30,7 @@ from .posix import (
     now_ns,
     open_file,
     private_pages,
+    quote,
     remove,
     rename,
     replace,

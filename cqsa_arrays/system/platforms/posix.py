@@ -10,6 +10,7 @@ import mmap
 import os
 import resource
 import secrets
+import shlex
 import signal
 import socket
 import time
@@ -192,8 +193,13 @@ def try_addresses(size_bytes: int) -> None:
 
 
 def user_id() -> int:
-    """The number that ``os.stat`` reports as the owner of this user's files."""
+    """A number for this user. Where files have owners, it is the one that ``os.stat`` reports."""
     return os.getuid()
+
+
+def quote(argument: str) -> str:
+    """Write an argument so that it can be pasted into the system's shell."""
+    return shlex.quote(argument)
 
 
 @cache

@@ -27,6 +27,7 @@ SYNCHRONIZE = 0x00100000
 PROCESS_QUERY_LIMITED_INFORMATION = 0x1000
 WAIT_OBJECT_0 = 0
 INVALID_HANDLE = HANDLE(-1).value
+INVALID_ATTRIBUTES = 0xFFFFFFFF
 MAX_PATH_CHARACTERS = 32768
 
 ERROR_INVALID_FUNCTION = 1
@@ -73,6 +74,7 @@ def last_error(path: str | None = None) -> OSError:
 
 CloseHandle = _declare("CloseHandle", BOOL, HANDLE)
 CreateFile = _declare("CreateFileW", HANDLE, LPCWSTR, DWORD, DWORD, c_void_p, DWORD, DWORD, HANDLE)
+GetFileAttributes = _declare("GetFileAttributesW", DWORD, LPCWSTR)
 ReadFile = _declare("ReadFile", BOOL, HANDLE, c_void_p, DWORD, POINTER(DWORD), POINTER(Overlapped))
 WriteFile = _declare("WriteFile", BOOL, HANDLE, c_void_p, DWORD, POINTER(DWORD), POINTER(Overlapped))
 FlushFileBuffers = _declare("FlushFileBuffers", BOOL, HANDLE)

@@ -6,11 +6,13 @@ import ctypes
 import errno
 import mmap
 import os
+import re
 import signal
 import socket
 import sys
 import time
 import weakref
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ctypes.wintypes import DWORD
@@ -51,6 +53,7 @@ CUDA_DRIVER = "nvcuda.dll"
 SPARE_FOLDERS: tuple[str, ...] = ()
 # How long a rename or removal waits for a file to be closed. Virus scanners and other workers open files briefly.
 OPEN_FILE_WAIT_S = 3.0
+_REMOVAL_WAIT_S = 0.05
 # Larger calls can fail on network drives for want of system memory.
 _MAX_CALL_BYTES = 16 << 20
 _SCRATCH_BYTES = 1 << 20
@@ -92,9 +95,20 @@ def _open_handle(
     if "\0" in path:
         raise ValueError("embedded null character in path")
     handle = win32.CreateFile(path, access, win32.FILE_SHARE_ALL, None, disposition, flags, None)
-    if handle == win32.INVALID_HANDLE:
-        raise win32.last_error(path)
-    return handle
+    if handle != win32.INVALID_HANDLE:
+        return handle
+    error = win32.last_error(path)
+    if error.winerror == win32.ERROR_ACCESS_DENIED and _is_being_removed(path):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+    raise error
+
+
+def _is_being_removed(path: str) -> bool:
+    """On some disks, the name of a removed file refuses all access until its last reader has closed it."""
+    if win32.GetFileAttributes(path) != win32.INVALID_ATTRIBUTES:
+        return False
+    time.sleep(_REMOVAL_WAIT_S)
+    return not os.path.lexists(path)
 
 
 def _descriptor(handle: int) -> int:
@@ -181,7 +195,8 @@ def rename(source: str, target: str) -> None:
         replace(source, target)
         return
     with suppress(OSError):
-        os.rmdir(target)
+        if not os.listdir(target):  # rmdir would remove a junction to a full directory
+            os.rmdir(target)
     _once_closed(os.rename, source, target)
 
 
@@ -290,8 +305,15 @@ def try_addresses(size_bytes: int) -> None:
 
 
 def user_id() -> int:
-    """``os.stat`` reports no owners. Each user has a temporary folder of their own."""
-    return 0
+    """A checksum of the user's name. ``os.stat`` reports no owners here."""
+    return zlib.crc32(os.environ.get("USERNAME", "").encode(errors="replace"))
+
+
+def quote(argument: str) -> str:
+    """For cmd.exe and PowerShell. No file name has a double quote."""
+    if re.fullmatch(r"[\w+:./\\-]+", argument):
+        return argument
+    return '"' + argument.replace('"', '""') + '"'
 
 
 @cache
