@@ -9,7 +9,7 @@ HERE = Path(__file__).parent
 VERSION = re.search(r'__version__ = "(.+?)"', (HERE / "cqsa_arrays" / "version.py").read_text())[1]
 PLOT = ["matplotlib>=3.8.4,<4"]
 # The compiler that the tests of CUDA code need; no GPU and no other part of CUDA.
-NVRTC = "nvidia-cuda-nvrtc>=13"
+NVRTC = 'nvidia-cuda-nvrtc>=13; sys_platform != "darwin"'
 # joblib and distributed: what people send between processes must arrive.
 DOCS = [
     "sphinx>=8", "pydata-sphinx-theme>=0.16", "myst-parser>=4", "numpydoc>=1.8", "sphinx-gallery>=0.18",

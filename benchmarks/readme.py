@@ -136,18 +136,12 @@ def estimates() -> str:
 
 def headline() -> str:
     """Return the figures of the README."""
-    gpu = select("gpu_peers", N=131072, D=64, mask="causal")[0]
     host = select("gpu_host", budget="1GiB")[0]
     cpu = select("large_calls_cpu", call="4096 tokens, causal, float32")[0]
     rows = [
         (
-            f"{gpu_model('gpu_peers')}, {gpu['N']:,} tokens, {gpu['dtype']}",
-            f"{gpu['cqsa_arrays']} TFLOP/s",
-            f"FlashAttention-3: {gpu['FlashAttention-3']}; FlashAttention-2: {gpu['FlashAttention-2']}",
-        ),
-        (
             f"{gpu_model('gpu_host')}, {load('gpu_host')['heads']} heads of {host['N']:,} tokens, {host['dtype']}, "
-            "streamed from RAM through 1 GiB",
+            "streamed from RAM through 1 GiB, with older kernels",
             f"{host['s']:.2f} s",
             f"all arrays on the GPU: {host['kernel s']:.2f} s",
         ),
@@ -162,7 +156,7 @@ def headline() -> str:
 
 SKIPPING_JOBS = {
     "skipping_alibi": "causal ALiBi without a window, killed once: distant keys are proved to have weight 0",
-    "skipping_density": "density of 100,000,000 points of the plane instead, in random order, killed once: likewise",
+    "skipping_density": "density of 100,000,000 points of the plane, in random order, killed once",
 }
 
 
@@ -190,7 +184,8 @@ def billion_headline() -> str:
         if (RESULTS / f"{name}.json").exists():
             *_, killed, resumed, _ = select(name)
             jobs.append((job, killed["s"] + resumed["s"], max(killed["peak MiB"], resumed["peak MiB"])))
-    heading = f"{load('billion_finished')['tokens']:,} tokens in a file, head dimension 8, two CPU cores, verified"
+    tokens = load("billion_finished")["tokens"]
+    heading = f"from a file, on two CPU cores, verified; unless a row says otherwise, {tokens:,} tokens of 8 numbers"
     return grid((heading, "time", "peak memory"), [(job, f"{s:.0f} s", f"{peak} MiB") for job, s, peak in jobs])
 
 

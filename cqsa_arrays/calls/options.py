@@ -32,7 +32,7 @@ class Options:
         budget more threads can lead to another plan.
     kernel : {"auto", "vector", "numba"}, default "auto"
         The kernel of the CPU. "numba" computes `attention`, `statistics` and `log_sum_exp` with plain loops in float64,
-        about ten times as slowly. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
+        many times as slowly. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
         two imply the device "cpu". An unfinished job keeps its kernel.
     reads : {"auto", "mapped", "positioned"}, default "auto"
         How contiguous data sets in files are read: through windows of a memory map, or by positioned reads. "auto" maps

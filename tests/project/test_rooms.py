@@ -63,11 +63,20 @@ def test_imports_point_downward() -> None:
     assert ("engine", "planner") in seen  # it looks at something
 
 
+def without_annotation_imports(source: str) -> ast.Module:
+    """A reduction and its problem name each other in annotations, which no running code follows."""
+    module = ast.parse(source)
+    module.body = [
+        node for node in module.body if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING")
+    ]
+    return module
+
+
 def test_no_modules_import_each_other() -> None:
     paths = {path.relative_to(ROOT).with_suffix("").parts: path for path in ROOT.rglob("*.py")}
     graph = {module: set() for module in paths}
     for module, path in paths.items():
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(without_annotation_imports(path.read_text())):
             if isinstance(node, ast.ImportFrom) and node.level:
                 base = (*module[: -node.level], *(node.module.split(".") if node.module else ()))
                 for name in (alias.name for alias in node.names):
