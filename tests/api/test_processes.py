@@ -54,6 +54,7 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         errors.CqsaError("any"),
         errors.DeviceError("cuda:0 fails"),
         errors.KernelError("the vector kernel does not compile"),
+        errors.GpuKernelError("the kernel cannot be loaded"),
         errors.DeviceMemoryError("1 GiB left of 2", 1 << 30),
         errors.JobBusyError("lane 1 is computed by process 7"),
         errors.JobStopped("terminated"),
@@ -149,6 +150,8 @@ def folder(tmp_path_factory) -> Path:
 def all_error_classes() -> set[type]:
     """Those that any module of the package defines, wherever it is."""
     for module in walk_packages(cqsa.__path__, "cqsa_arrays."):
+        if ".platforms." in module.name:  # each wants its own system, and none defines an error
+            continue
         if "cuda" not in module.name and not module.name.endswith(("__main__", "layers.self_test")):  # those want CuPy
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 import_module(module.name)

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from support.command_line import environment
 from support.fresh_process import in_fresh_process
+from support.systems import IS_WINDOWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser
@@ -234,7 +235,8 @@ def test_a_picture_that_cannot_be_written_costs_no_numbers(tmp_path):
     report = run_demo(tmp_path, samples=500)
     assert report.passed
     assert report.plot is None
-    assert report.notice == f"no plot: {tmp_path}/cqsa_demo.png: Is a directory"
+    reason = "Permission denied" if IS_WINDOWS else "Is a directory"
+    assert report.notice == f"no plot: {tmp_path / 'cqsa_demo.png'}: {reason}"
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ def definitions():
 
 def exports():
     for found in walk_packages(cqsa.__path__, "cqsa_arrays."):
-        if found.name.endswith("__main__"):
+        if found.name.endswith("__main__") or ".platforms." in found.name:
             continue
         with suppress(ImportError):  # of an optional package
             module = import_module(found.name)

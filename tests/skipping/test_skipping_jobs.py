@@ -17,6 +17,7 @@ from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import status
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.skipping.search import HeadSearch
+from cqsa_arrays.system.platforms import host
 
 Q, K, V = "x.h5:/q", "x.h5:/k", "x.h5:/v"
 SCORES = {
@@ -151,7 +152,7 @@ def test_a_change_that_samples_miss_does_not_mix_two_orders(verdicts):
 @pytest.mark.parametrize("step", ["rename", "replace", "link"])
 def test_an_interrupted_end_publishes_the_callers_order(verdicts, monkeypatch, out, step):
     begin(out=out)
-    original = getattr(os, step)
+    original = getattr(host, step)
 
     def interrupted(source, target):
         original(source, target)
@@ -159,7 +160,7 @@ def test_an_interrupted_end_publishes_the_callers_order(verdicts, monkeypatch, o
             raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, step, interrupted)
+        patch.setattr(host, step, interrupted)
         with pytest.raises(KeyboardInterrupt):
             cqsa.resume(out)
     cqsa.resume(out)

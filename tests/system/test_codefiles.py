@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.systems import needs_posix, require_posix
 
 from cqsa_arrays.system import codefiles
 from cqsa_arrays.system.codefiles import CodeFile, home_folder
@@ -92,6 +93,7 @@ def file_in_its_folders_place(file: CodeFile) -> None:
 
 
 def link_to_nowhere(file: CodeFile) -> None:
+    require_posix("symbolic links for ordinary users")
     file.folders[0].parent.symlink_to("/nowhere")
 
 
@@ -111,6 +113,7 @@ def test_code_is_read_where_nothing_can_be_written(file) -> None:
     assert replace(file, folders=[Path("/proc/none"), file.folders[0]]).load() == CODE
 
 
+@needs_posix('the error "Not a directory"')
 def test_where_nothing_takes_it_a_warning_says_so_once(file, caplog) -> None:
     """Whatever the code is of."""
     below_a_file(file)
@@ -144,6 +147,7 @@ def test_a_full_disk_leaves_nothing_behind(room_bytes, file, caplog) -> None:
     assert "File too large" in caplog.text
 
 
+@needs_posix("permission bits")
 def test_others_may_read_what_one_user_keeps(file) -> None:
     before = os.umask(0o022)
     try:
@@ -153,6 +157,7 @@ def test_others_may_read_what_one_user_keeps(file) -> None:
     assert place(file).stat().st_mode & 0o777 == 0o644
 
 
+@needs_posix("fork")
 def test_processes_that_save_at_the_same_time_leave_one_whole_file(file) -> None:
     children = []
     for _ in range(8):
@@ -169,6 +174,7 @@ def test_processes_that_save_at_the_same_time_leave_one_whole_file(file) -> None
     assert os.listdir(file.folders[0]) == [file.name]
 
 
+@needs_posix("the variable HOME")
 def test_no_folder_is_made_of_a_home_that_nobody_knows(monkeypatch) -> None:
     monkeypatch.setenv("HOME", "/home/someone")
     assert home_folder("~/.cache") == [Path("/home/someone/.cache")]

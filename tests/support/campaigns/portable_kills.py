@@ -18,16 +18,23 @@ from pathlib import Path
 import cqsa_arrays as cqsa
 from support.cases.durable_cases import CASES, command, digest, folder, make
 
-# It waits with its modules loaded, so that kills hit the job and not the imports.
+# It waits just before it joins the job, so that kills hit the job and not the imports.
 RUNNER = """
 import sys
-import cqsa_arrays.api, cqsa_arrays.calls.resumable.work, cqsa_arrays.cli.commands
 from cqsa_arrays.cli import main
-print(flush=True)
-input()
+from cqsa_arrays.durable import running
+
+join_job = running._join_job
+
+def join_when_released(*arguments):
+    print(flush=True)
+    input()
+    return join_job(*arguments)
+
+running._join_job = join_when_released
 sys.exit(main(sys.argv[1:]))
 """
-MAX_KILLS_OF_JOB = 10
+MAX_KILLS_OF_JOB = 20
 
 
 def prepare(argv):
@@ -35,7 +42,7 @@ def prepare(argv):
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     process = subprocess.Popen([sys.executable, "-c", RUNNER, *argv], env=environment, **pipes)
-    assert not process.stdout.readline().strip(), process.communicate()[0]
+    process.stdout.readline()  # nothing, if the job is finished
     return process
 
 
@@ -67,7 +74,7 @@ def kill_job(case, rng, max_kills):
     expected = digest()
     os.remove("out.h5")
     kills = kills_with_work = kept = 0
-    while kills < max_kills and run(command(case), rng.uniform(0.1, 0.7) * seconds) is None:
+    while kills < max_kills and run(command(case), rng.uniform(0.0, 0.4) * seconds) is None:
         kills += 1
         pairs = committed_pairs()
         if pairs is not None and not os.path.exists("out.h5"):
