@@ -114,11 +114,12 @@ class WholeCall:
 
     def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
         results: dict[str, Any] = {}
+        row_array = request.row_array
         for step in self.steps[:-1]:
-            results |= self._run_step(step, arrays, None, request.row_array)
+            results |= self._run_step(step, arrays, None, row_array)
             for output in step.outputs:
                 arrays[InputKey(output.name)] = output.layout.logical(results[output.name])
-        results |= self._run_step(self.steps[-1], arrays, request.out, request.row_array)
+        results |= self._run_step(self.steps[-1], arrays, request.out, row_array)
         for name, argument in self.library_of_result.items():
             results[name] = like(results[name], request.argument(argument))
         return results
