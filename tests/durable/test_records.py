@@ -129,7 +129,7 @@ def test_an_input_in_the_folder_of_the_job_is_refused(here) -> None:
 def test_a_file_that_is_removed_while_it_is_read_is_gone_and_not_damaged(here, monkeypatch, number) -> None:
     """A network file system says so of a file that another machine removes."""
 
-    def gone(path, *_arguments):
+    def gone(path, *_arguments, **_named):
         raise OSError(number, os.strerror(number), path)
 
     monkeypatch.setattr(record_file, "open", gone, raising=False)
