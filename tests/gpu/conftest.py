@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import os
 from pathlib import Path
@@ -95,11 +96,16 @@ def sabotage(gpu, monkeypatch, tmp_path_factory):
 
 
 @pytest.fixture
-def large_device(request, gpu, monkeypatch) -> None:
+def large_device(request, gpu, monkeypatch):
     """A mock GPU has 32 GiB during the test. Only what is used takes RAM."""
     assert request.node.get_closest_marker("whole_gpu"), "it would take the memory of the tests beside it"
     if mock_cuda.enabled():
         monkeypatch.setattr(device_at(0), "total_bytes", 32 << 30)
+    yield
+    import cupy
+
+    gc.collect()
+    cupy.get_default_memory_pool().free_all_blocks()  # else the pool would hold more than the usual device has
 
 
 @pytest.fixture(params=["numpy", "cupy"])

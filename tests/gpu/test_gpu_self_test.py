@@ -49,7 +49,7 @@ def without_fallback(operation, *arguments, **keywords):
 def test_a_raw_kernel_loads_without_a_temporary_folder(probes, monkeypatch, tmp_path):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     assert isinstance(cubin.load(merge_variant("float16"), 0).function, cupy.RawKernel)
-    monkeypatch.setattr(cubin, "_TEMPORARY_FOLDERS", (None,))
+    monkeypatch.setattr(cubin.host, "SPARE_FOLDERS", ())
     with pytest.raises(cqsa.DeviceError, match="Set TMPDIR"):
         cqsa.attention(*ARRAYS)
 
