@@ -157,7 +157,7 @@ __device__ __forceinline__ void score(Scores& scores, const Call& call, const Pl
 }
 
 // Scores of keys that a row does not see become -inf; `first` is the token of the step's first key, `count` keys exist.
-__device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
+__device__ __forceinline__ void apply_mask(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block_row + made_here(first_row() + 8 * i + threadIdx.x % 32 / 4);
@@ -207,7 +207,7 @@ __device__ __forceinline__ void raise(const Scores& scores, Rows& rows, double c
 }
 
 // One step of the online softmax: scores become weights. They are summed step by step, so that a long sum has few terms.
-__device__ __forceinline__ void soften(Scores& scores, Rows& rows, double c, const double* powers) {
+__device__ __forceinline__ void update_softmax(Scores& scores, Rows& rows, double c, const double* powers) {
     bool grew = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
@@ -407,9 +407,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             if (SCORED) score(scores, call, block, shared.tiles[stage].token(call) + begin);
             if (!full) {
                 tile = shared.tiles[stage];
-                hide(scores, call, block.row, tile.token(call) + begin, tile.count(call) - begin);
+                apply_mask(scores, call, block.row, tile.token(call) + begin, tile.count(call) - begin);
             }
-            soften(scores, rows, c, shared.powers);
+            update_softmax(scores, rows, c, shared.powers);
             add_values(rows, scores, shared.values[stage] + value_at + begin * VALUE_PITCH);
         }
         if (!last && span_keys >= call.span_keys)

@@ -196,9 +196,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (SCORED) score(scores, call, block, token);
         if (!full) {
             values.clear(view, token);
-            hide(scores, call, block.row, token, count);
+            apply_mask(scores, call, block.row, token, count);
         }
-        soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
+        update_softmax(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
         add_values(rows, weights, values);
         if (more) values.load(call, Part(call, block, walk));

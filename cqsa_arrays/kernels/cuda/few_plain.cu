@@ -174,7 +174,7 @@ __device__ __forceinline__ void finish_scores(REAL (&scores)[OWN], const Call& c
 }
 
 // Scores become weights; where a row has a new largest one, its sums go over to it.
-__device__ __forceinline__ void soften(REAL (&scores)[OWN], Rows& rows, REAL c) {
+__device__ __forceinline__ void update_softmax(REAL (&scores)[OWN], Rows& rows, REAL c) {
     REAL best = scores[0];
 #pragma unroll
     for (int i = 1; i < OWN; ++i) best = scores[i] > best ? scores[i] : best;
@@ -283,7 +283,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         const bool more = walk.more(call);
         if (more) load_keys();
         finish_scores(scores, call, block, token, count, full);
-        soften(scores, rows, c);
+        update_softmax(scores, rows, c);
         if (!full) values.clear(view, token);
         add_values(rows, scores, values);
         if (more) load_values();

@@ -122,9 +122,9 @@ __device__ __forceinline__ void attend_stretch(
             clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
                 shared.values[0] + value_here / 2, view, token_of(call, course.stretch, after), thread_now());
             __syncthreads();
-            hide(scores, call, course.block.row, token_of(call, course.stretch, after), course.stretch.count);
+            apply_mask(scores, call, course.block.row, token_of(call, course.stretch, after), course.stretch.count);
         }
-        soften(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
+        update_softmax(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
         if (after == 0) break;
         --after;

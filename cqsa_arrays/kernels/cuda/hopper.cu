@@ -76,10 +76,10 @@ __device__ __forceinline__ void weigh(
             score(scores, call, shared.block, first);
             __syncwarp();
         }
-        if (flags & PARTIAL) hide(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
+        if (flags & PARTIAL) apply_mask(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
     }
     leave(shared.key_empty, at);
-    soften(scores, softmax.rows, softmax.totals, softmax.origins, softmax.c, rescale_by);
+    update_softmax(scores, softmax.rows, softmax.totals, softmax.origins, softmax.c, rescale_by);
 }
 
 // The tiles of one span, whose first keys have arrived; the ring stands behind the last one then. Whether no keys come after it.

@@ -74,7 +74,7 @@ __device__ __forceinline__ void score(Scores& scores, const Call& call, const Pl
 }
 
 // Scores of keys that a row does not see become -inf; `count` keys exist, from the token `first` on.
-__device__ __forceinline__ void hide(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
+__device__ __forceinline__ void apply_mask(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
     int thread = thread_now();
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {

@@ -69,7 +69,7 @@ __device__ __forceinline__ void rescale(Rows& rows, const float (&alpha)[ROWS]) 
 // One step of the online softmax: scores become weights, still as float32. Where some row has a new base,
 // `rescale_by(alpha)` is called, after which the accumulators are to be, or will be, rescaled.
 template <typename RescaleBy>
-__device__ __forceinline__ void soften(
+__device__ __forceinline__ void update_softmax(
     Scores& scores, Rows& rows, Totals& totals, Origins<ROWS>& origins, float c, RescaleBy rescale_by) {
     float best[ROWS];
     best_of_scores(best, scores);

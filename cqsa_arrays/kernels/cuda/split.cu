@@ -250,7 +250,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         score_tile(scores, queries, keys);
         float unit = power_of_two(-query_scale - key_scale);
         if (SCORED) score(scores, call, block, token, unit), unit = 1;
-        if (!full) hide(scores, call, block.row, token, count);
+        if (!full) apply_mask(scores, call, block.row, token, count);
         float best[ROWS];
         raise_bases(scores, best, rows, totals, origins, c, unit);
         attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_scale, again);

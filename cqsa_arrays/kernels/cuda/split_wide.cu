@@ -225,7 +225,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             score_tile<false>(scores, call.head_dim, queries, keys);
             if (__builtin_expect(has_nan(scores), 0)) score_tile<true>(scores, call.head_dim, queries, keys);
             if (SCORED) score(scores, call, block, here.token(call));
-            if (!here.full(call, view)) hide(scores, call, block.row, here.token(call), here.count(call));
+            if (!here.full(call, view)) apply_mask(scores, call, block.row, here.token(call), here.count(call));
             float best[ROWS];
             raise_bases(scores, best, rows, totals, origins, c, 1);
             exponentiate<SPAN_BITS>(scores, rows, c);
