@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .compat.deprecation import warn_deprecated
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.algebra import per_head
@@ -24,6 +23,7 @@ from .scoring.masking.patterns import common_segments, first_tokens, visible_blo
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
+from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 
 _COUNTS = Range(0, MAX_REACH + 1)

@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from ..compat.earlier_masks import adopt_mask
 from ..engine import Inputs
 from ..planner import MASKS
 from ..planner.groups import ROWS, WHOLE
@@ -36,6 +35,7 @@ from ..storage.adapters import check_open, is_plain, memory_source
 from ..storage.matching import match_rows
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
+from .earlier_masks import adopt_mask
 from .request import Pending, Request, earlier_job
 
 _SCORED = frozenset("qk")

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass, fields
 from typing import Any
 
-from ..compat.pickles import listed_options
+from ..system.pickles import listed_options
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 
-from ..compat.format1 import require_hdf5_name
+from ..durable.format1 import require_hdf5_name
 from ..planner import Plan, Problem
 from ..planner.protocols import Scored
 from ..storage import check_name, target_of, unconverted

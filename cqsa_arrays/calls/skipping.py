@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ..compat.first_verdicts import pass_for
 from ..durable.folder import JobFolder
 from ..durable.job_record import JobRecord
 from ..planner import Plan
@@ -17,6 +16,7 @@ from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
 from ..skipping.errors import NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pass_pairs, require_bounds
+from ..skipping.first_verdicts import pass_for
 from ..skipping.points import PointPass
 from ..skipping.reading import Side
 from ..skipping.verdict import SORTED, Verdict

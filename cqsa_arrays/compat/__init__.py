@@ -1,1 +1,1 @@
-"""What keeps programs, pickles and stored jobs of earlier releases working. Nothing else knows their forms."""
+"""Released names of modules, functions and flags that have moved or retired. No room below knows them."""

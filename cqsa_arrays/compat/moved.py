@@ -9,8 +9,8 @@ from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
+from ..system.deprecation import warn_deprecated
 from ..system.forks import preload
-from .deprecation import warn_deprecated
 
 _PREFIX = "cqsa_arrays."
 MOVED = {
@@ -22,6 +22,11 @@ MOVED = {
     "calls.reading": "diagnostics.reading",
     "calls.tuning": "diagnostics.tuning",
     "comparison": "proof.comparison",
+    "compat.deprecation": "system.deprecation",
+    "compat.earlier_masks": "calls.earlier_masks",
+    "compat.format1": "durable.format1",
+    "compat.pickles": "system.pickles",
+    "compat.records": "durable.earlier_records",
     "cover.check": "compat.cover_check",
     "cover.report": "compat.cover_check",
     "cover.residues": "compat.cover_check",
@@ -70,7 +75,6 @@ MOVED = {
     "storage.sliced": "storage.libraries.sliced",
     "storage.stored": "storage.h5.stored",
     "storage.zarr_store": "storage.zarr.store",
-    "system.deprecation": "compat.deprecation",
     "system.moved": "compat.moved",
     "verification": "proof.verification",
 }
@@ -80,8 +84,8 @@ NAMES = {
     "durable": {
         "attend": "compat.retired",
         "read_saved": "compat.retired",
-        "require_hdf5_name": "compat.format1",
-        "upgraded": "compat.records",
+        "require_hdf5_name": ".format1",
+        "upgraded": ".earlier_records",
     },
     "engine": {"StatisticsResults": "compat.retired"},
     "operations.attention": dict.fromkeys(("LogSumExp", "SoftmaxAttention", "Statistics"), ".reduction"),

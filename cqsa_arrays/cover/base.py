@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, Self
 
-from ..compat.deprecation import deprecated_property
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
+from ..system.deprecation import deprecated_property
 from ..system.errors import ArgumentError
 
 

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..compat.deprecation import deprecated_property
 from ..scoring.ranges import Cut, Range
+from ..system.deprecation import deprecated_property
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
 from .base import CoverBase, Step

@@ -11,13 +11,13 @@ from contextlib import suppress
 from glob import escape, glob
 from typing import Never
 
-from ..compat import format1
 from ..storage import PART_SUFFIX, OutputFile, describe
 from ..storage.partfile import JOB_SUFFIX, PASSES_SUFFIX
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.platforms import host
+from . import format1
 from .call_record import read_passes, record_path
 from .claims import BEAT_S, STALE_S, Observer
 from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, NAME, WORKER, JobFolder, JobPaths, remove_files

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
-from ..compat.records import ignored_encodings
 from ..storage import DiskArray, Layout, Locking, dataset_in, describe, full_hash, place_of, split_reference
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Phrase
+from .earlier_records import ignored_encodings
 from .folder import JobFolder
 from .inputs import KnownInput, describe_input, differences, naming_argument
 from .opening import read_job

@@ -7,10 +7,10 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from ..compat.records import upgraded
 from ..scoring.attention import Attention
 from ..storage import describe
 from ..storage.zarr import output as zarr_output
+from .earlier_records import upgraded
 from .inputs import KnownInput, differences, read_inputs
 from .setup import Setup
 

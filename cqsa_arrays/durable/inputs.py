@@ -13,7 +13,6 @@ from dataclasses import asdict, dataclass, replace
 from string import digits
 from typing import Any
 
-from ..compat.records import upgraded
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS
 from ..planner.reduction import Reduction
@@ -22,6 +21,7 @@ from ..storage.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.platforms import host
 from ..system.wording import Choice
+from .earlier_records import upgraded
 from .record_file import Fields
 
 # Limit for sizes in HDF5, and for inodes and times of file systems.

@@ -12,8 +12,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
-from ..compat import format1
-from ..compat.records import is_unbound
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.zarr import output as zarr_output
@@ -23,9 +21,10 @@ from ..system.platforms import host
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
-from . import ending
+from . import ending, format1
 from .call_record import unfinished_passes
 from .claims import Worker
+from .earlier_records import is_unbound
 from .ending import JobEnded, remove_other_jobs, was_finished
 from .findings import store_findings
 from .folder import MAX_RETRIES, JobFolder, JobPaths, list_files

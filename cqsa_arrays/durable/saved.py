@@ -16,13 +16,13 @@ from itertools import takewhile
 
 import numpy as np
 
-from ..compat import format1
 from ..engine.schedule import Position, Schedule
 from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..storage import OutputFile, Rows, copy_elements
+from . import format1
 from .attempt import newest_checkpoint
 from .claims import Observer
 from .committed import CommittedOutput

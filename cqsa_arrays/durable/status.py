@@ -9,13 +9,13 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from statistics import median
 
-from ..compat import format1
 from ..planner import MAX_LANES
 from ..storage import describe, target_of
 from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
 from ..system.tables import html_table
 from ..system.units import format_seconds
 from ..system.wording import Call, Choice, Phrase
+from . import format1
 from .attempt import newest_checkpoint_now
 from .call_record import PassesRecord, unfinished_passes
 from .claims import BEAT_S, Observer, WorkerFile, read_claim

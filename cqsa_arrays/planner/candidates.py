@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import ceil
 
-from ..compat.pickles import defaults_for_new_fields
 from ..cover import Cover, CqsCover, RectangularCover, set_size
 from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import StateLayout
+from ..system.pickles import defaults_for_new_fields
 from .buffers import all_buffers
 from .cost import AccessPattern, Traffic, estimate_device_s, estimate_s, traffic
 from .machine import TILE_TOKENS, Machine, Rates

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..compat.pickles import defaults_for_new_fields
 from ..scoring.state_layout import Field
 from ..storage.inputs import MASKS as MASKS
+from ..system.pickles import defaults_for_new_fields
 
 # The inputs that commands and functions can name, if they have moved.
 INPUTS = ("q", "k", "v", "bias")

@@ -6,12 +6,12 @@ import hashlib
 import json
 from dataclasses import asdict, dataclass, replace
 
-from ..compat.deprecation import deprecated_property
-from ..compat.pickles import defaults_for_new_fields
 from ..cover import Cover, RectangularCover, set_size
 from ..scoring.ranges import Cut
+from ..system.deprecation import deprecated_property
 from ..system.errors import one_line
 from ..system.gpu_models import MODELS
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice

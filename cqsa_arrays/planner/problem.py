@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from ..compat.deprecation import deprecated_property
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import intervals_of
@@ -19,6 +18,7 @@ from ..scoring.state_layout import StateLayout
 from ..skipping.order import Order
 from ..skipping.verdict import Verdict
 from ..storage.inputs import MASKS, PAIRS
+from ..system.deprecation import deprecated_property
 from ..system.lazy import lazy_attribute, plan_cache
 from .groups import COLUMNS, WHOLE
 from .operands import Operand, Result

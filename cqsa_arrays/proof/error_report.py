@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..compat.pickles import defaults_for_new_fields
+from ..system.pickles import defaults_for_new_fields
 from ..system.units import counted
 from .tolerance import HEADINGS, UNDETERMINED, Report, Tolerance, Verdict
 

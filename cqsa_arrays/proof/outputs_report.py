@@ -7,9 +7,9 @@ from dataclasses import dataclass
 import ml_dtypes
 import numpy as np
 
-from ..compat.pickles import defaults_for_new_fields
 from ..operations.exact import finite, norms
 from ..planner.sample import Expected
+from ..system.pickles import defaults_for_new_fields
 from .error_report import excused_text
 from .tolerance import HEADINGS, Report, Verdict, worst_verdict
 

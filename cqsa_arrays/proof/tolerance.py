@@ -24,12 +24,12 @@ from typing import Any, Literal, TypeAlias
 import ml_dtypes
 import numpy as np
 
-from ..compat.pickles import defaults_for_new_fields
 from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.attention.reference.rows import ReferenceRows
 from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.wording import Choice, Phrase
 

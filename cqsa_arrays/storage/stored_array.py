@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from ..compat.pickles import defaults_for_new_fields, without_stored_bytes
 from ..system.errors import StorageError
 from ..system.lazy import lazy_attribute
+from ..system.pickles import defaults_for_new_fields, without_stored_bytes
 from .layout import Layout, Shape4
 from .rows import Rows
 from .source import TokenSource

@@ -13,7 +13,6 @@ ROOT = Path(cqsa_arrays.__file__).parent
 # From the lowest; rooms of one line know nothing of each other.
 LAYERS = (
     ("version", "system"),
-    ("compat",),
     ("scoring",),
     ("storage", "cover", "kernels"),
     ("skipping",),
@@ -25,17 +24,12 @@ LAYERS = (
     ("operations",),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
     ("proof",),
-    ("testing",),
+    ("testing", "compat"),
     ("demo",),
     ("cli",),
     ("__main__",),
 )
 HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
-# Any room may call ``compat``. These of its modules work with the parts of a room, and import what that room may.
-SERVES = {
-    "cover_check": "planner", "earlier_masks": "durable", "format1": "durable", "records": "durable",
-    "first_verdicts": "skipping", "reference": "proof", "retired": "proof",
-}  # fmt: skip
 
 
 def imports(path: Path) -> Iterator[tuple[str, int]]:
@@ -53,11 +47,10 @@ def test_imports_point_downward() -> None:
     seen, wrong = set(), []
     for path in sorted(ROOT.rglob("*.py")):
         own = path.relative_to(ROOT).parts[0].removesuffix(".py")
-        own = SERVES.get(path.stem, own) if own == "compat" else own
         if own != "__init__":  # of the package: it names what is public
             for room, line in imports(path):
                 seen.add((own, room))
-                if room not in (own, "compat") and HEIGHT[room] >= HEIGHT[own]:
+                if room != own and HEIGHT[room] >= HEIGHT[own]:
                     wrong.append(f"{path.relative_to(ROOT)}:{line} imports {room}")
     assert not wrong, "\n".join(wrong)
     assert ("engine", "planner") in seen  # it looks at something

@@ -21,8 +21,7 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import placement
-from cqsa_arrays.compat import format1
-from cqsa_arrays.durable import JobFolder, require_job
+from cqsa_arrays.durable import JobFolder, format1, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.proof.partial import verify_partial
 

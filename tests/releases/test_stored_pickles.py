@@ -54,7 +54,7 @@ def test_arrays_in_files(release, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("release", ["68f75de", "e334379"])
 def test_plans(release):
-    """If this fails after a change of fields, see ``compat.pickles.defaults_for_new_fields``."""
+    """If this fails after a change of fields, see ``system.pickles.defaults_for_new_fields``."""
     values = values_of(release)
     assert "on cpu, 2 threads" in str(values["plan"])
     assert values["plan"].problem.attention.mask == cqsa.causal()

@@ -5,7 +5,6 @@ import pytest
 from support.cases.skipping_cases import CLOUDS, FORMULAS, cloud, log_weights
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.compat.first_verdicts import pass_for
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
 from cqsa_arrays.scoring.expressions.formula import evaluate
@@ -14,6 +13,7 @@ from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
 from cqsa_arrays.skipping import boxes, first_pass, points, window
+from cqsa_arrays.skipping.first_verdicts import pass_for
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from cqsa_arrays.skipping.visibility import Visibility

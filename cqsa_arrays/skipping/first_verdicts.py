@@ -20,18 +20,18 @@ from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, PiecewiseMask, Window, layered, piecewise
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
-from ..skipping.arrangement import sort_in_space
-from ..skipping.boxes import Level, Tree, boxes_of
-from ..skipping.clouds import ORDINARY, Cloud, SortedCloud, Tokens
-from ..skipping.first_pass import FirstPass
-from ..skipping.near_masks import near_mask
-from ..skipping.points import PointPass, Settings
-from ..skipping.reading import IS_SPECIAL, Head, Resources, Side, read_block
-from ..skipping.verdict import WINDOW, Verdict
-from ..skipping.window import UNBOUNDED, WindowPass, blocks_of
 from ..storage import HostSource
 from ..system.lazy import lazy_attribute
 from ..system.maps import allocate
+from .arrangement import sort_in_space
+from .boxes import Level, Tree, boxes_of
+from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
+from .first_pass import FirstPass
+from .near_masks import near_mask
+from .points import PointPass, Settings
+from .reading import IS_SPECIAL, Head, Resources, Side, read_block
+from .verdict import WINDOW, Verdict
+from .window import UNBOUNDED, WindowPass, blocks_of
 
 PROBES = 3
 TRIALS = 6

@@ -21,19 +21,6 @@ from pathlib import Path
 
 import numpy as np
 
-from ..durable.attempt import validated
-from ..durable.claims import ProcessInfo, claim_path
-from ..durable.folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
-from ..durable.inputs import KnownInput, read_inputs
-from ..durable.job_record import JobRecord, parse_job
-from ..durable.journal import Journal, PagedFile
-from ..durable.lane_record import LaneRecord, parse_lane_record
-from ..durable.record_file import Fields, damaged, exists_now, link_once, write_record
-from ..durable.setup import Setup
-from ..durable.state_files import make_states, open_states, remove_states
-from ..durable.stop import Stop
-from ..durable.waiting import Wait
-from ..durable.watch import other_input_error
 from ..engine.schedule import Schedule
 from ..engine.statefile import StateFile
 from ..planner import Group, Plan
@@ -43,6 +30,19 @@ from ..storage.partfile import names_other_format
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.platforms import host
+from .attempt import validated
+from .claims import ProcessInfo, claim_path
+from .folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
+from .inputs import KnownInput, read_inputs
+from .job_record import JobRecord, parse_job
+from .journal import Journal, PagedFile
+from .lane_record import LaneRecord, parse_lane_record
+from .record_file import Fields, damaged, exists_now, link_once, write_record
+from .setup import Setup
+from .state_files import make_states, open_states, remove_states
+from .stop import Stop
+from .waiting import Wait
+from .watch import other_input_error
 
 logger = logging.getLogger("cqsa_arrays")
 # Later releases with other kernels have the same version number.
