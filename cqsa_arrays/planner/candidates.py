@@ -143,7 +143,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
     return Residency(
         group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots,
         queries.longest if on_disk else problem.query_tokens, state, chunks * CHUNK_TABLE_BYTES, machine.threads,
-        query_slots, state_slots, machine.lean_scratch,
+        query_slots, state_slots, machine.lean_scratch, cqs_chunks=chunks,
     )  # fmt: skip
 
 

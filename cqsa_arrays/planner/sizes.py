@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ..scoring.state_layout import StateLayout
+from ..system.pickles import defaults_for_new_fields
 
 # Arrays on the device begin at multiples of this many bytes.
 DEVICE_ALIGNMENT = 512
@@ -40,6 +41,7 @@ class Buffer:
         return self.shape[0] * self.slot_bytes
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Residency:
     """Sizes of the blocks kept in memory at the same time; each slot holds one chunk.
@@ -62,6 +64,7 @@ class Residency:
     state_slots: int = 1
     lean_scratch: bool = False
     writes_behind: bool = False  # a CPU writes one tile while it computes the next
+    cqs_chunks: int = 0  # 0 for the rectangular cover
 
     @property
     def is_square(self) -> bool:

@@ -8,7 +8,7 @@ from ..scoring.scores.score import Distance
 from ..storage.inputs import Inputs
 from .problem import Problem
 from .protocols import Compiled
-from .sizes import CHUNK_TABLE_BYTES, Residency
+from .sizes import Residency
 
 # Its name among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.
 SYMMETRIC = "symmetric"
@@ -48,5 +48,5 @@ def may_be_symmetric(problem: Problem) -> bool:
 
 def is_symmetric(problem: Problem, sizes: Residency) -> bool:
     """Whether this plan is: each task must have (b, a) with (a, b). An even number of chunks has pairs without."""
-    has_quorums = sizes.cover_bytes // CHUNK_TABLE_BYTES % 2 == 1 and sizes.key_chunk >= MIN_CHUNK_TOKENS
+    has_quorums = sizes.cqs_chunks % 2 == 1 and sizes.key_chunk >= MIN_CHUNK_TOKENS
     return may_be_symmetric(problem) and (has_quorums or min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens)
