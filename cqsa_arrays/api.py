@@ -1,4 +1,4 @@
-"""The public functions. Each checks its arguments, chooses a plan and runs it, or returns the plan."""
+"""Attention and its relatives. Each function describes a call; ``operation`` checks, plans and runs it."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from .calls.options import DEFAULTS, Options
 from .calls.request import Request
-from .calls.run import plan_call, run_call
 from .operations.attention.reduction import LogSumExp, SoftmaxAttention, Statistics
-from .operations.entry import operation
+from .operations.entry import Array, Call, operation
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics
 from .scoring.scores.score import Distance
@@ -39,7 +38,7 @@ def attention(
     dtype: Any = None,
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Request:
+) -> Call[Array]:
     """Compute exact softmax attention in bounded memory.
 
     The result is ``softmax(scale * q k^T) v``, where the softmax of a query runs over the keys that it sees.
@@ -127,10 +126,11 @@ def attention(
     >>> cqsa.attention(q, k, v, causal=True, memory="64MiB").shape
     (2, 100, 16)
     """
-    return Request(
+    request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, reduction=_ATTENTION,
     )  # fmt: skip
+    return Call(request)
 
 
 def plan(
@@ -152,6 +152,8 @@ def plan(
     options: Options = DEFAULTS,
 ) -> Plan:
     """Return the plan that `attention` would run with the same arguments, without reading data.
+
+    It is the only item of ``attention.plan(...)``. Every operation has that method, with a plan for each of its passes.
 
     Parameters
     ----------
@@ -183,13 +185,14 @@ def plan(
     >>> cqsa.plan(x, x, x, memory="64MiB").cover_name
     'cqs'
     """
-    request = Request(
-        q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, reduction=_ATTENTION,
+    [only_pass] = attention.plan(
+        q, k, v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
+        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
-    return plan_call(request)[0]
+    return only_pass
 
 
+@operation
 def statistics(
     q: Any,
     k: Any,
@@ -205,7 +208,7 @@ def statistics(
     memory: int | str | None = None,
     device: str | Sequence[str] = "auto",
     options: Options = DEFAULTS,
-) -> BlockStatistics:
+) -> Call[BlockStatistics]:
     """Compute attention over a part of the keys, as statistics that `merge` combines with those of the other parts.
 
     Parameters
@@ -245,7 +248,7 @@ def statistics(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, options=options, reduction=Statistics(),
     )  # fmt: skip
-    return BlockStatistics(**run_call(request))
+    return Call(request, lambda outputs: BlockStatistics(**outputs))
 
 
 @operation
@@ -264,7 +267,7 @@ def log_sum_exp(
     device: str | Sequence[str] = "auto",
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Request:
+) -> Call[Array]:
     """Compute the logarithm of the sum of ``exp(score)`` over the keys that each query sees.
 
     With ``score=gaussian(h)`` it is a log density: the logarithm of a sum of Gaussians around the keys. No values are
@@ -302,7 +305,8 @@ def log_sum_exp(
     >>> np.exp(sums - np.log(len(samples) * 2 * np.pi * h**2)).round(2)
     array([0.16])
     """
-    return Request(
+    request = Request(
         q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, out=out, options=options, reduction=LogSumExp(),
     )  # fmt: skip
+    return Call(request)

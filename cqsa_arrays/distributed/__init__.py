@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 from ..calls.options import Options
@@ -161,6 +162,9 @@ def run(
     if not hasattr(operation, "request"):
         name = getattr(operation, "__name__", type(operation).__name__)
         raise ArgumentError("operation", name, "a function such as cqsa.top_k", "Pass it without calling it.")
+    if "out" not in signature(operation).parameters:
+        remedy = "On a cluster, attention and log_sum_exp give the same information."
+        raise ArgumentError("operation", operation.__name__, "a function that writes a file", remedy)
     return _run(client, operation.request(*arguments, out=out, memory=memory, **keywords), lanes, retries, resources)
 
 

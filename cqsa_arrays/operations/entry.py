@@ -1,11 +1,12 @@
-"""Turn a function that builds a request into a public operation, which can also be planned or sent to a cluster."""
+"""Turn a function that describes a call into a public operation, which can also be planned or sent to a cluster."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import wraps
-from typing import Any, ParamSpec, Protocol, cast
+from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from ..calls.request import Request
 from ..calls.resumable.control import returned
@@ -13,28 +14,63 @@ from ..calls.run import plan_call, run_call
 from ..planner import Plan
 
 Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result", covariant=True)
+Array: TypeAlias = Any
+"""An array of the caller's library, such as NumPy, CuPy or xarray, or a ``DiskArray`` if ``out`` is a path."""
 
 
-class Operation(Protocol[Arguments]):
+@dataclass(frozen=True, slots=True)
+class Call(Generic[Result]):
+    """A call that will return a ``Result``. ``result_of`` makes that from the output arrays, which it gets by name."""
+
+    request: Request
+    result_of: Callable[[Mapping[str, Any]], Result] = returned
+
+
+class Operation(Protocol[Arguments, Result]):
     """A public function. ``plan`` takes the same arguments, and returns the plan of each of its passes."""
 
-    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Any: ...
+    __name__: str
+
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result: ...
     def plan(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> tuple[Plan, ...]: ...
     def request(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Request: ...
 
 
-def operation(request: Callable[Arguments, Request]) -> Operation[Arguments]:
-    """Return the function that runs what ``request`` returns, with its name, signature and docstring."""
+def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operation[Arguments, Result]:
+    """Return the function that runs the call that ``describe`` returns, with its name, arguments and docstring.
 
-    @wraps(request)
-    def call(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Any:
-        return returned(run_call(request(*args, **kwargs)))
+    If ``describe`` returns a ``Call[Array]``, that function returns an ``Array``. A ``Request`` stands for its call.
+    """
+
+    def call_of(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Call[Result]:
+        described = describe(*args, **kwargs)
+        return described if isinstance(described, Call) else Call(described)
+
+    @wraps(describe)
+    def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        call = call_of(*args, **kwargs)
+        outputs = run_call(call.request)
+        return call.result_of(outputs)
 
     def plan(*args: Arguments.args, **kwargs: Arguments.kwargs) -> tuple[Plan, ...]:
         """Return the plan of each pass that the call with these arguments would run. Only samples are read."""
         return plan_call(request(*args, **kwargs))
 
-    call.__annotations__ = {**request.__annotations__, "return": "Any"}
-    signature = inspect.signature(request).replace(return_annotation="Any")
-    vars(call).update(plan=plan, request=request, __signature__=signature)
-    return cast("Operation[Arguments]", call)
+    def request(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Request:
+        """Return the request of the call with these arguments, without running it."""
+        return call_of(*args, **kwargs).request
+
+    result_type = _result_type(describe)
+    run.__annotations__ = {**describe.__annotations__, "return": result_type}
+    signature = inspect.signature(describe).replace(return_annotation=result_type)
+    vars(run).update(plan=plan, request=request, __signature__=signature)
+    return cast("Operation[Arguments, Result]", run)
+
+
+def _result_type(describe: Callable[..., Any]) -> str:
+    """Return "Array" for a function that is declared to return ``Call[Array]``, for ``help`` and the reference."""
+    declared = describe.__annotations__.get("return")
+    if isinstance(declared, str) and declared.startswith("Call["):
+        return declared.removeprefix("Call[").removesuffix("]")
+    return "Any"

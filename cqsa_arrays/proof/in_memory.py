@@ -17,7 +17,6 @@ from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
 from ..calls.run import run_call
 from ..engine import Inputs
-from ..operations.attention.reduction import Statistics
 from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
@@ -83,19 +82,16 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
     function: Any = api.statistics if isinstance(result, BlockStatistics) else api.attention
     if arguments and callable(arguments[0]):
         function, *arguments = arguments
-    if not hasattr(function, "request") and function is not api.statistics:
+    if not hasattr(function, "request"):
         found, expected = f"the function {getattr(function, '__name__', function)}", "an operation, such as cqsa.top_k"
         raise ArgumentError("arguments", found, expected, "To compare two arrays use compare.")
     keywords = {name: value for name, value in keywords.items() if name not in ("out", "forward")}
     try:
-        given = signature(function).bind(*arguments, **keywords).arguments
+        signature(function).bind(*arguments, **keywords)
     except TypeError as error:
         remedy = "Pass them after the result, as in verify(out, q, k, v)."
         raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
-    if function is api.statistics:
-        request = Request(reduction=Statistics(), **given)
-    else:
-        request = function.request(*arguments, **keywords)
+    request = function.request(*arguments, **keywords)
     if isinstance(options := request.options, Options):
         request = replace(request, options=replace(options, durable=False, restart=False, max_time_s=None, trace=None))
     return request

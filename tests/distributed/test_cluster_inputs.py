@@ -177,6 +177,11 @@ def test_a_forward_pass_in_memory_is_refused_by_its_name():
         run(Ray(), cqsa.attention_backward, *["x.npy"] * 4, forward=cqsa.statistics(X, X, X), out="o.h5", memory="1GiB")
 
 
+def test_an_operation_that_writes_no_file_is_refused_by_its_name():
+    with pytest.raises(cqsa.ArgumentError, match=r"^operation: found statistics; expected a function that writes"):
+        run(Ray(), cqsa.statistics, *["x.npy"] * 3, out="o.h5", memory="1GiB")
+
+
 def test_lazy_bfloat16_and_fill_values():
     q = xarray.DataArray(X.astype(ml_dtypes.bfloat16))
     np.testing.assert_array_equal(on_cluster(q, q, q), cqsa.attention(q, q, q), strict=True)

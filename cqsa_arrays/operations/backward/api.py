@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...scoring.scores.score import Distance
-from ..entry import operation
+from ..entry import Array, Call, operation
 from .column_sums import ColumnSums
 from .forward import with_forward
 from .reduction import KeyGradients
@@ -36,7 +36,7 @@ def attention_backward(
     dtype: Any = None,
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Request:
+) -> Call[tuple[Array, Array, Array]]:
     """Compute the gradients of ``sum(attention(q, k, v) * grad_output)`` by q, k and v, in bounded memory.
 
     Parameters
@@ -85,7 +85,9 @@ def attention_backward(
         scale=scale, softcap=softcap, score=score, bias=bias, layout=layout, memory=memory, device=device, dtype=dtype,
         out=out, options=options,
     )  # fmt: skip
-    return request if forward is None else with_forward(request, forward)
+    if forward is not None:
+        request = with_forward(request, forward)
+    return Call(request)
 
 
 @operation
@@ -104,7 +106,7 @@ def column_sums(
     device: str | Sequence[str] = "auto",
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Request:
+) -> Call[Array]:
     """Compute the attention that each key receives: its softmax weights, summed over all queries.
 
     Parameters
@@ -136,7 +138,8 @@ def column_sums(
     >>> cqsa.column_sums(x, x, causal=True).round(2)  # 1 + 1/2 + 1/3, 1/2 + 1/3, 1/3
     array([1.83, 0.83, 0.33])
     """
-    return Request(
+    request = Request(
         reduction=ColumnSums(), q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score,
         bias=bias, layout=layout, memory=memory, device=device, out=out, options=options,
     )  # fmt: skip
+    return Call(request)

@@ -13,7 +13,7 @@ from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
-from ..entry import operation
+from ..entry import Array, Call, operation
 from .activations import ACTIVATIONS
 from .dense import Dense, FeedForward, Linear, RotatedLinear
 from .function import function_request
@@ -37,7 +37,7 @@ def linear(
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
-) -> Request:  # fmt: skip
+) -> Call[Array]:  # fmt: skip
     """Compute ``x @ weight.T + bias`` block by block, within a memory budget.
 
     Parameters
@@ -103,7 +103,8 @@ def linear(
     arrays |= {"norm_weight": norm_weight, "norm_bias": norm_bias}
     product = Linear() if rotary is None else _rotated(rotary, split_heads)
     layer = _with_norm(replace(product, given=("weight",)), norm, eps, arrays)
-    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    request = _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return Call(request)
 
 
 @operation
@@ -114,7 +115,7 @@ def feed_forward(
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
-) -> Request:  # fmt: skip
+) -> Call[Array]:  # fmt: skip
     """Compute ``activation(x @ up.T) @ down.T``. The hidden activations exist for one block of rows at a time.
 
     Parameters
@@ -159,7 +160,8 @@ def feed_forward(
     arrays |= {"up_bias": up_bias, "down_bias": down_bias, "gate_bias": gate_bias}
     arrays |= {"norm_weight": norm_weight, "norm_bias": norm_bias}
     layer = _with_norm(products, norm, eps, arrays)
-    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    request = _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return Call(request)
 
 
 @operation
@@ -168,7 +170,7 @@ def layer_norm(
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
-) -> Request:  # fmt: skip
+) -> Call[Array]:  # fmt: skip
     """Compute ``(x - mean) / sqrt(variance + eps) * weight + bias`` over the last axis.
 
     Parameters
@@ -200,7 +202,8 @@ def layer_norm(
     """
     layer = Norm(centered=True, eps=_checked_number(eps, "eps", 0))
     arrays = {"x": x, "weight": weight, "bias": bias, "residual": residual}
-    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    request = _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return Call(request)
 
 
 @operation
@@ -209,7 +212,7 @@ def rms_norm(
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
-) -> Request:  # fmt: skip
+) -> Call[Array]:  # fmt: skip
     """Compute ``x / sqrt(mean(x**2) + eps) * weight + bias`` over the last axis.
 
     Parameters
@@ -239,7 +242,8 @@ def rms_norm(
     """
     layer = Norm(centered=False, eps=_checked_number(eps, "eps", 0))
     arrays = {"x": x, "weight": weight, "bias": bias, "residual": residual}
-    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    request = _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return Call(request)
 
 
 @operation
@@ -249,7 +253,7 @@ def rotary(
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
-) -> Request:  # fmt: skip
+) -> Call[Array]:  # fmt: skip
     """Apply rotary position embedding: turn pair i of each head's vector by the angle ``position * frequencies[i]``.
 
     Parameters
@@ -298,7 +302,8 @@ def rotary(
         angle_dtype=_one_of(angle_dtype, "angle_dtype", ("float64", "float32")),
     )  # fmt: skip
     arrays = {"x": x, "residual": residual}
-    return _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    request = _layer_request(layer, arrays, split_heads, join_heads, layout, memory, device, dtype, out, options)
+    return Call(request)
 
 
 @operation
@@ -306,7 +311,7 @@ def map_rows(
     function: Callable[..., Any], *arrays: Any, block_rows: int | None = None,
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
-) -> Request:  # fmt: skip
+) -> Call[Array]:  # fmt: skip
     """Apply a function to the rows of arrays, block by block.
 
     The budget counts the arguments and the result of the function, but nothing else that it allocates or refers to.
@@ -356,9 +361,10 @@ def map_rows(
     if not arrays:
         raise ArgumentError("arrays", "none", "at least one", "Pass them after the function.")
     rows = None if block_rows is None else whole_number(block_rows, "block_rows", 1, "Leave it out for the default.")
-    return function_request(
+    request = function_request(
         function, arrays, rows, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options
     )
+    return Call(request)
 
 
 def _rotated(keywords: Any, split_heads: int | None) -> Linear:

@@ -24,7 +24,7 @@ from ...scoring.masking.condition import causal_offsets
 from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
-from ..entry import operation
+from ..entry import Array, Call, operation
 from .command import FEATURE_MAPS
 from .products import SUMMED_KEYS
 from .reduction import LinearAttention
@@ -52,7 +52,7 @@ def linear_attention(
     dtype: Any = None,
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Request:
+) -> Call[Array]:
     """Compute attention with the weights ``phi(q[i]) . phi(k[j])``, in a time that is linear in the tokens.
 
     Parameters
@@ -117,7 +117,8 @@ def linear_attention(
     decays, stated = _decays(decay, heads, key_heads), (0,) if causal else causal_offsets(checked_mask(opened.mask))
     offsets = (0,) if decay is None else _offsets(stated, attention.mask, batch, queries)
     chunk, shape = chunk_tokens(keys, dim, width), (queries, keys, dim, width)
-    return replace(request, reduction=LinearAttention(feature_map, decays, normalize, chunk, shape, offsets))
+    reduction = LinearAttention(feature_map, decays, normalize, chunk, shape, offsets)
+    return Call(replace(request, reduction=reduction))
 
 
 def chunk_tokens(keys: int, dim: int, width: int) -> int:

@@ -11,7 +11,7 @@ from ...calls.arguments import whole_number
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...scoring.scores.score import Distance
-from ..entry import operation
+from ..entry import Array, Call, operation
 from .reduction import MAX_COUNT, TopK
 
 
@@ -32,7 +32,7 @@ def top_k(
     device: str | Sequence[str] = "auto",
     out: Any = None,
     options: Options = DEFAULTS,
-) -> Request:
+) -> Call[tuple[Array, Array]]:
     """Find the keys with the highest scores for each query, exactly and in bounded memory.
 
     These are the keys that get the most attention. With ``score=laplacian(1)`` they are the nearest neighbours, and the
@@ -79,7 +79,8 @@ def top_k(
     (array([[1., 5.]]), array([[1, 2]]))
     """
     count = whole_number(count, "count", 1, "It is the number of keys to find for each query.", MAX_COUNT)
-    return Request(
+    request = Request(
         q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, out=out, options=options, reduction=TopK(count),
     )  # fmt: skip
+    return Call(request)
