@@ -9,7 +9,7 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -31,7 +31,7 @@ from ..storage.source import MemorySource
 from ..system.cupy_internals import is_out_of_memory
 from ..system.devices import Gpu
 from ..system.errors import DeviceError, DeviceMemoryError, KernelError
-from ..system.forks import preload
+from ..system.forks import LazyModule
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
 from ..system.limits import processors, room_bytes
 from ..system.workers import stack_bytes
@@ -40,6 +40,11 @@ from .out_arrays import given_arrays
 from .prepare import problem_of
 from .request import Pass, Pending, Request
 from .results import gpu_of_results, result_arrays
+
+if TYPE_CHECKING:
+    from ..engine.cuda import whole as device_steps
+else:
+    device_steps = LazyModule("..engine.cuda.whole", __package__)
 
 # The C heap and CuPy's pool keep the workspace after the call. The executor returns a larger one to the system.
 MAX_WORKSPACE_BYTES = 64 << 20
@@ -328,10 +333,7 @@ def _step(problem: Problem, threads: int, gpu: Gpu | None) -> WholeKernel | None
     if plan.workspace_bytes > MAX_WORKSPACE_BYTES:
         return None
     if gpu:
-        preload("cqsa_arrays.engine.cuda.whole")
-        from ..engine.cuda.whole import DeviceStep
-
-        return DeviceStep(plan)
+        return device_steps.DeviceStep(plan)
     general = HostStep(plan)
     specialised = Compiled.of(problem.reduction).host_step(problem, chosen.residency, general.size_bytes)
     return general if specialised is None else specialised

@@ -110,7 +110,11 @@ NAMES = {
         **dict.fromkeys(("Reshaping", "Scored", "StateOutputs", "Verified"), "planner.protocols"),
     },
     "plotting.cover": {"FAINT": "plotting.figures", "SECOND": "plotting.figures", "plot_demo": "demo.picture"},
-    "proof.comparison": dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
+    "proof.comparison": {
+        "compare_rows": "proof.attention_rows",
+        "RowError": "proof.error_report",
+        **dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
+    },
     "storage": {
         **dict.fromkeys(("ComputedPairs", "NewDataset", "PartFile", "output_staging_bytes"), "compat.retired"),
     },

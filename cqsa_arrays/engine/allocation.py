@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -10,6 +11,7 @@ from ..planner import Plan
 from ..storage.halves import load_conversions
 from ..storage.inputs import Inputs
 from ..system import maps
+from ..system.forks import LazyModule
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import span
 from ..system.workers import stack_bytes
@@ -20,6 +22,13 @@ from .results import OutputResults
 from .schedule import Work
 from .statefile import StateFile
 from .states import scratch_file
+
+if TYPE_CHECKING:
+    from .cuda import arena as cuda_arena
+    from .cuda import resident as cuda_resident
+else:
+    cuda_arena = LazyModule(".cuda.arena", __package__)
+    cuda_resident = LazyModule(".cuda.resident", __package__)
 
 # Growth of the C heap during a run that the plan does not count: objects of Python and HDF5.
 HEAP_BYTES = 8 << 20
@@ -42,11 +51,9 @@ def make_ready(plan: Plan) -> None:
         threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
     else:
-        from .cuda.arena import make_room
-
         first, *_ = plan.device.split(",")  # the others are of the same model
         with gpu_scope(int(first.removeprefix("cuda:"))):
-            make_room(plan.memory_bytes)
+            cuda_arena.make_room(plan.memory_bytes)
             problem.reduction.load(problem, size, gpu=True)
 
 
@@ -62,6 +69,4 @@ def allocate(
         file = stack.enter_context(closing(scratch_file(plan.budget.scratch, plan.chosen.buffer("state file"))))
     if plan.device == "cpu":
         return HostResident(plan, inputs, results, file, stack)
-    from .cuda.resident import DeviceResident
-
-    return DeviceResident(plan, inputs, results.sink, file, first, stack)
+    return cuda_resident.DeviceResident(plan, inputs, results.sink, file, first, stack)

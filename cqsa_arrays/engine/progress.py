@@ -7,11 +7,16 @@ import threading
 import time
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from ..system.forks import preload
+from ..system.forks import LazyModule
 from ..system.platforms import host
 from ..system.units import format_seconds
+
+if TYPE_CHECKING:
+    import tqdm
+else:
+    tqdm = LazyModule("tqdm")
 
 LINE_S = 60.0
 """Seconds between two progress lines if standard error is not a terminal."""
@@ -47,10 +52,8 @@ def in_notebook() -> bool:
 @lru_cache(maxsize=1)
 def _bar_class() -> Any:
     """A subclass of tqdm with its own lock, renewed after a fork: another thread may have held it at that moment."""
-    preload("tqdm")
-    from tqdm import tqdm
 
-    class Bar(tqdm):
+    class Bar(tqdm.tqdm):
         """``tqdm`` with a separate lock."""
 
     def renew_lock() -> None:

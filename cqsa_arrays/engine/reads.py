@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,11 +15,15 @@ from ..storage import TokenSource
 from ..storage.halves import load_conversions
 from ..storage.source import PlainRuns
 from ..system.errors import KernelError
-from ..system.forks import once, preload
+from ..system.forks import LazyModule, once
 from ..system.platforms import host
 
+if TYPE_CHECKING:
+    from ..kernels.cpu import reader
+else:
+    reader = LazyModule("..kernels.cpu.reader", __package__)
+
 MIN_BLOCK_BYTES, MIN_RUN_BYTES = 1 << 20, 16 << 10
-_READER = "cqsa_arrays.kernels.cpu.reader"
 
 
 def load_reader(plan: Plan) -> None:
@@ -32,7 +36,7 @@ def load_reader(plan: Plan) -> None:
 @once
 def _has_reader() -> bool:
     try:
-        preload(_READER).load()
+        reader.load()
     except KernelError:  # the Numba kernel computes
         return False
     return True
@@ -61,7 +65,7 @@ def read_compiled(source: TokenSource, where: tuple[Range, Range, Range], out: n
     """Do what ``source.read`` does, or return False; also after any failure, which ``read`` then explains."""
     if (located := locate(source, where, out)) is None or not _has_reader():
         return False
-    if not preload(_READER).read_runs(*located, threads):
+    if not reader.read_runs(*located, threads):
         return False
     located[0].count_read()
     return True

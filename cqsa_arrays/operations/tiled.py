@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from ..kernels.cuda.bounds import bounded_layers, slot_shape
 from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
@@ -21,8 +21,18 @@ from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed
 from ..system.devices import Gpu, describe_gpu
-from ..system.forks import preload
+from ..system.forks import LazyModule
 from ..system.lazy import plan_cache
+
+if TYPE_CHECKING:
+    import cupy
+
+    from ..engine.cuda import tiled as tiled_launches
+    from ..kernels.cpu import self_test
+else:
+    cupy = LazyModule("cupy")
+    tiled_launches = LazyModule("..engine.cuda.tiled", __package__)
+    self_test = LazyModule("..kernels.cpu.self_test", __package__)
 
 _transposed = plan_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
 
@@ -46,7 +56,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
 
     def require_vector_kernel(self, problem: Problem) -> None:
         """Test the kernel of attention, from whose parts those of these reductions are built."""
-        preload("cqsa_arrays.kernels.cpu.self_test").require_sound(problem.compute_dtype)
+        self_test.require_sound(problem.compute_dtype)
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         attention, rows = _attention(problem), sizes.query_chunk
@@ -96,9 +106,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         return parts if parts > 1 else 0
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
-        from ..engine.cuda.tiled import require_sound
-
-        require_sound(problem, self._variant(problem), _attention(problem))
+        tiled_launches.require_sound(problem, self._variant(problem), _attention(problem))
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
@@ -109,17 +117,13 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows, work=work, key_parts=parts)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        from ..engine.cuda.tiled import TiledKernel
-
-        return TiledKernel(
+        return tiled_launches.TiledKernel(
             problem, self._variant(problem), _attention(problem), slots_of, saves_bounds=_saves_bounds(sizes)
         )
 
     def _variant(self, problem: Problem, gpu: Gpu | None = None) -> TiledVariant:
         """Return the kernel for ``gpu``, by default the current one."""
         if gpu is None:
-            import cupy
-
             gpu = describe_gpu(cupy.cuda.runtime.getDevice())
         return tiled_variant(
             self.cuda_family, problem.q.dtype, (problem.head_dim, problem.value_dim), gpu.capability,

@@ -22,7 +22,7 @@ from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
-from .comparison import compare_rows
+from .attention_rows import compare_rows
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
 

@@ -37,8 +37,8 @@ from ..system.errors import ArgumentError, StorageError
 from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
+from .attention_rows import compare_rows
 from .checks import rows_of, sampled, tolerance_dtype
-from .comparison import compare_rows
 from .error_report import ErrorReport
 from .in_memory import NO_LIMIT, computation_of
 from .outputs_report import OutputsReport

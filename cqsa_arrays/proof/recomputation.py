@@ -25,8 +25,8 @@ from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Layout, LazyArray, Locking, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
+from .attention_rows import compare_rows
 from .checks import Computation, coarsest, tolerance_dtype
-from .comparison import compare_rows
 from .error_report import ErrorReport, excused_text
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import Patch, patched

@@ -52,6 +52,13 @@ def has_several_arrays(result: Any, argument: str) -> bool:
     return isinstance(result, tuple) or len(kinds) > 1
 
 
+def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport | Any:
+    """Compare two arrays, or two results of several arrays."""
+    if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
+        return compare_tuples(out, reference, tolerance)
+    return compare_arrays(comparable(out, "out"), comparable(reference, "reference"), tolerance)
+
+
 def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None) -> TupleReport:
     """Compare each array of ``out`` with that of ``reference``. Integers must be equal, whatever the ``tolerance``."""
     got = _arrays_of(out, "out", reference)

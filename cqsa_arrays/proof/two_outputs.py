@@ -26,12 +26,11 @@ from ..storage import Locking, TokenSource, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
 from .arrays import differences
 from .checks import coarsest, tolerance_dtype
-from .comparison import compare
 from .error_report import ErrorReport
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
 from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
-from .tuples import has_several_arrays
+from .tuples import compare_results, has_several_arrays
 from .verification import StoredCall, opened_inputs, stored_call
 
 # The reference judges so many of the rows of each output that differ most, and so many random rows.
@@ -94,7 +93,7 @@ def compare_files(
                 for output in call.reduction.returns
             )
             given[name] = arrays if len(arrays) > 1 else arrays[0]
-    return compare(*given.values(), tolerance=tolerance)
+    return compare_results(given["result"], given["reference"], tolerance)
 
 
 def _call_in(reference: str, locking: Locking) -> StoredCall | None:

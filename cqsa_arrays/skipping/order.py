@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -12,11 +12,16 @@ from ..scoring.ranges import Range
 from ..storage import ArraySink, OutputFile, RawFile, Sink
 from ..storage import rows as stored
 from ..storage.inputs import Inputs
-from ..system.forks import preload
+from ..system.forks import LazyModule
 from ..system.gpu_scope import is_cupy, scope_of, to_host
 from .permutation import Rows, permuted
 from .reading import Resources, each_block
 from .scratch import ScratchFile
+
+if TYPE_CHECKING:
+    import cupy
+else:
+    cupy = LazyModule("cupy")
 
 
 @dataclass(frozen=True, eq=False)
@@ -66,7 +71,7 @@ class Order:
                 self._restore_run(order[batch.start, heads.slice], data_set, run.position, file)
 
     def _restore_array(self, order: np.ndarray, array: Any) -> None:
-        xp = preload("cupy") if is_cupy(array) else np
+        xp = cupy if is_cupy(array) else np
 
         def read(tokens: Range) -> Rows:
             return Rows(order[tokens.slice], to_host(array[tokens.slice]))

@@ -6,10 +6,11 @@ import os
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from typing import TYPE_CHECKING
 
 from ..system.disks import SEPARATORS, sync_directory
 from ..system.errors import START_OVER, CqsaError, StorageError
-from ..system.forks import preload
+from ..system.forks import LazyModule
 from ..system.platforms import host
 from ..system.units import format_bytes
 from .dtypes import SLICE_BYTES
@@ -17,9 +18,13 @@ from .flat import flat_file, npy, safetensors
 from .flat.array import FlatArray, check_end
 from .stored_array import Output
 
+if TYPE_CHECKING:
+    from .h5 import create as hdf5
+else:
+    hdf5 = LazyModule(".h5.create", __package__)
+
 # The format of the unfinished file, by the extension of an output. All others are HDF5.
 FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
-_HDF5 = "cqsa_arrays.storage.h5.create"
 
 
 def extension_of(path: str) -> str:
@@ -45,7 +50,7 @@ def create_contiguous(
                 if extension in FLAT_FORMATS:
                     offsets = _write_headers(descriptor, extension, outputs, attributes)
                 else:
-                    offsets = preload(_HDF5).write_structure(part, outputs, attributes, links)
+                    offsets = hdf5.write_structure(part, outputs, attributes, links)
                 for one, offset in zip(outputs, offsets, strict=True):
                     reserve(descriptor, offset, offset + one.size_bytes)
                 if sync:
@@ -75,9 +80,8 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
     Raises StorageError if the file is missing, has other arrays, or lacks an attribute in ``marks``.
     """
     try:
-        if extension not in FLAT_FORMATS:
-            header = preload(_HDF5).read_structure(part, outputs, marks)
-        elif (header := flat_file(part)) is None:
+        header = flat_file(part) if extension in FLAT_FORMATS else hdf5.read_structure(part, outputs, marks)
+        if header is None:
             raise StorageError(f"{part} is missing, or has another format.")
         for name, value in marks.items():
             if header.attributes.get(name) != value:

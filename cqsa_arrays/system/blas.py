@@ -9,10 +9,15 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from .forks import once, preload
+from .forks import LazyModule, once, preload
 from .platforms import host
+
+if TYPE_CHECKING:
+    import threadpoolctl
+else:
+    threadpoolctl = LazyModule("threadpoolctl")
 
 # BLAS packs the operands of a product into a buffer for each caller. A block touches this much of it.
 BLAS_THREAD_BYTES = 2 << 20
@@ -41,8 +46,8 @@ host.at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child
 
 @once
 def _libraries() -> list[Any]:
-    preload("numpy")
-    return preload("threadpoolctl").ThreadpoolController().select(user_api="blas").lib_controllers
+    preload("numpy")  # only libraries that are loaded can be found
+    return threadpoolctl.ThreadpoolController().select(user_api="blas").lib_controllers
 
 
 def _set_limit(library: Any, threads: int) -> None:

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
+from importlib.util import resolve_name
 from typing import Any, TypeVar
 
 from .platforms import host
@@ -39,4 +40,24 @@ def once(load: Callable[..., Answer]) -> Callable[..., Answer]:
 
 
 preload = once(import_module)
-"""Import a module under the lock. Call this before import statements that run after this package was imported."""
+"""Import a module under the lock."""
+
+
+class LazyModule:
+    """Stands for a module, which is imported under the lock when one of its attributes is first used.
+
+    Type checkers, editors and the test of the layers follow the import statement beside it::
+
+        if TYPE_CHECKING:
+            from . import cpu
+        else:
+            cpu = LazyModule(".cpu", __package__)
+    """
+
+    def __init__(self, name: str, package: str | None = None) -> None:
+        self._name = resolve_name(name, package)
+
+    def __getattr__(self, attribute: str) -> Any:
+        if attribute.startswith("__"):  # doctest and inspect probe all globals of a module
+            raise AttributeError(attribute)
+        return getattr(preload(self._name), attribute)

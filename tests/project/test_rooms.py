@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import cqsa_arrays
@@ -59,10 +61,36 @@ def test_imports_point_downward() -> None:
 def without_annotation_imports(source: str) -> ast.Module:
     """A reduction and its problem name each other in annotations, which no running code follows."""
     module = ast.parse(source)
-    module.body = [
-        node for node in module.body if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING")
-    ]
+    module.body = [node for node in module.body if not is_for_checkers(node) or node.orelse]
     return module
+
+
+def is_for_checkers(node: ast.stmt) -> bool:
+    """With an ``else``, the statement declares lazy modules."""
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+
+
+def test_lazy_modules_are_those_that_checkers_see() -> None:
+    checked = 0
+    for path in sorted(ROOT.rglob("*.py")):
+        package = ".".join(path.relative_to(ROOT.parent).parts[:-1])
+        for block in filter(is_for_checkers, ast.parse(path.read_text()).body):
+            declared = {}
+            for node in block.body:
+                origin = "." * node.level + (node.module or "") if isinstance(node, ast.ImportFrom) else ""
+                prefix = resolve_name(origin, package) + "." if origin else ""
+                declared |= {alias.asname or alias.name: prefix + alias.name for alias in getattr(node, "names", ())}
+            for node in block.orelse:
+                if ast.unparse(node.value).startswith("LazyModule("):
+                    assert declared[node.targets[0].id] == resolve_name(node.value.args[0].value, package), path
+                    checked += 1
+    assert checked > 20
+
+
+def test_no_module_of_ours_is_loaded_by_a_fixed_text() -> None:
+    """No editor could follow it. ``LazyModule`` has the import statement beside it."""
+    by_text = re.compile(r"""preload\(f?"(cqsa_arrays|\{__package__\})[\w.]*"\)""")
+    assert [path.name for path in ROOT.rglob("*.py") if by_text.search(path.read_text())] == []
 
 
 def test_no_modules_import_each_other() -> None:

@@ -15,7 +15,8 @@ from support.effort import examples
 import cqsa_arrays as cqsa
 import cqsa_arrays.proof.arrays as compare_module
 from cqsa_arrays.operations.attention.reference.rows import ReferenceRows
-from cqsa_arrays.proof.comparison import TOLERANCES, RowError, Tolerance, compare, compare_rows
+from cqsa_arrays.proof.comparison import TOLERANCES, Tolerance, compare, compare_rows
+from cqsa_arrays.proof.error_report import RowError
 from cqsa_arrays.system.errors import ArgumentError
 
 INF, NAN = np.inf, np.nan

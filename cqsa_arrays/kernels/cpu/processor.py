@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import os
 import platform
+from typing import TYPE_CHECKING
 
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ...system.platforms import host
 from .tiles import instruction_set
+
+if TYPE_CHECKING:
+    from ...system import llvm_target
+else:
+    llvm_target = LazyModule("...system.llvm_target", __package__)
 
 
 def this_instruction_set() -> str:
@@ -34,7 +40,5 @@ def processor_name() -> str:
 
 
 def _instruction_set_of_llvm() -> str:
-    preload("cqsa_arrays.system.llvm_target")
-    from ...system.llvm_target import target
-
-    return instruction_set(target().triple, target().features)
+    target = llvm_target.target()
+    return instruction_set(target.triple, target.features)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -31,15 +31,28 @@ from ...scoring.state_layout import Field, State
 from ...skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ..exact import exact_lse
 from . import workspace
+
+if TYPE_CHECKING:
+    from ...kernels.cpu import finalize as cpu_finalize
+    from ...kernels.plain import loops as numba_loops
+    from . import cpu, cuda, cuda_whole, numba_kernel
+    from .reference import rows as exact_rows
+else:
+    cpu_finalize = LazyModule("...kernels.cpu.finalize", __package__)
+    numba_loops = LazyModule("...kernels.plain.loops", __package__)
+    cpu = LazyModule(".cpu", __package__)
+    cuda = LazyModule(".cuda", __package__)
+    cuda_whole = LazyModule(".cuda_whole", __package__)
+    numba_kernel = LazyModule(".numba_kernel", __package__)
+    exact_rows = LazyModule(".reference.rows", __package__)
 
 # In a whole call, the kernel's threads keep their scratch afterwards. For longer vectors it has many megabytes.
 MAX_DIM = 1024
 # Other masks take memory for the bounds of each row.
 TABULATED_MASKS = frozenset((Full, Causal, Window, Pieces, Layers, HeadMasks))
-_CPU, _NUMBA_KERNEL = f"{__package__}.cpu", f"{__package__}.numba_kernel"
 _INPUTS = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
 
 
@@ -64,7 +77,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         return replace(self, uses_numba=True)
 
     def require_vector_kernel(self, problem: Problem) -> None:
-        preload(_CPU).require_vector_kernel(problem, self.needs_panels)
+        cpu.require_vector_kernel(problem, self.needs_panels)
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -104,22 +117,20 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu:
-            from .cuda import check_ahead
-
-            check_ahead(problem, sizes)
+            cuda.check_ahead(problem, sizes)
         elif self.uses_numba:
-            preload(_NUMBA_KERNEL).loops.load()
+            numba_loops.load()
         elif is_symmetric(problem, sizes):
-            preload(_CPU).load_symmetric(problem)
+            cpu.load_symmetric(problem)
         else:
-            preload(_CPU).load_kernel(problem, self.needs_panels)
+            cpu.load_kernel(problem, self.needs_panels)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         if self.uses_numba:
-            return preload(_NUMBA_KERNEL).NumbaKernel(sizes.threads)
+            return numba_kernel.NumbaKernel(sizes.threads)
         if is_symmetric(problem, sizes):
-            return preload(_CPU).SymmetricAttention(problem, slots_of)
-        cpu, shape = preload(_CPU), (sizes.query_chunk, problem.head_dim, problem.value_dim)
+            return cpu.SymmetricAttention(problem, slots_of)
+        shape = sizes.query_chunk, problem.head_dim, problem.value_dim
         by_rows = cpu.by_rows(problem, self.needs_panels)
         return cpu.HostAttention(problem.compute_dtype, shape, slots_of("scratch"), problem.key_tokens, by_rows)
 
@@ -134,14 +145,13 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         if self.needs_pairs and not _shows_pairs(mask, q.shape, inputs.k.shape[2]):
             return None
         if gpu:
-            kernel = preload(f"{__package__}.cuda_whole").DeviceWhole
-            return kernel(inputs, attention, keeps_state="out" not in self.returns)
+            return cuda_whole.DeviceWhole(inputs, attention, keeps_state="out" not in self.returns)
         value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
         is_symmetric = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)  # that needs a plan
         if is_symmetric or max(q.shape[3], value_dim) > MAX_DIM:
             return None
         size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
-        return preload(_CPU).HostWhole(attention, threads, self.needs_panels, size_bytes)
+        return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes)
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim
@@ -151,9 +161,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         )  # fmt: skip
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        from .cuda import DeviceAttention
-
-        return DeviceAttention(problem, sizes, slots_of)
+        return cuda.DeviceAttention(problem, sizes, slots_of)
 
     def finishes_in_one_launch(self, problem: Problem) -> bool:
         # Never for a file: a job that is saved in the middle of a chunk needs the state of its rows. Each layer of the
@@ -170,12 +178,15 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         if isinstance(statistics.m, np.ndarray) and not self.uses_numba:  # NumPy would be slow for short rows
             like = statistics.m if name == "lse" else statistics.acc
             result = like if in_place else np.empty(like.shape, like.dtype)
-            preload("cqsa_arrays.kernels.cpu.finalize").finalize(statistics, **{name: result})
+            if name == "lse":
+                cpu_finalize.finalize(statistics, lse=result)
+            else:
+                cpu_finalize.finalize(statistics, out=result)
             return result
         return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
-        return {"out": preload(f"{__package__}.reference.rows").expected_attention(sample, loops=not self.uses_numba)}
+        return {"out": exact_rows.expected_attention(sample, loops=not self.uses_numba)}
 
 
 @dataclass(frozen=True)

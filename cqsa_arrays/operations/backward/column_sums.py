@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...kernels.cpu.tiles import BLOCK_KEYS, SPAN_KEYS
 from ...planner import Problem
@@ -15,11 +15,16 @@ from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ..attention.reduction import MAX_DIM, statistics_fields
 from .cuda import ColumnSumsVariant
 from .reduction import SavedStatistics, WeightedSums
 from .workspace import PADDED_KEYS, item_rows
+
+if TYPE_CHECKING:
+    from . import cpu
+else:
+    cpu = LazyModule(".cpu", __package__)
 
 # The scores that a thread may keep, in its caches and in the thread pool's memory.
 MAX_KEPT_BYTES = 2 << 20
@@ -77,6 +82,6 @@ class ColumnSums(WeightedSums, Verified):
         mask, keys = problem.definition.mask, problem.query_tokens
         if mask.by_batch or mask.by_head or is_computed(mask) or keys > SPAN_KEYS or problem.head_dim > MAX_DIM:
             return None
-        cpu, blocks = preload(f"{__package__}.cpu"), -(-keys // BLOCK_KEYS) * len(mask.layers)
+        blocks = -(-keys // BLOCK_KEYS) * len(mask.layers)
         kept_bytes = blocks * (1 + PADDED_KEYS) * item_rows(problem, sizes) * problem.compute_itemsize
         return cpu.WholeSums(problem, sizes, plan_bytes, kept_bytes) if kept_bytes <= MAX_KEPT_BYTES else None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import reduce
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
@@ -27,13 +27,18 @@ from ...scoring.state_layout import Field, State
 from ...skipping.verdict import WEIGHTS
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ...system.lazy import plan_cache
 from ..attention.reduction import Statistics
 from ..tiled import TiledReduction
 from .cuda import GradientsVariant
 from .reference import exact_sums, with_delta
 from .workspace import ITEM_ROWS, host_workspace
+
+if TYPE_CHECKING:
+    from . import cpu
+else:
+    cpu = LazyModule(".cpu", __package__)
 
 # With more queries for each key, its running sums are kept in float64.
 MAX_NARROW_TERMS = 1 << 16
@@ -75,10 +80,10 @@ class WeightedSums(TiledReduction):
         if gpu:
             super().load(problem, sizes, gpu=gpu)
         else:
-            preload("cqsa_arrays.operations.backward.cpu").load_kernel(problem)
+            cpu.load_kernel(problem)
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        return preload("cqsa_arrays.operations.backward.cpu").HostSums(problem, sizes, slots_of)
+        return cpu.HostSums(problem, sizes, slots_of)
 
     @np.errstate(all="ignore")
     def merge(self, state: State, other: State) -> State:

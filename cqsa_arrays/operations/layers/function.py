@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
 from types import CodeType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -32,12 +32,17 @@ from ...storage.inputs import Inputs
 from ...system.blas import single_threaded_blas, single_threaded_blas_here
 from ...system.devices import Gpu, resolve_devices
 from ...system.errors import ArgumentError
-from ...system.forks import preload
+from ...system.forks import LazyModule, preload
 from ...system.gpu_scope import gpu_scope, to_host
 from ...system.wording import Choice, Phrase
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens, unit_roundoff
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
+
+if TYPE_CHECKING:
+    from . import cuda
+else:
+    cuda = LazyModule(".cuda", __package__)
 
 # The function is tried on this many rows, to learn the shape and the type of its results.
 TRIAL_ROWS = 3
@@ -101,7 +106,7 @@ class RowFunction(BlockReduction):
         return GpuCode(self.kind, f"CuPy and cuBLAS, in {problem.compute_dtype}", similar, 64)
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        return preload(f"{__package__}.cuda").DeviceFunction(self, problem, sizes, slots_of)
+        return cuda.DeviceFunction(self, problem, sizes, slots_of)
 
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
         target, arrays = state["out"], []
@@ -181,7 +186,8 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         inputs = open_inputs(checked_request(merged_batches(request)[0]), stack)[1]
         gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
         gpu = gpus[0].index if gpus else None
-        samples, xp = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS)), np if gpu is None else preload("cupy")
+        samples = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS))
+        xp = np if gpu is None else preload("cupy")
         with single_threaded_blas(), single_threaded_blas_here(), nullcontext() if gpu is None else gpu_scope(gpu):
             result = to_host(reduction.call(list(map(xp.asarray, samples)), xp))
     dtype = compute_dtype(result.dtype) if result.dtype.name in FLOATS else "float64"

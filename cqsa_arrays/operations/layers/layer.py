@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import ml_dtypes
 import numpy as np
@@ -22,10 +22,16 @@ from ...storage import Layout, TokenSource
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.errors import ArgumentError
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens, unit_roundoff
 from .step import MAX_BLOCK_ELEMENTS
+
+if TYPE_CHECKING:
+    from . import cuda, self_test
+else:
+    cuda = LazyModule(".cuda", __package__)
+    self_test = LazyModule(".self_test", __package__)
 
 # Elements of a block that is computed element by element: it stays in the cache, and its calls cost little.
 BLOCK_ELEMENTS = 1 << 18
@@ -204,11 +210,11 @@ class Layer(BlockReduction):
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         self.load(problem, sizes, gpu=True)
-        return preload(f"{__package__}.cuda").DeviceLayer(self, problem, sizes, slots_of)
+        return cuda.DeviceLayer(self, problem, sizes, slots_of)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu:
-            preload(f"{__package__}.self_test").require_sound(self, problem.rows.dtype, _written_dtype(problem, sizes))
+            self_test.require_sound(self, problem.rows.dtype, _written_dtype(problem, sizes))
 
     @np.errstate(all="ignore")  # NaN and infinities follow the formula
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:

@@ -6,7 +6,7 @@ import math
 from dataclasses import astuple, dataclass, replace
 from fractions import Fraction
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -24,13 +24,22 @@ from ...scoring.state_layout import Field
 from ...storage.inputs import Inputs
 from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu, describe_gpu
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ..blocks import HostTasks
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows
 from .segments import Segments, last_keys, segments_of
 from .tasks import ChunkTasks
 from .variants import MAX_RUNS, RUN, ChunksVariant, chunks_variant, slice_dims
+
+if TYPE_CHECKING:
+    import cupy
+
+    from . import cuda, cuda_probe
+else:
+    cupy = LazyModule("cupy")
+    cuda = LazyModule(".cuda", __package__)
+    cuda_probe = LazyModule(".cuda_probe", __package__)
 
 
 @dataclass(frozen=True)
@@ -109,7 +118,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
     def _variant(self, problem: Problem, gpu: Gpu | None = None) -> ChunksVariant:
         """Return the kernel of the chunks for ``gpu``, by default the current one."""
-        capability = (gpu or describe_gpu(preload("cupy").cuda.runtime.getDevice())).capability
+        capability = (gpu or describe_gpu(cupy.cuda.runtime.getDevice())).capability
         return chunks_variant(
             problem.rows.dtype, *self.shape[2:], self.feature_map, self.normalize, capability,
             general=problem.general_kernel,
@@ -117,7 +126,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu and self.returns != ("prefixes",):  # the other passes test its kernel, too
-            preload(f"{__package__}.cuda_probe").require_sound(self._variant(problem), *self.shape[2:])
+            cuda_probe.require_sound(self._variant(problem), *self.shape[2:])
 
     def finishes_in_one_launch(self, problem: Problem) -> bool:
         # A job that is saved within a chunk needs the state of its rows.
@@ -132,9 +141,10 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         return GpuCode(self.kind, description, similar, self.tile_rows, pair_bytes=moved_bytes / max(1, problem.pairs))
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        cuda, memory = preload(f"{__package__}.cuda"), (next(iter(slots_of(x)), None) for x in ("table", "weights"))
+        table = next(iter(slots_of("table")), None)
+        weights = next(iter(slots_of("weights")), None)
         return cuda.DevicePass(
-            problem, cuda.Launcher(self._variant(problem), self.chunk, *memory), self._segments(problem),
+            problem, cuda.Launcher(self._variant(problem), self.chunk, table, weights), self._segments(problem),
             self._decays(problem.key_heads), self.offsets, has_state=sizes.state is not None,
         )  # fmt: skip
 

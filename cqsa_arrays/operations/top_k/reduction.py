@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -17,12 +18,17 @@ from ...scoring.scores.score import Score
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import Relevance
 from ...storage.inputs import Inputs
-from ...system.forks import preload
+from ...system.forks import LazyModule
 from ..tiled import TiledReduction
 from .cuda import TopKVariant
 from .magnitudes import needs_float64
 from .reference import best_of, expected_keys
 from .sizes import Scratch
+
+if TYPE_CHECKING:
+    from . import cpu
+else:
+    cpu = LazyModule(".cpu", __package__)
 
 MAX_COUNT = 1 << 40
 # Places of a state that are merged at once, which bounds NumPy's temporary arrays.
@@ -70,12 +76,10 @@ class TopK(TiledReduction):
         if gpu:
             super().load(problem, sizes, gpu=gpu)
         else:
-            preload(f"{__package__}.cpu").load_kernel(problem, Scratch(problem, sizes, self.count))
+            cpu.load_kernel(problem, Scratch(problem, sizes, self.count))
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        from .cpu import HostTopK
-
-        return HostTopK(problem, sizes, Scratch(problem, sizes, self.count), slots_of("scratch"))
+        return cpu.HostTopK(problem, sizes, Scratch(problem, sizes, self.count), slots_of("scratch"))
 
     def merge(self, state: State, other: State) -> State:
         *heads, rows, _ = state["scores"].shape

@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import numpy as np
 
@@ -27,13 +27,21 @@ from ....scoring.ranges import Range
 from ....storage import unconverted
 from ....storage.contiguous import ContiguousSource
 from ....system.errors import ArgumentError
-from ....system.forks import preload
+from ....system.forks import LazyModule
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
 from ...exact import VisibleKeys, read_rows
 from .block_sums import BlockSums
 from .infinities import Infinities
 from .sweeps import HeadReference
+
+if TYPE_CHECKING:
+    import numba
+
+    from . import numba_sums
+else:
+    numba = LazyModule("numba")
+    numba_sums = LazyModule(".numba_sums", __package__)
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -238,9 +246,10 @@ def _steps(products: int) -> BlockSums:
     if not has_room_for_compiler():
         return BlockSums()
     try:
-        if preload("numba").config.DISABLE_JIT and products > _MAX_INTERPRETED_PRODUCTS:
+        is_interpreted = numba.config.DISABLE_JIT  # type: ignore[attr-defined]
+        if is_interpreted and products > _MAX_INTERPRETED_PRODUCTS:
             return BlockSums()
-        steps = preload(f"{__package__}.numba_sums").NumbaSums()
+        steps = numba_sums.NumbaSums()
     except ImportError as error:
         logger.warning("Numba cannot be imported (%s): NumPy computes the reference, more slowly", error)
         return BlockSums()
