@@ -76,7 +76,7 @@ def command() -> str:
         if word in PATH_OPTIONS:
             next(arguments, None)
         elif word.partition("=")[0] not in PATH_OPTIONS:
-            words.append(word.removeprefix(f"{ROOT}/"))
+            words.append(word.replace(os.sep, "/").removeprefix(f"{ROOT.as_posix()}/"))
     return shlex.join(words)
 
 

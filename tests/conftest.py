@@ -14,7 +14,7 @@ from llvmlite.binding import get_host_cpu_features
 from support import mock_cuda, older_gpu
 from support.effort import ALL
 from support.journal import Journal
-from support.systems import IS_LINUX
+from support.systems import IS_LINUX, require_linux
 
 # A shell starts background jobs with SIGINT ignored. Python then installs no handler and an interrupt would do nothing.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -33,12 +33,15 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # A folder without plugins. Else netCDF4 names its own when it is imported, and HDF5 keeps filters that tests must miss.
 os.environ["HDF5_PLUGIN_PATH"] = os.path.dirname(__file__)
 
-# These need the mock of CUDA, FUSE, or the limits and locks of Linux, already to be imported.
-LINUX_TESTS = [
-    "gpu", "cli/test_fuzz_inputs.py", "durable/test_nfs_like.py", "durable/test_shared_disks.py",
-    "system/test_limits.py", "system/test_memory_limits.py",
-]  # fmt: skip
-collect_ignore = [] if IS_LINUX else LINUX_TESTS
+collect_ignore = [] if IS_LINUX else ["gpu"]  # the mock of CUDA is built for Linux
+# These files need a feature of Linux already to be imported.
+LINUX_FILES = {
+    "test_fuzz_inputs.py": "fork and the limits of setrlimit",
+    "test_limits.py": "the limits of setrlimit and control groups",
+    "test_memory_limits.py": "the limits of setrlimit and control groups",
+    "test_nfs_like.py": "FUSE",
+    "test_shared_disks.py": "FUSE",
+}
 
 if sys.platform == "win32":
     vars(sys.modules["_winapi"]).pop("CopyFile2", None)  # Wine 8 lacks it, and shutil does without
@@ -84,6 +87,18 @@ def pytest_configure(config: pytest.Config) -> None:
         older_gpu.pretend(int(architecture))
     if config.getoption("--journal"):
         config.pluginmanager.register(Journal(config))
+
+
+class LinuxModule(pytest.Module):
+    """A file of tests that other systems skip without importing it."""
+
+    def collect(self):
+        require_linux(LINUX_FILES[self.path.name])
+        return super().collect()
+
+
+def pytest_pycollect_makemodule(module_path, parent) -> LinuxModule | None:
+    return LinuxModule.from_parent(parent, path=module_path) if module_path.name in LINUX_FILES else None
 
 
 @pytest.hookimpl(tryfirst=True)  # before -k removes cases

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from support.command_line import run_command
 from support.slurm_cluster import missing, slurm
+from support.systems import needs_posix, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.distributed import slurm as scripts
@@ -29,6 +30,7 @@ def here(tmp_path, monkeypatch):
     make_inputs("qkv.h5", InputSpec(tokens=2000, heads=2, head_dim=64, seed=1))
 
 
+@needs_posix("bash")
 def test_the_script_asks_for_what_the_job_needs(here, capsys) -> None:
     assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--threads", "4").code == 0
     options = ("--slurm", "--tasks", "9", "--time", "8h", "--sbatch=--partition=long")
@@ -62,6 +64,7 @@ def test_a_job_that_only_its_script_can_continue_is_refused(here, capsys, x, ref
 @pytest.fixture
 def stub(here, tmp_path, monkeypatch):
     """A function that puts a shell script on the PATH, in place of a command."""
+    require_posix("bash")
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
 
     def write(name: str, body: str) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import xarray
 import zarr
+from support.systems import require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.distributed import attend, run
@@ -134,6 +135,7 @@ def test_open_arrays_are_read_where_they_are(make):
 
 
 def replaced_map():
+    require_posix("replacing a file that is mapped")
     np.save("m.npy", X)
     np.save("new.npy", -X)
     mapped = np.load("m.npy", mmap_mode="r")

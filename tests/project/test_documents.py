@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from support.command_line import environment
+from support.systems import needs_posix
 
 from cqsa_arrays.cli.options import COMMANDS
 
@@ -50,6 +51,7 @@ def test_code_runs(page: Path, tmp_path: Path) -> None:
             assert words[:2] == ["pip", "install"], line
 
 
+@needs_posix("bash")
 @pages_with("bash")
 def test_scripts_parse(page: Path) -> None:
     subprocess.run(["bash", "-n"], input=blocks(page, "bash"), text=True, check=True)

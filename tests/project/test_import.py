@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import types
@@ -30,7 +31,7 @@ def test_import_loads_nothing_heavy():
 def test_a_heavy_import_would_be_seen(tmp_path):
     """The test above can fail: a module that imports h5py is caught by it."""
     (tmp_path / "heavy_module.py").write_text("import cqsa_arrays, h5py\n")
-    packages = imported("heavy_module", PYTHONPATH=f"{environment()['PYTHONPATH']}:{tmp_path}")
+    packages = imported("heavy_module", PYTHONPATH=os.pathsep.join([environment()["PYTHONPATH"], str(tmp_path)]))
     assert packages & HEAVY == {"h5py"}
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.simulated_gpu.simulated_cuda import simulated_gpu
+from support.systems import needs_posix
 
 ROOT = Path(__file__).parents[2]
 # Every process that the benchmark starts runs this first.
@@ -46,6 +47,7 @@ def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, m
     assert "s, two processes" in readme.many_gpus_in_detail()
 
 
+@needs_posix("sysconf, by which the benchmarks describe the machine")
 def test_other_bits_and_an_exceeded_budget_are_noticed(benchmarks, tmp_path, monkeypatch) -> None:
     many = import_module("gpu_many")
     monkeypatch.setattr(sys, "argv", ["gpu_many.py", *SMALL.split(), "--only", "scaling", "--results", str(tmp_path)])
