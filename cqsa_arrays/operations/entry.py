@@ -57,8 +57,8 @@ def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operatio
         """Return the plan of each pass that the call with these arguments would run. Only samples are read."""
         return plan_call(request(*args, **kwargs))
 
+    @wraps(describe)  # the commands read its signature
     def request(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Request:
-        """Return the request of the call with these arguments, without running it."""
         return call_of(*args, **kwargs).request
 
     result_type = _result_type(describe)
