@@ -146,7 +146,7 @@ class ProgressLines:
                     print(self._line(now - self._started), file=sys.stderr, flush=True)
 
     def _line(self, elapsed_s: float) -> str:
-        rate = (self._done - self._before) / elapsed_s
+        rate = (self._done - self._before) / elapsed_s if elapsed_s else 0.0  # the clock of Windows is coarse
         left = f", {format_seconds(max(0.0, self._total - self._done) / rate)} left" if rate > 0 else ""
         speed = f", {rate / 1e9:.3g} G{self._rate_unit}" if self._rate_unit else ""
         return f"{self._what}: {self._done / self._total:.1%} done{speed}{left}"

@@ -22,6 +22,7 @@ from cqsa_arrays.planner import Group
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.system.errors import StorageError
+from cqsa_arrays.system.platforms import host
 
 MANY = examples(300)
 MASKS = {
@@ -383,14 +384,14 @@ def test_an_error_of_the_sink_reaches_the_caller_and_leaves_nothing(tmp_path, mo
     assert open_files_below(tmp_path) == []
 
 
-@pytest.mark.parametrize("call", ["pwrite", "preadv"])
+@pytest.mark.parametrize("call", ["write_at", "read_at"])
 def test_a_broken_scratch_disk_reaches_the_caller_and_leaves_nothing(call, tmp_path, monkeypatch) -> None:
     def broken(*_arguments) -> int:
         raise OSError(5, "Input/output error")
 
     one = case(queries=7 * TILE, heads=1)
     plan = one.cqs(7, on_disk=True, scratch=tmp_path)
-    monkeypatch.setattr(os, call, broken)
+    monkeypatch.setattr(host, call, broken)
     with pytest.raises(OSError, match="Input/output error"):
         one.run(plan)
     monkeypatch.undo()

@@ -3,6 +3,7 @@
 import errno
 import itertools
 import os
+import re
 import weakref
 from contextlib import ExitStack
 from dataclasses import replace
@@ -14,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.engine_cases import TILE, case, group, open_files_below
 from support.effort import examples
+from support.systems import needs_posix
 
 from cqsa_arrays.engine.allocation import allocate
 from cqsa_arrays.engine.states import HostStates, scratch_file
@@ -23,6 +25,7 @@ from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.scoring.state_layout import StateLayout
 from cqsa_arrays.system.errors import StorageError
+from cqsa_arrays.system.platforms import host
 
 ROWS, HEADS, DIM = 20, 3, 4
 CUT = Cut(ROWS, 3, 4)  # 5 tiles: 4, 8 and 8 rows
@@ -185,10 +188,10 @@ def flat(kept: list[np.ndarray]) -> bytes:
 def slots_on_disk(store: HostStates, rows: Range) -> list[bytes]:
     """What the file holds for ``rows``, slot by slot, read past the store."""
     row_bytes = HEADS * (DIM + 2) * 4
-    return [
-        os.pread(store._file._file.descriptor, len(rows) * row_bytes, (slot * ROWS + rows.start) * row_bytes)
-        for slot in range(2)
-    ]
+    slots = [bytearray(len(rows) * row_bytes) for _ in range(2)]
+    for slot, stored in enumerate(slots):
+        host.read_at(store._file._file.descriptor, memoryview(stored), (slot * ROWS + rows.start) * row_bytes)
+    return [bytes(stored) for stored in slots]
 
 
 def test_the_version_before_stays_on_the_disk_until_the_next_store(file_store) -> None:
@@ -208,7 +211,7 @@ def test_a_store_that_fails_half_way_leaves_the_version_before(file_store, monke
     kept = put(file_store, CHUNKS[1], 1)
     state = file_store.load(CHUNKS[1])
     fill(state, 50)
-    write, calls = os.pwrite, []
+    write, calls = host.write_at, []
 
     def half(descriptor, data, position) -> int:
         calls.append(position)
@@ -216,7 +219,7 @@ def test_a_store_that_fails_half_way_leaves_the_version_before(file_store, monke
             raise OSError(errno.EIO, "Input/output error")
         return write(descriptor, data[: len(data) // 2], position)
 
-    monkeypatch.setattr(os, "pwrite", half)
+    monkeypatch.setattr(host, "write_at", half)
     with pytest.raises(OSError, match="Input/output error"):
         file_store.store(CHUNKS[1])
     assert len(calls) == 2
@@ -225,9 +228,9 @@ def test_a_store_that_fails_half_way_leaves_the_version_before(file_store, monke
 
 
 def test_short_reads_and_writes_are_continued(file_store, monkeypatch) -> None:
-    read, write = os.preadv, os.pwrite
-    monkeypatch.setattr(os, "preadv", lambda f, buffers, at: read(f, [buffers[0][:7]], at))
-    monkeypatch.setattr(os, "pwrite", lambda f, data, at: write(f, data[:5], at))
+    read, write = host.read_at, host.write_at
+    monkeypatch.setattr(host, "read_at", lambda f, target, at: read(f, target[:7], at))
+    monkeypatch.setattr(host, "write_at", lambda f, data, at: write(f, data[:5], at))
     kept = [put(file_store, rows, 10 * i) for i, rows in enumerate(CHUNKS)]
     for rows, wanted in zip(CHUNKS, kept, strict=True):
         assert same(parts(file_store.load(rows)), wanted)
@@ -248,6 +251,7 @@ def test_moved_bytes_count_both_ways(file_store) -> None:
     assert file_store.moved_bytes == 2 * size
 
 
+@needs_posix("files without a name")
 def test_the_space_is_reserved_in_a_file_without_a_name(tmp_path) -> None:
     store = file_states(Cut(50_000, 7, 96), HEADS, 30, "float64", str(tmp_path))
     size = 2 * 50_000 * HEADS * 32 * 8
@@ -265,7 +269,7 @@ def test_a_full_disk_is_met_at_the_start(tmp_path, monkeypatch) -> None:
     def full(descriptor, start, length) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(os, "posix_fallocate", full)
+    monkeypatch.setattr(host, "reserve_space", full)
     with pytest.raises(StorageError) as raised:
         file_states(Cut(1 << 20, 7, 96), HEADS, 30, "float32", str(tmp_path))
     text = str(raised.value)
@@ -280,14 +284,14 @@ def test_a_run_on_a_full_disk_reads_nothing(tmp_path, monkeypatch) -> None:
 
     one = case(queries=7 * TILE)
     plan = one.cqs(7, on_disk=True, scratch=tmp_path)
-    monkeypatch.setattr(os, "posix_fallocate", full)
+    monkeypatch.setattr(host, "reserve_space", full)
     with pytest.raises(StorageError, match="scratch"):
         one.run(plan)
     assert one.log == []
 
 
 def test_a_missing_directory_is_named(tmp_path) -> None:
-    with pytest.raises(StorageError, match=f"scratch: .* in {tmp_path}/none: No such file"):
+    with pytest.raises(StorageError, match=f"scratch: .* in {re.escape(str(tmp_path / 'none'))}: No such file"):
         file_states(CUT, HEADS, DIM, "float32", str(tmp_path / "none"))
 
 

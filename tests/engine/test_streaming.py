@@ -194,8 +194,9 @@ def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path, monkeypatch) 
     _, k, v = stored(tmp_path)
     # The last moment before the run: a change before it is noticed without a read.
     monkeypatch.setattr("cqsa_arrays.calls.run.wait_for_inputs", lambda job: os.truncate(tmp_path / "in.h5", 500_000))
+    q = np.ones((*k.shape[:-2], 2, k.shape[-1]), k.dtype)  # a slice of k would map the file, which Windows then keeps
     with pytest.raises(cqsa.StorageError, match="truncated"):
-        cqsa.attention(np.array(k[..., :2, :]), k, v, device="cpu")
+        cqsa.attention(q, k, v, device="cpu")
 
 
 @pytest.fixture

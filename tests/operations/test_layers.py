@@ -10,11 +10,13 @@ import pytest
 from support.cases.layer_cases import DOWN, LAYERS, UP, WIDTH, A, B, C, W, assert_close, in_files, rows, split, turned
 from support.fresh_process import in_fresh_process
 from support.peak import added_by, cache_kernels
+from support.systems import IS_WINDOWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine import pace
 from cqsa_arrays.operations.layers.activations import ACTIVATIONS
 from cqsa_arrays.operations.layers.reduction import Linear
+from cqsa_arrays.system.platforms import host
 
 X, R = rows(2, 2, 300, WIDTH)
 WIDE = X.astype("f8")
@@ -258,5 +260,7 @@ def test_the_peak_is_within_a_budget_far_below_the_hidden_activations():
 def test_only_a_plain_call_without_sync_flushes_nothing(monkeypatch, out, options):
     is_named = set()
     monkeypatch.setattr(os, "fsync", lambda descriptor: is_named.add(os.path.exists(out)))
+    if IS_WINDOWS:  # it syncs directories by another call
+        monkeypatch.setattr(host, "sync_directory", os.fsync)
     assert_close(cqsa.linear(X, W, out=out, options=cqsa.Options(**options)), WIDE @ W.T)
     assert is_named == (set() if options == {"sync": False} else {False, True})

@@ -21,6 +21,7 @@ from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import ArraySink, Layout
+from support.systems import IS_LINUX
 
 TILE = TILE_TOKENS
 TOLERANCE = {"float32": 1e-6, "float64": 2e-14}
@@ -269,6 +270,10 @@ def case(
 
 def open_files_below(directory) -> list[str]:
     """What this process holds open in ``directory``, files without a name among them."""
+    if not IS_LINUX:
+        import psutil
+
+        return [file.path for file in psutil.Process().open_files() if file.path.startswith(str(directory))]
     found = []
     for descriptor in os.listdir("/proc/self/fd"):
         try:
