@@ -1,26 +1,31 @@
-// attend for whatever the specialised kernels leave: any element type, score, scale and dimension, from compute
-// capability 7.5 on. The tiles are those of tiled/block.cuh, on tensor cores or by plain arithmetic.
+// The general kernel of attention: any element type, score, scale and dimension, from compute capability 7.5 on.
+// It computes the calls that no specialised kernel takes. It uses the tiles of tiled/block.cuh, on tensor cores or
+// with plain arithmetic.
 //
-//   weight = exp(score - base)       Scores are subtracted before they are multiplied, so they may have any size.
+//   weight = exp(score - base)       The subtraction comes before any multiplication, so scores may have any size.
 //
-// A row's base follows its largest score, but only in steps above MAX_LAG, because each step rounds the sums. These stay in
-// registers for a span of `span_keys` keys, at fixed places of a piece, and then join the totals in local memory.
-// The values of a tile arrive while its scores are computed, which takes a second barrier.
+// A row's base follows its largest score. It moves only when it lags by more than MAX_LAG, because each move rounds
+// the sums. The sums of a span stay in registers, and are then added to the totals in local memory. Spans begin at
+// multiples of `span_keys` from the start of a piece.
 //
-// Where not every row sees every key, infinities and NaN in the values are cleared (irregular.cuh), which takes a third.
-// A block whose sums may have overflowed leaves its rows to `simple_rows`, where they cannot.
-// Defines: those of block.cuh. VALUE_DIM is 0 without values; longer values take a launch for each slice, which
+// The values of a tile are copied while its scores are computed, which takes a second barrier. If not every row sees
+// every key of a tile, infinities and NaN in its values are cleared (irregular.cuh), which takes a third.
+//
+// If a block's sums may have overflowed, it recomputes its rows with `simple_rows`, which cannot overflow.
+//
+// Defines: those of block.cuh. VALUE_DIM is 0 without values. Longer values take a launch for each slice, which
 // computes the scores again unless they are kept.
 #include "irregular.cuh"
 #include "plain.cuh"
 #include "tiled/block.cuh"
 
 constexpr REAL MAX_LAG = 0.5;
-// A weighted sum of 2^36 smaller values, more than a launch has, cannot overflow.
+// Values below this limit cannot overflow a weighted sum over 2^36 keys, which is more than a launch has.
 constexpr REAL HUGE_VALUE = sizeof(REAL) == 4 ? 0x1p90 : 0x1p986;
 typedef Sums<VALUE_DIM, VALUE_DIM ? VALUE_DIM : 16, false, false> ValueSums;
-constexpr int COLUMNS = VALUE_DIM ? ValueSums::COLUMNS : 0;
-constexpr bool MAY_KEEP = CHUNKED && VALUE_DIM == 256;  // shorter vectors are multiplied about as fast as scores are loaded
+constexpr int COLUMNS = VALUE_DIM ? ValueSums::COLUMNS : 0;  // coordinates of the values per thread
+// Whether slices may share their scores. For shorter vectors, computing a score is about as fast as loading it.
+constexpr bool MAY_KEEP = CHUNKED && VALUE_DIM == 256;
 
 struct Shared {
     Vectors<HEAD_DIM> keys[STAGES];
@@ -33,9 +38,10 @@ static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size")
 
 __device__ __forceinline__ REAL exponential(REAL x) { return power_of(x, REAL(sizeof(REAL) == 4 ? LOG2E : 1)); }
 
-// The spans so far. The last column of a row is the sum of this lane's weights.
+// The sums of all finished spans, in local memory.
 struct Totals {
-    REAL acc[ROWS][COLUMNS + 1], base[ROWS];
+    REAL acc[ROWS][COLUMNS + 1];  // the weighted values, then the sum of this lane's weights
+    REAL base[ROWS];
 
     __device__ __forceinline__ Totals() {
 #pragma unroll
@@ -44,67 +50,81 @@ struct Totals {
 #pragma unroll
             for (int c = 0; c <= COLUMNS; ++c) acc[i][c] = 0;
         }
-        asm volatile("" ::"l"(this) : "memory");  // an address that escapes keeps them out of registers
+        asm volatile("" ::"l"(this) : "memory");  // an escaping address keeps the arrays out of registers
     }
 };
 
-// The current span.
+// The sums of the current span, in registers.
 struct Span {
     ValueSums values;
-    REAL sum[ROWS] = {}, base[ROWS];
+    REAL weight_sum[ROWS] = {};  // over this lane's columns only
+    REAL base[ROWS];
 
     __device__ __forceinline__ Span() {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) base[i] = LOWEST;
     }
-    __device__ __forceinline__ REAL& at(int i, int c) { return c < COLUMNS ? values.acc[i][c] : sum[i]; }
 
-    // Scores become weights.
-    __device__ __forceinline__ void weigh(Pairs& x) {
-        REAL best[ROWS];
-        bool rises = false;
-#pragma unroll
-        for (int i = 0; i < ROWS; ++i) {
-            best[i] = x[i][0];
-#pragma unroll
-            for (int n = 1; n < KEYS; ++n) best[i] = fmax(best[i], x[i][n]);
-            rises |= best[i] - base[i] > MAX_LAG;
-        }
-        if (__any_sync(~0u, rises)) raise_bases(best);
-#pragma unroll
-        for (int i = 0; i < ROWS; ++i) {
-            REAL part = 0;
-#pragma unroll
-            for (int n = 0; n < KEYS; ++n) part += x[i][n] = exponential(x[i][n] - base[i]);
-            sum[i] += part;
-        }
-    }
+    // The sum that corresponds to `Totals::acc[i][c]`.
+    __device__ __forceinline__ REAL& sum(int i, int c) { return c < COLUMNS ? values.acc[i][c] : weight_sum[i]; }
 
-    __device__ __forceinline__ void raise_bases(REAL (&best)[ROWS]) {
+    // Turn the scores `x` into weights, in place, and add these to `weight_sum`.
+    __device__ __forceinline__ void update_softmax(Pairs& x) {
+        REAL row_max[ROWS];
+        bool base_lags = false;
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
+            row_max[i] = x[i][0];
 #pragma unroll
-            for (int lane = 1; lane < ROW_LANES; lane *= 2) best[i] = fmax(best[i], __shfl_xor_sync(~0u, best[i], lane * LANE_STEP));
-            const REAL higher = best[i] - base[i] > MAX_LAG ? best[i] : base[i], factor = exponential(base[i] - higher);
-            base[i] = higher;
+            for (int n = 1; n < KEYS; ++n) row_max[i] = fmax(row_max[i], x[i][n]);
+            base_lags |= row_max[i] - base[i] > MAX_LAG;
+        }
+        if (__any_sync(~0u, base_lags)) raise_bases(row_max);
 #pragma unroll
-            for (int c = 0; c <= COLUMNS; ++c) at(i, c) *= factor;
+        for (int i = 0; i < ROWS; ++i) {
+            REAL tile_sum = 0;
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n) {
+                x[i][n] = exponential(x[i][n] - base[i]);
+                tile_sum += x[i][n];
+            }
+            weight_sum[i] += tile_sum;
         }
     }
 
-    // Add the sums to the totals. What that rounds off begins the next span. On tensor cores the next span has bases and
-    // scales of its own instead, or equal weights after a larger one would all round alike, or vanish.
+    // Move each lagging base to its row's largest score, and rescale the sums. Each lane passes its own maxima.
+    __device__ __forceinline__ void raise_bases(REAL (&row_max)[ROWS]) {
+#pragma unroll
+        for (int i = 0; i < ROWS; ++i) {
+#pragma unroll
+            for (int offset = 1; offset < ROW_LANES; offset *= 2)
+                row_max[i] = fmax(row_max[i], __shfl_xor_sync(~0u, row_max[i], offset * LANE_STEP));
+            const REAL new_base = row_max[i] - base[i] > MAX_LAG ? row_max[i] : base[i];
+            const REAL factor = exponential(base[i] - new_base);
+            base[i] = new_base;
+#pragma unroll
+            for (int c = 0; c <= COLUMNS; ++c) sum(i, c) *= factor;
+        }
+    }
+
+    // Add the span's sums to the totals, and begin the next span.
+    //
+    // With plain arithmetic, the next span keeps the bases and starts from the rounding errors of this addition. On
+    // tensor cores it starts from zero, with new bases and scales. Otherwise equal weights that follow a larger one
+    // would all round in the same direction, or vanish.
     __device__ __forceinline__ void close(Totals& totals) {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            const REAL top = fmax(totals.base[i], base[i]), old = exponential(totals.base[i] - top);
-            const REAL fresh = TENSOR ? exponential(base[i] - top) : 1, unscaled = 1 / values.scale(i);
-            totals.base[i] = top;
+            const REAL new_base = fmax(totals.base[i], base[i]);
+            const REAL total_factor = exponential(totals.base[i] - new_base);
+            const REAL span_factor = TENSOR ? exponential(base[i] - new_base) : 1;
+            const REAL inverse_scale = 1 / values.scale(i);
+            totals.base[i] = new_base;
 #pragma unroll
             for (int c = 0; c <= COLUMNS; ++c) {
                 if (c % 8 == 0) asm volatile("" ::: "memory");  // more loads in flight would not fit the registers
-                REAL total = totals.acc[i][c] * old;
-                at(i, c) = add_with_error(total, at(i, c) * (c < COLUMNS ? unscaled : 1) * fresh);
+                REAL total = totals.acc[i][c] * total_factor;
+                sum(i, c) = add_with_error(total, sum(i, c) * (c < COLUMNS ? inverse_scale : 1) * span_factor);
                 totals.acc[i][c] = total;
             }
         }
@@ -112,17 +132,17 @@ struct Span {
     }
 };
 
-// Whether a total of the block is not finite; a barrier.
-__device__ __forceinline__ bool irregular(const Totals& totals) {
-    REAL zero = 0;
+// Whether any total of the thread block is infinite or NaN. Contains a barrier.
+__device__ __forceinline__ bool has_nonfinite_total(const Totals& totals) {
+    REAL zero_or_nan = 0;  // 0 times an infinity or NaN is NaN
 #pragma unroll 1
     for (int i = 0; i < ROWS; ++i)
 #pragma unroll
-        for (int c = 0; c <= COLUMNS; ++c) zero = fma(totals.acc[i][c], REAL(0), zero);
-    return __syncthreads_or(zero != 0);
+        for (int c = 0; c <= COLUMNS; ++c) zero_or_nan = fma(totals.acc[i][c], REAL(0), zero_or_nan);
+    return __syncthreads_or(zero_or_nan != 0);
 }
 
-// Whether a finite value in view reaches HUGE_VALUE; a barrier.
+// Whether any finite value in the block's view has a magnitude of at least HUGE_VALUE. Contains a barrier.
 __device__ __noinline__ bool has_huge_value(const Call& call, Place block, const BlockView& view) {
     auto is_huge = [](REAL value) { return fabs(value) >= HUGE_VALUE && isfinite(value); };
     bool huge = false;
@@ -135,18 +155,20 @@ __device__ __noinline__ bool has_huge_value(const Call& call, Place block, const
     return __syncthreads_or(huge);
 }
 
-// Merge the rows into the state, or finish them.
+// Merge the totals into the state, or write the finished rows.
 __device__ __forceinline__ void end_rows(const Block& block, Totals& totals, double* block_lse) {
     const Call& call = block.call;
 #pragma unroll 1
     for (int i = 0; i < ROWS; ++i) {
         const double sum = row_sum(double(totals.acc[i][COLUMNS]));
         const Base base = {sum > 0 ? totals.base[i] : negative_infinity(0.0), 0};
-        const bool writer = block.has(i) && !first_key();
-        const RowEnd end = end_of_row<REAL>(call, block.place, block.row(i), base, sum, block.has(i), writer, block_lse);
-        if (block.has(i))
+        const bool writer = block.has_row(i) && first_key() == 0;
+        const RowEnd end =
+            end_of_row<REAL>(call, block.place, block.row(i), base, sum, block.has_row(i), writer, block_lse);
+        if (block.has_row(i))
             end_elements<REAL, COLUMNS>(
-                call, block.place, block.row(i), end, [](int c) { return ValueSums::coordinate(c); },
+                call, block.place, block.row(i), end,
+                [](int c) { return ValueSums::coordinate(c); },
                 [&](int c) -> REAL& { return totals.acc[i][c]; });
     }
 }
@@ -154,38 +176,50 @@ __device__ __forceinline__ void end_rows(const Block& block, Totals& totals, dou
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) unsigned char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
-    Arrays none = {};
-    none.heads_per_key = 1;  // the host has made each key head a batch entry
+    Arrays no_arrays = {};
+    no_arrays.heads_per_key = 1;  // the host has made each key head a batch entry
     reset_cleared_keys();
-    const Block block(call, none);
+    const Block block(call, no_arrays);
     const Factors<false> keys(block, shared.keys[0]);
     Totals totals;
     Span span;
-    Kept<ROWS * KEYS> kept = {call};
-    block.walk(
-        [&](const Tile& tile) { keys.fetch(tile); }, [](const Tile&) {},
-        [&](const Tile& tile, const Tile& next) {
+    KeptTiles<ROWS * KEYS> kept = {call};
+
+    auto fetch = [&](const Tile& tile) { keys.fetch(tile); };
+    auto arrived = [](const Tile&) {};
+    auto compute = [&](const Tile& tile, const Tile& next) {
 #if VALUE_DIM
-            Copies<true>{block}.copy_columns(shared.values, tile, 0);
+        Copies<true>{block}.copy_columns(shared.values, tile, 0);
 #endif
-            Pairs x;
-            [[maybe_unused]] const bool loads = kept.share<MAY_KEEP>(
-                [&] { keys.multiply(x, tile), block.score(x, tile); },
-                [&](auto visit) { Block::each_pair([&](int i, int n) { visit(i * KEYS + n, x[i][n]); }); });
-            span.weigh(x);
+        Pairs x;  // scores, then weights
+        auto compute_scores = [&] {
+            keys.multiply(x, tile);
+            block.score(x, tile);
+        };
+        auto each_score = [&](auto visit) { Block::each_pair([&](int i, int n) { visit(i * KEYS + n, x[i][n]); }); };
+        [[maybe_unused]] const bool loaded = kept.load_or_compute<MAY_KEEP>(compute_scores, each_score);
+        span.update_softmax(x);
 #if VALUE_DIM
-            if (!CHUNKED || loads) copies_issued(), copies_arrived(), __syncthreads();
-            if (!tile.full(call, block.view)) {
-                clear_tile<BLOCK_KEYS, VALUE_DIM, PITCH<VALUE_DIM>, THREADS>(shared.values, block.view, tile.token(call), thread_now());
-                __syncthreads();
-            }
-            span.values.add(x, nullptr, shared.values, false, shared.exchange, call, 0);
+        if (!CHUNKED || loaded) {  // otherwise the wait for the chunks of keys has covered the values
+            copies_issued();
+            copies_arrived();
+            __syncthreads();
+        }
+        if (!tile.full(call, block.view)) {
+            clear_tile<BLOCK_KEYS, VALUE_DIM, PITCH<VALUE_DIM>, THREADS>(
+                shared.values, block.view, tile.token(call), thread_now());
+            __syncthreads();
+        }
+        span.values.add(x, nullptr, shared.values, false, shared.exchange, call, 0);
 #endif
-            const uint32 span_keys = call.span_keys;
-            if (next.piece != tile.piece || next.offset / span_keys != tile.offset / span_keys) span.close(totals);
-        });
+        const uint32 span_keys = call.span_keys;
+        if (next.piece != tile.piece || next.offset / span_keys != tile.offset / span_keys) span.close(totals);
+    };
+    block.walk(fetch, arrived, compute);
+
     if constexpr (ELEMENT != FLOAT16 && VALUE_DIM > 0)
-        if (irregular(totals) && has_huge_value(call, block.place, block.view))
+        if (has_nonfinite_total(totals) && has_huge_value(call, block.place, block.view))
             return simple_rows<ELEMENT, REAL, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block.place, block.view);
-    end_and_restore<REAL, THREADS>(call, block.place, block.view, memory, [&](double* lse) { end_rows(block, totals, lse); });
+    end_and_restore<REAL, THREADS>(
+        call, block.place, block.view, memory, [&](double* lse) { end_rows(block, totals, lse); });
 }

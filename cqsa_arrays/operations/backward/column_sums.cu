@@ -15,24 +15,31 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Block block(call, arrays);
     const Factors<false> factors(block, shared.vectors[0]);
-    REAL totals[ROWS] = {}, rest[ROWS] = {};
-    block.walk(
-        [&](const Tile& tile) { factors.fetch(tile), shared.scalars.fetch(block, tile); },
-        [&](const Tile& tile) { shared.scalars.arrived(block, tile); },
-        [&](const Tile& tile, const Tile&) {
-            Pairs scores;
-            factors.multiply(scores, tile);
-            block.score(scores, tile);
-            Block::each_pair([&](int i, int n) {
-                const REAL weight = probability(scores[i][n], shared.scalars.at(tile, M, n), shared.scalars.at(tile, L, n));
-                rest[i] += scores[i][n] == negative_infinity(REAL(0)) ? 0 : weight;
-            });
-#pragma unroll
-            for (int i = 0; i < ROWS; ++i) rest[i] = add_with_error(totals[i], rest[i]);
+    REAL totals[ROWS] = {};
+    REAL pending[ROWS] = {};  // not yet in `totals`: the last rounding error, plus the weights of the current tile
+
+    auto fetch = [&](const Tile& tile) {
+        factors.fetch(tile);
+        shared.scalars.fetch(block, tile);
+    };
+    auto arrived = [&](const Tile& tile) { shared.scalars.arrived(block, tile); };
+    auto compute = [&](const Tile& tile, const Tile&) {
+        Pairs scores;
+        factors.multiply(scores, tile);
+        block.score(scores, tile);
+        Block::each_pair([&](int i, int n) {
+            const REAL weight =
+                probability(scores[i][n], shared.scalars.get(tile, M, n), shared.scalars.get(tile, L, n));
+            pending[i] += scores[i][n] == negative_infinity(REAL(0)) ? 0 : weight;
         });
 #pragma unroll
+        for (int i = 0; i < ROWS; ++i) pending[i] = add_with_error(totals[i], pending[i]);
+    };
+    block.walk(fetch, arrived, compute);
+
+#pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        const double sum = row_sum(double(totals[i]) + rest[i]);
-        if (block.has(i) && !first_key()) *arrays.state[0].of<REAL>(block.place, block.row(i)) += sum;
+        const double sum = row_sum(double(totals[i]) + pending[i]);
+        if (block.has_row(i) && first_key() == 0) *arrays.state[0].row_address<REAL>(block.place, block.row(i)) += sum;
     }
 }

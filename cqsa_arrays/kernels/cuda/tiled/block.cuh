@@ -1,17 +1,20 @@
-// What the kernels of this folder share: the arguments, and the walk of a thread block through its tiles of scores.
+// The arguments and the main loop of the tiled kernels: a thread block walks through its tiles of scores.
 //
-// A launch takes the `Call` of attention, whose "queries" are the rows and whose "keys" are the columns, and `Arrays`.
-// With TRANSPOSED the rows are keys, and the host has transposed mask and score.
+// A launch takes `Arrays` and the `Call` of attention, whose "queries" are the rows and whose "keys" are the columns.
+// With TRANSPOSED, the rows are keys, and the host has transposed the mask and the score.
 //
 //             BLOCK_KEYS
-//   warp 0  +-----------+--      A warp owns whole rows, and ROW_LANES lanes, LANE_STEP apart, share each. A thread has
-//   warp 1  +-----------+--      the scores of ROWS rows and KEYS columns in registers. mma.cuh (with TENSOR) or fma.cuh
-//    ...    +-----------+--      computes them, and says which they are.
+//   warp 0  +-----------+--      A warp owns whole rows. ROW_LANES lanes, LANE_STEP apart, share each row.
+//   warp 1  +-----------+--      A thread holds the scores of ROWS rows and KEYS columns in registers.
+//    ...    +-----------+--      mma.cuh (with TENSOR) or fma.cuh computes them and defines their layout.
 //
-// The vectors of the rows stay in shared memory. Those of the next tile are copied while one is computed, with one
-// barrier per tile. With CHUNKED, vectors are longer than HEAD_DIM or VALUE_DIM, and those of rows and columns pass
-// through in chunks; with two STAGES, the next chunk is copied while one is computed. The bits of a row depend neither on
-// the other rows nor on the tiles that are skipped.
+// The vectors of the rows stay in shared memory. The columns of the next tile are copied while the current tile is
+// computed, with one barrier per tile.
+//
+// With CHUNKED, vectors are longer than HEAD_DIM or VALUE_DIM. Both rows and columns then pass through shared memory
+// in chunks of coordinates. With two STAGES, the next chunk is copied while the current one is computed.
+//
+// The bits of a row's result depend neither on the other rows nor on which tiles are skipped.
 #pragma once
 #include "copy.cuh"
 #include "fragment.cuh"
@@ -19,20 +22,26 @@
 #include "score.cuh"
 
 typedef ARITHMETIC REAL;
-#if ELEMENT < 2
+#if ELEMENT < 2  // float16 or bfloat16
 typedef uint16 Element;
 #else
 typedef REAL Element;
 #endif
-constexpr int THREADS = 32 * WARPS, WARP_ROWS = BLOCK_ROWS / WARPS, RING = CHUNKED ? 1 : 2, TILED_PIECES = 32;
-// Elements from one vector in shared memory to the next: eight of them begin in different banks.
+constexpr int THREADS = 32 * WARPS;
+constexpr int WARP_ROWS = BLOCK_ROWS / WARPS;
+constexpr int RING = CHUNKED ? 1 : 2;  // tiles of columns in shared memory
+constexpr int TILED_PIECES = 32;       // the most pieces of columns in a launch
+
+// The distance between two vectors in shared memory, in elements. Padding makes eight consecutive vectors begin in
+// different banks. Warp groups use a swizzle instead.
 template <int WIDTH>
 constexpr int PITCH = WARP_GROUPS ? (WIDTH + 63) / 64 * 64 : WIDTH + 16 / sizeof(Element);
 
-// Where a coordinate of one of COUNT vectors lies in shared memory. Groups of warps need the atoms of wgmma.cuh.
+// The index of coordinate `d` of a vector in a shared array of COUNT vectors. Warp groups need the swizzled layout of
+// wgmma.cuh, in atoms of 64 coordinates.
 template <int WIDTH, int COUNT>
-__device__ __forceinline__ int stored_at(uint32 vector, uint32 d) {
-    return WARP_GROUPS ? (d / 64 * COUNT + vector) * 64 + (d % 64 ^ vector % 8 * 8) : vector * PITCH<WIDTH> + d;
+__device__ __forceinline__ int shared_index(uint32 vector, uint32 d) {
+    return WARP_GROUPS ? (d / 64 * COUNT + vector) * 64 + ((d % 64) ^ (vector % 8 * 8)) : vector * PITCH<WIDTH> + d;
 }
 
 #if TENSOR
@@ -41,7 +50,7 @@ __device__ __forceinline__ int stored_at(uint32 vector, uint32 d) {
 #include "tiled/fma.cuh"
 #endif
 
-// The sum over the lanes of a row, in each of them.
+// Sum `x` over the lanes that share a row. Each of them gets the result.
 template <typename T>
 __device__ __forceinline__ T row_sum(T x) {
 #pragma unroll
@@ -49,38 +58,45 @@ __device__ __forceinline__ T row_sum(T x) {
     return x;
 }
 
-// Add `term` to `total`, and return what was rounded off (Knuth's two-sum). Adding that again changes neither.
+// Add `term` to `total`, and return the rounding error (Knuth's two-sum). A second call with that error as the term
+// leaves both the total and the error unchanged.
 __device__ __forceinline__ REAL add_with_error(REAL& total, REAL term) {
-    const REAL sum = add(total, term), back = sum - total, error = (total - (sum - back)) + subtract(term, back);
+    const REAL sum = add(total, term);
+    const REAL rounded_term = sum - total;
+    const REAL error = (total - (sum - rounded_term)) + subtract(term, rounded_term);
     total = sum;
     return isfinite(error) ? error : 0;
 }
 
+// An array with a contiguous vector for each batch entry, head and row.
 struct Array {
     void* data;
     Strides strides;
 
     template <typename T>
-    __device__ __forceinline__ T* of(const Place& place, int64 row) const {
+    __device__ __forceinline__ T* row_address(const Place& place, int64 row) const {
         return static_cast<T*>(data) + element_of(strides, place, row);
     }
 };
 
-// A number for each query.
+// One number for each query.
 struct Scalars {
     const REAL* pieces[TILED_PIECES];
     Strides strides;
 };
 
+// The second argument of a kernel. The host mirrors this layout as `ARRAYS`.
 struct Arrays {
     Array state[2];
-    Array values, acc;   // of the rows: what multiplies the values of the columns, and the sums of the forward pass
-    Scalars scalars[3];  // m, l and delta: of each piece of columns if TRANSPOSED, else of the rows
-    int64 width;         // of a row of the first state
-    int heads_per_key;   // heads of rows that share a head of columns
-    int heads_per_row;   // if TRANSPOSED: heads of columns that a head of rows meets, one after the other
+    Array values;        // the vectors of the rows that are multiplied with the values of the columns
+    Array acc;           // the rows' weighted sums from the forward pass
+    Scalars scalars[3];  // m, l and delta: for each piece of columns if TRANSPOSED, else for the rows
+    int64 width;         // the entries in a row of state[0]
+    int heads_per_key;   // how many heads of rows share one head of columns
+    int heads_per_row;   // if TRANSPOSED: how many heads of columns each head of rows visits, one after the other
 };
 
+// The two factors of a tile in shared memory.
 template <int WIDTH>
 struct Vectors {
     alignas(WARP_GROUPS ? 1024 : 16) Element rows[BLOCK_ROWS * PITCH<WIDTH>];
@@ -92,58 +108,73 @@ struct Tile : Walk<BLOCK_KEYS> {
     int stage;
 };
 
+// The rows of a thread block, and the loop over their tiles. The constructor contains barriers.
 struct Block {
     const Call& call;
     const Arrays& arrays;
-    const Place place;
-    mutable Place pairs, columns;  // with the head of the scores, and that of the columns
+    const Place place;           // indexes the arrays of the rows
+    mutable Place score_place;   // the same with the current query head, which selects the mask and the bias
+    mutable Place column_place;  // indexes the arrays of the columns
     const BlockView& view;
 
     __device__ __forceinline__ Block(const Call& call, const Arrays& arrays)
-        : call(call), arrays(arrays), place(place_of<BLOCK_ROWS>(call, blockIdx.x + call.first_block)),
-          pairs{place.batch, place.head * (TRANSPOSED ? arrays.heads_per_row : 1), place.row, place.part},
-          columns{place.batch, pairs.head / arrays.heads_per_key}, view(view_of_rows<THREADS>(call, pairs, BLOCK_ROWS)) {}
+        : call(call),
+          arrays(arrays),
+          place(place_of<BLOCK_ROWS>(call, blockIdx.x + call.first_block)),
+          score_place{place.batch, place.head * (TRANSPOSED ? arrays.heads_per_row : 1), place.row, place.part},
+          column_place{place.batch, score_place.head / arrays.heads_per_key},
+          view(view_of_rows<THREADS>(call, score_place, BLOCK_ROWS)) {}
 
-    // Whether this thread's row `i` exists, and its number in the launch; the last row stands in for those that do not.
-    __device__ __forceinline__ bool has(int i) const { return place.row + row_of(i) < call.query_tokens; }
+    // Whether this thread's row `i` exists.
+    __device__ __forceinline__ bool has_row(int i) const { return place.row + row_of(i) < call.query_tokens; }
+
+    // The index of this thread's row `i` in the launch. A row that does not exist gets the index of the last row.
     __device__ __forceinline__ int64 row(int i) const { return least(place.row + row_of(i), call.query_tokens - 1); }
 
-    // Whether the rows meet several heads of columns, each with bounds of its own.
-    __device__ __forceinline__ bool has_several_views() const { return TRANSPOSED && arrays.heads_per_row > 1 && call.bound_steps.head; }
+    // Whether the rows visit several heads of columns whose masks have different bounds.
+    __device__ __forceinline__ bool has_several_views() const {
+        return TRANSPOSED && arrays.heads_per_row > 1 && call.bound_steps.head;
+    }
 
-    // False only if the interval of a row of the launch is empty.
+    // Whether a row of the launch may see any column. It is false only if the row's interval is empty.
     __device__ __forceinline__ bool may_see(int64 row) const {
         if (has_several_views()) return true;
         const Interval seen = visible_keys(call, row);
         return seen.low < seen.high;
     }
 
-    // `walk_head` for each head of columns that the rows meet.
-    template <typename... Steps>
-    __device__ __forceinline__ void walk(Steps... steps) const {
+    // Run `walk_head` with these callbacks for each head of columns that the rows visit.
+    template <typename... Callbacks>
+    __device__ __forceinline__ void walk(Callbacks... callbacks) const {
 #pragma unroll 1
         for (;;) {
-            walk_head(steps...);
-            if (!TRANSPOSED || ++pairs.head == (place.head + 1) * arrays.heads_per_row) return;
-            ++columns.head;
+            walk_head(callbacks...);
+            if (!TRANSPOSED) return;
+            ++score_place.head;
+            if (score_place.head == (place.head + 1) * arrays.heads_per_row) return;
+            ++column_place.head;
             __syncthreads();
             if (has_several_views()) {
-                view_of_rows<THREADS>(call, pairs, BLOCK_ROWS);  // overwrites `view`
+                view_of_rows<THREADS>(call, score_place, BLOCK_ROWS);  // overwrites `view`
                 continue;
             }
 #ifdef SELECTS
-            map_keys<THREADS>(call, pairs, BLOCK_ROWS, view.outer);
+            map_keys<THREADS>(call, score_place, BLOCK_ROWS, view.outer);
 #endif
         }
     }
 
-    // Call `compute(tile, next)` for each tile in view. Before, `fetch(tile)` starts its copies, and in `arrived(tile)` a
-    // thread may change what it has copied itself.
+    // Loop over the tiles in view. Each tile goes through three callbacks:
+    //
+    //   fetch(tile)          starts the tile's copies to shared memory
+    //   arrived(tile)        runs before the barrier, so a thread may change only the data that it copied itself
+    //   compute(tile, next)  runs while the next tile is copied
     template <typename Fetch, typename Arrived, typename Compute>
     __device__ __forceinline__ void walk_head(Fetch fetch, Arrived arrived, Compute compute) const {
-        Tile next = {{call, view}, 0}, tile = next;
+        Tile next = {{call, view}, 0};
+        Tile tile = next;
 #pragma unroll 1
-        for (bool first = true;; first = false) {  // the first round only fetches
+        for (bool first = true;; first = false) {  // the first iteration only fetches
             if (next.more(call)) fetch(next);
             copies_issued();
             if (!first) compute(tile, next);
@@ -154,16 +185,20 @@ struct Block {
             show_to_async();
 #endif
             __syncthreads();
-            tile = next, next.step(call, view), next.stage ^= 1;
+            tile = next;
+            next.step(call, view);
+            next.stage ^= 1;
         }
     }
 
-    // Products become scores, and those of hidden pairs -inf.
+    // Turn the products `x` into scores, in place. Hidden pairs get -inf.
     __device__ __forceinline__ void score(Pairs& x, const Tile& tile) const {
         const int64 token = tile.token(call) + first_key();
         if (!SCORED) each_pair([&](int i, int n) { x[i][n] = multiply_by(x[i][n], REAL(call.scale)); });
         score_pairs<REAL, ROWS, KEYS>(
-            call, pairs, token, BLOCK_KEYS, REAL(1), [](int i) { return row_of(i); }, [](int n) { return key_step(n); },
+            call, score_place, token, BLOCK_KEYS, REAL(1),
+            [](int i) { return row_of(i); },
+            [](int n) { return key_step(n); },
             [&](int i, int n) -> REAL& { return x[i][n]; });
         if (tile.full(call, view)) return;
 #pragma unroll
@@ -175,6 +210,7 @@ struct Block {
         }
     }
 
+    // Call `action(i, n)` for each of this thread's rows i and columns n.
     template <typename Action>
     __device__ __forceinline__ static void each_pair(Action action) {
 #pragma unroll
@@ -184,31 +220,39 @@ struct Block {
     }
 };
 
-// COUNT sums over the chunks of vectors of `dim` coordinates. A long running sum loses digits. So each chunk is summed
-// from zero, and so is each RUN of coordinates, whose sums wait in local memory. After the last chunk, `recent` has all.
+// COUNT dot products over vectors of `dim` coordinates, added up chunk by chunk.
+//
+// A long running sum loses digits, so there are three levels. The caller sums each chunk from zero, `recent` sums the
+// chunks of a RUN of coordinates, and `earlier` sums the runs. After the last chunk, `recent` holds the totals.
 template <int COUNT>
 struct ChunkSums {
     static constexpr int RUN = 1024;
     const int dim;
     REAL recent[COUNT];
-    REAL (&earlier)[COUNT];
+    REAL (&earlier)[COUNT];  // in local memory
 
-    // Add `part(n)`, of the chunk that ends with coordinate `end`.
-    template <typename Part>
-    __device__ __forceinline__ void add(int end, Part part) {
+    // Add `chunk_sum(n)` to sum n. The chunk ends before coordinate `end`.
+    template <typename ChunkSum>
+    __device__ __forceinline__ void add(int end, ChunkSum chunk_sum) {
 #pragma unroll
-        for (int n = 0; n < COUNT; ++n) recent[n] += part(n);
-        if (dim <= RUN || (end % RUN && end < dim)) return;
-        asm volatile("" ::"l"(&earlier) : "memory");  // an address that escapes keeps them out of registers
+        for (int n = 0; n < COUNT; ++n) recent[n] += chunk_sum(n);
+        if (dim <= RUN || (end % RUN && end < dim)) return;  // there is only one run, or this run continues
+        asm volatile("" ::"l"(&earlier) : "memory");         // an escaping address keeps the array out of registers
 #pragma unroll
         for (int n = 0; n < COUNT; ++n) {
             if (end > RUN) recent[n] += earlier[n];
-            if (end < dim) earlier[n] = recent[n], recent[n] = 0;
+            if (end < dim) {
+                earlier[n] = recent[n];
+                recent[n] = 0;
+            }
         }
     }
 };
 
-// Copies of the vectors that are multiplied with each other: queries and keys, or with VALUES the second pair.
+// Copies vectors to shared memory: the queries and keys, or with VALUES `Arrays::values` and the values.
+//
+// Each method starts to copy WIDTH coordinates, from coordinate `first` on. Padding may hold NaN, which would slow its
+// tiles down, so the methods replace it by zeros where they can.
 template <bool VALUES>
 struct Copies {
     static constexpr int WIDTH = VALUES ? VALUE_DIM : HEAD_DIM;
@@ -216,75 +260,91 @@ struct Copies {
 
     __device__ __forceinline__ int dim() const { return VALUES ? block.call.value_dim : block.call.head_dim; }
 
-    // Start to copy the coordinates from `first` on. Padding may hold NaN, which would slow its tiles. So rows that see
-    // nothing become 0 if they are copied only once, and so do the columns behind those in view.
-    __device__ __forceinline__ void copy_own(Element* to, int first) const {
+    // Copy the block's rows. Without CHUNKED, this happens only once, and rows that see nothing become 0.
+    __device__ __forceinline__ void copy_block_rows(Element* to, int first) const {
         const Call& call = block.call;
         const Strides& strides = VALUES ? block.arrays.values.strides : call.query_strides;
         const Element* from = static_cast<const Element*>(VALUES ? block.arrays.values.data : call.queries);
         const int count = int(least(call.query_tokens - block.place.row, BLOCK_ROWS));
-        copy<BLOCK_ROWS>(to, from + element_of(strides, block.place, block.place.row), strides.token, count, first, [&](int row) {
-            return CHUNKED || block.may_see(block.place.row + row);
-        });
+        copy<BLOCK_ROWS>(
+            to, from + element_of(strides, block.place, block.place.row), strides.token, count, first,
+            [&](int row) { return CHUNKED || block.may_see(block.place.row + row); });
     }
+
+    // Copy the columns of a tile. Columns after the last one in view become 0.
     __device__ __forceinline__ void copy_columns(Element* to, const Tile& tile, int first) const {
         const Call& call = block.call;
         const Strides& strides = VALUES ? call.value_strides : call.key_strides;
         const Piece& piece = call.pieces[tile.piece];
         const Element* from = static_cast<const Element*>(VALUES ? piece.values : piece.keys);
         const int count = min(tile.end - tile.offset, BLOCK_KEYS);
-        copy<BLOCK_KEYS>(to, from + element_of(strides, block.columns, tile.offset), strides.token, count, first, [](int) { return true; });
+        copy<BLOCK_KEYS>(
+            to, from + element_of(strides, block.column_place, tile.offset), strides.token, count, first,
+            [](int) { return true; });
     }
 
   private:
-    // As copy_rows, but a thread keeps its coordinates from pass to pass, so that it needs few registers for addresses.
+    // Fill COUNT vectors in shared memory. Those below `count` that are `wanted` are copied, and the others become 0.
+    // Unlike in `copy_rows`, a thread copies the same coordinates of each vector, so its addresses need few registers.
     template <int COUNT, typename Wanted>
-    __device__ __forceinline__ void copy(Element* to, const Element* from, int64 stride, int count, int first, Wanted wanted) const {
+    __device__ __forceinline__ void copy(
+        Element* to, const Element* from, int64 stride, int count, int first, Wanted wanted) const {
         const int length = dim() - first;
         from += first;
         if (!block.call.aligned) {
 #pragma unroll 1
             for (int i = threadIdx.x; i < COUNT * WIDTH; i += THREADS) {
-                const int row = i / WIDTH, d = i % WIDTH;
-                to[stored_at<WIDTH, COUNT>(row, d)] = row < count && d < length && wanted(row) ? from[row * stride + d] : Element(0);
+                const int row = i / WIDTH;
+                const int d = i % WIDTH;
+                to[shared_index<WIDTH, COUNT>(row, d)] =
+                    row < count && d < length && wanted(row) ? from[row * stride + d] : Element(0);
             }
             return;
         }
-        constexpr int WORD = 16 / sizeof(Element), WORDS = WIDTH / WORD, LANES = WORDS % 8 ? WORDS & -WORDS : 8;
+        constexpr int WORD = 16 / sizeof(Element);  // elements in a 16-byte word
+        constexpr int WORDS = WIDTH / WORD;
+        // The threads that share a vector: the largest power of two that divides WORDS, but at most 8.
+        constexpr int LANES = WORDS % 8 ? WORDS & -WORDS : 8;
         const int column = threadIdx.x % LANES * WORD;
 #pragma unroll WARP_GROUPS ? 8 : 1
         for (int begin = 0; begin < COUNT; begin += THREADS / LANES) {
             const int row = begin + threadIdx.x / LANES;
             if (COUNT % (THREADS / LANES) && row >= COUNT) break;
             const Element* vector = from + min(row, count - 1) * stride + column;
-            const int left = row < count && wanted(row) ? length - column : 0;
+            const int remaining = row < count && wanted(row) ? length - column : 0;
 #pragma unroll
             for (int j = 0; j < WIDTH; j += LANES * WORD)
-                copy_word(shared_address(to + stored_at<WIDTH, COUNT>(row, column + j)), vector + j, j < left);
+                copy_word(shared_address(to + shared_index<WIDTH, COUNT>(row, column + j)), vector + j, j < remaining);
         }
     }
 };
 
-// Those vectors in shared memory. With CHUNKED, `shared` is the first of STAGES.
+// Brings the vectors of rows and columns to shared memory, and multiplies them.
 template <bool VALUES>
 struct Factors : Copies<VALUES> {
-    using Copies<VALUES>::WIDTH, Copies<VALUES>::block, Copies<VALUES>::dim;
+    using Copies<VALUES>::WIDTH;
+    using Copies<VALUES>::block;
+    using Copies<VALUES>::dim;
+    // Whether a pair gets its squared distance instead of its product.
 #ifdef SQUARES
     static constexpr bool DIFFERENCES = !VALUES;
 #else
     static constexpr bool DIFFERENCES = false;
 #endif
-    Vectors<WIDTH>& shared;
+    Vectors<WIDTH>& shared;  // with CHUNKED, the first element of an array of STAGES
 
-    __device__ __forceinline__ Factors(const Block& block, Vectors<WIDTH>& shared) : Copies<VALUES>{block}, shared(shared) {
-        if (!CHUNKED) this->copy_own(shared.rows, 0);
+    __device__ __forceinline__ Factors(const Block& block, Vectors<WIDTH>& shared)
+        : Copies<VALUES>{block}, shared(shared) {
+        if (!CHUNKED) this->copy_block_rows(shared.rows, 0);
     }
 
+    // Start to copy the columns of a tile. With CHUNKED, `each_chunk` copies them later instead.
     __device__ __forceinline__ void fetch(const Tile& tile) const {
         if (!CHUNKED) this->copy_columns(shared.columns[tile.stage], tile, 0);
     }
 
-    // Call `use(rows, columns, first)` with each chunk of coordinates in shared memory. With CHUNKED, barriers.
+    // Call `use(rows, columns, first)` for each chunk of coordinates, once it is in shared memory. The chunk begins at
+    // coordinate `first`. With CHUNKED, this contains barriers.
     template <typename Use>
     __device__ __forceinline__ void each_chunk(const Tile& tile, Use use) const {
         if constexpr (!CHUNKED) {
@@ -292,20 +352,32 @@ struct Factors : Copies<VALUES> {
         } else {
             __syncthreads();
 #pragma unroll 1
-            for (int first = -WIDTH; first < dim(); first += WIDTH) {  // the first round only copies
-                const uint32 chunk = uint32(first + WIDTH) / WIDTH;
-                Vectors<WIDTH>&next = (&shared)[chunk % STAGES], &now = (&shared)[(chunk + 1) % STAGES];
-                auto compute = [&] { if (first >= 0) use(now.rows, now.columns[0], first); };
-                if (STAGES == 1) compute(), __syncthreads();
-                if (first + WIDTH < dim()) this->copy_own(next.rows, first + WIDTH), this->copy_columns(next.columns[0], tile, first + WIDTH);
+            for (int first = -WIDTH; first < dim(); first += WIDTH) {  // the first iteration only copies
+                const uint32 next_chunk = uint32(first + WIDTH) / WIDTH;
+                Vectors<WIDTH>& next = (&shared)[next_chunk % STAGES];
+                Vectors<WIDTH>& current = (&shared)[(next_chunk + 1) % STAGES];
+                auto compute = [&] {
+                    if (first >= 0) use(current.rows, current.columns[0], first);
+                };
+                if (STAGES == 1) {  // the next chunk overwrites the current one
+                    compute();
+                    __syncthreads();
+                }
+                if (first + WIDTH < dim()) {
+                    this->copy_block_rows(next.rows, first + WIDTH);
+                    this->copy_columns(next.columns[0], tile, first + WIDTH);
+                }
                 copies_issued();
                 if (STAGES > 1) compute();
-                if (first + WIDTH < dim()) copies_arrived(), __syncthreads();
+                if (first + WIDTH < dim()) {
+                    copies_arrived();
+                    __syncthreads();
+                }
             }
         }
     }
 
-    // The products, or the squared distances, of this thread's pairs.
+    // Set `x` to the products, or the squared distances, of this thread's pairs.
     __device__ __forceinline__ void multiply(Pairs& x, const Tile& tile) const {
         if constexpr (CHUNKED) {
             REAL earlier[ROWS * KEYS];
@@ -321,35 +393,40 @@ struct Factors : Copies<VALUES> {
         }
     }
 
-    // Bring the coordinates from `first` on to shared memory; two barriers.
+    // Copy the chunk that begins at coordinate `first` to shared memory, and wait for it. Contains two barriers.
     __device__ __forceinline__ void load_chunk(const Tile& tile, int first, bool with_rows) const {
         __syncthreads();
-        if (with_rows) this->copy_own(shared.rows, first);
+        if (with_rows) this->copy_block_rows(shared.rows, first);
         this->copy_columns(shared.columns[0], tile, first);
-        copies_issued(), copies_arrived();
+        copies_issued();
+        copies_arrived();
         __syncthreads();
     }
 };
 
-// What the first slice of long vectors computes of each tile, and keeps for the others: COUNT numbers of each thread.
+// Passes scores or weights between the slices of long vectors. The first slice computes COUNT numbers per thread and
+// tile, and stores them in `call.kept_scores`. The other slices load them. Only the first `call.kept_tiles` tiles of a
+// block are kept; every slice computes the later ones itself.
 template <int COUNT>
-struct Kept {
+struct KeptTiles {
     const Call& call;
-    int tiles = 0;
+    int tiles = 0;  // stored or loaded so far
 
-    // Call `compute()` for the next tile, or load its numbers and return true. `each(visit)` calls `visit(n, number)`.
-    template <bool MAY_KEEP, typename Compute, typename Each>
-    __device__ __forceinline__ bool share(Compute compute, Each each) {
-        const bool keeps = MAY_KEEP && tiles < call.kept_tiles, loads = keeps && call.loads_scores;
-        auto first = [&] {
+    // Get the numbers of the next tile: load them and return true, or call `compute()` and return false.
+    // `each_number(visit)` must call `visit(n, number)` with a reference to each of the COUNT numbers.
+    template <bool MAY_KEEP, typename Compute, typename EachNumber>
+    __device__ __forceinline__ bool load_or_compute(Compute compute, EachNumber each_number) {
+        const bool keeps = MAY_KEEP && tiles < call.kept_tiles;
+        const bool loads = keeps && call.loads_scores;
+        auto next_address = [&] {
             const int64 tile = int64(blockIdx.x % call.kept_blocks) * call.kept_tiles + tiles++;
             return static_cast<REAL*>(call.kept_scores) + tile * COUNT * THREADS + threadIdx.x;
         };
         if (loads) {
-            each([from = first()](int n, REAL& number) { number = from[n * THREADS]; });
+            each_number([from = next_address()](int n, REAL& number) { number = from[n * THREADS]; });
         } else {
             compute();
-            if (keeps) each([to = first()](int n, REAL& number) { to[n * THREADS] = number; });
+            if (keeps) each_number([to = next_address()](int n, REAL& number) { to[n * THREADS] = number; });
         }
         return loads;
     }

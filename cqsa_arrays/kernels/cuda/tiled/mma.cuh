@@ -5,93 +5,131 @@
 #pragma once
 #include "product.cuh"
 
-constexpr int ROW_LANES = 4, LANE_STEP = 1, ROWS = WARP_ROWS / 8, KEYS = BLOCK_KEYS / ROW_LANES;
+constexpr int ROW_LANES = 4;
+constexpr int LANE_STEP = 1;
+constexpr int ROWS = WARP_ROWS / 8;
+constexpr int KEYS = BLOCK_KEYS / ROW_LANES;
 typedef float Pairs[ROWS][KEYS];
 
-__device__ __forceinline__ int row_of(int i) { return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / ROW_LANES + 8 * i; }
+__device__ __forceinline__ int row_of(int i) {
+    return threadIdx.x / 32 * WARP_ROWS + threadIdx.x % 32 / ROW_LANES + 8 * i;
+}
 __device__ __forceinline__ int first_key() { return threadIdx.x % ROW_LANES * 2; }
 __device__ __forceinline__ int key_step(int n) { return n / 2 * 8 + n % 2; }
 
-// Add a product to the fragment of `sums` that begins at (i, n).
+// Add the product of the fragments a and b to the 2 x 2 elements of `sums` that begin at [i][n].
 template <int N>
-__device__ __forceinline__ void multiply_into(float (&sums)[ROWS][N], int i, int n, const uint32 (&a)[4], uint32 b0, uint32 b1) {
+__device__ __forceinline__ void multiply_into(
+    float (&sums)[ROWS][N], int i, int n, const uint32 (&a)[4], uint32 b0, uint32 b1) {
     float sum[4] = {sums[i][n], sums[i][n + 1], sums[i + 1][n], sums[i + 1][n + 1]};
     multiply(sum, a, b0, b1);
-    sums[i][n] = sum[0], sums[i][n + 1] = sum[1], sums[i + 1][n] = sum[2], sums[i + 1][n + 1] = sum[3];
+    sums[i][n] = sum[0];
+    sums[i][n + 1] = sum[1];
+    sums[i + 1][n] = sum[2];
+    sums[i + 1][n + 1] = sum[3];
 }
 
-// All bits of those halves of a word that are not 0, or that are finite.
-__device__ __forceinline__ uint32 nonzero(uint32 pair) { return (pair << 16 ? 0xffffu : 0) | (pair >> 16 ? 0xffff0000u : 0); }
-__device__ __forceinline__ uint32 finite_halves(uint32 pair) { return nonzero(~pair & (ELEMENT == FLOAT16 ? 0x7c007c00 : 0x7f807f80)); }
+// Bit masks for a pair of 16-bit elements: 0xffff for each element that is not 0, or that is finite.
+__device__ __forceinline__ uint32 nonzero_halves(uint32 pair) {
+    return (pair << 16 ? 0xffffu : 0) | (pair >> 16 ? 0xffff0000u : 0);
+}
+__device__ __forceinline__ uint32 finite_halves(uint32 pair) {
+    constexpr uint32 EXPONENT_BITS = ELEMENT == FLOAT16 ? 0x7c007c00 : 0x7f807f80;
+    return nonzero_halves(~pair & EXPONENT_BITS);
+}
 
-// Add a product in which an infinity or NaN of b reaches only the rows whose weight for it is not -0.
-#if WARP_GROUPS  // a call would make each of their products wait for the one before
+// Return sums + weights times b. An infinity or NaN in b reaches only the rows that see it; a hidden pair has the
+// weight -0.
+//
+// The product is computed twice: with b as it is, and with 0 for its non-finite elements. A third product counts the
+// non-finite elements that each result sees, and so chooses between the two.
+#if WARP_GROUPS  // a function call would make each wgmma wait for the previous one
 __forceinline__
 #else
 __noinline__
 #endif
-__device__ float4 multiply_carefully(float4 sums, uint4 weights, uint32 b0, uint32 b1) {
+__device__ float4 multiply_nonfinite(float4 sums, uint4 weights, uint32 b0, uint32 b1) {
     constexpr uint32 ONES = ELEMENT == FLOAT16 ? 0x3c003c00 : 0x3f803f80;
-    auto shown = [&](uint32 pair) { return nonzero(pair ^ 0x80008000) & ONES; };
+    // 1.0 for each weight that is not -0, else 0.0.
+    auto shown = [&](uint32 pair) { return nonzero_halves(pair ^ 0x80008000) & ONES; };
     const uint32 a[4] = {weights.x, weights.y, weights.z, weights.w};
-    const uint32 finite0 = finite_halves(b0), finite1 = finite_halves(b1);
-    float all[4] = {sums.x, sums.y, sums.z, sums.w}, finite[4] = {sums.x, sums.y, sums.z, sums.w}, reached[4] = {};
-    multiply(all, a, b0, b1);
-    multiply(finite, a, b0 & finite0, b1 & finite1);
-    multiply(reached, {shown(a[0]), shown(a[1]), shown(a[2]), shown(a[3])}, ONES & ~finite0, ONES & ~finite1);
-    auto result = [&](int j) { return reached[j] ? all[j] : finite[j]; };
+    const uint32 finite0 = finite_halves(b0);
+    const uint32 finite1 = finite_halves(b1);
+    float with_all[4] = {sums.x, sums.y, sums.z, sums.w};
+    float with_finite[4] = {sums.x, sums.y, sums.z, sums.w};
+    float nonfinite_seen[4] = {};
+    multiply(with_all, a, b0, b1);
+    multiply(with_finite, a, b0 & finite0, b1 & finite1);
+    multiply(nonfinite_seen, {shown(a[0]), shown(a[1]), shown(a[2]), shown(a[3])}, ONES & ~finite0, ONES & ~finite1);
+    auto result = [&](int j) { return nonfinite_seen[j] ? with_all[j] : with_finite[j]; };
     return {result(0), result(1), result(2), result(3)};
 }
 
 #if WARP_GROUPS
 #include "tiled/groups.cuh"
 #else
+// The first product: x = rows times the transpose of columns, in steps of 16 coordinates.
 template <int WIDTH, bool DIFFERENCES>
-__device__ __forceinline__ void multiply_vectors(Pairs& x, const Element* rows, const Element* columns, const Call&, int, int) {
+__device__ __forceinline__ void multiply_vectors(
+    Pairs& x, const Element* rows, const Element* columns, const Call&, int, int) {
     static_assert(!DIFFERENCES, "products of points would lose the digits of small distances");
     const int lane = threadIdx.x % 32;
-    const uint32 left = shared_address(rows + (threadIdx.x / 32 * WARP_ROWS + lane % 16) * PITCH<WIDTH> + lane / 16 * 8);
+    // This lane's addresses for ldmatrix. They count bytes, two per element.
+    const uint32 left =
+        shared_address(rows + (threadIdx.x / 32 * WARP_ROWS + lane % 16) * PITCH<WIDTH> + lane / 16 * 8);
     const uint32 right = shared_address(columns + (lane / 16 * 8 + lane % 8) * PITCH<WIDTH> + lane / 8 % 2 * 8);
 #pragma unroll
     for (int pair = 0; pair < ROWS * KEYS; ++pair) x[pair / KEYS][pair % KEYS] = 0;
 #pragma unroll
     for (int d = 0; d < WIDTH; d += 16) {
-        uint32 a[ROWS / 2][4], b[4];
+        uint32 a[ROWS / 2][4];
+        uint32 b[4];
 #pragma unroll
         for (int i = 0; i < ROWS; i += 2) load_matrices(a[i / 2], left + 2 * (8 * i * PITCH<WIDTH> + d));
 #pragma unroll
         for (int n = 0; n < KEYS; n += 4) {
             load_matrices(b, right + 2 * (4 * n * PITCH<WIDTH> + d));
 #pragma unroll
-            for (int i = 0; i < ROWS; i += 2)
-                multiply_into(x, i, n, a[i / 2], b[0], b[1]), multiply_into(x, i, n + 2, a[i / 2], b[2], b[3]);
+            for (int i = 0; i < ROWS; i += 2) {
+                multiply_into(x, i, n, a[i / 2], b[0], b[1]);
+                multiply_into(x, i, n + 2, a[i / 2], b[2], b[3]);
+            }
         }
     }
 }
 #endif
 
+// Empty, because the weights stay in registers.
 struct alignas(16) Exchange {};
 
-template <int WIDTH, int SLICE, bool, bool SPOILS>
+// The second product: weighted sums of the columns. See `Sums` in fma.cuh.
+template <int WIDTH, int SLICE, bool /* DIFFERENCES */, bool PROPAGATES>
 struct Sums {
-    static constexpr int COLUMNS = SLICE / ROW_LANES, MAX_POWER = 100;
+    static constexpr int COLUMNS = SLICE / ROW_LANES;
+    static constexpr int MAX_POWER = 100;
     float acc[ROWS][COLUMNS] = {};
-    int lowered[ROWS] = {};
+    int halvings[ROWS] = {};  // for float16: how often the scale of a row was halved, from 2^MAX_POWER
 
     __device__ __forceinline__ static int coordinate(int c) { return first_key() + key_step(c); }
-    __device__ __forceinline__ float scale(int i) const { return ELEMENT == FLOAT16 ? two_to(MAX_POWER - lowered[i]) : 1; }
+    __device__ __forceinline__ float scale(int i) const {
+        return ELEMENT == FLOAT16 ? two_to(MAX_POWER - halvings[i]) : 1;
+    }
+    // 2^power, or 0 if that is below the normal range.
     __device__ __forceinline__ static float two_to(int power) { return __int_as_float(max(127 + power, 0) << 23); }
 
-    __device__ __forceinline__ void add(Pairs& w, const Element*, const Element* columns, bool careful, Exchange&, const Call&, int) {
+    // Round the weights `w` to 16 bits, and add their product with the columns.
+    __device__ __forceinline__ void add(
+        Pairs& w, const Element*, const Element* columns, bool has_nonfinite, Exchange&, const Call&, int) {
         if (ELEMENT == FLOAT16) fit_scales(w);
-        uint32 a[KEYS / 4][ROWS / 2][4];
+        uint32 a[KEYS / 4][ROWS / 2][4];  // a left factor for each 16 columns and 16 rows
 #pragma unroll
         for (int i = 0; i < ROWS; ++i)
 #pragma unroll
             for (int n = 0; n < KEYS; n += 2)
-                a[n / 4][i / 2][n % 4 + i % 2] =
-                    ELEMENT == FLOAT16 ? packed(w[i][n] * scale(i), w[i][n + 1] * scale(i)) : packed(w[i][n], w[i][n + 1]);
-        if (__builtin_expect(careful, 0)) return add_fragments<true>(a, columns);
+                a[n / 4][i / 2][n % 4 + i % 2] = ELEMENT == FLOAT16
+                    ? packed(w[i][n] * scale(i), w[i][n + 1] * scale(i))
+                    : packed(w[i][n], w[i][n + 1]);
+        if (__builtin_expect(has_nonfinite, 0)) return add_fragments<true>(a, columns);
 #if WARP_GROUPS
         add_by_group(acc, a, columns);
 #else
@@ -99,8 +137,8 @@ struct Sums {
 #endif
     }
 
-    // The weights of long rows are below the range of float16. So each row has a power of two that takes its largest
-    // weight so far to between 2^12 and 2^15.
+    // The weights of long rows would underflow in float16. So each row scales them by a power of two, which keeps its
+    // largest weight so far between 2^12 and 2^15. Lower the scales where `w` needs it, and rescale the sums to match.
     __device__ __forceinline__ void fit_scales(const Pairs& w) {
         float largest[ROWS] = {};
         bool overflows = false;
@@ -113,31 +151,47 @@ struct Sums {
         if (!__any_sync(~0u, overflows)) return;
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            for (int offset = 1; offset < ROW_LANES; offset *= 2) largest[i] = fmaxf(largest[i], __shfl_xor_sync(~0u, largest[i], offset));
-            const int power = (__float_as_int(largest[i]) >> 23) - 127 + MAX_POWER - lowered[i], by = power < 15 ? 0 : power - 12;
-            lowered[i] += by;
+            for (int offset = 1; offset < ROW_LANES; offset *= 2)
+                largest[i] = fmaxf(largest[i], __shfl_xor_sync(~0u, largest[i], offset));
+            const int exponent = (__float_as_int(largest[i]) >> 23) - 127;
+            const int scaled_exponent = exponent + MAX_POWER - halvings[i];
+            const int excess = scaled_exponent < 15 ? 0 : scaled_exponent - 12;
+            halvings[i] += excess;
 #pragma unroll
-            for (int c = 0; c < COLUMNS; ++c) acc[i][c] *= two_to(-by);
+            for (int c = 0; c < COLUMNS; ++c) acc[i][c] *= two_to(-excess);
         }
     }
 
-    template <bool CAREFUL>
+    // acc += a times the columns, with mma.sync. One load of `b` has 16 coordinates of 16 columns, for two products.
+    template <bool HAS_NONFINITE>
     __device__ __forceinline__ void add_fragments(const uint32 (&a)[KEYS / 4][ROWS / 2][4], const Element* columns) {
-        const uint32 thread = CAREFUL ? thread_now() : threadIdx.x, key = thread % 16, d = thread % 32 / 16 * 8;
+        const uint32 thread = HAS_NONFINITE ? thread_now() : threadIdx.x;
+        // The column and the coordinate that this lane addresses for ldmatrix.
+        const uint32 key = thread % 16;
+        const uint32 d = thread % 32 / 16 * 8;
 #pragma unroll
         for (int step = 0; step < KEYS / 4; ++step) {
             uint32 b[4];
 #pragma unroll
             for (int c = 0; c < COLUMNS; c += 2) {
-                if (c % 4 == 0) load_transposed(b, shared_address(columns) + 2 * stored_at<WIDTH, BLOCK_KEYS>(16 * step + key, 4 * c + d));
-                if (CAREFUL && !SPOILS) b[c % 4] &= finite_halves(b[c % 4]), b[c % 4 + 1] &= finite_halves(b[c % 4 + 1]);
+                if (c % 4 == 0)
+                    load_transposed(
+                        b, shared_address(columns) + 2 * shared_index<WIDTH, BLOCK_KEYS>(16 * step + key, 4 * c + d));
+                if (HAS_NONFINITE && !PROPAGATES) {
+                    b[c % 4] &= finite_halves(b[c % 4]);
+                    b[c % 4 + 1] &= finite_halves(b[c % 4 + 1]);
+                }
 #pragma unroll
                 for (int i = 0; i < ROWS; i += 2) {
                     const uint32(&w)[4] = a[step][i / 2];
-                    if constexpr (CAREFUL && SPOILS) {
-                        const float4 sum = multiply_carefully(
-                            {acc[i][c], acc[i][c + 1], acc[i + 1][c], acc[i + 1][c + 1]}, {w[0], w[1], w[2], w[3]}, b[c % 4], b[c % 4 + 1]);
-                        acc[i][c] = sum.x, acc[i][c + 1] = sum.y, acc[i + 1][c] = sum.z, acc[i + 1][c + 1] = sum.w;
+                    if constexpr (HAS_NONFINITE && PROPAGATES) {
+                        const float4 sum = multiply_nonfinite(
+                            {acc[i][c], acc[i][c + 1], acc[i + 1][c], acc[i + 1][c + 1]},
+                            {w[0], w[1], w[2], w[3]}, b[c % 4], b[c % 4 + 1]);
+                        acc[i][c] = sum.x;
+                        acc[i][c + 1] = sum.y;
+                        acc[i + 1][c] = sum.z;
+                        acc[i + 1][c + 1] = sum.w;
                     } else {
                         multiply_into(acc, i, c, w, b[c % 4], b[c % 4 + 1]);
                     }
