@@ -19,7 +19,7 @@ __device__ __forceinline__ double probability(double score, double m, double inv
 }
 
 // The first COUNT of m, 1 / l and delta in shared memory, for kernels whose columns are the queries. It holds two
-// tiles. `fetch` and `arrived` belong into the callbacks of `Block::walk` that have these names.
+// tiles. Call `fetch` and `arrived` from the callbacks of `Block::walk` that have these names.
 template <int COUNT>
 struct ColumnScalars {
     static_assert(BLOCK_KEYS <= THREADS, "a column for each thread");

@@ -114,7 +114,7 @@ struct Sums {
     }
     __device__ __forceinline__ REAL scale(int) const { return 1; }
 
-    // Add a tile, whose vectors begin at coordinate `first`. Only if `has_nonfinite` are infinities and NaN looked for.
+    // Add a tile, whose vectors begin at coordinate `first`. They must all be finite unless `has_nonfinite` is set.
     __device__ __forceinline__ void add(
         Pairs& weights, const Element* rows, const Element* columns, bool has_nonfinite, Exchange& exchange,
         const Call& call, int first) {

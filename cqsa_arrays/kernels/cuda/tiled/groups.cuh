@@ -1,5 +1,5 @@
 // The two products of a tile with wgmma, on compute capability 9.0. A warp group of four warps computes 64 rows.
-// Part of mma.cuh, and with the same register layout.
+// This file is part of mma.cuh, and uses its register layout.
 #pragma once
 #include "wgmma.cuh"
 
