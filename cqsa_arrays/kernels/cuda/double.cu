@@ -1,8 +1,8 @@
-// attend, float64 on double-precision tensor cores (DMMA): mma.sync f64, double accumulation, double exponentials.
+// Attention in float64 on double-precision tensor cores (DMMA): mma.sync f64, with sums and exponentials in double.
 //
-// A block of BLOCK_ROWS rows walks the tiles of BLOCK_KEYS keys, which it computes STEP_KEYS at a time. A warp owns
-// 16 rows for good. Where there are twice as many warps as 16 rows, for long value vectors, two warps
-// (PARTS) compute the same scores, each for one half of the value columns.
+// A block of BLOCK_ROWS rows walks over tiles of BLOCK_KEYS keys, and computes each tile in steps of STEP_KEYS keys.
+// A warp owns the same 16 rows throughout. For long value vectors, two warps share 16 rows (PARTS = 2): both compute
+// the same scores, and each accumulates one half of the value columns.
 //
 //                 keys of a step                                       rows of the warp
 //   warp 0   +----------------------+                        value    +-----------------+
@@ -10,127 +10,153 @@
 //   warp 1   +----------------------+  ------------------->           +-----------------+
 //     ...    |                      |    P^T as B operand
 //
-// The second product is transposed because then nothing moves between registers: weights are a B operand as the scores
-// lie, and 16 bytes of a value vector are a pair of elements that an A operand has side by side.
+// The second product is transposed so that nothing has to move between registers. The scores already have the layout
+// of a B operand, and 16 bytes of a value vector are two neighbouring elements of an A operand.
 //
-// Shared memory (struct Shared): powers of 2 for the exponential, the walk, two K tiles, two V tiles, and the query
-// columns from KEPT on, in pairs of rows r, r + 8; the first KEPT columns stay in registers. Fragments are read by 16
-// bytes a lane, eight lanes at a time: two of lane / 4, four of lane % 4. The pitches put these into different banks:
-//   keys     HEAD_DIM + 8          two rows 64 bytes apart (mod 128), of each of which four lanes read 64 bytes
-//   values   VALUE_DIM + 2         every second of eight rows, 32 bytes apart, of each of which two lanes read 32 bytes
-//   queries  HEAD_DIM - KEPT + 1   units of 16 bytes; two rows one unit apart, four lanes read every second one
+// Shared memory (struct Shared) holds the table of the exponential, the position of the walk, two K tiles and two V
+// tiles. The first KEPT columns of the queries stay in registers. The other columns are in shared memory, with the
+// elements of rows r and r + 8 stored as pairs.
+//
+// A lane reads 16 bytes of a fragment at a time. Shared memory serves eight lanes at once: two values of lane / 4 with
+// all four values of lane % 4. The pitches put these eight reads into different banks:
+//   keys     HEAD_DIM + 8          two rows, 64 bytes apart modulo 128; four lanes read 64 bytes of each
+//   values   VALUE_DIM + 2         every second of eight rows, 32 bytes apart; two lanes read 32 bytes of each
+//   queries  HEAD_DIM - KEPT + 1   counted in pairs; two rows, one pair apart; four lanes read every second pair
 //   SHARED_BYTES = 8 (20 + BLOCK_ROWS (HEAD_DIM - KEPT + 1) + 2 BLOCK_KEYS (HEAD_DIM + VALUE_DIM + 10)), where
 //   KEPT = min(HEAD_DIM, (144 - VALUE_DIM / PARTS) / 16 * 16)
-// One barrier a tile: it says that tile i has arrived and that everybody is done with tile i - 1, whose place tile
-// i + 1 takes while tile i is computed.
 //
-// Compute capabilities 8.6, 8.9 and 12.x have these instructions too, but few units for them: right, and about as fast
-// as plain double arithmetic is there.
+// There is one barrier per tile. After it, tile i has arrived and all warps are done with tile i - 1. Tile i + 1 is
+// then copied into the buffer of tile i - 1 while tile i is computed.
+//
+// Compute capabilities 8.6, 8.9 and 12.x have these instructions too, but few units that execute them. The kernel is
+// correct there, and about as fast as plain double arithmetic.
 //
 // Sources: Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA, "Matrix fragments" of mma with
-// .f64; rescaling only when a maximum grew much: Zadouri et al., "FlashAttention-4".
+// .f64; Zadouri et al., "FlashAttention-4" (rescaling only when a maximum has grown much).
 // Defines: ELEMENT (FLOAT64), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES.
 #include "double.cuh"
 #include "irregular.cuh"
 
-constexpr int BLOCKS = WARPS < 8 ? 8 / WARPS : 1;
-constexpr int PARTS = 16 * WARPS > BLOCK_ROWS ? 16 * WARPS / BLOCK_ROWS : 1, COLUMNS = VALUE_DIM / PARTS, ROWS = 2;
+constexpr int BLOCKS = WARPS < 8 ? 8 / WARPS : 1;                             // per multiprocessor
+constexpr int PARTS = 16 * WARPS > BLOCK_ROWS ? 16 * WARPS / BLOCK_ROWS : 1;  // warps that share 16 rows
+constexpr int COLUMNS = VALUE_DIM / PARTS;                                    // value columns of a warp
+constexpr int ROWS = 2;                                                       // rows of scores that a thread holds
+// The largest of 32, 16 and 8 that divides a tile; 32 only with the large matrix instructions.
 constexpr int STEP_KEYS = BLOCK_KEYS % 32 == 0 && LARGE_PRODUCTS ? 32 : BLOCK_KEYS % 16 == 0 ? 16 : 8;
-constexpr int ROOM = (144 - COLUMNS) / 16 * 16, KEPT = ROOM < HEAD_DIM ? ROOM : HEAD_DIM;
-constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 2, QUERY_PITCH = HEAD_DIM - KEPT + 1;
-constexpr int SCORE_TILES = STEP_KEYS / 8, COLUMN_TILES = COLUMNS / 16;
-// Depth of one product of values and weights, in groups of 4 keys.
+
+// Query columns in registers: as many as fit beside the accumulators.
+constexpr int ROOM = (144 - COLUMNS) / 16 * 16;
+constexpr int KEPT = ROOM < HEAD_DIM ? ROOM : HEAD_DIM;
+
+constexpr int KEY_PITCH = HEAD_DIM + 8;
+constexpr int VALUE_PITCH = VALUE_DIM + 2;
+constexpr int QUERY_PITCH = HEAD_DIM - KEPT + 1;
+
+constexpr int SCORE_TILES = STEP_KEYS / 8;
+constexpr int COLUMN_TILES = COLUMNS / 16;
+// The depth of one product of values and weights, in slots of 4 keys.
 constexpr int SLOTS = STEP_KEYS % 16 == 0 ? 4 : 2;
+
 static_assert(ELEMENT == FLOAT64, "double inputs");
 static_assert(16 * WARPS == BLOCK_ROWS * PARTS && WARPS % PARTS == 0, "whole warps of rows");
 static_assert(BLOCK_KEYS % STEP_KEYS == 0 && STEP_KEYS % 8 == 0 && KEPT % 16 == 0, "whole fragments");
 static_assert(HEAD_DIM % 32 == 0 && VALUE_DIM % 32 == 0 && COLUMNS % 16 == 0, "whole fragments");
 
+// Two doubles that one 16-byte access reads.
 struct __align__(16) Pair {
-    double low, high;
+    double first, second;
 };
 
 struct Shared {
     alignas(16) double powers[16];
-    Walk<BLOCK_KEYS> tiles[2];  // where the walk stands: the tile of each stage
+    Walk<BLOCK_KEYS> tiles[2];  // which tile each stage holds
     alignas(16) double keys[2][BLOCK_KEYS * KEY_PITCH];
     double values[2][BLOCK_KEYS * VALUE_PITCH];
     Pair queries[BLOCK_ROWS / 2 * QUERY_PITCH];
 };
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
 
-// The high word of a double, as a float, which has the same order; an infinity or NaN from 2^1017 on.
+// The high 32 bits of a double, read as a float. These floats have the same order as their doubles. Magnitudes of
+// 2^1017 and more give an infinity or NaN.
 __device__ __forceinline__ float high_word(double x) { return __int_as_float(__double2hiint(x)); }
 
-// What a thread keeps. Row i of ROWS of the softmax is row  16 (warp / PARTS) + 8 i + lane / 4  of the block;
-// acc[n][i][2 c + e] is of column  16 n + 2 (lane / 4) + c  and row  8 i + 2 (lane % 4) + e.
+// The running softmax of a thread. The accumulators are transposed, so they belong to other rows than the statistics.
+// Counted from the warp's first row and first value column:
+//   best[i], limit[i], sum[i]   row 8 i + lane / 4
+//   acc[n][i][2 c + e]          row 8 i + 2 (lane % 4) + e, column 16 n + 2 (lane / 4) + c
 struct Rows {
-    double best[ROWS];  // largest plain score when the row's base was last moved, which it is
-    float limit[ROWS];  // high word, as a float, of a score that may still be smaller than what moves the base
-    double sum[ROWS];   // of this lane's weights, which are exp(scale (s - best)) 2^-SMALL
+    double best[ROWS];  // the base: the row's largest unscaled score at the time when the base last moved
+    float limit[ROWS];  // a score whose `high_word` is below this certainly needs no new base
+    double sum[ROWS];   // the sum of this lane's weights, exp(scale (s - best)) 2^-SMALL
     double acc[COLUMN_TILES][ROWS][4];
 
     __device__ void clear() {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            best[i] = negative_infinity(0.0), limit[i] = high_word(best[i]), sum[i] = 0;
+            best[i] = negative_infinity(0.0);
+            limit[i] = high_word(best[i]);
+            sum[i] = 0;
             for (int n = 0; n < COLUMN_TILES; ++n)
                 for (int e = 0; e < 4; ++e) acc[n][i][e] = 0;
         }
     }
 };
 
-// Element [n][2 i + e] is of row i and key 8 n + 2 (lane % 4) + e.
+// Element [n][2 i + e] belongs to the thread's row i and to key 8 n + 2 (lane % 4) + e of the step.
 typedef double Scores[SCORE_TILES][4];
 
-// `x`, unknown to the compiler, so that what is made of it is made where it is needed instead of before the loop: what
-// is needed once a span must not occupy registers in between.
-__device__ __forceinline__ int made_here(int x) {
+// The queries in registers, as A operands of 16 columns each. With KEPT = 0 there is one unused operand.
+typedef double KeptQueries[KEPT > 0 ? KEPT / 16 : 1][8];
+
+// Return `x`, but hide its value from the compiler. Whatever depends on it is then computed where it is used, not
+// before the main loop. This keeps rarely used values from occupying registers throughout the loop.
+__device__ __forceinline__ int not_hoisted(int x) {
     asm volatile("" : "+r"(x));
     return x;
 }
 
-__device__ __forceinline__ int first_row() { return threadIdx.x / 32 / PARTS * 16; }
-// A operands of the queries, of 16 columns each; one without use where none is kept.
-typedef double Kept[KEPT > 0 ? KEPT / 16 : 1][8];
+// The warp's first row in the block, and which part of the value columns the warp accumulates.
+__device__ __forceinline__ int warp_first_row() { return threadIdx.x / 32 / PARTS * 16; }
+__device__ __forceinline__ int warp_part() { return threadIdx.x / 32 % PARTS; }
 
-__device__ __forceinline__ int part() { return threadIdx.x / 32 % PARTS; }
-
-// The column of a head that stands at depth 4 slot + lane % 4.
+// The column of queries and keys that this lane holds at depth 4 slot + lane % 4 of the product.
 __device__ __forceinline__ int column_of(int slot) { return slot / 2 * 8 + threadIdx.x % 4 * 2 + slot % 2; }
 
-// Element of the query row `row` of the block; zero where there is none.
-__device__ __forceinline__ double query(const Call& call, const Place& block, int row, int column) {
+// An element of the block's queries, or zero beyond the last row or column.
+__device__ __forceinline__ double query_element(const Call& call, const Place& block, int row, int column) {
     if (block.row + row >= call.query_tokens || column >= call.head_dim) return 0;
     return static_cast<const double*>(call.queries)[element_of(call.query_strides, block, block.row + row) + column];
 }
 
-// Query columns below KEPT as A operands, the others to shared memory.
-__device__ __forceinline__ void load_queries(Kept& kept, Pair* queries, const Call& call, const Place& block) {
-    int row = first_row() + threadIdx.x % 32 / 4;
+// Load the first KEPT query columns into registers, and the others into shared memory.
+__device__ __forceinline__ void load_queries(KeptQueries& kept, Pair* queries, const Call& call, const Place& block) {
+    int lane_row = warp_first_row() + threadIdx.x % 32 / 4;
 #pragma unroll
     for (int slot = 0; slot < KEPT / 4; ++slot)
         for (int i = 0; i < ROWS; ++i)
-            kept[slot / 4][slot % 4 * 2 + i] = query(call, block, row + 8 * i, column_of(slot));
+            kept[slot / 4][slot % 4 * 2 + i] = query_element(call, block, lane_row + 8 * i, column_of(slot));
     for (int i = threadIdx.x; i < BLOCK_ROWS / 2 * QUERY_PITCH; i += THREADS) {
-        int row = i / QUERY_PITCH / 8 * 16 + i / QUERY_PITCH % 8, column = KEPT + i % QUERY_PITCH;
-        queries[i] = {query(call, block, row, column), query(call, block, row + 8, column)};
+        int row = i / QUERY_PITCH / 8 * 16 + i / QUERY_PITCH % 8;
+        int column = KEPT + i % QUERY_PITCH;
+        queries[i] = {query_element(call, block, row, column), query_element(call, block, row + 8, column)};
     }
 }
 
-// Scores of all keys of a step += the products of 16 columns, those of the queries being `a`.
+// Add the products of 16 columns to the scores of a step. `a` holds these columns of the queries.
 __device__ __forceinline__ void add_products(Scores& scores, const double (&a)[8], const double* keys) {
 #pragma unroll
     for (int n = 0; n < SCORE_TILES; ++n) {
-        const Pair* at = reinterpret_cast<const Pair*>(keys + 8 * n * KEY_PITCH);
-        Pair left = at[0], right = at[4];
-        double b[4] = {left.low, left.high, right.low, right.high};
+        const Pair* key = reinterpret_cast<const Pair*>(keys + 8 * n * KEY_PITCH);
+        Pair left = key[0];
+        Pair right = key[4];
+        double b[4] = {left.first, left.second, right.first, right.second};
         multiply<4>(scores[n], a, b);
     }
 }
 
-// S = Q K^T for the warp's rows; `queries` and `keys` are where this lane reads first.
-__device__ __forceinline__ void score_tile(Scores& scores, const Kept& kept, const Pair* queries, const double* keys) {
+// S = Q K^T for the warp's rows. `queries` and `keys` point to the first elements that this lane reads.
+__device__ __forceinline__ void score_tile(
+    Scores& scores, const KeptQueries& kept, const Pair* queries, const double* keys) {
 #pragma unroll
     for (int n = 0; n < 4 * SCORE_TILES; ++n) scores[n / 4][n % 4] = 0;
 #pragma unroll
@@ -140,46 +166,50 @@ __device__ __forceinline__ void score_tile(Scores& scores, const Kept& kept, con
         double a[8];
 #pragma unroll
         for (int slot = 0; slot < 4; ++slot) {
-            Pair rows = queries[k - KEPT + slot / 2 * 8 + slot % 2];
-            a[2 * slot] = rows.low, a[2 * slot + 1] = rows.high;
+            Pair two_rows = queries[k - KEPT + slot / 2 * 8 + slot % 2];
+            a[2 * slot] = two_rows.first;
+            a[2 * slot + 1] = two_rows.second;
         }
         add_products(scores, a, keys + k);
     }
 }
 
-// Products become scores; `first` is the token of the step's first key.
-__device__ __forceinline__ void score(Scores& scores, const Call& call, const Place& block, int64 first) {
+// Apply the score hook (score.cuh) to the products of a step, whose first key is `first_token`.
+__device__ __forceinline__ void apply_hook(Scores& scores, const Call& call, const Place& block, int64 first_token) {
     score_pairs<double, ROWS, 2 * SCORE_TILES>(
-        call, block, first + threadIdx.x % 4 * 2, STEP_KEYS, 1.0,
-        [](int i) { return made_here(first_row() + 8 * i + threadIdx.x % 32 / 4); },
+        call, block, first_token + threadIdx.x % 4 * 2, STEP_KEYS, 1.0,
+        [](int i) { return not_hoisted(warp_first_row() + 8 * i + threadIdx.x % 32 / 4); },
         [](int n) { return n / 2 * 8 + n % 2; },
         [&](int i, int n) -> double& { return scores[n / 2][2 * i + n % 2]; });
 }
 
-// Scores of keys that a row does not see become -inf; `first` is the token of the step's first key, `count` keys exist.
-__device__ __forceinline__ void apply_mask(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
+// Set the scores of keys that a row does not see to -inf. The step starts at `first_token`, and `count` keys exist.
+__device__ __forceinline__ void apply_mask(
+    Scores& scores, const Call& call, int64 block_row, int64 first_token, int count) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        int64 row = block_row + made_here(first_row() + 8 * i + threadIdx.x % 32 / 4);
-        const auto [low, high] = seen_in_tile(call, row, first, count, STEP_KEYS);
+        int64 row = block_row + not_hoisted(warp_first_row() + 8 * i + threadIdx.x % 32 / 4);
+        const auto [low, high] = seen_in_tile(call, row, first_token, count, STEP_KEYS);
 #pragma unroll
-        for (int n = 0; n < 2 * SCORE_TILES; ++n)
-            if (int key = n / 2 * 8 + threadIdx.x % 4 * 2 + n % 2; key < low || key >= high)
-                scores[n / 2][2 * i + n % 2] = negative_infinity(0.0);
+        for (int n = 0; n < 2 * SCORE_TILES; ++n) {
+            int key = n / 2 * 8 + threadIdx.x % 4 * 2 + n % 2;
+            if (key < low || key >= high) scores[n / 2][2 * i + n % 2] = negative_infinity(0.0);
+        }
     }
 }
 
-// The larger of two high words; NaN where either is.
-__device__ __forceinline__ float larger(float a, double b) {
+// The larger of `word` and the high word of `x`; NaN if either is NaN.
+__device__ __forceinline__ float max_high_word(float word, double x) {
     float result;
-    asm("max.NaN.f32 %0, %1, %2;" : "=f"(result) : "f"(a), "f"(high_word(b)));
+    asm("max.NaN.f32 %0, %1, %2;" : "=f"(result) : "f"(word), "f"(high_word(x)));
     return result;
 }
 
-// Some row's maximum may have grown much: find the new ones, and let sums and accumulators go over to them. A row that has
-// a score of NaN or +inf becomes NaN here, and stays it: its maximum is +inf from now on.
-__device__ __forceinline__ void raise(const Scores& scores, Rows& rows, double c, const double* powers) {
-    const double nothing = negative_infinity(0.0), everything = -nothing;
+// Move the base of each row to its largest score so far, and rescale its sum and accumulators.
+// A row with a score of NaN or +inf becomes NaN here. It stays NaN, because its base is +inf from then on.
+__device__ __forceinline__ void raise_bases(const Scores& scores, Rows& rows, double c, const double* powers) {
+    const double minus_inf = negative_infinity(0.0);
+    const double plus_inf = -minus_inf;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         double best = rows.best[i];
@@ -187,68 +217,78 @@ __device__ __forceinline__ void raise(const Scores& scores, Rows& rows, double c
         for (int n = 0; n < SCORE_TILES; ++n)
             for (int e = 0; e < 2; ++e) {
                 double score = scores[n][2 * i + e];
-                best = score <= best ? best : score < everything ? score : everything;
+                best = score <= best ? best : score < plus_inf ? score : plus_inf;  // a maximum in which NaN is +inf
             }
 #pragma unroll
         for (int offset = 1; offset < 4; offset *= 2) {
             double other = __shfl_xor_sync(~0u, best, offset);
             best = other > best ? other : best;
         }
-        double base = best == nothing ? 0.0 : best;
-        double alpha = best == everything ? nothing + everything : factor_of(rows.best[i] - base, c, powers);
-        rows.best[i] = best, rows.limit[i] = high_word(best + 16 * GROWTH / c), rows.sum[i] *= alpha;
+        double base = best == minus_inf ? 0.0 : best;
+        double alpha = best == plus_inf ? minus_inf + plus_inf /* NaN */ : factor_of(rows.best[i] - base, c, powers);
+        rows.best[i] = best;
+        rows.limit[i] = high_word(best + 16 * GROWTH / c);
+        rows.sum[i] *= alpha;
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
+            // The accumulators belong to other rows, whose factors come from other lanes.
             double factor = __shfl_sync(~0u, alpha, threadIdx.x % 4 * 8 + e * 4);
 #pragma unroll
-            for (int n = 0; n < COLUMN_TILES; ++n) rows.acc[n][i][e] *= factor, rows.acc[n][i][2 + e] *= factor;
+            for (int n = 0; n < COLUMN_TILES; ++n) {
+                rows.acc[n][i][e] *= factor;
+                rows.acc[n][i][2 + e] *= factor;
+            }
         }
     }
 }
 
-// One step of the online softmax: scores become weights. They are summed step by step, so that a long sum has few terms.
+// One step of the online softmax: replace the scores by their weights. The weights of the step are summed first, so
+// that the running sum has few terms.
 __device__ __forceinline__ void update_softmax(Scores& scores, Rows& rows, double c, const double* powers) {
-    bool grew = false;
+    bool may_need_base = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         float top = high_word(scores[0][2 * i]);
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n)
-            for (int e = 0; e < 2; ++e) top = larger(top, scores[n][2 * i + e]);
-        // Only a score whose high word is smaller is certainly smaller, and no word is smaller or larger than NaN.
-        grew |= !(top < rows.limit[i]);
+            for (int e = 0; e < 2; ++e) top = max_high_word(top, scores[n][2 * i + e]);
+        // Only a smaller high word proves a smaller score. The negation also catches NaN, which fails every comparison.
+        may_need_base |= !(top < rows.limit[i]);
     }
-    if (__any_sync(~0u, grew)) raise(scores, rows, c, powers);
+    if (__any_sync(~0u, may_need_base)) raise_bases(scores, rows, c, powers);
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double base = rows.best[i] == negative_infinity(0.0) ? 0.0 : rows.best[i], sum = 0;
+        double base = rows.best[i] == negative_infinity(0.0) ? 0.0 : rows.best[i];
+        double sum = 0;
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n) {
             double* pair = &scores[n][2 * i];
-            pair[0] = weight_of(pair[0] - base, c, powers), pair[1] = weight_of(pair[1] - base, c, powers);
+            pair[0] = weight_of(pair[0] - base, c, powers);
+            pair[1] = weight_of(pair[1] - base, c, powers);
             sum += pair[0] + pair[1];
         }
         rows.sum[i] += sum;
     }
 }
 
-// O^T += V^T P^T; `values` is where this lane reads first.
-__device__ __forceinline__ void add_values(Rows& rows, const Scores& scores, const double* values) {
+// O^T += V^T P^T. `values` points to the first element that this lane reads.
+__device__ __forceinline__ void add_values(Rows& rows, const Scores& weights, const double* values) {
 #pragma unroll
     for (int k = 0; k < STEP_KEYS; k += 4 * SLOTS) {
         double b[ROWS][SLOTS];
 #pragma unroll
         for (int i = 0; i < ROWS; ++i)
             for (int slot = 0; slot < SLOTS; ++slot)
-                b[i][slot] = scores[k / 8 + slot / 2][2 * i + slot % 2];
+                b[i][slot] = weights[k / 8 + slot / 2][2 * i + slot % 2];
 #pragma unroll
         for (int n = 0; n < COLUMN_TILES; ++n) {
             double a[2 * SLOTS];
 #pragma unroll
             for (int slot = 0; slot < SLOTS; ++slot) {
                 int key = k + slot / 2 * 8 + slot % 2;
-                Pair columns = *reinterpret_cast<const Pair*>(values + key * VALUE_PITCH + 16 * n);
-                a[2 * slot] = columns.low, a[2 * slot + 1] = columns.high;
+                Pair two_columns = *reinterpret_cast<const Pair*>(values + key * VALUE_PITCH + 16 * n);
+                a[2 * slot] = two_columns.first;
+                a[2 * slot + 1] = two_columns.second;
             }
 #pragma unroll
             for (int i = 0; i < ROWS; ++i) multiply<SLOTS>(rows.acc[n][i], a, b[i]);
@@ -256,77 +296,93 @@ __device__ __forceinline__ void add_values(Rows& rows, const Scores& scores, con
     }
 }
 
-// What the spans of a launch have come to so far. What rounding takes from these sums stays in the rows and joins at the
-// next span's end, so that the error does not grow with their number. It lies in local memory, of which the driver keeps
-// some for every thread that can be resident anyway, and is touched once a span: it takes neither registers nor memory of
-// the plan.
+// The sums over the closed spans of a launch. The rounding error of each addition stays in `Rows` and is added at the
+// end of the next span, so the error does not grow with the number of spans.
+//
+// The totals are used once per span, and live in local memory. So they take no registers. They take no memory of the
+// plan either, because the driver reserves local memory for every resident thread anyway.
 struct Totals {
-    double best[ROWS], sum[ROWS], acc[ROWS][4][COLUMN_TILES];
+    double best[ROWS];
+    double sum[ROWS];
+    double acc[ROWS][4][COLUMN_TILES];
 
-    // Who gives its address away keeps it in memory.
+    // The address escapes, so the compiler must keep the struct in memory.
     __device__ __forceinline__ Totals() { asm volatile("" ::"l"(this) : "memory"); }
 };
 
-// total = old * total + x, of which `x` keeps what is rounded off (Knuth's two-sum); beside an infinity that is nothing.
-__device__ __forceinline__ void move_to(double& total, double old, double& x) {
-    double before = old * total, sum = before + x, back = sum - before;
-    double rest = (before - (sum - back)) + (x - back);
-    total = sum, x = high_word(sum) == high_word(sum) ? rest : 0;
+// total = factor * total + x, leaving the rounding error of the addition in `x` (Knuth's two-sum). If the total is not
+// finite, or too large for `high_word`, `x` becomes 0.
+__device__ __forceinline__ void add_to_total(double& total, double factor, double& x) {
+    double before = factor * total;
+    double sum = before + x;
+    double added = sum - before;
+    double error = (before - (sum - added)) + (x - added);
+    total = sum;
+    x = high_word(sum) == high_word(sum) ? error : 0;
 }
 
-// By what the totals of row `i` are to be multiplied, for the base that it has now.
+// The factor that converts the totals of row `i` to the row's current base.
 __device__ __forceinline__ double factor_of_totals(
     const Rows& rows, const Totals& totals, int i, double c, const double* powers) {
     double before = totals.best[i];
     return before == rows.best[i] ? 1 : factor_of(before - rows.best[i], c, powers);
 }
-// The factor of the row to which acc[..][i][at] belongs; lanes that have sums know it.
-__device__ __forceinline__ double of_column(double factor, int at) {
-    return __shfl_sync(~0u, factor, threadIdx.x % 4 * 8 + at % 2 * 4);
+
+// The factor for acc[..][i][e], given each lane's factor for sum[i]. It comes from a lane that has the sum of that row.
+__device__ __forceinline__ double accumulator_factor(double row_factor, int e) {
+    return __shfl_sync(~0u, row_factor, threadIdx.x % 4 * 8 + e % 2 * 4);
 }
 
-// A span ends, after which others follow: sums join those before.
-__device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool first, double c, const double* powers) {
+// End a span that is not the last: add its sums to the totals. The first span finds the totals uninitialized.
+__device__ __forceinline__ void close_span(
+    Rows& rows, Totals& totals, bool first_span, double c, const double* powers) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double old = first ? 0 : factor_of_totals(rows, totals, i, c, powers), sum = first ? 0 : totals.sum[i];
-        move_to(sum, old, rows.sum[i]);
-        totals.best[i] = rows.best[i], totals.sum[i] = sum;
+        double row_factor = first_span ? 0 : factor_of_totals(rows, totals, i, c, powers);
+        double sum = first_span ? 0 : totals.sum[i];
+        add_to_total(sum, row_factor, rows.sum[i]);
+        totals.best[i] = rows.best[i];
+        totals.sum[i] = sum;
 #pragma unroll
-        for (int at = 0; at < 4; ++at) {
-            double its_old = of_column(old, at), total[COLUMN_TILES] = {};
-            // Several are read at once, for a wait for each would take longer; all of them would not fit the registers.
+        for (int e = 0; e < 4; ++e) {
+            double factor = accumulator_factor(row_factor, e);
+            // Load the totals in batches. Waiting for each load would be slower, and all of them would not fit into
+            // registers. The empty asm keeps the compiler from loading the next batch early.
+            double total[COLUMN_TILES] = {};
             asm volatile("" ::: "memory");
-            if (!first)
+            if (!first_span)
 #pragma unroll
-                for (int n = 0; n < COLUMN_TILES; ++n) total[n] = totals.acc[i][at][n];
+                for (int n = 0; n < COLUMN_TILES; ++n) total[n] = totals.acc[i][e][n];
 #pragma unroll
-            for (int n = 0; n < COLUMN_TILES; ++n)
-                move_to(total[n], its_old, rows.acc[n][i][at]), totals.acc[i][at][n] = total[n];
+            for (int n = 0; n < COLUMN_TILES; ++n) {
+                add_to_total(total[n], factor, rows.acc[n][i][e]);
+                totals.acc[i][e][n] = total[n];
+            }
         }
     }
 }
 
-// The rows have all spans, of which the last is not closed.
+// After the last span: add the totals of the closed spans to `rows`.
 __device__ __forceinline__ void join_totals(Rows& rows, const Totals& totals, double c, const double* powers) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double old = factor_of_totals(rows, totals, i, c, powers);
-        rows.sum[i] = fma(old, totals.sum[i], rows.sum[i]);
+        double row_factor = factor_of_totals(rows, totals, i, c, powers);
+        rows.sum[i] = fma(row_factor, totals.sum[i], rows.sum[i]);
 #pragma unroll
-        for (int at = 0; at < 4; ++at) {
-            double its_old = of_column(old, at);
+        for (int e = 0; e < 4; ++e) {
+            double factor = accumulator_factor(row_factor, e);
 #pragma unroll
             for (int n = 0; n < COLUMN_TILES; ++n)
-                rows.acc[n][i][at] = fma(its_old, totals.acc[i][at][n], rows.acc[n][i][at]);
+                rows.acc[n][i][e] = fma(factor, totals.acc[i][e][n], rows.acc[n][i][e]);
         }
     }
 }
 
-// Merge the rows into the state, or finish them.
+// Merge the warp's rows into the state, or finish them (state.cuh). Each lane stores the rows of its accumulators.
 __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block, double* block_lse) {
-    int group = made_here(threadIdx.x % 32 / 4), quad_lane = made_here(threadIdx.x % 4);
-    int first_column = part() * COLUMNS + 2 * group;
+    int quad = not_hoisted(threadIdx.x % 32 / 4);
+    int quad_lane = not_hoisted(threadIdx.x % 4);
+    int first_column = warp_part() * COLUMNS + 2 * quad;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         double sum = rows.sum[i];
@@ -334,11 +390,12 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
         sum += __shfl_xor_sync(~0u, sum, 2);
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
-            int source = quad_lane * 8 + e * 4;  // a lane that has the sum of the row whose columns are here
+            int source = quad_lane * 8 + e * 4;  // a lane that has the base and the sum of this row
             Base base = base_of(call.scale, __shfl_sync(~0u, rows.best[i], source), SMALL * LN2);
             double total = __shfl_sync(~0u, sum, source);
-            int64 row = block.row + made_here(first_row()) + 8 * i + 2 * quad_lane + e;
-            bool exists = row < call.query_tokens, writer = exists && group == 0 && part() == 0;
+            int64 row = block.row + not_hoisted(warp_first_row()) + 8 * i + 2 * quad_lane + e;
+            bool exists = row < call.query_tokens;
+            bool writer = exists && quad == 0 && warp_part() == 0;
             RowEnd end = end_of_row<double>(call, block, row, base, total, exists, writer, block_lse);
             if (!exists) continue;
             end_elements<double, 2 * COLUMN_TILES>(
@@ -348,19 +405,20 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
     }
 }
 
-// Ask for the current tile of `walk`.
+// Start to copy the current tile of `walk` to shared memory.
 __device__ __forceinline__ void fetch(
     const Call& call, const Place& block, const Walk<BLOCK_KEYS>& walk, double* keys, double* values) {
     const Piece& piece = call.pieces[walk.piece];
     const double* key = static_cast<const double*>(piece.keys) + element_of(call.key_strides, block, walk.offset);
     const double* value = static_cast<const double*>(piece.values) + element_of(call.value_strides, block, walk.offset);
-    auto copy = [&](auto word) {
+    auto copy_in_words_like = [&](auto word) {
+        using Word = decltype(word);
         const int count = walk.count(call);
-        copy_tile<decltype(word), HEAD_DIM, KEY_PITCH>(keys, key, call.key_strides.token, count, call.head_dim);
-        copy_tile<decltype(word), VALUE_DIM, VALUE_PITCH>(values, value, call.value_strides.token, count, call.value_dim);
+        copy_tile<Word, HEAD_DIM, KEY_PITCH>(keys, key, call.key_strides.token, count, call.head_dim);
+        copy_tile<Word, VALUE_DIM, VALUE_PITCH>(values, value, call.value_strides.token, count, call.value_dim);
     };
-    if (call.aligned) copy(Pair());
-    else copy(double());
+    if (call.aligned) copy_in_words_like(Pair());
+    else copy_in_words_like(double());
     copies_issued();
 }
 
@@ -370,58 +428,70 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Place block = place_of<BLOCK_ROWS>(call);
     reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
+
+    // Load the first tile, the table and the queries.
     Walk<BLOCK_KEYS> walk(call, view);
     if (walk.more(call)) fetch(call, block, walk, shared.keys[0], shared.values[0]);
     if (threadIdx.x == 0) shared.tiles[0] = walk;
     if (threadIdx.x < 16) shared.powers[threadIdx.x] = POWERS[threadIdx.x];
-    Kept kept;
+    KeptQueries kept;
     load_queries(kept, shared.queries, call, block);
     copies_arrived();
     __syncthreads();
 
-    int group = threadIdx.x % 32 / 4, quad_lane = threadIdx.x % 4;
-    const Pair* queries = shared.queries + (first_row() / 2 + group) * QUERY_PITCH + 2 * quad_lane;
-    int key_at = group * KEY_PITCH + 2 * quad_lane;
-    int value_at = 2 * quad_lane * VALUE_PITCH + part() * COLUMNS + 2 * group;
-    const double c = call.scale * (16 * LOG2E);
+    // Where this lane starts to read the queries, and the keys and values of a step.
+    int quad = threadIdx.x % 32 / 4;
+    int quad_lane = threadIdx.x % 4;
+    const Pair* queries = shared.queries + (warp_first_row() / 2 + quad) * QUERY_PITCH + 2 * quad_lane;
+    int key_offset = quad * KEY_PITCH + 2 * quad_lane;
+    int value_offset = 2 * quad_lane * VALUE_PITCH + warp_part() * COLUMNS + 2 * quad;
+
+    const double c = call.scale * (16 * LOG2E);  // exp(scale s) = 2^(s c / 16)
     Totals totals;
     Rows rows;
     rows.clear();
-    bool first = true, last = !walk.more(call);  // span
+    bool first_span = true;
+    bool no_more_tiles = !walk.more(call);
     int span_keys = 0;
-    for (int stage = 0; !last; stage ^= 1) {
-        Walk<BLOCK_KEYS> tile = shared.tiles[stage], next = tile;
+    for (int stage = 0; !no_more_tiles; stage ^= 1) {
+        Walk<BLOCK_KEYS> tile = shared.tiles[stage];
+        Walk<BLOCK_KEYS> next = tile;
         next.step(call, view);
-        last = !next.more(call), span_keys += BLOCK_KEYS;
-        if (!last) fetch(call, block, next, shared.keys[stage ^ 1], shared.values[stage ^ 1]);
+        no_more_tiles = !next.more(call);
+        span_keys += BLOCK_KEYS;
+        if (!no_more_tiles) fetch(call, block, next, shared.keys[stage ^ 1], shared.values[stage ^ 1]);
         if (threadIdx.x == 0) shared.tiles[stage ^ 1] = next;
         bool full = tile.full(call, view);
         if (!full) {
-            clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(shared.values[stage], view, tile.token(call), made_here(threadIdx.x));
+            clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
+                shared.values[stage], view, tile.token(call), not_hoisted(threadIdx.x));
             __syncthreads();
         }
 #pragma unroll 1
         for (int begin = 0; begin < BLOCK_KEYS; begin += STEP_KEYS) {
             Scores scores;
-            score_tile(scores, kept, queries, shared.keys[stage] + key_at + begin * KEY_PITCH);
-            if (SCORED) score(scores, call, block, shared.tiles[stage].token(call) + begin);
+            score_tile(scores, kept, queries, shared.keys[stage] + key_offset + begin * KEY_PITCH);
+            if (SCORED) apply_hook(scores, call, block, shared.tiles[stage].token(call) + begin);
             if (!full) {
                 tile = shared.tiles[stage];
                 apply_mask(scores, call, block.row, tile.token(call) + begin, tile.count(call) - begin);
             }
             update_softmax(scores, rows, c, shared.powers);
-            add_values(rows, scores, shared.values[stage] + value_at + begin * VALUE_PITCH);
+            add_values(rows, scores, shared.values[stage] + value_offset + begin * VALUE_PITCH);
         }
-        if (!last && span_keys >= call.span_keys)
-            close_span(rows, totals, first, c, shared.powers), first = false, span_keys = 0;
+        if (!no_more_tiles && span_keys >= call.span_keys) {
+            close_span(rows, totals, first_span, c, shared.powers);
+            first_span = false;
+            span_keys = 0;
+        }
         copies_arrived();
         __syncthreads();
     }
-    if (!first) join_totals(rows, totals, c, shared.powers);
+    if (!first_span) join_totals(rows, totals, c, shared.powers);
     end_and_restore<double, THREADS>(call, block, view, memory, [&](double* lse) {
-        // Two warps of the same rows read m and l; the first writes them, and comes last.
+        // All warps that share rows read their old m and l. Part 0 overwrites these, so it takes the last turn.
         for (int turn = PARTS - 1; turn >= 0; --turn) {
-            if (part() == turn) end_block(rows, call, block, lse);
+            if (warp_part() == turn) end_block(rows, call, block, lse);
             if (turn > 0) __syncthreads();
         }
     });

@@ -1,4 +1,4 @@
-// Parts of double.cu: the matrix instruction in the shapes that there are, the exponential function, copies of tiles.
+// Building blocks of double.cu: the float64 matrix instruction, the exponential function, and copies of tiles.
 //
 // Sources: PTX ISA, "Matrix fragments" for mma.m8n8k4, m16n8k8 and m16n8k16 with .f64; Tang, "Table-driven
 // implementation of the exponential function in IEEE floating-point arithmetic", ACM TOMS 15 (1989).
@@ -6,12 +6,15 @@
 #include "copy.cuh"
 
 constexpr int THREADS = 32 * WARPS;
-// Compute capability 9.0 has instructions of 16 x 8 x 16 and 16 x 8 x 8; all others have 8 x 8 x 4 only.
+// Compute capability 9.0 has the shapes 16 x 8 x 16 and 16 x 8 x 8. All others have only 8 x 8 x 4.
 constexpr bool LARGE_PRODUCTS = __CUDA_ARCH__ == 900;
 
-// sum (16 x 8) += a (16 x 4 COUNT) b (4 COUNT x 8). Lane 4 g + t holds  sum[2 h + e]: row g + 8 h, column 2 t + e;
-// a[2 i + h]: row g + 8 h, b[i]: column g, both at depth 4 i + t. Which key or column stands at which depth is free, as
-// long as a and b agree.
+// sum (16 x 8) += a (16 x 4 COUNT) b (4 COUNT x 8). Lane 4 g + t holds these elements:
+//   sum[2 h + e]   row g + 8 h, column 2 t + e
+//   a[2 i + h]     row g + 8 h, depth 4 i + t
+//   b[i]           column g,    depth 4 i + t
+// The depth is the index that the product sums over. Keys or coordinates may come in any order along it, as long as
+// a and b use the same order.
 template <int COUNT>
 __device__ __forceinline__ void multiply(double (&sum)[4], const double (&a)[2 * COUNT], const double (&b)[COUNT]) {
     if constexpr (LARGE_PRODUCTS && COUNT == 4) {
@@ -33,65 +36,73 @@ __device__ __forceinline__ void multiply(double (&sum)[4], const double (&a)[2 *
     }
 }
 
-// The largest weight is 2^-SMALL after a new base, and may grow by 2^GROWTH before the next: the sum of 2^32 of them is at
-// most 1, and sums of values are no larger than these.
-constexpr int SMALL = 40, GROWTH = 8;
+// When a row gets a new base, its largest weight is 2^-SMALL. Weights may grow by 2^GROWTH before the base
+// moves again. So 2^32 weights sum to at most 1, and a weighted sum of values is no larger than the largest value.
+constexpr int SMALL = 40;
+constexpr int GROWTH = 8;
 
-// 2^(j / 16 - 960 - SMALL)
+// POWERS[j] = 2^(j / 16 - 960 - SMALL)
 __constant__ double POWERS[16] = {
     0x1.0000000000000p-1000, 0x1.0b5586cf9890fp-1000, 0x1.172b83c7d517bp-1000, 0x1.2387a6e756238p-1000,
     0x1.306fe0a31b715p-1000, 0x1.3dea64c123422p-1000, 0x1.4bfdad5362a27p-1000, 0x1.5ab07dd485429p-1000,
     0x1.6a09e667f3bcdp-1000, 0x1.7a11473eb0187p-1000, 0x1.8ace5422aa0dbp-1000, 0x1.9c49182a3f090p-1000,
     0x1.ae89f995ad3adp-1000, 0x1.c199bdd85529cp-1000, 0x1.d5818dcfba487p-1000, 0x1.ea4afa2a490dap-1000};
 
-// 2^(x c / 16 - SMALL) for c > 0 and x c / 16 up to GROWTH; 0 where x c / 16 is below -960, also of -inf; of NaN either 0
-// or NaN.
-// With n = round(x c) and the rest f, 2^(n / 16) is made of `powers` and the exponent, 2^(f / 16) = 1 + f p(f) of an
-// interpolation at the Chebyshev points (relative error 2^-56). `powers` is POWERS in shared memory: 16 doubles lie in
-// every bank once, so that no two lanes are in each other's way.
+// Return 2^(x c / 16 - SMALL), for c > 0 and x c / 16 <= GROWTH. The result is 0 if x c / 16 is below
+// -960, which includes -inf. A NaN gives either 0 or NaN.
+//
+// Write x c = n + f, with n the nearest integer. The table and the exponent field give 2^(n / 16). A polynomial gives
+// 2^(f / 16) = 1 + f q(f), where q interpolates at the Chebyshev points (relative error 2^-56).
+// `powers` is a copy of POWERS in shared memory. Its 16 doubles cover each bank once, so there are no bank conflicts.
 __device__ __forceinline__ double weight_of(double x, double c, const double* powers) {
-    constexpr double SHIFT = 6755399441055744.0 + 16 * 960;  // 1.5 * 2^52: the sum's low word is n + 16 * 960
-    double shifted = fma(x, c, SHIFT), f = fma(x, c, SHIFT - shifted);
+    // Adding 1.5 * 2^52 rounds to an integer, and leaves n + 16 * 960 in the low word of the sum.
+    constexpr double SHIFT = 6755399441055744.0 + 16 * 960;
+    constexpr int SHIFT_HIGH_WORD = 0x43380000;  // the sum's high word is smaller if n + 16 * 960 is negative
+    double shifted = fma(x, c, SHIFT);
+    double f = fma(x, c, SHIFT - shifted);
     double p = fma(f, 9.181354192172116e-12, 1.2716120543851127e-09);
     p = fma(f, p, 1.4676100321236697e-07);
     p = fma(f, p, 1.3550807776390032e-05);
     p = fma(f, p, 0.0009383847928089877);
     p = fma(f, p, 0.04332169878499668);
     p = fma(f, p, 1.0);
-    int n = __double2loint(shifted);
-    double power = powers[n & 15];
-    power = __hiloint2double(__double2hiint(power) + ((n & ~15) << 16), __double2loint(power));
-    return __double2hiint(shifted) >= 0x43380000 ? power * p : 0.0;
+    int biased_n = __double2loint(shifted);
+    double power = powers[biased_n & 15];
+    // Add biased_n / 16 to the exponent field, which starts at bit 20 of the high word.
+    power = __hiloint2double(__double2hiint(power) + ((biased_n & ~15) << 16), __double2loint(power));
+    return __double2hiint(shifted) >= SHIFT_HIGH_WORD ? power * p : 0.0;
 }
 
-// 2^(x c / 16), likewise.
+// Return 2^(x c / 16), under the conditions of `weight_of`.
 __device__ __forceinline__ double factor_of(double x, double c, const double* powers) {
     return double(1ll << SMALL) * weight_of(x, c, powers);
 }
 
-// 8 bytes, or zeros where `wanted` is false; for arrays without borders of 16 bytes.
+// Start to copy 8 bytes, or write zeros if `wanted` is false. This serves arrays that are not aligned to 16 bytes.
 __device__ __forceinline__ void copy_half_word(uint32 to, const void* from, bool wanted) {
     asm volatile("cp.async.ca.shared.global [%0], [%1], 8, %2;" ::"r"(to), "l"(from), "r"(wanted ? 8 : 0));
 }
 
-// A tile as `copy_rows` copies it, in words of one or two doubles, asynchronous in either case. 16 threads share a
-// row, so that a thread's rows and columns are equal steps apart, of which one address and few registers are made.
+// Start to copy a tile, with the same result as `copy_rows`. A Word is one or two doubles; both copy asynchronously.
+// 16 threads share a row. So the rows and columns of a thread are evenly spaced, and it needs only one address and few
+// registers.
 template <typename Word, int WIDTH, int PITCH>
 __device__ __forceinline__ void copy_tile(double* to, const double* from, int64 stride, int count, int columns) {
-    constexpr int WORD = sizeof(Word) / 8;
-    int column = threadIdx.x % 16 * WORD;
+    constexpr int WORD_ELEMENTS = sizeof(Word) / 8;
+    constexpr int ROWS_PER_PASS = THREADS / 16;
+    int column = threadIdx.x % 16 * WORD_ELEMENTS;
     const double* source = from + threadIdx.x / 16 * stride + column;
 #pragma unroll
-    for (int first = 0; first < BLOCK_KEYS; first += THREADS / 16) {
-        int row = first + threadIdx.x / 16;
-        if (BLOCK_KEYS % (THREADS / 16) != 0 && row >= BLOCK_KEYS) break;
+    for (int first_row = 0; first_row < BLOCK_KEYS; first_row += ROWS_PER_PASS) {
+        int row = first_row + threadIdx.x / 16;
+        if (BLOCK_KEYS % ROWS_PER_PASS != 0 && row >= BLOCK_KEYS) break;
 #pragma unroll
-        for (int step = 0; step < WIDTH; step += 16 * WORD) {
+        for (int step = 0; step < WIDTH; step += 16 * WORD_ELEMENTS) {
             uint32 target = shared_address(to + row * PITCH + column + step);
             bool wanted = row < count && column + step < columns;
-            if (WORD == 2) copy_word(target, source + step, wanted);
+            if (WORD_ELEMENTS == 2) copy_word(target, source + step, wanted);
             else copy_half_word(target, source + step, wanted);
         }
-        source += THREADS / 16 * stride;
+        source += ROWS_PER_PASS * stride;
     }
 }
