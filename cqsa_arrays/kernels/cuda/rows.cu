@@ -1,59 +1,70 @@
-// attend, short vectors of any element type by plain arithmetic: a thread has its rows to itself, with all their numbers in
-// registers, and every key and value that it reads serves the rows of a whole warp.
+// Attention for short vectors of any element type, without tensor cores. A thread keeps whole rows in registers. All
+// lanes of a warp read the same key and value at once, and each applies them to its own rows.
 //
-//             keys of the tile:  warp 0   warp 1   ...   warp 7       each warp has the same rows of the block and its own
-//   lane 0    rows 0, 32, ...    x x x x  x x x x        x x x x      keys; at the end their sums are merged in the order
-//   lane 1    rows 1, 33, ...    x x x x  x x x x        x x x x      of the warps
+//             keys of the tile:  warp 0   warp 1   ...   warp 7       all warps have the same rows, and each has
+//   lane 0    rows 0, 32, ...    x x x x  x x x x        x x x x      its own keys; at the end their sums are
+//   lane 1    rows 1, 33, ...    x x x x  x x x x        x x x x      merged in the order of the warps
 //     ...
 //
-// Nothing is exchanged between lanes, and there is no product of a matrix: so scores may be distances, and cost no more.
-// The next tile is read into registers while this one is computed; one barrier a tile.
+// Lanes exchange nothing, and there is no matrix product. So scores may be distances at no extra cost.
+// The next tile is read into registers while this one is computed. There is one barrier per tile.
 //
-// Sums: the weights and values of a warp's keys of a tile are added up from zero, and their sums with what rounding leaves
-// (Knuth's two-sum), so that the error does not grow with the number of keys.
+// A warp sums the weights and values of its keys in a tile from zero. It adds up the tiles with compensation (Knuth's
+// two-sum), so that the error does not grow with the number of keys.
 //
-// Shared memory: two tiles of keys and values in the arithmetic REAL, vectors rounded up to 16 bytes:
+// Shared memory: two tiles of keys and values, converted to REAL, with vectors rounded up to 16 bytes:
 //   SHARED_BYTES = 2 BLOCK_KEYS (16 ceil(HEAD_DIM REAL / 16) + 16 ceil(VALUE_DIM REAL / 16))
 // Sources: Charlier et al., "Kernel operations on the GPU, with autodiff, without memory overflows", JMLR 22 (2021): a
 // thread for each row, keys in shared memory.
-// Defines: ELEMENT, ARITHMETIC (float, or double), HEAD_DIM, VALUE_DIM (exactly, 0 without values), BLOCK_ROWS, BLOCK_KEYS,
-// WARPS, SHARED_BYTES.
+// Defines: ELEMENT, ARITHMETIC (float, or double), HEAD_DIM, VALUE_DIM (not padded; 0 without values), BLOCK_ROWS,
+// BLOCK_KEYS, WARPS, BLOCKS (per multiprocessor), SHARED_BYTES.
 #include "plain.cuh"
 
-constexpr int THREADS = 32 * WARPS, ROWS = BLOCK_ROWS / 32, WARP_KEYS = BLOCK_KEYS / WARPS;
-constexpr int STEP_KEYS = WARP_KEYS < 8 ? WARP_KEYS : 8, COLUMNS = VALUE_DIM + 1;
+constexpr int THREADS = 32 * WARPS;
+constexpr int ROWS = BLOCK_ROWS / 32;                     // rows of a thread
+constexpr int WARP_KEYS = BLOCK_KEYS / WARPS;             // a warp's keys of a tile
+constexpr int STEP_KEYS = WARP_KEYS < 8 ? WARP_KEYS : 8;  // keys that are scored at once
+// A row accumulates its value columns, and the sum of its weights in one more column.
+constexpr int COLUMNS = VALUE_DIM + 1;
+enum : int { SUM_COLUMN = VALUE_DIM };
 
-// A key or value in shared memory, whose words all lanes read at once.
+// VALUE_DIM may be 0, but neither the length of an array nor a divisor may.
+__device__ constexpr int at_least_one(int n) { return n == 0 ? 1 : n; }
+
+// A key or value in shared memory. All lanes read the same word of it at once.
 template <int WIDTH>
 struct alignas(16) Vector {
-    REAL at[WIDTH + !WIDTH];
+    REAL elements[at_least_one(WIDTH)];
 };
 struct Shared {
     Vector<HEAD_DIM> keys[2][BLOCK_KEYS];
     Vector<VALUE_DIM> values[2][VALUE_DIM ? BLOCK_KEYS : 1];
 };
-static_assert(sizeof(Shared) - (VALUE_DIM ? 0 : sizeof(Shared::values)) == SHARED_BYTES, "the host computes the same size");
+static_assert(
+    sizeof(Shared) - (VALUE_DIM ? 0 : sizeof(Shared::values)) == SHARED_BYTES, "the host computes the same size");
 
-// Of a thread's rows: block row  lane + 32 i. `base` is the largest score so far. The last column is the sum of the weights.
+// The row of the block that is row i of this thread.
+__device__ __forceinline__ int row_of(int i) { return threadIdx.x % 32 + 32 * i; }
+
+// The queries and the running softmax of a thread's rows.
 struct Rows {
-    REAL query[ROWS][HEAD_DIM], base[ROWS];
+    REAL query[ROWS][HEAD_DIM];
+    REAL base[ROWS];  // the largest score so far
     LongSum<REAL> acc[ROWS][COLUMNS] = {};
 
-    // The row goes over to a base that is not lower; by what its weights are multiplied.
-    __device__ __forceinline__ REAL raise(int i, REAL to, REAL c) {
-        REAL alpha = power_of(base[i] - to, c);
-        base[i] = to;
+    // Move row i to a base that is not lower, and rescale its sums. Return the factor that they were multiplied by.
+    __device__ __forceinline__ REAL raise_base(int i, REAL new_base, REAL c) {
+        REAL alpha = power_of(base[i] - new_base, c);
+        base[i] = new_base;
 #pragma unroll
         for (int n = 0; n < COLUMNS; ++n) acc[i][n].scale(alpha);
         return alpha;
     }
 };
 
-__device__ __forceinline__ int row_of(int i) { return threadIdx.x % 32 + 32 * i; }
-
 typedef REAL Scores[ROWS][STEP_KEYS];
 
-// Scores of the keys from `keys` on, the first of which is `token`.
+// Score the thread's rows against STEP_KEYS keys, including the hook (score.cuh). `keys[0]` is token number `token`.
 __device__ __forceinline__ void score_keys(
     Scores& scores, const Rows& rows, const Call& call, const Place& block, const Vector<HEAD_DIM>* keys, int64 token) {
 #pragma unroll
@@ -63,7 +74,8 @@ __device__ __forceinline__ void score_keys(
         for (int i = 0; i < ROWS; ++i) {
             REAL sum = 0;
 #pragma unroll
-            for (int d = 0; d < HEAD_DIM; ++d) sum = with_coordinate(rows.query[i][d], key.at[d], factor_at<REAL>(call, d), sum);
+            for (int d = 0; d < HEAD_DIM; ++d)
+                sum = with_coordinate(rows.query[i][d], key.elements[d], factor_at<REAL>(call, d), sum);
             scores[i][j] = sum;
         }
     }
@@ -72,114 +84,133 @@ __device__ __forceinline__ void score_keys(
         [&](int i, int j) -> REAL& { return scores[i][j]; });
 }
 
-// A warp's keys of the tile in `stage`, whose first key is `token`. Where not every row sees every key, `MASKED`, keys that a
-// row does not see are never multiplied.
+// Add the warp's keys of the tile in `stage` to the rows. The tile starts at `token`, and `count` of its keys exist.
+// Use MASKED unless every row sees every key. It skips the values of hidden keys, so these may hold infinities and NaN.
 template <bool MASKED>
 __device__ __forceinline__ void attend_keys(
     Rows& rows, const Call& call, const Place& block, const Shared& shared, int stage, int64 token, int count, REAL c) {
-    const int first = threadIdx.x / 32 * WARP_KEYS;
-    REAL acc[ROWS][COLUMNS] = {};
+    const int warp_offset = threadIdx.x / 32 * WARP_KEYS;
+    REAL tile_acc[ROWS][COLUMNS] = {};
     Seen seen[ROWS] = {};
 #pragma unroll
-    for (int i = 0; MASKED && i < ROWS; ++i) seen[i] = seen_in_tile(call, block.row + row_of(i), token, count, BLOCK_KEYS);
+    for (int i = 0; MASKED && i < ROWS; ++i)
+        seen[i] = seen_in_tile(call, block.row + row_of(i), token, count, BLOCK_KEYS);
 #pragma unroll 1
-    for (int from = first; from < first + WARP_KEYS; from += STEP_KEYS) {
+    for (int begin = warp_offset; begin < warp_offset + WARP_KEYS; begin += STEP_KEYS) {
         Scores scores;
-        score_keys(scores, rows, call, block, shared.keys[stage] + from, token + from);
+        score_keys(scores, rows, call, block, shared.keys[stage] + begin, token + begin);
+
+        // Mask the scores, and raise the base of each row that has a new largest score.
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             REAL best = LOWEST;
 #pragma unroll
             for (int j = 0; j < STEP_KEYS; ++j) {
                 REAL& score = scores[i][j];
-                if (MASKED && (from + j < seen[i].low || from + j >= seen[i].high)) score = negative_infinity(REAL(0));
+                if (MASKED && (begin + j < seen[i].low || begin + j >= seen[i].high))
+                    score = negative_infinity(REAL(0));
                 best = score > best ? score : best;
             }
             if (best > rows.base[i]) {
-                REAL alpha = rows.raise(i, best, c);
+                REAL alpha = rows.raise_base(i, best, c);
 #pragma unroll
-                for (int n = 0; n < COLUMNS; ++n) acc[i][n] *= alpha;
+                for (int n = 0; n < COLUMNS; ++n) tile_acc[i][n] *= alpha;
             }
         }
+
+        // Accumulate the weights and the weighted values.
 #pragma unroll
         for (int j = 0; j < STEP_KEYS; ++j) {
-            const Vector<VALUE_DIM> value = VALUE_DIM ? shared.values[stage][from + j] : Vector<VALUE_DIM>();
+            const Vector<VALUE_DIM> value = VALUE_DIM ? shared.values[stage][begin + j] : Vector<VALUE_DIM>();
 #pragma unroll
             for (int i = 0; i < ROWS; ++i) {
                 if (MASKED && scores[i][j] == negative_infinity(REAL(0))) continue;
                 REAL weight = weight_of(scores[i][j] - rows.base[i], c);
-                acc[i][VALUE_DIM] += weight;
+                tile_acc[i][SUM_COLUMN] += weight;
 #pragma unroll
-                for (int n = 0; n < VALUE_DIM; ++n) acc[i][n] = fma(weight, value.at[n], acc[i][n]);
+                for (int n = 0; n < VALUE_DIM; ++n) tile_acc[i][n] = fma(weight, value.elements[n], tile_acc[i][n]);
             }
         }
     }
 #pragma unroll
     for (int i = 0; i < ROWS; ++i)
 #pragma unroll
-        for (int n = 0; n < COLUMNS; ++n) rows.acc[i][n].add(acc[i][n]);
+        for (int n = 0; n < COLUMNS; ++n) rows.acc[i][n].add(tile_acc[i][n]);
 }
 
-// A tile on its way: this thread's numbers of it.
+// This thread's elements of the next tile of keys or values. They wait in registers on their way to shared memory.
 template <int WIDTH>
-struct Incoming {
+struct Prefetched {
     static constexpr int COUNT = (BLOCK_KEYS * WIDTH + THREADS - 1) / THREADS;
-    REAL at[COUNT + !COUNT];
+    REAL elements[at_least_one(COUNT)];
 
-    // Calls `action(i, key, coordinate)` for each of them.
+    // Call `action(i, key, coordinate)` for each elements[i]. The key of the last one may lie beyond the tile.
     template <typename Action>
-    __device__ static __forceinline__ void each(Action action) {
+    __device__ static __forceinline__ void for_each(Action action) {
 #pragma unroll
-        for (int i = 0, n = threadIdx.x; i < COUNT; ++i, n += THREADS) action(i, n / (WIDTH + !WIDTH), n % (WIDTH + !WIDTH));
+        for (int i = 0, n = threadIdx.x; i < COUNT; ++i, n += THREADS)
+            action(i, n / at_least_one(WIDTH), n % at_least_one(WIDTH));
     }
-    __device__ __forceinline__ void read(const void* from, const Strides& strides, const Place& block, int offset, int count) {
+
+    // Read `count` vectors of a piece from number `offset` on. The rest of the tile becomes zeros.
+    __device__ __forceinline__ void read(
+        const void* from, const Strides& strides, const Place& block, int offset, int count) {
         const int64 first = element_of(strides, block, offset);
-        each([&](int i, int key, int d) { at[i] = key < count ? load_element<ELEMENT, REAL>(from, first + key * strides.token + d) : 0; });
+        for_each([&](int i, int key, int d) {
+            elements[i] = key < count ? load_element<ELEMENT, REAL>(from, first + key * strides.token + d) : 0;
+        });
     }
+
     __device__ __forceinline__ void write(Vector<WIDTH>* to) const {
-        each([&](int i, int key, int d) {
-            if (key < BLOCK_KEYS) to[key].at[d] = at[i];
+        for_each([&](int i, int key, int d) {
+            if (key < BLOCK_KEYS) to[key].elements[d] = elements[i];
         });
     }
 };
 
-// The first warp gets the sums of the others, one after the other, through shared memory that is free.
+// Merge the sums of all warps into warp 0, one warp after the other. They pass through the shared memory of the tiles,
+// which is free by now, one row per lane at a time.
 __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared, REAL c) {
-    struct Room {
+    struct SentRows {
         REAL base[32];
         LongSum<REAL> acc[COLUMNS][32];
-    }& room = reinterpret_cast<Room&>(shared);
-    static_assert(sizeof(Room) <= SHARED_BYTES, "the rows of all lanes fit there");
-    const int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
+    };
+    static_assert(sizeof(SentRows) <= SHARED_BYTES, "the rows of all lanes fit there");
+    SentRows& sent = reinterpret_cast<SentRows&>(shared);
+    const int warp = threadIdx.x / 32;
+    const int lane = threadIdx.x % 32;
 #pragma unroll 1
-    for (int from = 1; from < WARPS; ++from)
+    for (int sender = 1; sender < WARPS; ++sender)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             __syncthreads();
-            if (warp == from) {
-                room.base[lane] = rows.base[i];
+            if (warp == sender) {
+                sent.base[lane] = rows.base[i];
 #pragma unroll
-                for (int n = 0; n < COLUMNS; ++n) room.acc[n][lane] = rows.acc[i][n];
+                for (int n = 0; n < COLUMNS; ++n) sent.acc[n][lane] = rows.acc[i][n];
             }
             __syncthreads();
             if (warp > 0) continue;
-            if (room.base[lane] > rows.base[i]) rows.raise(i, room.base[lane], c);
-            const REAL alpha = power_of(room.base[lane] - rows.base[i], c);
+            if (sent.base[lane] > rows.base[i]) rows.raise_base(i, sent.base[lane], c);
+            const REAL alpha = power_of(sent.base[lane] - rows.base[i], c);
 #pragma unroll
-            for (int n = 0; n < COLUMNS; ++n)
-                rows.acc[i][n].add(room.acc[n][lane].high * alpha), rows.acc[i][n].low += room.acc[n][lane].low * alpha;
+            for (int n = 0; n < COLUMNS; ++n) {
+                rows.acc[i][n].add(sent.acc[n][lane].high * alpha);
+                rows.acc[i][n].low += sent.acc[n][lane].low * alpha;
+            }
         }
 }
 
-// Merge the rows into the state, or finish them.
+// Merge the thread's rows into the state, or finish them (state.cuh).
 __device__ __forceinline__ void end_block(const Rows& rows, const Call& call, const Place& block) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         const int64 row = block.row + row_of(i);
-        const LongSum<REAL>& sum = rows.acc[i][VALUE_DIM];
-        bool exists = row < call.query_tokens, none = rows.base[i] == LOWEST && sum.high == 0;
-        Base base = base_of(call.scale, rows.base[i], none ? negative_infinity(0.0) : UNIT * LN2);
-        RowEnd end = end_of_row<REAL>(call, block, row, base, sum.value(), exists, exists);
+        const LongSum<REAL>& sum = rows.acc[i][SUM_COLUMN];
+        bool exists = row < call.query_tokens;
+        bool saw_no_key = rows.base[i] == LOWEST && sum.high == 0;
+        Base base = base_of(call.scale, rows.base[i], saw_no_key ? negative_infinity(0.0) : UNIT * LN2);
+        RowEnd end = end_of_row<REAL>(call, block, row, base, sum.value(), exists, /*writer=*/exists);
         if (!exists) continue;
 #pragma unroll
         for (int n = 0; n < VALUE_DIM; ++n) end_element<REAL>(call, block, row, n, end, rows.acc[i][n].value());
@@ -191,34 +222,46 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
-    const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);
+    const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);  // as `power_of` takes it
+
+    // Load the queries. Rows beyond the last one repeat it.
     Rows rows;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        int64 at = element_of(call.query_strides, block, least(block.row + row_of(i), call.query_tokens - 1));
+        int64 start = element_of(call.query_strides, block, least(block.row + row_of(i), call.query_tokens - 1));
         rows.base[i] = LOWEST;
 #pragma unroll
-        for (int d = 0; d < HEAD_DIM; ++d) rows.query[i][d] = call.queries ? load_element<ELEMENT, REAL>(call.queries, at + d) : REAL(0);
+        for (int d = 0; d < HEAD_DIM; ++d)
+            rows.query[i][d] = call.queries ? load_element<ELEMENT, REAL>(call.queries, start + d) : REAL(0);
     }
+
     Walk<BLOCK_KEYS> walk(call, view);
-    Incoming<HEAD_DIM> keys;
-    Incoming<VALUE_DIM> values;
-    auto read = [&] {
+    Prefetched<HEAD_DIM> keys;
+    Prefetched<VALUE_DIM> values;
+    auto prefetch = [&] {
         keys.read(call.pieces[walk.piece].keys, call.key_strides, block, walk.offset, walk.count(call));
         values.read(call.pieces[walk.piece].values, call.value_strides, block, walk.offset, walk.count(call));
     };
-    if (walk.more(call)) read(), keys.write(shared.keys[0]), values.write(shared.values[0]);
+    if (walk.more(call)) {
+        prefetch();
+        keys.write(shared.keys[0]);
+        values.write(shared.values[0]);
+    }
     __syncthreads();
+
     for (int stage = 0; walk.more(call); stage ^= 1) {
         const int64 token = walk.token(call);
         const int count = walk.count(call);
         const bool full = walk.full(call, view);
-        walk.step(call, view);
+        walk.step(call, view);  // from here on, `walk` is at the next tile
         const bool more = walk.more(call);
-        if (more) read();
+        if (more) prefetch();
         if (full) attend_keys<false>(rows, call, block, shared, stage, token, count, c);
         else attend_keys<true>(rows, call, block, shared, stage, token, count, c);
-        if (more) keys.write(shared.keys[stage ^ 1]), values.write(shared.values[stage ^ 1]);
+        if (more) {
+            keys.write(shared.keys[stage ^ 1]);
+            values.write(shared.values[stage ^ 1]);
+        }
         __syncthreads();
     }
     join_warps(rows, shared, c);

@@ -1,34 +1,39 @@
-// The plain version: one warp a row, 32 keys at a time, a fused multiply-add for every term, nothing clever.
+// The simplest attention kernel: one warp per row, 32 keys at a time, one fused multiply-add per term.
 //
-// Some kernels hand it the rows of a block whose numbers are finite, but too large for their own arithmetic.
+// Faster kernels fall back to `simple_rows` for a block whose numbers are finite, but too large for their arithmetic.
 #pragma once
 #include "score.cuh"
 #include "state.cuh"
 
-// Value columns that one pass over the keys accumulates; more columns take more passes.
+// One pass over the keys accumulates this many value columns. Longer values take more passes.
 constexpr int SIMPLE_COLUMNS = 256;
-// The largest weight: that of 2^36 keys, more than a launch has, adds up to 1, so that sums are no larger than values.
+// The weight of a row's largest score. A launch has fewer than 2^36 keys, so the weights sum to at most 1, and a
+// weighted sum of values is no larger than the largest value.
 constexpr double SIMPLE_UNIT = 0x1p-36;
 
+// The dot product or squared distance of the query `row` and key number `key` of a piece.
 template <int KIND, typename REAL>
-__device__ __forceinline__ REAL simple_score(const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
-    int64 q = element_of(call.query_strides, place, row), k = element_of(call.key_strides, place, key);
+__device__ __forceinline__ REAL simple_score(
+    const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
+    int64 query_start = element_of(call.query_strides, place, row);
+    int64 key_start = element_of(call.key_strides, place, key);
     REAL sum = 0;
-    // In parts of 256: a longer running sum loses digits.
+    // Sum 256 coordinates at a time, because a longer running sum loses digits.
     for (int begin = 0; begin < call.head_dim; begin += 256) {
         REAL part = 0;
         for (int d = begin; d < min(begin + 256, call.head_dim); ++d)
             part = with_coordinate(
-                load_element<KIND, REAL>(call.queries, q + d), load_element<KIND, REAL>(piece.keys, k + d),
-                factor_at<REAL>(call, d), part);
+                load_element<KIND, REAL>(call.queries, query_start + d),
+                load_element<KIND, REAL>(piece.keys, key_start + d), factor_at<REAL>(call, d), part);
         sum += part;
     }
     return sum;
 }
 
-// The score of a row and a piece's `key`, after mask and hook; -inf if the row does not see the key.
+// The final score of that pair, after scale and hook (score.cuh). It is -inf if the row does not see the key.
 template <int KIND, typename REAL>
-__device__ __forceinline__ REAL visible_score(const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
+__device__ __forceinline__ REAL visible_score(
+    const Call& call, const Piece& piece, const Place& place, int64 row, int64 key) {
     const Interval seen = visible_keys(call, row);
     const int64 token = piece.start + key;
     if (token < seen.low || token >= seen.high) return negative_infinity(REAL(0));
@@ -39,92 +44,110 @@ __device__ __forceinline__ REAL visible_score(const Call& call, const Piece& pie
     return score;
 }
 
-// A sum of many terms in two numbers (Knuth's two-sum), so that its error does not grow with their number.
+// A compensated sum (Knuth's two-sum), whose error does not grow with the number of terms.
 template <typename REAL>
 struct LongSum {
-    REAL high, low;
+    REAL high;  // the rounded sum
+    REAL low;   // the sum of its rounding errors
 
     __device__ __forceinline__ void add(REAL x) {
-        REAL sum = high + x, back = sum - high;
-        low += (high - (sum - back)) + (x - back), high = sum;
+        REAL sum = high + x;
+        REAL added = sum - high;
+        low += (high - (sum - added)) + (x - added);
+        high = sum;
     }
-    __device__ __forceinline__ void scale(REAL by) { high *= by, low *= by; }
-    // Beside an infinity the low part is not a number.
+    __device__ __forceinline__ void scale(REAL factor) {
+        high *= factor;
+        low *= factor;
+    }
+    // If `high` is infinite, `low` is NaN and must be left out.
     __device__ __forceinline__ REAL value() const { return isfinite(high) ? high + low : high; }
 };
 
+// The running softmax of a row, as one lane holds it. The sums are doubles, whatever REAL is.
 template <typename REAL>
 struct SimpleRow {
-    REAL m;
-    LongSum<double> l, acc[SIMPLE_COLUMNS / 32];  // of lane's columns: begin + lane, begin + lane + 32, ...
+    REAL m;                                    // the largest score so far
+    LongSum<double> l;                         // the sum of the weights
+    LongSum<double> acc[SIMPLE_COLUMNS / 32];  // acc[i] belongs to value column first_column + lane + 32 i
 };
 
-// One row against keys first .. first + count - 1 (count <= 32) of a piece; m is the plain maximum of the scores. Sums are
-// of doubles, those of the 32 keys from zero, whatever REAL is.
+// Add `count` <= 32 keys of a piece, from `first_key` on, to the `state` of a row. Each lane first scores one key, and
+// then accumulates its own value columns over all these keys. They are summed from zero before they join the state.
 template <int KIND, typename REAL>
 __device__ void simple_keys(
-    const Call& call, const Piece& piece, const Place& place, int64 row, int64 first, int count, int begin,
+    const Call& call, const Piece& piece, const Place& place, int64 row, int64 first_key, int count, int first_column,
     SimpleRow<REAL>& state) {
-    const REAL nothing = negative_infinity(REAL(0));
+    const REAL minus_inf = negative_infinity(REAL(0));
     int lane = threadIdx.x % 32;
-    const REAL score = lane < count ? visible_score<KIND, REAL>(call, piece, place, row, first + lane) : nothing;
-    const bool visible = score != nothing;
+    const REAL score = lane < count ? visible_score<KIND, REAL>(call, piece, place, row, first_key + lane) : minus_inf;
+    const bool visible = score != minus_inf;
+
+    // Find the new maximum, and rescale the state. The maximum ignores NaN, which reaches the sums through its weight.
     REAL best = score;
     for (int offset = 16; offset; offset >>= 1) {
         REAL other = __shfl_xor_sync(~0u, best, offset);
-        best = best > other ? best : other == other ? other : best;  // a NaN is left to its weight
+        best = best > other ? best : other == other ? other : best;  // the larger one, or `best` if `other` is NaN
     }
     REAL m = best > state.m ? best : state.m;
-    REAL base = m == nothing ? REAL(0) : m;
-    double weight = visible ? exp_of(score - base) * SIMPLE_UNIT : 0.0;
-    double alpha = state.m == nothing ? 0.0 : exp(double(state.m) - double(base));
+    REAL base = m == minus_inf ? REAL(0) : m;
+    double lane_weight = visible ? exp_of(score - base) * SIMPLE_UNIT : 0.0;
+    double alpha = state.m == minus_inf ? 0.0 : exp(double(state.m) - double(base));
     state.m = m;
     state.l.scale(alpha);
     for (LongSum<double>& sum : state.acc) sum.scale(alpha);
-    uint32 seen_by = __ballot_sync(~0u, visible);
-    double l = 0, acc[SIMPLE_COLUMNS / 32] = {};
+
+    // Sum the weights and weighted values of the visible keys.
+    uint32 visible_bits = __ballot_sync(~0u, visible);
+    double l = 0;
+    double acc[SIMPLE_COLUMNS / 32] = {};
     for (int j = 0; j < count; ++j) {
-        double w = __shfl_sync(~0u, weight, j);
-        if (!(seen_by >> j & 1)) continue;
-        l += w;
-        int64 v = element_of(call.value_strides, place, first + j);
+        double weight = __shfl_sync(~0u, lane_weight, j);
+        if (!(visible_bits >> j & 1)) continue;
+        l += weight;
+        int64 value_start = element_of(call.value_strides, place, first_key + j);
         for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) {
-            int column = begin + lane + 32 * i;
-            if (column < call.value_dim) acc[i] = fma(w, double(load_element<KIND, REAL>(piece.values, v + column)), acc[i]);
+            int column = first_column + lane + 32 * i;
+            if (column < call.value_dim)
+                acc[i] = fma(weight, double(load_element<KIND, REAL>(piece.values, value_start + column)), acc[i]);
         }
     }
     state.l.add(l);
     for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) state.acc[i].add(acc[i]);
 }
 
-// One row against all its keys, by a warp, TILE keys at a time.
+// Compute one row against all its keys, and store it (state.cuh). A whole warp must call. It walks over tiles of TILE
+// keys, once for every SIMPLE_COLUMNS value columns.
 template <int KIND, typename REAL, int TILE>
 __device__ __forceinline__ void simple_row(const Call& call, const Place& block, const BlockView& view, int64 row) {
-    const REAL nothing = negative_infinity(REAL(0));
+    const REAL minus_inf = negative_infinity(REAL(0));
     const int lane = threadIdx.x % 32;
     RowEnd end;
-    int begin = 0;
-    do {  // once where there are no values
-        SimpleRow<REAL> state = {nothing, {}, {}};
-        for (Walk<TILE> at(call, view); at.more(call); at.step(call, view))
-            for (int part = 0; part < at.count(call); part += 32)
+    int first_column = 0;
+    do {  // runs once even if there are no values
+        SimpleRow<REAL> state = {minus_inf, {}, {}};
+        for (Walk<TILE> walk(call, view); walk.more(call); walk.step(call, view))
+            for (int key = 0; key < walk.count(call); key += 32)
                 simple_keys<KIND, REAL>(
-                    call, call.pieces[at.piece], block, row, at.offset + part, min(at.count(call) - part, 32), begin,
-                    state);
+                    call, call.pieces[walk.piece], block, row, walk.offset + key, min(walk.count(call) - key, 32),
+                    first_column, state);
         Base base = base_of(1.0, state.m, -log(SIMPLE_UNIT));
-        if (begin == 0) end = end_of_row<REAL>(call, block, row, base, state.l.value(), true, lane == 0);
+        // Every pass finds the same m and l. Only the first stores them, and the others reuse its factors.
+        if (first_column == 0)
+            end = end_of_row<REAL>(call, block, row, base, state.l.value(), /*exists=*/true, /*writer=*/lane == 0);
         for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) {
-            int column = begin + lane + 32 * i;
+            int column = first_column + lane + 32 * i;
             if (column < call.value_dim) end_element<REAL>(call, block, row, column, end, state.acc[i].value());
         }
-        begin += SIMPLE_COLUMNS;
-    } while (begin < call.value_dim);
+        first_column += SIMPLE_COLUMNS;
+    } while (first_column < call.value_dim);
 }
 
-// Rows block.row .. block.row + ROWS - 1, by THREADS threads. As a function of its own, it takes no registers from the loop
-// that calls it.
+// Compute and store the ROWS rows of a block, with THREADS threads. The function is not inlined, so that it takes no
+// registers from the loop that calls it.
 template <int KIND, typename REAL, int ROWS, int TILE, int THREADS>
 __device__ __noinline__ void simple_rows(const Call& call, Place block, const BlockView& view) {
-    for (int64 row = block.row + threadIdx.x / 32; row < least(block.row + ROWS, call.query_tokens); row += THREADS / 32)
+    for (int64 row = block.row + threadIdx.x / 32; row < least(block.row + ROWS, call.query_tokens);
+         row += THREADS / 32)
         simple_row<KIND, REAL, TILE>(call, block, view, row);
 }
