@@ -1,9 +1,9 @@
-// attend, float32 on tensor cores: every operand, scaled by a power of two, is split into two float16 numbers, x = high +
-// low, and a product is low high + high low + high high by mma.sync m16n8k16, float32 accumulation; compute capability 8.0
-// and newer.
+// Attention in float32 on tensor cores, for compute capability 8.0 and newer. Each operand is scaled by a power of two
+// and split into two float16 parts, x = high + low. A product is then low * high + high * low + high * high, computed
+// by mma.sync m16n8k16 with float32 accumulation.
 //
-// A block of BLOCK_ROWS rows walks the tiles of BLOCK_KEYS keys. A warp owns ROW_TILES x 16 rows for good, so that softmax
-// rows stay inside a quad of lanes, and every key or value fragment that it reads serves ROW_TILES products.
+// A block of BLOCK_ROWS rows walks over tiles of BLOCK_KEYS keys. A warp owns the same ROW_TILES x 16 rows throughout.
+// So the softmax of a row stays inside a quad of lanes, and each key or value fragment serves ROW_TILES products.
 //
 //   global --copy--> raw K, V (float32) --split, once for the block--> K, V high and low (float16)
 //
@@ -13,248 +13,311 @@
 //   warp 1   +--------------------------+  ----------> +------------------------+
 //     ...    |                          |  as A operand|                        |
 //
-// Scales: each tile of K and of V, and the block's Q, is multiplied by the power of two that brings its largest magnitude
-// to 2^14 .. 2^15; so are the weights that a row has in a tile. A pair has 22 significant bits, and at least steps of 2^-24,
-// 2^-39 of the largest. Weights that lose digits by that (`SHADE`), as where one key of a tile outweighs the others by far,
-// are multiplied in further parts. Values that would lose digits (`FAINT`) stay in the raw tile, and the loop takes that
-// tile again, with their own scale: the large value beside them may be hidden, have no weight, or be of another column.
+// Scaling. The block's Q, each tile of K and of V, and each row's weights in a tile have their own scale: the power of
+// two that brings their largest magnitude to 2^14 .. 2^15. Two parts have 22 significant bits, but resolve nothing
+// below 2^-24, which is 2^-39 of the largest number. So small numbers lose digits, and the kernel makes up for it:
 //
-// Tensor cores cut off what does not fit where an ordinary sum rounds, so errors of a long sum would all point the same way.
-// Therefore P V of one tile starts from zero and is added to O by an ordinary sum. Scores are long sums as well: that is
-// what limits HEAD_DIM to 128, and `split_wide.cu` takes longer vectors.
+//   weights   One key may outweigh the others of its tile by far. The digits that the small weights lose are split
+//             again, and multiplied in further rounds (`split_residuals`).
+//   values    The largest value of a tile may be hidden, have no weight, or belong to another column. So small values
+//             are deferred: they stay in the raw tile, and the loop repeats that tile with a scale that suits them.
+//   Q and K   If an outlier costs other queries or keys their digits, the block falls back to `simple_rows`
+//             (`has_imprecise_key_or_query`).
 //
-// Shared memory: Q, K and V high, then low; rows are 16 bytes longer than the vectors, an odd number of 16-byte words, so
-// that the eight rows of an ldmatrix lie in different banks. Then raw K and V:
+// Rounding. Tensor cores truncate where an ordinary addition rounds, so the errors of a long sum would all have the
+// same sign. Therefore P V starts from zero for each tile, and an ordinary addition adds it to O. Scores are long sums
+// too, which limits HEAD_DIM to 128. `split_wide.cu` takes longer vectors.
+//
+// Shared memory holds the parts of Q, K and V, each high and then low, followed by raw K and V. A row of parts is 16
+// bytes longer than a vector. That makes an odd number of 16-byte words, so the eight rows of an ldmatrix lie in
+// different banks.
 //   SHARED_BYTES = 4 * ((BLOCK_ROWS + BLOCK_KEYS) (HEAD_DIM + 8) + BLOCK_KEYS (VALUE_DIM + 8 + HEAD_DIM + VALUE_DIM))
-// Barriers of a tile: the largest magnitudes are known, and everybody is done with the parts of the tile before; the parts
-// are there. A thread splits the very words that it has copied, and then asks for those of the next tile, which fly
-// meanwhile. Vectors that are not aligned are copied by other threads: one barrier more.
 //
-// Scales follow the finite numbers. Infinities and NaN in queries and keys spoil only their own scores (`split_infinities`),
-// and those in the values are cleared (irregular.cuh). A block that meets a finite magnitude from 2^63 on leaves its keys to
-// `simple_rows`. So does a block in which an outlier takes the digits of other queries or keys (`loses_vectors`).
+// There are two barriers per tile. After the first, the largest magnitudes are known, and all warps are done with the
+// parts of the previous tile. After the second, the new parts are ready. A thread splits exactly the words that it has
+// copied, and then starts to copy those of the next tile, which arrive during the products. Unaligned vectors are
+// copied by other threads than those that split them, which takes a third barrier.
 //
-// Sources: Ootomo and Yokota, "Recovering single precision accuracy from Tensor Cores while surpassing the FP32 theoretical
-// peak performance", arXiv 2203.03341; Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps); PTX ISA,
-// "Matrix fragments for mma.m16n8k16" and "ldmatrix"; rescaling only when a maximum grew: Zadouri et al.,
-// "FlashAttention-4".
+// Only finite numbers determine the scales. Infinities and NaN in queries and keys affect only their own scores
+// (`split_infinities`), and those in values are cleared (irregular.cuh). A block that meets a finite magnitude of 2^63
+// or more falls back to `simple_rows`.
+//
+// Sources: Ootomo and Yokota, "Recovering single precision accuracy from Tensor Cores while surpassing the FP32
+// theoretical peak performance", arXiv 2203.03341; Dao, "FlashAttention-2", arXiv 2307.08691 (the loop, rows by warps);
+// PTX ISA, "Matrix fragments for mma.m16n8k16" and "ldmatrix"; Zadouri et al., "FlashAttention-4" (rescaling only when
+// a maximum has grown).
 // Defines: ELEMENT (FLOAT32), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, SHARED_BYTES.
 #include "split.cuh"
 
-constexpr int GROUP = 4;  // value tiles of which P V is in temporary accumulators at once
+// P V is computed for this many fragments of 8 value columns at once, in temporary accumulators.
+constexpr int GROUP = 4;
 
-// Weights as A operands.
+// The three products of parts, in the order in which they are added.
+enum { LOW_HIGH, HIGH_LOW, HIGH_HIGH, PART_PRODUCTS };
+
+// The parts of a tile's weights, as A operands.
 struct Weights {
-    uint32 high[ROW_TILES][KEY_STEPS][4], low[ROW_TILES][KEY_STEPS][4];
+    uint32 high[ROW_TILES][KEY_STEPS][4];
+    uint32 low[ROW_TILES][KEY_STEPS][4];
 };
 
-// S = Q K^T for the warp's rows, in units of the scales; addresses are those of this lane's rows of the high parts.
+// S = Q K^T for the warp's rows, with Q and K still scaled. `queries` and `keys` are the addresses in the high parts
+// that this lane passes to ldmatrix.
 __device__ __forceinline__ void score_tile(Scores& scores, uint32 queries, uint32 keys) {
-    constexpr uint32 QUERY_LOW = sizeof(Shared::queries) / 2, KEY_LOW = sizeof(Shared::keys) / 2;
+    constexpr uint32 QUERY_LOW_OFFSET = sizeof(Shared::queries) / 2;
+    constexpr uint32 KEY_LOW_OFFSET = sizeof(Shared::keys) / 2;
     scores = {};
 #pragma unroll
     for (int k = 0; k < HEAD_DIM / 16; ++k) {
-        uint32 high[ROW_TILES][4], low[ROW_TILES][4];
+        uint32 query_high[ROW_TILES][4], query_low[ROW_TILES][4];
 #pragma unroll
         for (int t = 0; t < ROW_TILES; ++t) {
             uint32 address = queries + 2 * (t * 16 * KEY_PITCH + k * 16);
-            load_matrices(high[t], address), load_matrices(low[t], address + QUERY_LOW);
+            load_matrices(query_high[t], address);
+            load_matrices(query_low[t], address + QUERY_LOW_OFFSET);
         }
 #pragma unroll
-        for (int n = 0; n < SCORE_TILES; n += 2) {
-            uint32 key[4], key_low[4];
+        for (int n = 0; n < SCORE_TILES; n += 2) {  // one ldmatrix loads two fragments of keys
+            uint32 key_high[4], key_low[4];
             uint32 address = keys + 2 * (n * 8 * KEY_PITCH + k * 16);
-            load_matrices(key, address), load_matrices(key_low, address + KEY_LOW);
+            load_matrices(key_high, address);
+            load_matrices(key_low, address + KEY_LOW_OFFSET);
 #pragma unroll
-            for (int product = 0; product < 3; ++product)
+            for (int product = 0; product < PART_PRODUCTS; ++product)
 #pragma unroll
                 for (int j = 0; j < 2; ++j)
 #pragma unroll
                     for (int t = 0; t < ROW_TILES; ++t) {
-                        const uint32(&b)[4] = product == 1 ? key_low : key;
-                        multiply<FLOAT16>(scores.at[t][n + j], product == 0 ? low[t] : high[t], b[2 * j], b[2 * j + 1]);
+                        const uint32(&b)[4] = product == HIGH_LOW ? key_low : key_high;
+                        const uint32(&a)[4] = product == LOW_HIGH ? query_low[t] : query_high[t];
+                        multiply<FLOAT16>(scores.at[t][n + j], a, b[2 * j], b[2 * j + 1]);
                     }
         }
     }
 }
 
-// Weights of a tile, 2^(s c - tile + TOP), split. Whether some are so small beside the others that they lost digits, or
-// zero. They are summed tile by tile, so that a long sum has few terms; not if the tile comes `again`.
-__device__ __forceinline__ bool weigh(
-    Weights& weights, const Scores& scores, Rows& rows, const float (&tile)[ROWS], const float (&factor)[ROWS], float unit,
-    bool again) {
+// Compute the weights 2^(score * step - tile_base + TOP) of a tile, and split them. Return whether this lane has a
+// small weight (split.cuh); a weight of 0 counts as small.
+//
+// The weights of the tile are summed first, so that the running sum has few terms. `row_factor` converts that sum to
+// the row's base. A tile that `repeats` adds nothing to the running sum, because its last repetition will.
+__device__ __forceinline__ bool split_weights(
+    Weights& weights, const Scores& scores, Rows& rows, const float (&tile_base)[ROWS], const float (&row_factor)[ROWS],
+    float step, bool repeats) {
     float sum[ROWS];
-    uint32 least_pair = 0x7bff7bff;
+    uint32 smallest_two = 0x7bff7bff;  // two running minima of the high parts; they start at the largest float16
 #pragma unroll
     for (int n = 0; n < SCORE_TILES; ++n)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            auto weight = [&](int e) { return exp2_of(fmaf(scores(i, 2 * n + e), unit, -(tile[i] - TOP))); };
-            float x = weight(0), y = weight(1);
+            auto weight = [&](int e) { return exp2_of(fmaf(scores(i, 2 * n + e), step, -(tile_base[i] - TOP))); };
+            float x = weight(0);
+            float y = weight(1);
             sum[i] = n == 0 ? x + y : sum[i] + (x + y);
             uint32& high = weights.high[i / 2][n / 2][n % 2 * 2 + i % 2];
-            split(high, weights.low[i / 2][n / 2][n % 2 * 2 + i % 2], x, y);
-            asm("min.f16x2 %0, %0, %1;" : "+r"(least_pair) : "r"(high));
+            uint32& low = weights.low[i / 2][n / 2][n % 2 * 2 + i % 2];
+            split(high, low, x, y);
+            asm("min.f16x2 %0, %0, %1;" : "+r"(smallest_two) : "r"(high));
         }
 #pragma unroll
-    for (int i = 0; i < ROWS; ++i) rows.sum[i] = again ? rows.sum[i] : fmaf(sum[i], factor[i], rows.sum[i]);
-    constexpr uint32 SMALL = (15 + TOP - SHADE) << 10;  // 2^(TOP - SHADE), float16
-    return (least_pair & 0xffff) < SMALL || least_pair >> 16 < SMALL;
+    for (int i = 0; i < ROWS; ++i) rows.sum[i] = repeats ? rows.sum[i] : fmaf(sum[i], row_factor[i], rows.sum[i]);
+    constexpr uint32 SMALL = (15 + TOP - SHADE) << 10;  // 2^(TOP - SHADE) as float16 bits
+    return (smallest_two & 0xffff) < SMALL || smallest_two >> 16 < SMALL;
 }
 
-// Parts of what the parts of small weights have lost, 2^(LIFT lift) times as large. Whether there is anything.
-__device__ __forceinline__ bool lift(Weights& weights, const Scores& scores, const float (&tile)[ROWS], float unit, int lift) {
-    bool found = false;
+// Split what the earlier rounds have lost of the small weights, scaled by 2^(LIFT * round). Round 0 is
+// `split_weights`. The earlier rounds are recomputed from the scores. Return whether this lane has a residual left.
+__device__ __forceinline__ bool split_residuals(
+    Weights& weights, const Scores& scores, const float (&tile_base)[ROWS], float step, int round) {
+    bool any_residual = false;
 #pragma unroll
     for (int n = 0; n < SCORE_TILES; ++n)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            auto weight = [&](int e) { return exp2_of(fmaf(scores(i, 2 * n + e), unit, -(tile[i] - TOP))); };
-            float x = weight(0), y = weight(1);
+            auto weight = [&](int e) { return exp2_of(fmaf(scores(i, 2 * n + e), step, -(tile_base[i] - TOP))); };
+            float x = weight(0);
+            float y = weight(1);
             uint32 high, low;
 #pragma unroll 1
-            for (int step = 0; step < lift; ++step) {
-                x = shaded(x), y = shaded(y), split(high, low, x, y);
-                x = lost(x, high, low) * power_of_two(LIFT), y = lost(y, high >> 16, low >> 16) * power_of_two(LIFT);
+            for (int earlier = 0; earlier < round; ++earlier) {
+                x = keep_if_small(x);
+                y = keep_if_small(y);
+                split(high, low, x, y);
+                x = split_residual(x, high, low) * power_of_two(LIFT);
+                y = split_residual(y, high >> 16, low >> 16) * power_of_two(LIFT);
             }
             split(high, low, x, y);
-            weights.high[i / 2][n / 2][n % 2 * 2 + i % 2] = high, weights.low[i / 2][n / 2][n % 2 * 2 + i % 2] = low;
-            found |= x != 0 || y != 0;
+            weights.high[i / 2][n / 2][n % 2 * 2 + i % 2] = high;
+            weights.low[i / 2][n / 2][n % 2 * 2 + i % 2] = low;
+            any_residual |= x != 0 || y != 0;
         }
-    return found;
+    return any_residual;
 }
 
-// O += P V, scaled by the power of two `early`, 1 as a rule, and then row by row by `late`: neither is too small for float32.
+// O += P V * common_factor * row_factor. The factors are applied one after the other, because their product may be too
+// small for float32. `common_factor` is a power of two, usually 1. `values` is the address in the high parts that this
+// lane passes to ldmatrix.
 __device__ __forceinline__ void add_values(
-    Rows& rows, const Weights& weights, uint32 values, float early, const float (&late)[ROWS]) {
-    constexpr uint32 LOW = sizeof(Shared::values) / 2;
+    Rows& rows, const Weights& weights, uint32 values, float common_factor, const float (&row_factor)[ROWS]) {
+    constexpr uint32 LOW_OFFSET = sizeof(Shared::values) / 2;
 #pragma unroll
     for (int n = 0; n < VALUE_TILES; n += GROUP) {
         float sum[ROW_TILES][GROUP][4] = {};
 #pragma unroll
         for (int k = 0; k < KEY_STEPS; ++k) {
-            uint32 high[GROUP / 2][4], low[GROUP / 2][4];
+            uint32 value_high[GROUP / 2][4], value_low[GROUP / 2][4];
 #pragma unroll
-            for (int j = 0; j < GROUP / 2; ++j) {
+            for (int j = 0; j < GROUP / 2; ++j) {  // one ldmatrix loads two fragments of values
                 uint32 address = values + 2 * (k * 16 * VALUE_PITCH + (n + 2 * j) * 8);
-                load_transposed(high[j], address), load_transposed(low[j], address + LOW);
+                load_transposed(value_high[j], address);
+                load_transposed(value_low[j], address + LOW_OFFSET);
             }
 #pragma unroll
-            for (int product = 0; product < 3; ++product)
+            for (int product = 0; product < PART_PRODUCTS; ++product)
 #pragma unroll
                 for (int j = 0; j < GROUP; ++j)
 #pragma unroll
                     for (int t = 0; t < ROW_TILES; ++t) {
-                        const uint32(&a)[4] = product == 0 ? weights.low[t][k] : weights.high[t][k];
-                        const uint32(&b)[4] = product == 1 ? low[j / 2] : high[j / 2];
+                        const uint32(&a)[4] = product == LOW_HIGH ? weights.low[t][k] : weights.high[t][k];
+                        const uint32(&b)[4] = product == HIGH_LOW ? value_low[j / 2] : value_high[j / 2];
                         multiply<FLOAT16>(sum[t][j], a, b[j % 2 * 2], b[j % 2 * 2 + 1]);
                     }
         }
-        if (early != 1)
+        if (common_factor != 1)
 #pragma unroll
             for (int t = 0; t < ROW_TILES; ++t)
                 for (int j = 0; j < GROUP; ++j)
-                    for (int e = 0; e < 4; ++e) sum[t][j][e] *= early;
+                    for (int e = 0; e < 4; ++e) sum[t][j][e] *= common_factor;
 #pragma unroll
         for (int t = 0; t < ROW_TILES; ++t)
 #pragma unroll
             for (int j = 0; j < GROUP; ++j)
                 for (int e = 0; e < 4; ++e)
-                    rows.acc.at[t][n + j][e] = fmaf(sum[t][j][e], late[2 * t + e / 2], rows.acc.at[t][n + j][e]);
+                    rows.acc.at[t][n + j][e] = fmaf(sum[t][j][e], row_factor[2 * t + e / 2], rows.acc.at[t][n + j][e]);
     }
 }
 
-// One tile whose parts are there: scores become weights, weights and values join the rows. `unit` is what scores are
-// multiples of, in powers of 2. The bases of the tile are its `best` scores, rounded up.
+// Turn the scores of a tile into weights, and add the weights and the weighted values to the rows.
+//
+// A score of 1 adds `step` to the exponent of its weight. The weights are computed against a base of the tile itself:
+// the row's `best` score in the tile, rounded up. The values were scaled by 2^value_exponent.
 __device__ __forceinline__ void attend_tile(
-    Rows& rows, const Scores& scores, const float (&best)[ROWS], uint32 values, float unit, int value_scale, bool again) {
-    float tile[ROWS], factor[ROWS], late[ROWS];
-    const float back = power_of_two(-value_scale);
-    const bool far = value_scale > EARLY_SCALE;
+    Rows& rows, const Scores& scores, const float (&best)[ROWS], uint32 values, float step, int value_exponent,
+    bool repeats) {
+    float tile_base[ROWS];
+    float row_factor[ROWS];   // converts the tile's weights to the row's base
+    float last_factor[ROWS];  // the same, and as a rule it also undoes the scale of the values
+    const float unscale = power_of_two(-value_exponent);
+    const bool unscale_first = value_exponent > EARLY_SCALE;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        tile[i] = whole(best[i] * unit);
-        factor[i] = exp2_of(tile[i] - rows.base[i] - (TOP + SPAN_BITS));
-        late[i] = far ? factor[i] : factor[i] * back;
+        tile_base[i] = whole(best[i] * step);
+        row_factor[i] = exp2_of(tile_base[i] - rows.base[i] - (TOP + SPAN_BITS));
+        last_factor[i] = unscale_first ? row_factor[i] : row_factor[i] * unscale;
     }
     Weights weights;
-    bool shaded = weigh(weights, scores, rows, tile, factor, unit, again);
-    add_values(rows, weights, values, far ? back : 1, late);
-    if (__builtin_expect(!__any_sync(~0u, shaded), 1)) return;
+    bool has_small_weight = split_weights(weights, scores, rows, tile_base, row_factor, step, repeats);
+    add_values(rows, weights, values, unscale_first ? unscale : 1, last_factor);
+    if (__builtin_expect(!__any_sync(~0u, has_small_weight), 1)) return;
 #pragma unroll 1
-    for (int times = 1; times <= LIFTS; ++times)
-        if (__any_sync(~0u, lift(weights, scores, tile, unit, times)))
-            add_values(rows, weights, values, back * power_of_two(-LIFT * times), factor);
+    for (int round = 1; round <= LIFTS; ++round)
+        if (__any_sync(~0u, split_residuals(weights, scores, tile_base, step, round)))
+            add_values(rows, weights, values, unscale * power_of_two(-LIFT * round), row_factor);
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
+    constexpr int KEY_ELEMENTS = BLOCK_KEYS * HEAD_DIM;
+    constexpr int VALUE_ELEMENTS = BLOCK_KEYS * VALUE_DIM;
     extern __shared__ __align__(16) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
-    __shared__ Largest largest[WARPS];
+    __shared__ Magnitudes warp_maxima[WARPS];
     Place block = place_of<BLOCK_ROWS>(call);
     reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     Walk<BLOCK_KEYS> walk(call, view);
     if (walk.more(call)) fetch(shared, call, block, walk);
-    const int query_scale = walk.more(call) ? split_queries(call, block, shared, largest) : 0;
+    const int query_exponent = walk.more(call) ? split_queries(call, block, shared, warp_maxima) : 0;
 
-    int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-    // ldmatrix takes row addresses from the lanes: lanes 0-15 name the 16 rows, lanes 16-31 the same rows 8 columns on;
-    // as B operand of two neighbouring score tiles: rows 0-7, rows 0-7 8 columns on, rows 8-15, rows 8-15 8 columns on.
-    int by_row = lane % 16, by_column = lane / 16 * 8;
-    uint32 queries = shared_address(shared.queries.high + (warp * 16 * ROW_TILES + by_row) * KEY_PITCH + by_column);
+    // ldmatrix takes the address of one row of 8 elements from each lane:
+    //   lanes                 0-7         8-15        16-23       24-31
+    //   queries and values    rows 0-7    rows 8-15   rows 0-7*   rows 8-15*    * from column 8 on
+    //   keys                  rows 0-7    rows 0-7*   rows 8-15   rows 8-15*    (B operands of two score fragments)
+    int warp = threadIdx.x / 32;
+    int lane = threadIdx.x % 32;
+    int lane_row = lane % 16;
+    int lane_column = lane / 16 * 8;
+    uint32 queries = shared_address(shared.queries.high + (warp * 16 * ROW_TILES + lane_row) * KEY_PITCH + lane_column);
     uint32 keys = shared_address(shared.keys.high + (lane % 8 + lane / 16 * 8) * KEY_PITCH + lane / 8 % 2 * 8);
-    uint32 values = shared_address(shared.values.high + by_row * VALUE_PITCH + by_column);
+    uint32 values = shared_address(shared.values.high + lane_row * VALUE_PITCH + lane_column);
 
     const float c = float(call.scale * LOG2E);
     Totals totals;
     Origins<ROWS> origins;
     Rows rows;
     int span_keys = 0;
-    bool first = true;  // span
+    bool first = true;  // whether this is the first span
     bool queries_checked = false;
     while (walk.more(call)) {
         bool full = walk.full(call, view);
         int64 token = walk.token(call);
         int count = walk.count(call);
+
+        // Wait for the raw tile, and find its largest finite magnitudes.
         copies_arrived();
-        if (!call.aligned) __syncthreads();  // other threads have copied it
-        uint32 key = largest_of<BLOCK_KEYS * HEAD_DIM>(shared.raw_keys);
-        Largest found = largest_of_block(largest, key, largest_of<BLOCK_KEYS * VALUE_DIM>(shared.raw_values));
-        const bool irregular = max(found.a, found.b) >= INFINITE;
+        if (!call.aligned) __syncthreads();  // other threads have copied this thread's share
+        uint32 key_max = thread_max<KEY_ELEMENTS>(shared.raw_keys);
+        Magnitudes largest = block_max(warp_maxima, key_max, thread_max<VALUE_ELEMENTS>(shared.raw_values));
+        const bool irregular = max(largest.key, largest.value) >= INFINITE;
         if (__builtin_expect(irregular, 0)) {
             clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_DIM, THREADS>(shared.raw_values, view, token, thread_now());
-            __syncthreads();  // all threads have read `largest`
-            key = largest_finite_of<BLOCK_KEYS * HEAD_DIM>(shared.raw_keys);
-            found = largest_of_block(largest, key, largest_finite_of<BLOCK_KEYS * VALUE_DIM>(shared.raw_values));
+            __syncthreads();  // all threads have read `warp_maxima`
+            key_max = thread_max_finite<KEY_ELEMENTS>(shared.raw_keys);
+            largest = block_max(warp_maxima, key_max, thread_max_finite<VALUE_ELEMENTS>(shared.raw_values));
         }
-        int key_scale = scale_of(found.a, 126 - query_scale), value_scale = scale_of(found.b, 126);
-        bool unfit = max(found.a, found.b) >= TOO_LARGE || query_scale == NO_SCALE;
-        const float step = c * power_of_two(-query_scale - key_scale);
-        if (__builtin_expect(!unfit && step > MAX_STEP, 0))
-            unfit = loses_vectors(call, block, shared, query_scale, key_scale, queries_checked) || step > MAX_FLOAT;
-        if (unfit) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
-        split_rows<BLOCK_KEYS * HEAD_DIM, HEAD_DIM>(shared.keys, shared.raw_keys, power_of_two(key_scale));
+
+        // Choose the scales. If parts cannot represent the numbers, start over with the simple kernel.
+        int key_exponent = scale_exponent(largest.key, 126 - query_exponent);
+        int value_exponent = scale_exponent(largest.value, 126);
+        bool falls_back = max(largest.key, largest.value) >= TOO_LARGE || query_exponent == NO_SCALE;
+        const float step = c * power_of_two(-query_exponent - key_exponent);
+        if (__builtin_expect(!falls_back && step > MAX_STEP, 0))
+            falls_back =
+                has_imprecise_key_or_query(call, block, shared, query_exponent, key_exponent, queries_checked) ||
+                step > MAX_FLOAT;
+        if (falls_back) return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
+
+        // Split the tile. If a value is deferred, the next iteration repeats the tile with the deferred values alone.
+        split_tile<KEY_ELEMENTS, HEAD_DIM>(shared.keys, shared.raw_keys, power_of_two(key_exponent));
         if (__builtin_expect(irregular, 0)) split_infinities<BLOCK_KEYS, 4>(shared.keys);
-        const bool again = __syncthreads_or(
-            split_rows<BLOCK_KEYS * VALUE_DIM, VALUE_DIM, true>(shared.values, shared.raw_values, power_of_two(value_scale)));
-        if (__builtin_expect(again, 0)) {
-            keep_faint<BLOCK_KEYS * VALUE_DIM>(shared.raw_values, power_of_two(value_scale));
+        const bool deferred = split_tile<VALUE_ELEMENTS, VALUE_DIM, /*DEFERS=*/true>(
+            shared.values, shared.raw_values, power_of_two(value_exponent));
+        const bool repeats = __syncthreads_or(deferred);
+        if (__builtin_expect(repeats, 0)) {
+            keep_deferred<VALUE_ELEMENTS>(shared.raw_values, power_of_two(value_exponent));
         } else {
-            walk.step(call, view), span_keys += BLOCK_KEYS;
+            walk.step(call, view);
+            span_keys += BLOCK_KEYS;
             if (walk.more(call)) fetch(shared, call, block, walk);
         }
-        bool last = !walk.more(call);
+        bool last_tile = !walk.more(call);
 
+        // Compute the tile. The true scores are `unit` times those in `scores`.
         Scores scores;
         score_tile(scores, queries, keys);
-        float unit = power_of_two(-query_scale - key_scale);
-        if (SCORED) score(scores, call, block, token, unit), unit = 1;
+        float unit = power_of_two(-query_exponent - key_exponent);
+        if (SCORED) {
+            score(scores, call, block, token, unit);
+            unit = 1;
+        }
         if (!full) apply_mask(scores, call, block.row, token, count);
         float best[ROWS];
         raise_bases(scores, best, rows, totals, origins, c, unit);
-        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_scale, again);
-        if (!last && span_keys >= call.span_keys) close_span(rows, totals, first), first = false, span_keys = 0;
+        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_exponent, repeats);
+        if (!last_tile && span_keys >= call.span_keys) {
+            close_span(rows, totals, first);
+            first = false;
+            span_keys = 0;
+        }
     }
     close_last_span(rows, totals, first);
     end_and_restore<float, THREADS>(

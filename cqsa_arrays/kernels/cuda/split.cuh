@@ -1,180 +1,229 @@
-// Parts of float32 numbers: how tiles come from global memory and are split. Defines as in split.cu.
+// Building blocks of split.cu: copy float32 tiles to shared memory, scale them, and split each number into two float16
+// parts. The header of split.cu explains the method and lists the defines.
+//
+// A "magnitude" here is the bit pattern of |x|, as a uint32. Magnitudes have the order of their numbers, with
+// infinities and NaN above all others.
 #pragma once
-constexpr int THREADS = 32 * WARPS, ROW_TILES = BLOCK_ROWS / (16 * WARPS), WARP_ROWS = 16 * ROW_TILES;
+constexpr int THREADS = 32 * WARPS;
+constexpr int ROW_TILES = BLOCK_ROWS / (16 * WARPS);
+constexpr int WARP_ROWS = 16 * ROW_TILES;
 
 #include "copy.cuh"
 #include "irregular.cuh"
 #include "product.cuh"
-#define BOUNDED_VALUES  // a tile with others is left to `simple_rows`
+#define BOUNDED_VALUES  // for totals.cuh: values are below 2^63, because `simple_rows` takes over otherwise
 #include "totals.cuh"
 
-constexpr int KEY_PITCH = HEAD_DIM + 8, VALUE_PITCH = VALUE_DIM + 8, KEY_STEPS = BLOCK_KEYS / 16;
-constexpr int TOP = 15;  // a tile's largest weight of a row is nearly 2^TOP, so that the others have their low parts
-// Weights 2^SHADE times smaller than 2^TOP lose digits in their parts. What is lost is multiplied, too, 2^LIFT times as large,
-// and what that loses once more.
-constexpr int SHADE = 28, LIFT = 40, LIFTS = 2;
-// Values scaled by more than this have sums that are scaled back before those of the weights are.
-constexpr int EARLY_SCALE = 20;
-constexpr uint32 TOO_LARGE = (127 + 63) << 23;  // 2^63 as bits
-constexpr uint32 INFINITE = 255 << 23;
+constexpr int KEY_PITCH = HEAD_DIM + 8;
+constexpr int VALUE_PITCH = VALUE_DIM + 8;
+constexpr int KEY_STEPS = BLOCK_KEYS / 16;
 
-// The two parts of N numbers.
+// The largest weight of a row in a tile is scaled to just below 2^TOP, so that smaller weights keep their low parts.
+constexpr int TOP = 15;
+// A weight below 2^(TOP - SHADE) is "small": its two parts lose digits. The lost residual is scaled by
+// 2^LIFT, split, and multiplied with the values too. A second round does the same for what the first loses.
+constexpr int SHADE = 28;
+constexpr int LIFT = 40;
+constexpr int LIFTS = 2;
+// If values were scaled by more than 2^EARLY_SCALE, their scale is undone in a multiplication of its own, before
+// that of the weights. The product of both factors could be too small for float32.
+constexpr int EARLY_SCALE = 20;
+
+constexpr uint32 TOO_LARGE = (127 + 63) << 23;  // the magnitude of 2^63
+constexpr uint32 INFINITE = 255 << 23;          // the magnitude of infinity
+
+// The float16 parts of N numbers: x = high + low.
 template <int N>
 struct Parts {
-    uint16 high[N], low[N];
+    uint16 high[N];
+    uint16 low[N];
 };
 struct Shared {
     Parts<BLOCK_ROWS * KEY_PITCH> queries;
     Parts<BLOCK_KEYS * KEY_PITCH> keys;
     Parts<BLOCK_KEYS * VALUE_PITCH> values;
-    float raw_keys[BLOCK_KEYS * HEAD_DIM], raw_values[BLOCK_KEYS * VALUE_DIM];
+    float raw_keys[BLOCK_KEYS * HEAD_DIM];
+    float raw_values[BLOCK_KEYS * VALUE_DIM];
 };
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
 static_assert(ELEMENT == FLOAT32, "copied as it is");
 static_assert(ROW_TILES * 16 * WARPS == BLOCK_ROWS && BLOCK_KEYS % 16 == 0, "whole fragments");
 
-// The parts of x and y: what rounding to float16 leaves of them is rounded again.
+// Split x and y. A high part is the number rounded to float16, and a low part is the remainder, rounded again.
+// The parts of x go to the lower halves of `high` and `low`, and those of y to the upper halves.
 __device__ __forceinline__ void split(uint32& high, uint32& low, float x, float y) {
     high = packed<FLOAT16>(x, y);
     low = packed<FLOAT16>(x - half_to_float(uint16(high)), y - half_to_float(uint16(high >> 16)));
 }
 
-// A weight that loses digits in its parts, or zero.
-__device__ __forceinline__ float shaded(float x) { return fabsf(x) < 1.0f / (1 << (SHADE - TOP)) ? x : 0; }
+// Return a weight if it is small, and 0 otherwise.
+__device__ __forceinline__ float keep_if_small(float weight) {
+    return fabsf(weight) < 1.0f / (1 << (SHADE - TOP)) ? weight : 0;
+}
 
-// What the parts in the lower halves of `high` and `low` leave of x.
-__device__ __forceinline__ float lost(float x, uint32 high, uint32 low) {
+// Return x minus its two parts, which are in the lower halves of `high` and `low`.
+__device__ __forceinline__ float split_residual(float x, uint32 high, uint32 low) {
     return x - half_to_float(uint16(high)) - half_to_float(uint16(low));
 }
 
-// 2^exponent, from -126 to 127.
+// 2^exponent, for exponents from -126 to 127.
 __device__ __forceinline__ float power_of_two(int exponent) { return __int_as_float((127 + exponent) << 23); }
 
-// The power of two, at most 2^most, that brings `largest`, the bits of a magnitude, to 2^14 .. 2^15.
-__device__ __forceinline__ int scale_of(uint32 largest, int most) { return min(14 + 127 - int(largest >> 23), most); }
-
-// Bits of the larger magnitude; those of infinities and NaN are the largest.
-__device__ __forceinline__ uint32 larger_of(uint32 largest, float x) {
-    return max(largest, __float_as_uint(x) & 0x7fffffff);
+// The exponent of the power of two that scales `magnitude` to 2^14 .. 2^15, but at most `max_exponent`.
+__device__ __forceinline__ int scale_exponent(uint32 magnitude, int max_exponent) {
+    return min(14 + 127 - int(magnitude >> 23), max_exponent);
 }
 
-// Bits of the largest magnitude that this thread sees of COUNT numbers, of the words that it copies by itself.
+// The larger of `magnitude` and the magnitude of x.
+__device__ __forceinline__ uint32 max_magnitude(uint32 magnitude, float x) {
+    return max(magnitude, __float_as_uint(x) & 0x7fffffff);
+}
+
+// The largest magnitude in this thread's share of a raw tile of COUNT numbers. Its share is every THREADS-th word of 16
+// bytes: the words that it has copied itself, if the vectors are aligned.
 template <int COUNT>
-__device__ __forceinline__ uint32 largest_of(const float* raw) {
+__device__ __forceinline__ uint32 thread_max(const float* raw) {
     static_assert(COUNT % (4 * THREADS) == 0, "whole passes of the block");
     uint32 largest = 0;
 #pragma unroll
     for (int i = 0; i < COUNT; i += 4 * THREADS) {
-        int at = i + 4 * threadIdx.x;
-        float4 word = *reinterpret_cast<const float4*>(raw + at);
-        largest = larger_of(larger_of(larger_of(larger_of(largest, word.x), word.y), word.z), word.w);
+        int index = i + 4 * threadIdx.x;
+        float4 word = *reinterpret_cast<const float4*>(raw + index);
+        largest = max_magnitude(largest, word.x);
+        largest = max_magnitude(largest, word.y);
+        largest = max_magnitude(largest, word.z);
+        largest = max_magnitude(largest, word.w);
     }
     return largest;
 }
 
-// The same of the finite numbers alone.
+// Like `thread_max`, but ignore infinities and NaN.
 template <int COUNT>
-__device__ __forceinline__ uint32 largest_finite_of(const float* raw) {
+__device__ __forceinline__ uint32 thread_max_finite(const float* raw) {
     uint32 largest = 0;
 #pragma unroll 1
     for (int i = 0; i < COUNT; i += 4 * THREADS)
-        for (int e = 0; e < 4; ++e)
-            if (const float x = raw[i + 4 * thread_now() + e]; isfinite(x)) largest = larger_of(largest, x);
+        for (int e = 0; e < 4; ++e) {
+            const float x = raw[i + 4 * thread_now() + e];
+            if (isfinite(x)) largest = max_magnitude(largest, x);
+        }
     return largest;
 }
 
-// Scaled numbers below this keep fewer than 20 bits in their parts.
+// A scaled number below this keeps fewer than 20 bits in its two parts.
 constexpr float FAINT = 0x1p-5f;
 
-// Zeros and subnormal numbers are not faint, so the largest number of a tile never is.
-__device__ __forceinline__ bool is_faint(float x, float scale) { return fabsf(x * scale) < FAINT && fabsf(x) >= 0x1p-126f; }
+// Whether x keeps fewer than 20 bits when it is scaled and split. Zeros and subnormal numbers do not count, so this is
+// never true for the largest number of a tile.
+__device__ __forceinline__ bool loses_digits(float x, float scale) {
+    return fabsf(x * scale) < FAINT && fabsf(x) >= 0x1p-126f;
+}
 
-// Of the words that this thread splits, only the faint numbers stay.
+// In this thread's share of a raw tile, keep the numbers that `split_tile` has deferred, and set all others to 0.
 template <int COUNT>
-__device__ __forceinline__ void keep_faint(float* raw, float scale) {
+__device__ __forceinline__ void keep_deferred(float* raw, float scale) {
 #pragma unroll 1
     for (int i = 0; i < COUNT; i += 4 * THREADS)
-        for (int e = 0; e < 4; ++e)
-            if (float& x = raw[i + 4 * threadIdx.x + e]; !is_faint(x, scale)) x = 0;
-}
-
-// The parts of COUNT numbers times `scale`, rows of WIDTH to rows of WIDTH + 8. With DEFERS, faint numbers get parts of 0;
-// whether this thread has met one.
-template <int COUNT, int WIDTH, bool DEFERS = false, typename PARTS>
-__device__ __forceinline__ bool split_rows(PARTS& parts, const float* raw, float scale) {
-    bool deferred = false;
-    auto scaled = [&](float x) {
-        const bool faint = DEFERS && is_faint(x, scale);
-        deferred |= faint;
-        return faint ? 0 : x * scale;
-    };
-#pragma unroll
-    for (int i = 0; i < COUNT; i += 4 * THREADS) {
-        int at = i + 4 * threadIdx.x;
-        float4 word = *reinterpret_cast<const float4*>(raw + at);
-        uint2 high, low;
-        split(high.x, low.x, scaled(word.x), scaled(word.y)), split(high.y, low.y, scaled(word.z), scaled(word.w));
-        int to = at / WIDTH * (WIDTH + 8) + at % WIDTH;
-        *reinterpret_cast<uint2*>(parts.high + to) = high, *reinterpret_cast<uint2*>(parts.low + to) = low;
-    }
-    return deferred;
-}
-
-// Give infinite queries or keys the parts 1 and infinity, with their sign. Low parts are multiplied only by high ones, which
-// have the signs of their numbers, so a product is the infinity or NaN that it should be. A thread takes what it has split
-// itself, in runs of RUN numbers.
-template <int VECTORS, int RUN, typename PARTS>
-__device__ __forceinline__ void split_infinities(PARTS& parts) {
-    constexpr uint16 SIGN = 0x8000, HALF_INFINITY = 0x7c00, HALF_ONE = 0x3c00;
-#pragma unroll 1
-    for (int first = RUN * thread_now(); first < VECTORS * HEAD_DIM; first += RUN * THREADS)
-        for (int n = 0; n < RUN; ++n) {
-            const int at = first / HEAD_DIM * KEY_PITCH + first % HEAD_DIM + n;
-            const uint16 high = parts.high[at];
-            if ((high & ~SIGN) != HALF_INFINITY) continue;
-            parts.high[at] = (high & SIGN) | HALF_ONE;
-            parts.low[at] = high;
+        for (int e = 0; e < 4; ++e) {
+            float& x = raw[i + 4 * threadIdx.x + e];
+            if (!loses_digits(x, scale)) x = 0;
         }
 }
 
-// The largest of all threads' numbers, two at once; a barrier, after which `shared` may be written once one more has passed.
-struct Largest {
-    uint32 a, b;
-};
-__device__ __forceinline__ Largest largest_of_block(Largest (&shared)[WARPS], uint32 a, uint32 b) {
-    a = __reduce_max_sync(~0u, a), b = __reduce_max_sync(~0u, b);
-    if (threadIdx.x % 32 == 0) shared[threadIdx.x / 32] = {a, b};
-    __syncthreads();
+// Scale and split this thread's share of a raw tile of COUNT numbers. Raw rows have WIDTH numbers, and rows of `parts`
+// are WIDTH + 8 apart. With DEFERS, numbers that would lose digits get the parts 0, and wait for a repetition
+// of the tile. Return whether this thread has deferred a number.
+template <int COUNT, int WIDTH, bool DEFERS = false, typename PARTS>
+__device__ __forceinline__ bool split_tile(PARTS& parts, const float* raw, float scale) {
+    bool any_deferred = false;
+    auto scaled = [&](float x) {
+        const bool deferred = DEFERS && loses_digits(x, scale);
+        any_deferred |= deferred;
+        return deferred ? 0 : x * scale;
+    };
 #pragma unroll
-    for (int warp = 0; warp < WARPS; ++warp) a = max(a, shared[warp].a), b = max(b, shared[warp].b);
-    return {a, b};
+    for (int i = 0; i < COUNT; i += 4 * THREADS) {
+        int from = i + 4 * threadIdx.x;
+        float4 word = *reinterpret_cast<const float4*>(raw + from);
+        uint2 high, low;
+        split(high.x, low.x, scaled(word.x), scaled(word.y));
+        split(high.y, low.y, scaled(word.z), scaled(word.w));
+        int to = from / WIDTH * (WIDTH + 8) + from % WIDTH;
+        *reinterpret_cast<uint2*>(parts.high + to) = high;
+        *reinterpret_cast<uint2*>(parts.low + to) = low;
+    }
+    return any_deferred;
 }
 
-// The block's queries, split, and the exponent of what they are scaled by; NO_SCALE where they are too large. Barriers.
+// Repair the parts of infinite queries or keys: the high part becomes 1 and the low part infinity, both with the sign
+// of the number. Low parts are multiplied only by high parts, which have the signs of their numbers. So each product
+// comes out as the infinity or NaN that it should be.
+// A thread repairs the numbers that it has split itself, which are runs of RUN consecutive ones.
+template <int VECTORS, int RUN, typename PARTS>
+__device__ __forceinline__ void split_infinities(PARTS& parts) {
+    constexpr uint16 SIGN = 0x8000;
+    constexpr uint16 HALF_INFINITY = 0x7c00;
+    constexpr uint16 HALF_ONE = 0x3c00;
+#pragma unroll 1
+    for (int first = RUN * thread_now(); first < VECTORS * HEAD_DIM; first += RUN * THREADS)
+        for (int n = 0; n < RUN; ++n) {
+            const int index = first / HEAD_DIM * KEY_PITCH + first % HEAD_DIM + n;
+            const uint16 high = parts.high[index];
+            if ((high & ~SIGN) != HALF_INFINITY) continue;
+            parts.high[index] = (high & SIGN) | HALF_ONE;
+            parts.low[index] = high;
+        }
+}
+
+// The largest magnitudes of keys and values. `split_queries` uses `key` for its queries.
+struct Magnitudes {
+    uint32 key, value;
+};
+
+// The maxima of `key` and of `value` over all threads of the block. This contains a barrier. Another barrier must pass
+// before `warp_maxima`, which is shared memory, is written again.
+__device__ __forceinline__ Magnitudes block_max(Magnitudes (&warp_maxima)[WARPS], uint32 key, uint32 value) {
+    key = __reduce_max_sync(~0u, key);
+    value = __reduce_max_sync(~0u, value);
+    if (threadIdx.x % 32 == 0) warp_maxima[threadIdx.x / 32] = {key, value};
+    __syncthreads();
+#pragma unroll
+    for (int warp = 0; warp < WARPS; ++warp) {
+        key = max(key, warp_maxima[warp].key);
+        value = max(value, warp_maxima[warp].value);
+    }
+    return {key, value};
+}
+
 constexpr int NO_SCALE = 1 << 20;
-__device__ __noinline__ int split_queries(const Call& call, const Place& block, Shared& shared, Largest (&largest)[WARPS]) {
+
+// Scale and split the block's queries into shared memory. Return the exponent of their scale, or NO_SCALE if a
+// finite one reaches 2^63. This contains barriers.
+__device__ __noinline__ int split_queries(
+    const Call& call, const Place& block, Shared& shared, Magnitudes (&warp_maxima)[WARPS]) {
     const float* query = static_cast<const float*>(call.queries) + element_of(call.query_strides, block, block.row);
     int count = int(least(call.query_tokens - block.row, BLOCK_ROWS));
     auto largest_query = [&](bool finite_only) {
-        uint32 seen = 0;
+        uint32 magnitude = 0;
         for (int i = threadIdx.x; i < count * HEAD_DIM; i += THREADS)
             if (i % HEAD_DIM < call.head_dim) {
                 const float x = query[i / HEAD_DIM * call.query_strides.token + i % HEAD_DIM];
-                if (!finite_only || isfinite(x)) seen = larger_of(seen, x);
+                if (!finite_only || isfinite(x)) magnitude = max_magnitude(magnitude, x);
             }
-        return largest_of_block(largest, seen, 0).a;
+        return block_max(warp_maxima, magnitude, 0).key;
     };
-    uint32 seen = largest_query(false);
-    const bool irregular = seen >= INFINITE;
+    uint32 largest = largest_query(/*finite_only=*/false);
+    const bool irregular = largest >= INFINITE;
     if (irregular) {
-        __syncthreads();  // all threads have read `largest`
-        seen = largest_query(true);
+        __syncthreads();  // all threads have read `warp_maxima`
+        largest = largest_query(/*finite_only=*/true);
     }
-    int scale = scale_of(seen, 112);
+    int exponent = scale_exponent(largest, 112);
     for (int i = threadIdx.x; i < BLOCK_ROWS * HEAD_DIM; i += THREADS) {
-        int row = i / HEAD_DIM, column = i % HEAD_DIM;
+        int row = i / HEAD_DIM;
+        int column = i % HEAD_DIM;
         bool exists = row < count && column < call.head_dim;
-        float x = exists ? query[row * call.query_strides.token + column] * power_of_two(scale) : 0;
+        float x = exists ? query[row * call.query_strides.token + column] * power_of_two(exponent) : 0;
         uint32 high, low;
         split(high, low, x, 0);
         shared.queries.high[row * KEY_PITCH + column] = uint16(high);
@@ -182,43 +231,51 @@ __device__ __noinline__ int split_queries(const Call& call, const Place& block, 
     }
     if (irregular) split_infinities<BLOCK_ROWS, 1>(shared.queries);
     __syncthreads();
-    return seen >= TOO_LARGE ? NO_SCALE : scale;
+    return largest >= TOO_LARGE ? NO_SCALE : exponent;
 }
 
-// Parts have steps of 2^-24 and sizes up to 2^15, so a term of a product may be off by 2^-10, however small it is. That
-// shows in weights only where a product of 1 adds more than this to their exponent: from scale |q| |k| of about 2^18 on.
+// Parts have a resolution of 2^-24 and sizes up to 2^15. So each term of a dot product may be off by 2^-10, however
+// small the term is. The error shows in the weights only if a product of 1 adds more than MAX_STEP to their exponent.
+// That happens when scale |q| |k| reaches about 2^18.
 constexpr float MAX_STEP = 0x1p-10f;
 
-// Whether one of the warp's share of `count` vectors is not 0, but keeps fewer than 20 bits when it is scaled and split.
-__device__ __forceinline__ bool has_faint_vector(const float* vectors, int64 stride, int count, int columns, int scale) {
-    bool faint = false;
+// Whether a vector is not 0, but even its largest element keeps fewer than 20 bits when it is scaled by 2^exponent and
+// split. Each warp checks every WARPS-th of the `count` vectors, and returns its own answer.
+__device__ __forceinline__ bool has_imprecise_vector(
+    const float* vectors, int64 stride, int count, int columns, int exponent) {
+    bool imprecise = false;
+    // The loop bounds are the same for all threads, which keeps reconvergence code out of the kernel's main loop.
 #pragma unroll 1
-    for (int first = 0; first < count; first += WARPS) {  // uniform bounds keep reconvergence out of the kernel's loop
+    for (int first = 0; first < count; first += WARPS) {
         const int row = min(first + int(threadIdx.x / 32), count - 1);
         uint32 largest = 0;
 #pragma unroll
         for (int begin = 0; begin < HEAD_DIM; begin += 32)
-            largest = larger_of(largest, vectors[row * stride + min(begin + int(threadIdx.x % 32), columns - 1)]);
+            largest = max_magnitude(largest, vectors[row * stride + min(begin + int(threadIdx.x % 32), columns - 1)]);
         largest = __reduce_max_sync(~0u, largest);
-        faint |= largest != 0 && __uint_as_float(largest) * power_of_two(scale) < FAINT;
+        imprecise |= largest != 0 && __uint_as_float(largest) * power_of_two(exponent) < FAINT;
     }
-    return faint;
+    return imprecise;
 }
 
-// Whether the raw keys have such a vector, or the block's queries, which are looked at once; a barrier.
-__device__ __forceinline__ bool loses_vectors(
-    const Call& call, const Place& block, const Shared& shared, int query_scale, int key_scale, bool& queries_checked) {
-    bool faint = has_faint_vector(shared.raw_keys, HEAD_DIM, BLOCK_KEYS, HEAD_DIM, key_scale);
+// Whether the raw keys or the block's queries have such a vector. The queries are checked only in the first call.
+// This contains a barrier.
+__device__ __forceinline__ bool has_imprecise_key_or_query(
+    const Call& call, const Place& block, const Shared& shared, int query_exponent, int key_exponent,
+    bool& queries_checked) {
+    bool imprecise = has_imprecise_vector(shared.raw_keys, HEAD_DIM, BLOCK_KEYS, HEAD_DIM, key_exponent);
     if (!queries_checked)
-        faint |= has_faint_vector(
+        imprecise |= has_imprecise_vector(
             static_cast<const float*>(call.queries) + element_of(call.query_strides, block, block.row),
-            call.query_strides.token, int(least(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim, query_scale);
+            call.query_strides.token, int(least(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim,
+            query_exponent);
     queries_checked = true;
-    return __syncthreads_or(faint);
+    return __syncthreads_or(imprecise);
 }
 
-// Ask for the current tile of `walk`.
-__device__ __forceinline__ void fetch(Shared& shared, const Call& call, const Place& block, const Walk<BLOCK_KEYS>& walk) {
+// Start to copy the current tile of `walk` to the raw tiles in shared memory.
+__device__ __forceinline__ void fetch(
+    Shared& shared, const Call& call, const Place& block, const Walk<BLOCK_KEYS>& walk) {
     const Piece& piece = call.pieces[walk.piece];
     const float* key = static_cast<const float*>(piece.keys) + element_of(call.key_strides, block, walk.offset);
     const float* value = static_cast<const float*>(piece.values) + element_of(call.value_strides, block, walk.offset);
