@@ -103,7 +103,7 @@ def test_a_failure_is_remembered_until_its_file_is_deleted(probes, sabotage, mon
 
 
 def test_the_code_for_long_rows_is_tested(probes, sabotage):
-    sabotage("span(rows, totals, first);", "span(rows, totals, true);", "split.cu")
+    sabotage("last_span(rows, totals, first);", "last_span(rows, totals, true);", "split.cu")
     with pytest.raises(cqsa.DeviceError, match=r"split\.cu for float32 fails"):
         without_fallback(cqsa.attention, *qkv(1, 2, 70, 64))
 

@@ -45,8 +45,8 @@ constexpr int ROWS = 2;                                                       //
 constexpr int STEP_KEYS = BLOCK_KEYS % 32 == 0 && LARGE_PRODUCTS ? 32 : BLOCK_KEYS % 16 == 0 ? 16 : 8;
 
 // Query columns in registers: as many as fit beside the accumulators.
-constexpr int ROOM = (144 - COLUMNS) / 16 * 16;
-constexpr int KEPT = ROOM < HEAD_DIM ? ROOM : HEAD_DIM;
+constexpr int MAX_KEPT = (144 - COLUMNS) / 16 * 16;
+constexpr int KEPT = MAX_KEPT < HEAD_DIM ? MAX_KEPT : HEAD_DIM;
 
 constexpr int KEY_PITCH = HEAD_DIM + 8;
 constexpr int VALUE_PITCH = VALUE_DIM + 2;
@@ -87,7 +87,7 @@ __device__ __forceinline__ float high_word(double x) { return __int_as_float(__d
 struct Rows {
     double best[ROWS];  // the base: the row's largest unscaled score at the time when the base last moved
     float limit[ROWS];  // a score whose `high_word` is below this certainly needs no new base
-    double sum[ROWS];   // the sum of this lane's weights, exp(scale (s - best)) 2^-SMALL
+    double sum[ROWS];   // the sum of this lane's weights, exp(scale (s - best)) 2^-HEADROOM_BITS
     double acc[COLUMN_TILES][ROWS][4];
 
     __device__ void clear() {
@@ -227,7 +227,7 @@ __device__ __forceinline__ void raise_bases(const Scores& scores, Rows& rows, do
         double base = best == minus_inf ? 0.0 : best;
         double alpha = best == plus_inf ? minus_inf + plus_inf /* NaN */ : factor_of(rows.best[i] - base, c, powers);
         rows.best[i] = best;
-        rows.limit[i] = high_word(best + 16 * GROWTH / c);
+        rows.limit[i] = high_word(best + 16 * GROWTH_BITS / c);
         rows.sum[i] *= alpha;
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
@@ -391,7 +391,7 @@ __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Pl
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
             int source = quad_lane * 8 + e * 4;  // a lane that has the base and the sum of this row
-            Base base = base_of(call.scale, __shfl_sync(~0u, rows.best[i], source), SMALL * LN2);
+            Base base = base_of(call.scale, __shfl_sync(~0u, rows.best[i], source), HEADROOM_BITS * LN2);
             double total = __shfl_sync(~0u, sum, source);
             int64 row = block.row + not_hoisted(warp_first_row()) + 8 * i + 2 * quad_lane + e;
             bool exists = row < call.query_tokens;

@@ -36,19 +36,19 @@ __device__ __forceinline__ void multiply(double (&sum)[4], const double (&a)[2 *
     }
 }
 
-// When a row gets a new base, its largest weight is 2^-SMALL. Weights may grow by 2^GROWTH before the base
+// When a row gets a new base, its largest weight is 2^-HEADROOM_BITS. Weights may grow by 2^GROWTH_BITS before the base
 // moves again. So 2^32 weights sum to at most 1, and a weighted sum of values is no larger than the largest value.
-constexpr int SMALL = 40;
-constexpr int GROWTH = 8;
+constexpr int HEADROOM_BITS = 40;
+constexpr int GROWTH_BITS = 8;
 
-// POWERS[j] = 2^(j / 16 - 960 - SMALL)
+// POWERS[j] = 2^(j / 16 - 960 - HEADROOM_BITS)
 __constant__ double POWERS[16] = {
     0x1.0000000000000p-1000, 0x1.0b5586cf9890fp-1000, 0x1.172b83c7d517bp-1000, 0x1.2387a6e756238p-1000,
     0x1.306fe0a31b715p-1000, 0x1.3dea64c123422p-1000, 0x1.4bfdad5362a27p-1000, 0x1.5ab07dd485429p-1000,
     0x1.6a09e667f3bcdp-1000, 0x1.7a11473eb0187p-1000, 0x1.8ace5422aa0dbp-1000, 0x1.9c49182a3f090p-1000,
     0x1.ae89f995ad3adp-1000, 0x1.c199bdd85529cp-1000, 0x1.d5818dcfba487p-1000, 0x1.ea4afa2a490dap-1000};
 
-// Return 2^(x c / 16 - SMALL), for c > 0 and x c / 16 <= GROWTH. The result is 0 if x c / 16 is below
+// Return 2^(x c / 16 - HEADROOM_BITS), for c > 0 and x c / 16 <= GROWTH_BITS. The result is 0 if x c / 16 is below
 // -960, which includes -inf. A NaN gives either 0 or NaN.
 //
 // Write x c = n + f, with n the nearest integer. The table and the exponent field give 2^(n / 16). A polynomial gives
@@ -75,7 +75,7 @@ __device__ __forceinline__ double weight_of(double x, double c, const double* po
 
 // Return 2^(x c / 16), under the conditions of `weight_of`.
 __device__ __forceinline__ double factor_of(double x, double c, const double* powers) {
-    return double(1ll << SMALL) * weight_of(x, c, powers);
+    return double(1ll << HEADROOM_BITS) * weight_of(x, c, powers);
 }
 
 // Start to copy 8 bytes, or write zeros if `wanted` is false. This serves arrays that are not aligned to 16 bytes.

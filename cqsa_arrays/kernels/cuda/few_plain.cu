@@ -6,7 +6,7 @@
 // GROUPS = 32 / LANES keys at once, and needs STEPS such steps for its BLOCK_KEYS keys.
 //
 //   scores    Each lane computes its part of the dot product for every row and step. The group then adds up the parts,
-//             and spreads the sums over its lanes. In the end each lane owns OWN scores, all of one row.
+//             and spreads the sums over its lanes. In the end each lane owns LANE_SCORES scores, all of one row.
 //   weights   The owner of a score computes its weight. The lanes that multiply values fetch it from there.
 //
 // Each span is summed from zero, and the spans are added up with compensation (Knuth's two-sum).
@@ -26,18 +26,18 @@ constexpr int WIDTH = HEAD_DIM;
 constexpr int WORD = 16 / sizeof(REAL);                       // elements in a word
 constexpr int LANES = WIDTH / WORD < 32 ? WIDTH / WORD : 32;  // lanes in a group
 constexpr int WORDS = WIDTH / WORD / LANES;                   // words that a lane has of a vector
-enum : int { LANE_COLUMNS = WORDS * WORD };                   // elements that a lane has of a vector
+constexpr int LANE_COLUMNS = WORDS * WORD;                    // elements that a lane has of a vector
 constexpr int GROUPS = 32 / LANES;
 constexpr int STEPS = BLOCK_KEYS / GROUPS;
 
-// A group computes SCORES scores per tile; score r * STEPS + s belongs to row r and step s. The lanes own them in
+// A group computes GROUP_SCORES scores per tile; score r * STEPS + s belongs to row r and step s. The lanes own them in
 // this order. If there are fewer scores than lanes, several lanes own copies of the same score.
-constexpr int SCORES = ROWS * STEPS;
-constexpr int OWN = SCORES > LANES ? SCORES / LANES : 1;     // scores per lane
-constexpr int OWNERS = SCORES > LANES ? 1 : LANES / SCORES;  // lanes per score
-constexpr int ROW_LANES = LANES / ROWS;                      // lanes per row
+constexpr int GROUP_SCORES = ROWS * STEPS;
+constexpr int LANE_SCORES = GROUP_SCORES > LANES ? GROUP_SCORES / LANES : 1;
+constexpr int LANES_PER_SCORE = GROUP_SCORES > LANES ? 1 : LANES / GROUP_SCORES;
+constexpr int LANES_PER_ROW = LANES / ROWS;
 static_assert(HEAD_DIM == VALUE_DIM && LANES * GROUPS == 32 && STEPS * GROUPS == BLOCK_KEYS, "whole steps");
-static_assert(ROW_LANES >= 1, "the scores that a lane owns are of one row");
+static_assert(LANES_PER_ROW >= 1, "the scores that a lane owns are of one row");
 
 struct Shared {
     REAL base[WARPS][ROWS];
@@ -47,20 +47,20 @@ struct Shared {
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
 
 // The row of the block whose scores this lane owns.
-__device__ __forceinline__ int lane_row() { return threadIdx.x % LANES / ROW_LANES; }
+__device__ __forceinline__ int lane_row() { return threadIdx.x % LANES / LANES_PER_ROW; }
 
 // The step of the lane's first score. Its score i belongs to step lane_first_step() + i.
-__device__ __forceinline__ int lane_first_step() { return threadIdx.x % LANES * SCORES / LANES % STEPS; }
+__device__ __forceinline__ int lane_first_step() { return threadIdx.x % LANES * GROUP_SCORES / LANES % STEPS; }
 
 // The value that `x` has in the lanes that own row r.
-__device__ __forceinline__ REAL value_for_row(REAL x, int r) { return __shfl_sync(~0u, x, r * ROW_LANES, LANES); }
+__device__ __forceinline__ REAL value_for_row(REAL x, int r) { return __shfl_sync(~0u, x, r * LANES_PER_ROW, LANES); }
 
 // Reduce `x` by `join`, a sum or a maximum, over all lanes of the warp that own the same row.
 template <typename Join>
 __device__ __forceinline__ REAL reduce_over_row(REAL x, Join join) {
 #pragma unroll
     for (int offset = 1; offset < 32; offset *= 2)
-        if (offset < ROW_LANES || offset >= LANES) x = join(x, __shfl_xor_sync(~0u, x, offset));
+        if (offset < LANES_PER_ROW || offset >= LANES) x = join(x, __shfl_xor_sync(~0u, x, offset));
     return x;
 }
 
@@ -156,8 +156,8 @@ struct Totals {
 // Sum `parts` over the lanes of a group, and give each lane the sums that it owns. `parts` is overwritten.
 // In each round a lane keeps one half of its parts, and trades the other half with a partner. Once a single part is
 // left, both partners keep its sum.
-__device__ __forceinline__ void reduce_scatter(REAL (&sums)[OWN], REAL (&parts)[SCORES]) {
-    int count = SCORES;
+__device__ __forceinline__ void reduce_scatter(REAL (&sums)[LANE_SCORES], REAL (&parts)[GROUP_SCORES]) {
+    int count = GROUP_SCORES;
 #pragma unroll
     for (int offset = LANES / 2; offset; offset /= 2) {
         if (count > 1) {
@@ -174,13 +174,13 @@ __device__ __forceinline__ void reduce_scatter(REAL (&sums)[OWN], REAL (&parts)[
         }
     }
 #pragma unroll
-    for (int i = 0; i < OWN; ++i) sums[i] = parts[i];
+    for (int i = 0; i < LANE_SCORES; ++i) sums[i] = parts[i];
 }
 
 // Compute the dot products or squared distances of all rows and the warp's keys. `scores` gets those of this lane.
 __device__ __forceinline__ void score_keys(
-    REAL (&scores)[OWN], const Vector (&queries)[ROWS], const Tile& keys, const Call& call) {
-    REAL parts[SCORES];
+    REAL (&scores)[LANE_SCORES], const Vector (&queries)[ROWS], const Tile& keys, const Call& call) {
+    REAL parts[GROUP_SCORES];
 #pragma unroll
     for (int r = 0; r < ROWS; ++r)
 #pragma unroll
@@ -203,11 +203,11 @@ __device__ __forceinline__ void score_keys(
 // Apply the score hook (score.cuh) to the lane's products, and set the scores of hidden keys to -inf.
 // The warp's keys start at `first_token`, and `count` of them exist. In a `full` tile every row sees every key.
 __device__ __forceinline__ void apply_hook_and_mask(
-    REAL (&scores)[OWN], const Call& call, const Place& block, int64 first_token, int count, bool full) {
+    REAL (&scores)[LANE_SCORES], const Call& call, const Place& block, int64 first_token, int count, bool full) {
     if (!SCORED && full) return;
     const Interval seen = visible_keys(call, least(block.row + lane_row(), call.query_tokens - 1));
 #pragma unroll
-    for (int i = 0; i < OWN; ++i) {
+    for (int i = 0; i < LANE_SCORES; ++i) {
         int key = (lane_first_step() + i) * GROUPS + threadIdx.x % 32 / LANES;
         score_pairs<REAL, 1, 1>(
             call, block, first_token + key, 1, REAL(1), [&](int) { return lane_row(); }, [](int) { return 0; },
@@ -219,10 +219,10 @@ __device__ __forceinline__ void apply_hook_and_mask(
 
 // One step of the online softmax: replace the scores by their weights. A row with a new largest score takes it as its
 // base, and its sums are rescaled.
-__device__ __forceinline__ void update_softmax(REAL (&scores)[OWN], Rows& rows, REAL c) {
+__device__ __forceinline__ void update_softmax(REAL (&scores)[LANE_SCORES], Rows& rows, REAL c) {
     REAL best = scores[0];
 #pragma unroll
-    for (int i = 1; i < OWN; ++i) best = scores[i] > best ? scores[i] : best;
+    for (int i = 1; i < LANE_SCORES; ++i) best = scores[i] > best ? scores[i] : best;
     if (__any_sync(~0u, best > rows.base)) {
         best = reduce_over_row(best, [](REAL a, REAL b) { return a > b ? a : b; });
         REAL base = best > rows.base ? best : rows.base;
@@ -237,21 +237,21 @@ __device__ __forceinline__ void update_softmax(REAL (&scores)[OWN], Rows& rows, 
         }
     }
 #pragma unroll
-    for (int i = 0; i < OWN; ++i) {
+    for (int i = 0; i < LANE_SCORES; ++i) {
         scores[i] = weight_of(scores[i] - rows.base, c);
         // If several lanes own a score, only the first adds its weight.
-        if (OWNERS == 1 || threadIdx.x % OWNERS == 0) rows.sum += scores[i];
+        if (LANES_PER_SCORE == 1 || threadIdx.x % LANES_PER_SCORE == 0) rows.sum += scores[i];
     }
 }
 
 // O += P V for the warp's keys. Each weight comes from the lane that owns it.
-__device__ __forceinline__ void add_values(Rows& rows, const REAL (&weights)[OWN], const Tile& values) {
+__device__ __forceinline__ void add_values(Rows& rows, const REAL (&weights)[LANE_SCORES], const Tile& values) {
 #pragma unroll
     for (int r = 0; r < ROWS; ++r)
 #pragma unroll
         for (int s = 0; s < STEPS; ++s) {
             const int index = r * STEPS + s;
-            REAL weight = __shfl_sync(~0u, weights[index % OWN], index * LANES / SCORES, LANES);
+            REAL weight = __shfl_sync(~0u, weights[index % LANE_SCORES], index * LANES / GROUP_SCORES, LANES);
 #pragma unroll
             for (int n = 0; n < LANE_COLUMNS; ++n) {
                 REAL& acc = rows.acc[r][n / WORD][n % WORD];
@@ -265,7 +265,7 @@ __device__ __forceinline__ void leave(Totals& totals, Shared& shared) {
     const int warp = threadIdx.x / 32;
     const int lane = threadIdx.x % 32;
     REAL sum = reduce_over_row(totals.sum.value(), [](REAL a, REAL b) { return a + b; });
-    if (lane < LANES && lane % ROW_LANES == 0) {
+    if (lane < LANES && lane % LANES_PER_ROW == 0) {
         shared.base[warp][lane_row()] = totals.base;
         shared.sum[warp][lane_row()] = sum;
     }
@@ -348,7 +348,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     rows.clear_sums();
     int span_keys = 0;
     while (walk.more(call)) {
-        REAL scores[OWN];
+        REAL scores[LANE_SCORES];
         score_keys(scores, queries, keys, call);
         const int64 token = walk.token(call) + warp_offset;
         const int count = walk.count(call) - warp_offset;

@@ -26,7 +26,7 @@ constexpr int WARP_KEYS = BLOCK_KEYS / WARPS;             // a warp's keys of a 
 constexpr int STEP_KEYS = WARP_KEYS < 8 ? WARP_KEYS : 8;  // keys that are scored at once
 // A row accumulates its value columns, and the sum of its weights in one more column.
 constexpr int COLUMNS = VALUE_DIM + 1;
-enum : int { SUM_COLUMN = VALUE_DIM };
+constexpr int SUM_COLUMN = VALUE_DIM;
 
 // VALUE_DIM may be 0, but neither the length of an array nor a divisor may.
 __device__ constexpr int at_least_one(int n) { return n == 0 ? 1 : n; }

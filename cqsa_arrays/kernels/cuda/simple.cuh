@@ -9,7 +9,7 @@
 constexpr int SIMPLE_COLUMNS = 256;
 // The weight of a row's largest score. A launch has fewer than 2^36 keys, so the weights sum to at most 1, and a
 // weighted sum of values is no larger than the largest value.
-constexpr double SIMPLE_UNIT = 0x1p-36;
+constexpr double SIMPLE_MAX_WEIGHT = 0x1p-36;
 
 // The dot product or squared distance of the query `row` and key number `key` of a piece.
 template <int KIND, typename REAL>
@@ -91,7 +91,7 @@ __device__ void simple_keys(
     }
     REAL m = best > state.m ? best : state.m;
     REAL base = m == minus_inf ? REAL(0) : m;
-    double lane_weight = visible ? exp_of(score - base) * SIMPLE_UNIT : 0.0;
+    double lane_weight = visible ? exp_of(score - base) * SIMPLE_MAX_WEIGHT : 0.0;
     double alpha = state.m == minus_inf ? 0.0 : exp(double(state.m) - double(base));
     state.m = m;
     state.l.scale(alpha);
@@ -131,7 +131,7 @@ __device__ __forceinline__ void simple_row(const Call& call, const Place& block,
                 simple_keys<KIND, REAL>(
                     call, call.pieces[walk.piece], block, row, walk.offset + key, min(walk.count(call) - key, 32),
                     first_column, state);
-        Base base = base_of(1.0, state.m, -log(SIMPLE_UNIT));
+        Base base = base_of(1.0, state.m, -log(SIMPLE_MAX_WEIGHT));
         // Every pass finds the same m and l. Only the first stores them, and the others reuse its factors.
         if (first_column == 0)
             end = end_of_row<REAL>(call, block, row, base, state.l.value(), /*exists=*/true, /*writer=*/lane == 0);

@@ -121,11 +121,11 @@ __device__ __forceinline__ bool split_weights(
         }
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) rows.sum[i] = repeats ? rows.sum[i] : fmaf(sum[i], row_factor[i], rows.sum[i]);
-    constexpr uint32 SMALL = (15 + TOP - SHADE) << 10;  // 2^(TOP - SHADE) as float16 bits
+    constexpr uint32 SMALL = (15 + TOP - SMALL_WEIGHT_BITS) << 10;  // 2^(TOP - SMALL_WEIGHT_BITS) as float16 bits
     return (smallest_two & 0xffff) < SMALL || smallest_two >> 16 < SMALL;
 }
 
-// Split what the earlier rounds have lost of the small weights, scaled by 2^(LIFT * round). Round 0 is
+// Split what the earlier rounds have lost of the small weights, scaled by 2^(RESIDUAL_BITS * round). Round 0 is
 // `split_weights`. The earlier rounds are recomputed from the scores. Return whether this lane has a residual left.
 __device__ __forceinline__ bool split_residuals(
     Weights& weights, const Scores& scores, const float (&tile_base)[ROWS], float step, int round) {
@@ -143,8 +143,8 @@ __device__ __forceinline__ bool split_residuals(
                 x = keep_if_small(x);
                 y = keep_if_small(y);
                 split(high, low, x, y);
-                x = split_residual(x, high, low) * power_of_two(LIFT);
-                y = split_residual(y, high >> 16, low >> 16) * power_of_two(LIFT);
+                x = split_residual(x, high, low) * power_of_two(RESIDUAL_BITS);
+                y = split_residual(y, high >> 16, low >> 16) * power_of_two(RESIDUAL_BITS);
             }
             split(high, low, x, y);
             weights.high[i / 2][n / 2][n % 2 * 2 + i % 2] = high;
@@ -208,7 +208,7 @@ __device__ __forceinline__ void attend_tile(
     float row_factor[ROWS];   // converts the tile's weights to the row's base
     float last_factor[ROWS];  // the same, and as a rule it also undoes the scale of the values
     const float unscale = power_of_two(-value_exponent);
-    const bool unscale_first = value_exponent > EARLY_SCALE;
+    const bool unscale_first = value_exponent > MAX_FUSED_EXPONENT;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         tile_base[i] = whole(best[i] * step);
@@ -220,9 +220,9 @@ __device__ __forceinline__ void attend_tile(
     add_values(rows, weights, values, unscale_first ? unscale : 1, last_factor);
     if (__builtin_expect(!__any_sync(~0u, has_small_weight), 1)) return;
 #pragma unroll 1
-    for (int round = 1; round <= LIFTS; ++round)
+    for (int round = 1; round <= RESIDUAL_ROUNDS; ++round)
         if (__any_sync(~0u, split_residuals(weights, scores, tile_base, step, round)))
-            add_values(rows, weights, values, unscale * power_of_two(-LIFT * round), row_factor);
+            add_values(rows, weights, values, unscale * power_of_two(-RESIDUAL_BITS * round), row_factor);
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
@@ -278,7 +278,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         // Choose the scales. If parts cannot represent the numbers, start over with the simple kernel.
         int key_exponent = scale_exponent(largest.key, 126 - query_exponent);
         int value_exponent = scale_exponent(largest.value, 126);
-        bool falls_back = max(largest.key, largest.value) >= TOO_LARGE || query_exponent == NO_SCALE;
+        bool falls_back = max(largest.key, largest.value) >= TOO_LARGE || query_exponent == QUERIES_TOO_LARGE;
         const float step = c * power_of_two(-query_exponent - key_exponent);
         if (__builtin_expect(!falls_back && step > MAX_STEP, 0))
             falls_back =

@@ -20,14 +20,14 @@ constexpr int KEY_STEPS = BLOCK_KEYS / 16;
 
 // The largest weight of a row in a tile is scaled to just below 2^TOP, so that smaller weights keep their low parts.
 constexpr int TOP = 15;
-// A weight below 2^(TOP - SHADE) is "small": its two parts lose digits. The lost residual is scaled by
-// 2^LIFT, split, and multiplied with the values too. A second round does the same for what the first loses.
-constexpr int SHADE = 28;
-constexpr int LIFT = 40;
-constexpr int LIFTS = 2;
-// If values were scaled by more than 2^EARLY_SCALE, their scale is undone in a multiplication of its own, before
+// A weight below 2^(TOP - SMALL_WEIGHT_BITS) is "small": its two parts lose digits. The lost residual is scaled by
+// 2^RESIDUAL_BITS, split, and multiplied with the values too. A second round does the same for what the first loses.
+constexpr int SMALL_WEIGHT_BITS = 28;
+constexpr int RESIDUAL_BITS = 40;
+constexpr int RESIDUAL_ROUNDS = 2;
+// If values were scaled by more than 2^MAX_FUSED_EXPONENT, their scale is undone in a multiplication of its own, before
 // that of the weights. The product of both factors could be too small for float32.
-constexpr int EARLY_SCALE = 20;
+constexpr int MAX_FUSED_EXPONENT = 20;
 
 constexpr uint32 TOO_LARGE = (127 + 63) << 23;  // the magnitude of 2^63
 constexpr uint32 INFINITE = 255 << 23;          // the magnitude of infinity
@@ -58,7 +58,7 @@ __device__ __forceinline__ void split(uint32& high, uint32& low, float x, float 
 
 // Return a weight if it is small, and 0 otherwise.
 __device__ __forceinline__ float keep_if_small(float weight) {
-    return fabsf(weight) < 1.0f / (1 << (SHADE - TOP)) ? weight : 0;
+    return fabsf(weight) < 1.0f / (1 << (SMALL_WEIGHT_BITS - TOP)) ? weight : 0;
 }
 
 // Return x minus its two parts, which are in the lower halves of `high` and `low`.
@@ -111,12 +111,12 @@ __device__ __forceinline__ uint32 thread_max_finite(const float* raw) {
 }
 
 // A scaled number below this keeps fewer than 20 bits in its two parts.
-constexpr float FAINT = 0x1p-5f;
+constexpr float MIN_PRECISE = 0x1p-5f;
 
 // Whether x keeps fewer than 20 bits when it is scaled and split. Zeros and subnormal numbers do not count, so this is
 // never true for the largest number of a tile.
 __device__ __forceinline__ bool loses_digits(float x, float scale) {
-    return fabsf(x * scale) < FAINT && fabsf(x) >= 0x1p-126f;
+    return fabsf(x * scale) < MIN_PRECISE && fabsf(x) >= 0x1p-126f;
 }
 
 // In this thread's share of a raw tile, keep the numbers that `split_tile` has deferred, and set all others to 0.
@@ -195,9 +195,9 @@ __device__ __forceinline__ Magnitudes block_max(Magnitudes (&warp_maxima)[WARPS]
     return {key, value};
 }
 
-constexpr int NO_SCALE = 1 << 20;
+constexpr int QUERIES_TOO_LARGE = 1 << 20;
 
-// Scale and split the block's queries into shared memory. Return the exponent of their scale, or NO_SCALE if a
+// Scale and split the block's queries into shared memory. Return the exponent of their scale, or QUERIES_TOO_LARGE if a
 // finite one reaches 2^63. This contains barriers.
 __device__ __noinline__ int split_queries(
     const Call& call, const Place& block, Shared& shared, Magnitudes (&warp_maxima)[WARPS]) {
@@ -231,7 +231,7 @@ __device__ __noinline__ int split_queries(
     }
     if (irregular) split_infinities<BLOCK_ROWS, 1>(shared.queries);
     __syncthreads();
-    return largest >= TOO_LARGE ? NO_SCALE : exponent;
+    return largest >= TOO_LARGE ? QUERIES_TOO_LARGE : exponent;
 }
 
 // Parts have a resolution of 2^-24 and sizes up to 2^15. So each term of a dot product may be off by 2^-10, however
@@ -253,7 +253,7 @@ __device__ __forceinline__ bool has_imprecise_vector(
         for (int begin = 0; begin < HEAD_DIM; begin += 32)
             largest = max_magnitude(largest, vectors[row * stride + min(begin + int(threadIdx.x % 32), columns - 1)]);
         largest = __reduce_max_sync(~0u, largest);
-        imprecise |= largest != 0 && __uint_as_float(largest) * power_of_two(exponent) < FAINT;
+        imprecise |= largest != 0 && __uint_as_float(largest) * power_of_two(exponent) < MIN_PRECISE;
     }
     return imprecise;
 }
