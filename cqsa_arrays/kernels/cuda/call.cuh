@@ -1,25 +1,26 @@
 // What one launch computes: the contract of every CUDA kernel of this folder.
 //
-// For each of batch x heads and each of `query_tokens` rows, the softmax statistics over the keys of `pieces` that the
-// row sees, merged into the row's state or finished:
+// For each batch entry, head and row, a launch computes the softmax statistics over the keys of `pieces` that the row
+// sees. It then merges them into the row's state, or finishes the row:
 //
-//   score  s_j = scale * q . k_j, or what score.cuh makes of it    for keys  low(row) <= j < high(row)
-//   state  l = sum exp(s_j - m),  acc = sum exp(s_j - m) v_j,  m such that l is near 1   natural logarithm, acc row-major
-//   output acc / l,  lse = m + log(l)               a row that saw no key: output 0, lse -inf
+//   score   s_j = scale * q . k_j, or the result of score.cuh      for keys  low(row) <= j < high(row)
+//   state   l = sum exp(s_j - m),  acc = sum exp(s_j - m) v_j      m is chosen so that l is near 1; acc is row-major
+//   output  acc / l,  lse = m + log(l)  (natural logarithm)        a row that saw no key: output 0, lse -inf
 //
 //           pieces[0]        pieces[1]       keys, piece by piece, in tiles of BLOCK_KEYS
 //   rows  +---+---+---+    +---+---+--
 //   of a  |   |   |   |    |   |   |         a block of BLOCK_ROWS rows walks the tiles from left to right;
-//   block +---+---+---+    +---+---+--       tiles that none of its rows sees are skipped,
-//                                            rows are tested only in tiles that some row sees in part
+//   block +---+---+---+    +---+---+--       it skips tiles that none of its rows sees,
+//                                            and applies the mask only in tiles that some row sees in part
 //
-// Every `span_keys` keys are accumulated from zero (in double.cu from what rounding has left of the spans before); the spans
-// of a launch are added up from zero, and merged into the state once, so that the error does not grow with the number of
-// keys (Blanchard, Higham and Mary, "A class of fast and accurate summation algorithms", 2020). Rows are independent,
-// nothing is added atomically: the same call gives the same bits.
+// Sums have three levels, so that the error does not grow with the number of keys. Each span of `span_keys` keys is
+// summed from zero (in double.cu, from the rounding error of the earlier spans). The spans of a launch are summed from
+// zero. That total is merged into the state once. See Blanchard, Higham and Mary, "A class of fast and accurate
+// summation algorithms" (2020). Rows are independent and nothing is added atomically: a call always has the same bits.
 //
-// Where few rows see many keys, each block has `part_keys` of them, and a state of its own, as if it were another batch
-// entry; merge.cu merges the states in the order of the parts (Dao et al., "Flash-Decoding for long-context inference").
+// If few rows see many keys, the keys are split into parts of `part_keys`. Each part has its own blocks and its own
+// state, as if it were another batch entry. merge.cu merges these states in a fixed order (Dao et al.,
+// "Flash-Decoding for long-context inference").
 //
 // This file needs no header of the toolkit: NVRTC compiles it as it is.
 #pragma once
@@ -27,81 +28,101 @@
 typedef long long int64;
 typedef unsigned int uint32;
 
-constexpr int MAX_PIECES = 64, CONSTANTS = 32;
-constexpr double LN2 = 0.693147180559945309417, LOG2E = 1.44269504088896340736;
+constexpr int MAX_PIECES = 64;
+constexpr int CONSTANTS = 32;
+constexpr double LN2 = 0.693147180559945309417;
+constexpr double LOG2E = 1.44269504088896340736;
 
-// `tokens` keys and values (fewer than 2^30), the first being token `start`; addresses of batch 0, head 0.
+// Consecutive keys and their values.
 struct Piece {
-    const void *keys, *values;
-    int64 start, tokens;
+    const void *keys, *values;  // of batch entry 0, head 0
+    int64 start;                // the token of the first key
+    int64 tokens;               // the number of keys, below 2^30
 };
 
-// Steps in elements from one batch entry, head and token to the next; vectors are contiguous.
+// Strides in elements between batch entries, heads and tokens. Vectors are contiguous.
 struct Strides {
     int64 batch, head, token;
 };
 
-// Where the bounds of a head and its rows are, in `row_low` and `row_high`. A step is 0 along an axis that shares them.
-// Grouped heads make `key_heads` entries of a launch of each batch entry. With `row` 0, the bounds count from a row's token.
+// Strides of `row_low` and `row_high`. A stride is 0 along an axis whose entries share their bounds.
+// If `row` is 0, the bounds are diagonals: they count from each row's own token.
 struct BoundSteps {
     int64 batch, key_head, head, row;
-    int64 key_heads;
+    int64 key_heads;  // with grouped heads, each batch entry of the caller becomes this many entries of the launch
 };
 
 enum ElementKind { FLOAT16, BFLOAT16, FLOAT32, FLOAT64 };
 
+// The argument of a launch. `CALL` in call.py has the same fields in the same order.
 struct Call {
     Piece pieces[MAX_PIECES];
     const void *queries;
-    void *acc, *m, *l;                 // the state; null where no state goes in or out
-    void *out, *lse;                   // null unless the rows are finished by this call; lse may be null
-    const int64 *row_low, *row_high;   // the keys that each row sees; null: the diagonals below
+    void *acc, *m, *l;                  // the state; null if no state is read or written
+    void *out, *lse;                    // null unless this launch finishes the rows; lse is optional
+    const int64 *row_low, *row_high;    // the keys that each row sees; if null, the diagonals below apply
     BoundSteps bound_steps;
     Strides query_strides, key_strides, value_strides, acc_strides, out_strides;
-    Strides stat_strides, lse_strides; // of m and l, and of lse
-    int64 query_start, query_tokens;   // the first row is token `query_start`; fewer than 2^31 rows
-    int64 low_diagonal, high_diagonal; // row r sees  r + low_diagonal <= j <= r + high_diagonal
-    int64 span_keys;                   // a multiple of every BLOCK_KEYS, below 2^30
+    Strides stat_strides;               // of m and l
+    Strides lse_strides;
+    int64 query_start;                  // the token of the first row
+    int64 query_tokens;                 // the number of rows, below 2^31
+    int64 low_diagonal, high_diagonal;  // token t sees  t + low_diagonal <= j <= t + high_diagonal
+    int64 span_keys;                    // a multiple of every BLOCK_KEYS, below 2^30
     double scale;
-    int piece_count, batches, heads, head_dim, value_dim;
-    int fresh;                         // 1: no row has seen a key; the state is not read
-    int out_kind;                      // ElementKind of out
-    int aligned;                       // 1: every query, key and value vector is whole 16-byte words on their borders
-    int parts;                         // of the keys, a multiple of every BLOCK_KEYS long, or 1
-    int tokens;                        // rows of several heads may follow each other: row r is token  r % tokens
-    int64 part_keys;
-    int64 merged;                      // merge.cu: so many states of `partial` are merged
+    int piece_count;
+    int batches, heads;
+    int head_dim, value_dim;
+    int fresh;                          // 1: no row has seen a key yet, so the state is not read
+    int out_kind;                       // the ElementKind of out
+    int aligned;                        // 1: queries, keys and values have addresses and sizes divisible by 16 bytes
+    int parts;                          // the number of parts of the keys, if they are split
+    int tokens;                         // rows of several heads may follow each other: row r is token  r % tokens
+    int64 part_keys;                    // keys in a part, a multiple of every BLOCK_KEYS
+
+    // For merge.cu: the number of partial states, and their address.
+    int64 merged;
     const void *partial;
-    // What score.cuh reads, in the arithmetic of the kernel, float or double: numbers of each head, a factor for each
-    // coordinate of a difference, tables of `table_length` entries for tokens, and constants.
-    const void *numbers, *factors, *tables;
+
+    // For score.cuh. Numbers, factors, tables and constants have the kernel's arithmetic type, float or double.
+    const void *numbers;                // a vector for each head
+    const void *factors;                // a factor for each coordinate of q - k
+    const void *tables;                 // indexed by tokens; each has `table_length` entries
     Strides number_strides;
     int64 table_length;
-    int64 bias_first, bias_last;       // a bias by distance has a table for the keys  token + bias_first  to  + bias_last
-    // A number for each pair, with a contiguous vector of `pair_keys` for all keys of a row.
+    int64 bias_first, bias_last;        // the table of a bias by distance covers this range of  key - token
+    // A number for each pair. Each row has a contiguous vector of `pair_keys` numbers, for all keys.
     const void *pairs;
     Strides pair_strides;
     int64 pair_keys;
-    // With SELECTS, a row sees only those keys of its interval whose byte is not 0. Each row has `mask_keys` bytes, from
-    // token `mask_start` on; the last one also stands for all later keys.
+    // With SELECTS, a row sees only those keys of its interval whose byte is not 0. Each row has `mask_keys` bytes,
+    // from token `mask_start` on. The last byte also applies to all later keys.
     const unsigned char *mask;
     Strides mask_strides;
-    int64 mask_start, mask_keys;
+    int64 mask_start;
+    int64 mask_keys;
     double constants[CONSTANTS];
-    int64 pair_step, mask_step;        // with TRANSPOSED: the elements from one key of `pairs` and `mask` to the next
-    // The first slice of long vectors stores the scores of the first `kept_tiles` tiles of `kept_blocks` blocks, and the others
-    // load them (tiled/block.cuh). So that these fit, a launch may have only the blocks from `first_block` on.
+    int64 pair_step, mask_step;         // with TRANSPOSED: the strides of `pairs` and `mask` from key to key
+
+    // Long values are computed in slices. The first slice stores the scores of the first `kept_tiles` tiles of
+    // `kept_blocks` blocks, and the other slices load them (tiled/block.cuh). To make the scores fit in memory, a
+    // launch may cover only some blocks, from `first_block` on.
     void *kept_scores;
-    int first_block, kept_blocks, kept_tiles, loads_scores;
+    int first_block;
+    int kept_blocks;
+    int kept_tiles;
+    int loads_scores;
 };
 
-// The rows of some kernels of tiled/ are keys. They read bias and mask arrays across the contiguous vectors.
+// In some kernels of tiled/, the rows are keys. They read bias and mask arrays across the contiguous axis.
 #ifndef TRANSPOSED
 #define TRANSPOSED 0
 #endif
+
+// The offset of `key` in a row of a bias or mask array. `stride` matters only with TRANSPOSED.
 template <typename Index>
-__device__ __forceinline__ auto strided(Index key, int64 step) {
-    if constexpr (TRANSPOSED) return key * step;
+__device__ __forceinline__ auto offset_of_key(Index key, int64 stride) {
+    if constexpr (TRANSPOSED) return key * stride;
     else return key;
 }
 
@@ -110,68 +131,79 @@ struct Interval {
     int64 low, high;
 };
 
-// Where the bounds of the block's head begin. `view_of_rows` sets it; a register would be taken from the main loops.
+// The index in `row_low` and `row_high` at which the bounds of the block's head begin. `view_of_rows` sets it.
+// It is in shared memory because the main loops have no register to spare.
 __shared__ int64 first_bound;
 
-// The keys that a row sees, in the head whose bounds begin at `first`.
+// The keys that a row sees, in the head whose bounds begin at index `first`.
 __device__ __forceinline__ Interval visible_keys(const Call& call, int64 row, const int64& first = first_bound) {
-    if (call.tokens < call.query_tokens) row = uint32(row) % uint32(call.tokens);  // 64 bits would call a function
+    // In 32 bits, because a 64-bit remainder would be a function call.
+    if (call.tokens < call.query_tokens) row = uint32(row) % uint32(call.tokens);
     const int64 token = call.query_start + row;
     if (!call.row_low) return {token + call.low_diagonal, token + call.high_diagonal + 1};
-    const int64 at = first + (call.bound_steps.row ? row : 0), origin = call.bound_steps.row ? 0 : token;
-    return {origin + call.row_low[at], origin + call.row_high[at]};
+    const int64 index = first + (call.bound_steps.row ? row : 0);
+    const int64 origin = call.bound_steps.row ? 0 : token;
+    return {origin + call.row_low[index], origin + call.row_high[index]};
 }
 
-// What the rows of a block see: every row sees [inner.low, inner.high), no row sees a key outside [outer.low, outer.high).
+// The keys that the rows of a block see.
 struct BlockView {
-    Interval inner, outer;
+    Interval inner;  // every row sees all of these keys
+    Interval outer;  // no row sees a key outside these
 };
 
 __device__ __forceinline__ int64 least(int64 a, int64 b) { return a < b ? a : b; }
 __device__ __forceinline__ int64 most(int64 a, int64 b) { return a > b ? a : b; }
 
-// The keys that a row sees, counted from the first of a tile.
+// The keys that a row sees, counted from the first key of a tile.
 struct Seen {
     int low, high;
 
     __device__ __forceinline__ bool has(int key) const { return key >= low && key < high; }
 };
 
-// The tile has `width` keys from the token `first` on, of which `count` exist. The last row stands in for those behind it.
+// The keys that `row` sees in a tile of `width` keys from token `first` on, of which only `count` exist.
+// Rows past the end of the launch get the result of the last row.
 __device__ __forceinline__ Seen seen_in_tile(const Call& call, int64 row, int64 first, int count, int width) {
     const Interval keys = visible_keys(call, least(row, call.query_tokens - 1));
     return {int(most(0, least(keys.low - first, width))), int(most(0, least(keys.high - first, count)))};
 }
 
-__device__ __forceinline__ BlockView joined(const BlockView& a, const BlockView& b) {
+// The view of the rows of `a` and `b` together.
+__device__ __forceinline__ BlockView join_views(const BlockView& a, const BlockView& b) {
     return {{most(a.inner.low, b.inner.low), least(a.inner.high, b.inner.high)},
             {least(a.outer.low, b.outer.low), most(a.outer.high, b.outer.high)}};
 }
 
-// Which block of rows of which head this thread block has, and which part of the keys.
+// The work of one thread block.
 struct Place {
     int batch, head;
-    int64 row;
-    int part;
+    int64 row;  // its first row
+    int part;   // its part of the keys
 };
 
+// The index of the first element of `row` in an array with these strides, for the head of `place`.
 __device__ __forceinline__ int64 element_of(const Strides& strides, const Place& place, int64 row) {
     return place.batch * strides.batch + place.head * strides.head + row * strides.token;
 }
 
 #ifdef SELECTS
-// A bit for each cell of keys: whether the mask shows one of them to a row of the block. It is written before the first
-// walk and only read afterwards, so all threads skip the same tiles, and agree on that without a barrier.
-// Cell c of a piece begins at its key  c << shift, and has bit  c % share  of the piece's share of the map. Cells grow
-// until those in the block's view fit.
-constexpr int MAP_CELLS = 2048, MIN_CELL_SHIFT = 4;
+// Keys are grouped into cells. The key map has a bit for each cell: whether the mask shows any of its keys to any row
+// of the block. It is written before the first walk and only read afterwards, so all threads skip the same tiles
+// without a barrier.
+//
+// Cell c of a piece begins at the piece's key  c << shift, and uses bit  c % piece_bits  of the piece's bits.
+// `shift` is raised until the cells in the block's view fit.
+constexpr int MAP_CELLS = 2048;
+constexpr int MIN_CELL_SHIFT = 4;
 struct KeyMap {
     uint32 words[MAP_CELLS / 32];
-    int shift, share;
+    int shift;       // log2 of the keys in a cell
+    int piece_bits;  // bits for each piece, a power of 2
 };
 __shared__ KeyMap key_map;
 
-// Whether one of `rows` x `columns` bytes is not 0. Eight rows are in flight at once; a dense mask costs only these.
+// Whether any of `rows` x `columns` bytes is not 0. Loads eight rows at once; a dense mask needs only these loads.
 template <typename Word>
 __device__ __forceinline__ bool any_shown(const unsigned char* bytes, int64 stride, int rows, int columns) {
     Word shown = 0;
@@ -180,54 +212,76 @@ __device__ __forceinline__ bool any_shown(const unsigned char* bytes, int64 stri
 #pragma unroll 1
         for (int column = 0; column < columns && !shown; column += sizeof(Word))
 #pragma unroll
-            for (int i = 0; i < 8; ++i) shown |= *reinterpret_cast<const Word*>(bytes + min(row + i, rows - 1) * stride + column);
+            for (int i = 0; i < 8; ++i)
+                shown |= *reinterpret_cast<const Word*>(bytes + min(row + i, rows - 1) * stride + column);
     return shown;
 }
 
-// Fill `key_map` for the keys `seen`, a cell by each thread. All THREADS threads take part; a barrier.
+// Fill `key_map` for the keys `seen`, one cell per thread. All THREADS threads must call. Ends with a barrier.
 template <int THREADS>
 __device__ __forceinline__ void map_keys(const Call& call, const Place& block, int rows, const Interval seen) {
     const unsigned char* mask = call.mask + element_of(call.mask_strides, block, block.row);
     const int64 stride = call.mask_strides.token;
     rows = stride ? int(least(rows, call.query_tokens - block.row)) : 1;
-    auto inside = [&](int piece, int64 key) { return most(0, least(key - call.pieces[piece].start, call.pieces[piece].tokens)); };
-    int shift = MIN_CELL_SHIFT, share = MAP_CELLS;
-    while (share * call.piece_count > MAP_CELLS) share /= 2;
+    // A token as an offset in a piece, clamped to the piece.
+    auto in_piece = [&](int piece, int64 token) {
+        return most(0, least(token - call.pieces[piece].start, call.pieces[piece].tokens));
+    };
+
+    // Divide the bits among the pieces, then enlarge the cells until those of every piece fit.
+    int shift = MIN_CELL_SHIFT;
+    int piece_bits = MAP_CELLS;
+    while (piece_bits * call.piece_count > MAP_CELLS) piece_bits /= 2;
     for (int piece = 0; piece < call.piece_count; ++piece)
-        while (((inside(piece, seen.high) - 1) >> shift) - (inside(piece, seen.low) >> shift) >= share) ++shift;
-    static_assert(MAP_CELLS / MAX_PIECES % 32 == 0, "a warp stays together, in one piece");
+        while (((in_piece(piece, seen.high) - 1) >> shift) - (in_piece(piece, seen.low) >> shift) >= piece_bits)
+            ++shift;
+
+    static_assert(MAP_CELLS / MAX_PIECES % 32 == 0, "all lanes of a warp work on the same piece");
 #pragma unroll 1
-    for (int bit = threadIdx.x; bit < share * call.piece_count; bit += THREADS) {
-        const int piece = bit / share;
-        const int64 low = inside(piece, seen.low), first = low >> shift, cell = first + ((bit - first) & (share - 1));
-        const int64 begin = most(cell << shift, low), end = least((cell + 1) << shift, inside(piece, seen.high));
+    for (int bit = threadIdx.x; bit < piece_bits * call.piece_count; bit += THREADS) {
+        // The cell that uses this bit, and its keys that are in view.
+        const int piece = bit / piece_bits;
+        const int64 low = in_piece(piece, seen.low);
+        const int64 first_cell = low >> shift;
+        const int64 cell = first_cell + ((bit - first_cell) & (piece_bits - 1));
+        const int64 begin = most(cell << shift, low);
+        const int64 end = least((cell + 1) << shift, in_piece(piece, seen.high));
         bool shown = false;
         if (begin < end) {
             const int64 column = least(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
             const int columns = int(least(end - begin, call.mask_keys - column));
-            const unsigned char* bytes = mask + strided(column, call.mask_step);
-            const bool across = TRANSPOSED && call.mask_step != 1;
-            const int64 pitch = across ? call.mask_step : stride;
-            const int vectors = across ? columns : rows, length = across ? rows : columns;
-            const bool whole_words = ((reinterpret_cast<int64>(bytes) | pitch | length) & 7) == 0;
-            shown = whole_words ? any_shown<int64>(bytes, pitch, vectors, length) : any_shown<unsigned char>(bytes, pitch, vectors, length);
+            const unsigned char* bytes = mask + offset_of_key(column, call.mask_step);
+            // Scan along the contiguous axis, 8 bytes at a time if the alignment allows it.
+            const bool transposed = TRANSPOSED && call.mask_step != 1;
+            const int64 pitch = transposed ? call.mask_step : stride;
+            const int vectors = transposed ? columns : rows;
+            const int length = transposed ? rows : columns;
+            const bool aligned = ((reinterpret_cast<int64>(bytes) | pitch | length) & 7) == 0;
+            shown = aligned ? any_shown<int64>(bytes, pitch, vectors, length)
+                            : any_shown<unsigned char>(bytes, pitch, vectors, length);
         }
         const uint32 word = __ballot_sync(~0u, shown);
         if (bit % 32 == 0) key_map.words[bit / 32] = word;
     }
-    if (threadIdx.x == 0) key_map.shift = shift, key_map.share = share;
+    if (threadIdx.x == 0) {
+        key_map.shift = shift;
+        key_map.piece_bits = piece_bits;
+    }
     __syncthreads();
 }
 #endif
 
-// Where the first tile of a piece from `offset` on begins that the mask does not hide; from `end` on if there is none.
+// The offset of the first tile of a piece, from `offset` on, that the mask array does not hide entirely.
+// The result is at least `end` if there is no such tile.
 template <int TILE>
-__device__ __forceinline__ int next_tile(int piece, int offset, int end) {
+__device__ __forceinline__ int next_shown_tile(int piece, int offset, int end) {
 #ifdef SELECTS
-    const int shift = key_map.shift, share = key_map.share;
+    const int shift = key_map.shift;
+    const int piece_bits = key_map.piece_bits;
 #pragma unroll 1
     for (int cell = offset >> shift; cell <= (end - 1) >> shift;) {
-        const uint32 ahead = key_map.words[(piece * share + (cell & (share - 1))) >> 5] >> (cell & 31);
+        // The bits of this cell and of the later cells in its word. If all are 0, go on to the next word.
+        const uint32 ahead = key_map.words[(piece * piece_bits + (cell & (piece_bits - 1))) >> 5] >> (cell & 31);
         if (ahead & 1) return max(offset, (cell << shift) / TILE * TILE);
         cell += ahead ? 1 : 32 - (cell & 31);
     }
@@ -237,7 +291,8 @@ __device__ __forceinline__ int next_tile(int piece, int offset, int end) {
 #endif
 }
 
-// The view of the ROWS rows of a block that exist, in shared memory. All THREADS threads take part; a barrier.
+// Compute the view of a block of `rows` rows, ignoring rows past the end of the launch. The result is in shared memory.
+// Also sets `first_bound` and `key_map`. All THREADS threads must call. Ends with a barrier.
 template <int THREADS>
 __device__ const BlockView& view_of_rows(const Call& call, const Place& block, int rows) {
     __shared__ BlockView views[THREADS / 32];
@@ -245,28 +300,32 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
     const BoundSteps& steps = call.bound_steps;
     int64 first = block.head * steps.head;
     if (steps.batch | steps.key_head) {
-        const uint32 batch = block.batch, key_heads = steps.key_heads;
+        const uint32 batch = block.batch;
+        const uint32 key_heads = steps.key_heads;
         first += batch / key_heads * steps.batch + batch % key_heads * steps.key_head;
     }
+
+    // Join the rows of each thread, then the lanes of each warp, then the warps.
     BlockView view = {{-FAR, FAR}, {FAR, -FAR}};
     for (int64 row = block.row + threadIdx.x; row < least(block.row + rows, call.query_tokens); row += THREADS) {
         Interval seen = visible_keys(call, row, first);
-        view = joined(view, {seen, seen});
+        view = join_views(view, {seen, seen});
     }
     for (int offset = 16; offset; offset >>= 1) {
-        BlockView other = {{__shfl_xor_sync(~0u, view.inner.low, offset), __shfl_xor_sync(~0u, view.inner.high, offset)},
-                           {__shfl_xor_sync(~0u, view.outer.low, offset), __shfl_xor_sync(~0u, view.outer.high, offset)}};
-        view = joined(view, other);
+        BlockView other = {
+            {__shfl_xor_sync(~0u, view.inner.low, offset), __shfl_xor_sync(~0u, view.inner.high, offset)},
+            {__shfl_xor_sync(~0u, view.outer.low, offset), __shfl_xor_sync(~0u, view.outer.high, offset)}};
+        view = join_views(view, other);
     }
     if (threadIdx.x % 32 == 0) views[threadIdx.x / 32] = view;
     __syncthreads();
     if (threadIdx.x == 0) {
         first_bound = first;
-        for (int warp = 1; warp < THREADS / 32; ++warp) views[0] = joined(views[0], views[warp]);
-#ifdef HIDES  // a score may be -inf, so that no row certainly sees a key
+        for (int warp = 1; warp < THREADS / 32; ++warp) views[0] = join_views(views[0], views[warp]);
+#ifdef HIDES  // any score may be -inf, so no key is certain to be seen
         views[0].inner = {FAR, -FAR};
 #endif
-        if (call.parts > 1) {
+        if (call.parts > 1) {  // the block sees only its own part of the keys
             Interval& outer = views[0].outer;
             int64 begin = call.pieces[0].start + block.part * call.part_keys;
             outer = {most(outer.low, begin), least(outer.high, begin + call.part_keys)};
@@ -279,36 +338,52 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
     return views[0];
 }
 
-// The tiles of TILE keys that a block of rows sees, in order. Tiles begin at multiples of TILE from their piece's start.
+// An iterator over the tiles of TILE keys that a block of rows sees, in order.
+// Tiles begin at multiples of TILE from the start of their piece.
 template <int TILE>
 struct Walk {
-    int piece, offset, end;  // of the current tile and of what is seen, in tokens of the piece
+    int piece;
+    int offset;  // where the current tile begins in the piece
+    int end;     // where the block's view ends in the piece
 
-    __device__ void enter(const Call& call, const BlockView& view) {
+    // Go to the first visible tile of this piece, or else of a later one.
+    __device__ void seek_piece(const Call& call, const BlockView& view) {
         for (; piece < call.piece_count; ++piece) {
-            const Piece& p = call.pieces[piece];
-            offset = int(least(most(view.outer.low - p.start, 0), p.tokens)) / TILE * TILE;
-            end = int(most(least(view.outer.high - p.start, p.tokens), 0));
-            offset = next_tile<TILE>(piece, offset, end);
+            const Piece& keys = call.pieces[piece];
+            offset = int(least(most(view.outer.low - keys.start, 0), keys.tokens)) / TILE * TILE;
+            end = int(most(least(view.outer.high - keys.start, keys.tokens), 0));
+            offset = next_shown_tile<TILE>(piece, offset, end);
             if (offset < end) return;
         }
     }
-    __device__ Walk(const Call& call, const BlockView& view) : piece(0), offset(0), end(0) { enter(call, view); }
+
+    __device__ Walk(const Call& call, const BlockView& view) : piece(0), offset(0), end(0) { seek_piece(call, view); }
+
+    // Whether there is a current tile.
     __device__ bool more(const Call& call) const { return piece < call.piece_count; }
+
     __device__ void step(const Call& call, const BlockView& view) {
-        offset = next_tile<TILE>(piece, offset + TILE, end);
-        if (offset >= end) ++piece, enter(call, view);
+        offset = next_shown_tile<TILE>(piece, offset + TILE, end);
+        if (offset >= end) {
+            ++piece;
+            seek_piece(call, view);
+        }
     }
-    // Keys of the current tile that exist in the piece.
+
+    // The number of keys in the current tile. The last tile of a piece may have fewer than TILE.
     __device__ int count(const Call& call) const { return min(int(call.pieces[piece].tokens) - offset, TILE); }
+
     // The token of the tile's first key.
     __device__ int64 token(const Call& call) const { return call.pieces[piece].start + offset; }
-    // Whether every row sees every key of the tile, and all of its keys exist.
+
+    // Whether the tile has TILE keys, and every row sees all of them.
     __device__ bool full(const Call& call, const BlockView& view) const {
         int64 first = token(call);
         return first >= view.inner.low && first + TILE <= view.inner.high && count(call) == TILE;
     }
-    // Go from a full tile to the last one of those that follow it in its piece. Return how many they are together.
+
+    // From a full tile, go to the last of the consecutive full tiles in its piece.
+    // Return their number, including the first.
     __device__ int skip_full(const Call& call, const BlockView& view) {
         const int tiles = max(int(least(view.inner.high - call.pieces[piece].start, end) - offset) / TILE, 1);
         offset += (tiles - 1) * TILE;
@@ -316,19 +391,28 @@ struct Walk {
     }
 };
 
-// Blocks run in sections of a few heads, so that those which run together find each other's keys in the L2 cache. A section
-// has its last rows first, for under a causal mask they see most keys; the short section comes first for the same reason.
+// The work of thread block `index`, for blocks of ROWS rows.
+//
+// Blocks are ordered in sections of a few heads, about SECTION_BLOCKS blocks each, so that blocks which run together
+// find each other's keys in the L2 cache. A section starts with its last rows, which see the most keys under a causal
+// mask. For the same reason, the one section with fewer heads runs first.
 constexpr uint32 SECTION_BLOCKS = 512;
 template <int ROWS>
 __device__ __forceinline__ Place place_of(const Call& call, uint32 index = blockIdx.x) {
-    uint32 pairs = call.batches * call.heads, blocks = (call.query_tokens + ROWS - 1) / ROWS;
-    const uint32 part = index / (pairs * blocks), from_end = pairs * blocks - 1 - index % (pairs * blocks);
-    const uint32 usual = (SECTION_BLOCKS + blocks - 1) / blocks, first = from_end / (usual * blocks) * usual;
-    const uint32 heads = min(usual, pairs - first), inside = from_end - first * blocks, pair = first + inside % heads;
-    return {int(pair / call.heads), int(pair % call.heads), int64(inside / heads) * ROWS, int(part)};
+    const uint32 all_heads = call.batches * call.heads;
+    const uint32 row_blocks = (call.query_tokens + ROWS - 1) / ROWS;  // of each head
+    const uint32 part = index / (all_heads * row_blocks);
+    const uint32 from_end = all_heads * row_blocks - 1 - index % (all_heads * row_blocks);
+
+    const uint32 max_section_heads = (SECTION_BLOCKS + row_blocks - 1) / row_blocks;
+    const uint32 first_head = from_end / (max_section_heads * row_blocks) * max_section_heads;
+    const uint32 section_heads = min(max_section_heads, all_heads - first_head);
+    const uint32 in_section = from_end - first_head * row_blocks;
+    const uint32 head = first_head + in_section % section_heads;  // counted over all batch entries
+    return {int(head / call.heads), int(head % call.heads), int64(in_section / section_heads) * ROWS, int(part)};
 }
 
-// `element_of` in a state, of which each part of the keys has its own.
+// `element_of` for the arrays of a state. Each part of the keys has its own state.
 __device__ __forceinline__ int64 state_element_of(const Call& call, const Strides& strides, Place place, int64 row) {
     place.batch += place.part * call.batches;
     return element_of(strides, place, row);

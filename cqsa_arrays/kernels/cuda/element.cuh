@@ -1,4 +1,4 @@
-// Element types as bits, and their conversions: float16 and bfloat16 are 16-bit words here.
+// Loads, stores and conversions of the four element types. float16 and bfloat16 are handled as 16-bit integers.
 #pragma once
 #include "call.cuh"
 
@@ -21,13 +21,13 @@ __device__ __forceinline__ uint16 float_to_bfloat(float value) {
     uint16 bits;
     asm("cvt.rn.bf16.f32 %0, %1;" : "=h"(bits) : "f"(value));
     return bits;
-#else  // to the nearest, ties to even
+#else  // round to nearest, ties to even
     const uint32 bits = __float_as_uint(value);
     return value != value ? 0x7fff : (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
 #endif
 }
 
-// Element `index` of an array of KIND in the arithmetic REAL.
+// Load element `index` of an array of KIND, converted to REAL.
 template <int KIND, typename REAL>
 __device__ __forceinline__ REAL load_element(const void* array, int64 index) {
     if (KIND == FLOAT16) return half_to_float(static_cast<const uint16*>(array)[index]);
@@ -36,7 +36,7 @@ __device__ __forceinline__ REAL load_element(const void* array, int64 index) {
     return static_cast<const double*>(array)[index];
 }
 
-// `load_element` of the type that `kind` names.
+// `load_element` for an ElementKind that is known only at run time.
 template <typename REAL>
 __device__ __forceinline__ REAL load_element(const void* array, int kind, int64 index) {
     switch (kind) {
@@ -50,7 +50,7 @@ __device__ __forceinline__ REAL load_element(const void* array, int kind, int64 
 // The address of element `index`.
 template <int KIND>
 __device__ __forceinline__ const void* element_at(const void* array, int64 index) {
-    constexpr int SIZE = KIND <= BFLOAT16 ? 2 : KIND == FLOAT32 ? 4 : 8;
+    constexpr int SIZE = KIND <= BFLOAT16 ? 2 : KIND == FLOAT32 ? 4 : 8;  // bytes
     return static_cast<const char*>(array) + index * SIZE;
 }
 
@@ -63,7 +63,7 @@ __device__ __forceinline__ void store_as(void* array, int64 index, REAL value) {
     if (KIND == FLOAT64) static_cast<double*>(array)[index] = value;
 }
 
-// Two neighbours in one access, whose address is a multiple of their size.
+// Store two adjacent elements in one access. The address must be a multiple of their combined size.
 template <int KIND>
 __device__ __forceinline__ void store_pair(void* array, int64 index, float low, float high) {
     uint32 both;
@@ -73,7 +73,7 @@ __device__ __forceinline__ void store_pair(void* array, int64 index, float low, 
     if (KIND == FLOAT32) *reinterpret_cast<float2*>(static_cast<float*>(array) + index) = {low, high};
 }
 
-// `store_as` of the type that `kind` names.
+// `store_as` for an ElementKind that is known only at run time.
 template <typename REAL>
 __device__ __forceinline__ void store_element(void* array, int kind, int64 index, REAL value) {
     switch (kind) {

@@ -1,52 +1,62 @@
 // attend, float16 and bfloat16 on the warpgroup products of compute capability 9.0: wgmma, float32 accumulation.
 //
-// A block has GROUPS groups of four warps that compute, each with 64 rows for good. One thread of a further group has
-// tiles of BLOCK_KEYS keys and their values copied into a ring of STAGES places. Barriers in shared memory say which
-// places are full and empty. Where not every row sees every key, the other three warps of that group clear infinities and
-// NaN in the values before their place counts as full (irregular.cuh).
+// A block has GROUPS computing groups of four warps. Each owns 64 rows for the whole launch. One more group copies: one
+// of its threads starts the copies of tiles of BLOCK_KEYS keys and their values into a ring of STAGES stages. Barriers
+// in shared memory say which stages are full and which are empty. If some row does not see all keys of a tile, the
+// other three warps of that group clear its infinite and NaN values before the stage counts as full (irregular.cuh).
 //
-//   copying       K0 K1 V0 K2 V1 ...                       as places become empty
+//   copying       K0 K1 V0 K2 V1 ...                       as stages become empty
 //   3, 4 groups   S0 | softmax 0 | V0 | S1 | ...           other groups multiply during the softmax of one
-//   2 groups      S0 | softmax 0 | S1 V0 | softmax 1 ...   V0 runs beside softmax 1, which takes more registers
+//   2 groups      S0 | softmax 0 | S1 V0 | softmax 1 ...   V0 overlaps softmax 1, which takes more registers
 //
-// Scores S = Q K^T and outputs O += P V are products of 64 rows whose weights P stay in registers. Vectors have to be whole
-// 16-byte words; half.cu takes others. Registers of the group that copies go to those that compute (setmaxnreg),
-// which the compiler does only where these call no function: all is inlined.
+// The scores S = Q K^T and the outputs O += P V are products of 64 rows. The weights P stay in registers. Vectors must
+// be whole 16-byte words; half.cu handles the others. The copying group hands its registers to the computing groups
+// (setmaxnreg). The compiler allows that only if they call no function, so everything is inlined.
 //
 // Shared memory: queries and the ring, in atoms of 64 columns (wgmma.cuh), and the barriers:
-//   SHARED_BYTES = 2 * (BLOCK_ROWS H + STAGES BLOCK_KEYS (H + V)) + 48 STAGES + 32,  H and V rounded up to multiples of 64
+//   SHARED_BYTES = 2 * (BLOCK_ROWS H + STAGES BLOCK_KEYS (H + V)) + 48 STAGES + 32,
+// where H and V are HEAD_DIM and VALUE_DIM, rounded up to multiples of 64.
 //
-// Sources: Shah et al., "FlashAttention-3", arXiv 2407.08608 (groups that copy and compute, products beside the softmax);
-// PTX ISA on wgmma, mbarrier and setmaxnreg.
+// Sources: Shah et al., "FlashAttention-3", arXiv 2407.08608 (groups that copy and groups that compute, products that
+// overlap the softmax); PTX ISA on wgmma, mbarrier and setmaxnreg.
 // Defines: ELEMENT (FLOAT16 or BFLOAT16), HEAD_DIM, VALUE_DIM, BLOCK_ROWS, BLOCK_KEYS, WARPS, STAGES, SHARED_BYTES.
 #include "hopper.cuh"
 
-// Of a thread, together those of a multiprocessor.
-constexpr int COPYING_REGISTERS = GROUPS == 2 ? 24 : 32, COMPUTING_REGISTERS = GROUPS == 2 ? 240 : GROUPS == 3 ? 160 : 112;
+// Registers per thread after setmaxnreg. All threads together must fit in the registers of one multiprocessor.
+constexpr int COPYING_REGISTERS = GROUPS == 2 ? 24 : 32;
+constexpr int COMPUTING_REGISTERS = GROUPS == 2   ? 240
+                                    : GROUPS == 3 ? 160
+                                                  : 112;
 
-// The online softmax of a thread's rows. Totals and origins lie in local memory.
+// The online softmax of a thread's rows. Totals and origins are in local memory.
 struct Softmax {
     Totals& totals;
     Origins<ROWS>& origins;
-    float c;  // from products to powers of 2
+    float c;  // the factor from products to exponents of 2
     Rows rows;
 };
 
-__device__ __forceinline__ void issue_scores(Scores& scores, const Shared& shared, int group, Ring at) {
+// Start S = Q K^T for the rows of `group` and the keys at `position`. Does not wait for the result.
+__device__ __forceinline__ void issue_scores(Scores& scores, const Shared& shared, int group, RingPosition position) {
     const Matrix queries = Matrix::at(shared.queries[0][0], 0) + group * sizeof(uint16[64][ATOM]);
-    const Matrix keys = Matrix::at(shared.keys, 0) + at.stage * sizeof(shared.keys[0]);
+    const Matrix keys = Matrix::at(shared.keys, 0) + position.stage * sizeof(shared.keys[0]);
     products_begin();
 #pragma unroll
     for (int k = 0; k < HEAD_DIM / 16; ++k) {
-        const uint32 inside = k % 4 * 32, atom = k / 4 * 128;
+        // A row of an atom has 128 bytes, and each product takes 32 of them.
+        const uint32 in_atom = k % 4 * 32;
+        const uint32 before_atom = k / 4 * 128;  // bytes per row in the earlier atoms
         Product<BLOCK_KEYS>::of_shared(
-            scores.at[0][0], queries + (atom * BLOCK_ROWS + inside), keys + (atom * BLOCK_KEYS + inside), k > 0);
+            scores.at[0][0], queries + (before_atom * BLOCK_ROWS + in_atom),
+            keys + (before_atom * BLOCK_KEYS + in_atom), k > 0);
     }
     products_issued();
 }
 
-__device__ __forceinline__ void issue_values(Rows& rows, const Weights& weights, const Shared& shared, Ring at) {
-    const Matrix values = Matrix::at(shared.values, BLOCK_KEYS * 128) + at.stage * sizeof(shared.values[0]);
+// Start O += P V with the values at `position`. Does not wait for the result.
+__device__ __forceinline__ void issue_values(
+    Rows& rows, const Weights& weights, const Shared& shared, RingPosition position) {
+    const Matrix values = Matrix::at(shared.values, BLOCK_KEYS * 128) + position.stage * sizeof(shared.values[0]);
     products_begin();
 #pragma unroll
     for (int k = 0; k < BLOCK_KEYS / 16; ++k)
@@ -54,101 +64,118 @@ __device__ __forceinline__ void issue_values(Rows& rows, const Weights& weights,
     products_issued();
 }
 
-// A number of a tile, read by the lane that leaves its place, for all of the warp.
-__device__ __forceinline__ int of_tile(const int& number) { return __shfl_sync(~0u, threadIdx.x % 32 == 0 ? number : 0, 0); }
-
-// A warp leaves a place of the ring, which none of its lanes reads any more.
-__device__ __forceinline__ void leave(const unsigned long long (&empty)[STAGES], Ring at) {
-    __syncwarp();
-    if (threadIdx.x % 32 == 0) barrier_arrive(barrier_of(empty, at));
+// Read a field of `shared.tiles` in lane 0, which later releases the stage, and broadcast it to the warp.
+__device__ __forceinline__ int read_tile_field(const int& field) {
+    return __shfl_sync(~0u, threadIdx.x % 32 == 0 ? field : 0, 0);
 }
 
-// The products of a tile become weights, without the keys that a row does not see, and the warp leaves these keys.
+// Tell the copying thread that no lane of this warp reads the keys, or the values, at `position` any more.
+__device__ __forceinline__ void release(const unsigned long long (&empty)[STAGES], RingPosition position) {
+    __syncwarp();
+    if (threadIdx.x % 32 == 0) barrier_arrive(barrier_of(empty, position));
+}
+
+// Turn a tile's products into weights: apply the score hook and the mask, release the keys, and update the softmax.
 template <typename RescaleBy>
-__device__ __forceinline__ void weigh(
-    Scores& scores, Softmax& softmax, const Call& call, const Shared& shared, Ring at, int flags, RescaleBy rescale_by) {
+__device__ __forceinline__ void compute_weights(
+    Scores& scores, Softmax& softmax, const Call& call, const Shared& shared, RingPosition position, int flags,
+    RescaleBy rescale_by) {
     if (SCORED || __builtin_expect(flags & PARTIAL, 0)) {
-        const Piece& piece = call.pieces[of_tile(shared.tiles[at.stage].piece)];
-        const int offset = of_tile(shared.tiles[at.stage].offset);
+        const Piece& piece = call.pieces[read_tile_field(shared.tiles[position.stage].piece)];
+        const int offset = read_tile_field(shared.tiles[position.stage].offset);
         const int64 first = piece.start + offset;
         if (SCORED) {
-            __syncwarp();  // the assembler would gather more loads of a mask than the registers hold
+            __syncwarp();  // otherwise the assembler batches more loads of a mask than the registers can hold
             score(scores, call, shared.block, first);
             __syncwarp();
         }
-        if (flags & PARTIAL) apply_mask(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
+        if (flags & PARTIAL)
+            apply_mask(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
     }
-    leave(shared.key_empty, at);
+    release(shared.key_empty, position);
     update_softmax(scores, softmax.rows, softmax.totals, softmax.origins, softmax.c, rescale_by);
 }
 
-// The tiles of one span, whose first keys have arrived; the ring stands behind the last one then. Whether no keys come after it.
-__device__ __forceinline__ bool attend_in_sequence(Softmax& softmax, const Call& call, const Shared& shared, Ring& ring, int group) {
+// Process the tiles of one span, one after the other. Return whether it was the last span.
+// The keys at `ring` must have arrived. On return, `ring` is one past the span's last tile.
+__device__ __forceinline__ bool attend_in_sequence(
+    Softmax& softmax, const Call& call, const Shared& shared, RingPosition& ring, int group) {
     Rows& rows = softmax.rows;
     for (;;) {
         Scores scores;
         Weights weights;
         discard(scores.at[0]);
         issue_scores(scores, shared, group, ring);
-        const int flags = of_tile(shared.tiles[ring.stage].flags);
+        const int flags = read_tile_field(shared.tiles[ring.stage].flags);
         await(shared.value_full, ring);
         products_done<0>(scores.at[0]);
-        weigh(scores, softmax, call, shared, ring, flags, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
+
+        compute_weights(
+            scores, softmax, call, shared, ring, flags, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
+
         issue_values(rows, weights, shared, ring);
         if (!(flags & LAST)) await(shared.key_full, ring.next());
         products_done<0>(rows.acc.at[0]);
-        leave(shared.value_empty, ring);
+        release(shared.value_empty, ring);
         ring = ring.next();
         if (flags & ENDS_SPAN) return flags & LAST;
     }
 }
 
-// The same, where the values of a tile are multiplied during the softmax of the next.
-__device__ __forceinline__ bool attend_overlapped(Softmax& softmax, const Call& call, const Shared& shared, Ring& ring, int group) {
+// Like `attend_in_sequence`, but the values of each tile are multiplied during the softmax of the next tile.
+__device__ __forceinline__ bool attend_overlapped(
+    Softmax& softmax, const Call& call, const Shared& shared, RingPosition& ring, int group) {
     Rows& rows = softmax.rows;
     Scores scores;
     Weights weights;
+
+    // The weights of the first tile. Nothing is accumulated yet, so nothing needs rescaling.
     issue_scores(scores, shared, group, ring);
-    int flags = of_tile(shared.tiles[ring.stage].flags);
+    int flags = read_tile_field(shared.tiles[ring.stage].flags);
     products_done<0>(scores.at[0]);
-    weigh(scores, softmax, call, shared, ring, flags, [](const float(&)[ROWS]) {});  // nothing is accumulated yet
+    compute_weights(scores, softmax, call, shared, ring, flags, [](const float(&)[ROWS]) {});
     pack(weights, scores);
     if (!(flags & LAST)) await(shared.key_full, ring.next());
+
     while (!(flags & ENDS_SPAN)) {
-        const Ring next = ring.next();
+        const RingPosition next = ring.next();
         issue_scores(scores, shared, group, next);
         await(shared.value_full, ring);
         issue_values(rows, weights, shared, ring);
-        flags = of_tile(shared.tiles[next.stage].flags);
+        flags = read_tile_field(shared.tiles[next.stage].flags);
         products_done<1>(scores.at[0]);
-        bool grew = false;
+
+        // The product with the values is still writing the accumulators, so their rescaling must wait.
+        bool needs_rescale = false;
         float alpha[ROWS];
-        weigh(scores, softmax, call, shared, next, flags, [&](const float(&by)[ROWS]) {
-            grew = true;
-            for (int i = 0; i < ROWS; ++i) alpha[i] = by[i];
+        compute_weights(scores, softmax, call, shared, next, flags, [&](const float(&factors)[ROWS]) {
+            needs_rescale = true;
+            for (int i = 0; i < ROWS; ++i) alpha[i] = factors[i];
         });
-        // The wait for keys also keeps the assembler from lifting that for products above the exponentials.
+        // The wait for the keys also keeps the assembler from moving the wait for the product above the exponentials.
         pin(scores.at[0]);
         if (!(flags & LAST)) await(shared.key_full, next.next());
         products_done<0>(rows.acc.at[0]);
-        leave(shared.value_empty, ring);
-        if (__builtin_expect(grew, 0)) rescale(rows, alpha);
+        release(shared.value_empty, ring);
+        if (__builtin_expect(needs_rescale, 0)) rescale(rows, alpha);
         pack(weights, scores);
         ring = next;
     }
+
+    // The values of the last tile.
     await(shared.value_full, ring);
     issue_values(rows, weights, shared, ring);
     products_done<0>(rows.acc.at[0]);
-    leave(shared.value_empty, ring);
+    release(shared.value_empty, ring);
     ring = ring.next();
     return flags & LAST;
 }
 
-// The rows of the computing groups, span by span.
+// The work of the computing groups: process all spans, then store the rows.
 __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& view, Shared& shared) {
     const int group = __shfl_sync(~0u, threadIdx.x / 128, 0);
-    Ring ring = {0, 0};
+    RingPosition ring = {0, 0};
     Totals totals;
     Origins<ROWS> origins;
     Softmax softmax = {totals, origins, float(call.scale * LOG2E)};
@@ -159,9 +186,10 @@ __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& v
                           : attend_overlapped(softmax, call, shared, ring, group);
         close_span(rows, totals, first, last);
     }
-    // Each thread has waited for all values, and so for their clearing.
-    end_and_restore<float, COMPUTING>(
-        call, shared.block, view, shared.queries, [&](double* lse) { end_block(rows, origins, call, shared.block, lse); });
+    // Each thread has waited for all values, and therefore for their clearing. That replaces a barrier here.
+    end_and_restore<float, COMPUTING>(call, shared.block, view, shared.queries, [&](double* lse) {
+        end_block(rows, origins, call, shared.block, lse);
+    });
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1)
@@ -174,14 +202,15 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1)
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     const bool computing = threadIdx.x < COMPUTING;
     if (computing && call.piece_count) barrier_wait(shared_address(&shared.query_full), 0);
-    if (!Walk<BLOCK_KEYS>(call, view).more(call)) {
+
+    if (!Walk<BLOCK_KEYS>(call, view).more(call)) {  // the block sees no key
         if (!computing) return;
         Rows rows;
         return end_block(rows, Origins<ROWS>(), call, block, nullptr);
     }
     if (!computing) {
         asm volatile("setmaxnreg.dec.sync.aligned.u32 %0;" ::"n"(COPYING_REGISTERS));
-        // The shuffle tells the assembler that warps stay together. Otherwise it spills in the loop of the other groups.
+        // The shuffle tells the assembler that no warp diverges here. Without it, the computing loop spills registers.
         if (__shfl_sync(~0u, threadIdx.x, 0) >= FIRST_CLEARING) clear_tiles(call, view, shared);
         else if (threadIdx.x == COMPUTING) copy_tiles(call, maps, view, shared);
         return;

@@ -1,34 +1,39 @@
-// Infinities and NaN among the values, "irregular" elements. A weight of 0 would not keep them from a row.
+// Handling of infinities and NaN among the values, called "irregular" elements here.
 //
-// A kernel clears them in its copy of a tile, and computes that tile like any other. After the rows are stored, it reads
-// the cleared keys again, and adds these elements to the rows that see them. Whatever is finite there no longer matters:
+// A hidden value gets a weight of 0, but 0 times an irregular element is NaN. So a kernel replaces these elements by 0
+// ("clears" them) in its copy of a tile, and computes that tile like any other. After it has stored its rows, it reads
+// the values of the cleared keys again, and adds the irregular elements to the rows that see them. The result there is
+// not finite, so the finite sum that was stored does not matter.
 //
-//   loop    values  1  NaN  3  ->  1  0  3       `cleared_keys` grows, unless the key is outside the block's view
+//   loop    values  1  NaN  3  ->  1  0  3        `cleared_keys` grows, unless the key is outside the block's view
 //   end     out += NaN in rows that see the key   only if `cleared_keys` is not empty
 //
-// So padding costs only the clearing, and rows that do not see an element have the bits that a 0 would give them.
+// Padding therefore costs only the clearing. A row that does not see an irregular element gets the same bits as if the
+// element were 0.
 // Defines: ELEMENT, BLOCK_ROWS, WARPS, and NO_CALLS in a kernel that may call no function.
 #pragma once
 #include "fragment.cuh"
 #include "simple.cuh"
 
-// Tokens between which lie all keys in view whose values were cleared. Read it only after a barrier.
+// A range of tokens that contains every key in view whose values were cleared. Read it only after a barrier.
 __shared__ Interval cleared_keys;
 
-// Call it before `view_of_rows`, whose barriers show the result to all threads.
+// Call this before `view_of_rows`, whose barriers make the result visible to all threads.
 __device__ __forceinline__ void reset_cleared_keys() {
     if (threadIdx.x == 0) cleared_keys = {1ll << 62, -(1ll << 62)};
 }
 
-// The sign bits of the irregular elements of 32 bits; for float64 these are the high half of an element.
+// A mask with the sign bit set for each irregular element in `bits`. For float64, pass the high half of an element.
 __device__ __forceinline__ uint32 irregular_signs(uint32 bits) {
-    constexpr uint32 EXPONENTS[] = {0x7c007c00, 0x7f807f80, 0x7f800000, 0x7ff00000}, EXPONENT = EXPONENTS[ELEMENT];
-    constexpr uint32 LOWEST_BITS = EXPONENT & ~(EXPONENT << 1), SIGNS = EXPONENT + LOWEST_BITS;
-    return ((bits & EXPONENT) + LOWEST_BITS) & SIGNS;  // only an exponent of all ones carries
+    constexpr uint32 EXPONENTS[] = {0x7c007c00, 0x7f807f80, 0x7f800000, 0x7ff00000};  // by ElementKind
+    constexpr uint32 EXPONENT = EXPONENTS[ELEMENT];
+    constexpr uint32 LOWEST_BITS = EXPONENT & ~(EXPONENT << 1);
+    constexpr uint32 SIGNS = EXPONENT + LOWEST_BITS;
+    return ((bits & EXPONENT) + LOWEST_BITS) & SIGNS;  // only an exponent of all ones carries into the sign
 }
 
-// Whether 16 bytes of elements hold an irregular one.
-__device__ __forceinline__ bool is_irregular(const uint4& word) {
+// Whether a 16-byte word holds an irregular element.
+__device__ __forceinline__ bool has_irregular(const uint4& word) {
     if (ELEMENT == FLOAT64) return irregular_signs(word.y) | irregular_signs(word.w);
     if (ELEMENT == FLOAT32) {
         auto is_finite = [](uint32 bits) { return isfinite(__uint_as_float(bits)); };  // a single instruction
@@ -37,112 +42,125 @@ __device__ __forceinline__ bool is_irregular(const uint4& word) {
     return irregular_signs(word.x) | irregular_signs(word.y) | irregular_signs(word.z) | irregular_signs(word.w);
 }
 
-// All bits of the elements that are finite.
-__device__ __forceinline__ uint32 finite_bits(uint32 bits) {
+// A mask with ones in all bits of the finite elements in `bits`, and zeros in the others.
+__device__ __forceinline__ uint32 finite_mask(uint32 bits) {
     const uint32 signs = irregular_signs(bits);
     return ELEMENT <= BFLOAT16 ? ~((signs >> 15) * 0xffff) : ~uint32(int(signs) >> 31);
 }
 
-// Clear the irregular elements of 16 bytes. Return whether there was one.
+// Clear the irregular elements of a 16-byte word. Return whether there were any.
 __device__ __forceinline__ bool clear_word(uint4& word) {
-    constexpr bool WIDE = ELEMENT == FLOAT64;
-    const uint4 kept = {finite_bits(WIDE ? word.y : word.x), finite_bits(word.y), finite_bits(WIDE ? word.w : word.z), finite_bits(word.w)};
-    word = {word.x & kept.x, word.y & kept.y, word.z & kept.z, word.w & kept.w};
-    return ~(kept.x & kept.y & kept.z & kept.w);
+    constexpr bool IS_DOUBLE = ELEMENT == FLOAT64;  // then the high half decides for both halves
+    const uint4 keep = {finite_mask(IS_DOUBLE ? word.y : word.x), finite_mask(word.y),
+                        finite_mask(IS_DOUBLE ? word.w : word.z), finite_mask(word.w)};
+    word = {word.x & keep.x, word.y & keep.y, word.z & keep.z, word.w & keep.w};
+    return ~(keep.x & keep.y & keep.z & keep.w);
 }
 
-// Those of `count` keys from the token `first` on that are in the block's view.
+// The keys in the block's view, among the `count` keys from token `first` on.
 __device__ __forceinline__ Seen keys_in_view(const BlockView& view, int64 first, int count) {
     return {int(most(0, least(view.outer.low - first, count))), int(most(0, least(view.outer.high - first, count)))};
 }
 
-// Add `count` keys from the token `first` on to `cleared_keys`, if a lane has `cleared` one. For a whole warp.
-__device__ __forceinline__ void note_cleared(bool cleared, int64 first, int count) {
+// If any lane has `cleared` an element, add the `count` keys from token `first` on to `cleared_keys`.
+// All lanes of the warp must call.
+__device__ __forceinline__ void record_cleared(bool cleared, int64 first, int count) {
     if (!__any_sync(~0u, cleared) || thread_now() % 32) return;
     atomicMin(&cleared_keys.low, first);
     atomicMax(&cleared_keys.high, first + count);
 }
 
-// Clear a tile in shared memory: KEYS vectors of WIDTH elements, PITCH elements apart, the first of the token `first`.
-// By THREADS threads in whole warps, of which this is number `thread`. Each takes the words that `copy_rows` gives it for
-// aligned vectors, AT_ONCE of them together. A barrier must follow.
+// Clear a tile in shared memory: KEYS vectors of WIDTH elements, PITCH elements apart, from token `first` on.
+//
+// THREADS threads in whole warps call this, and `thread` is the caller's index among them. Each thread checks the same
+// words that `copy_rows` assigns to it for aligned vectors, AT_ONCE words at a time. A barrier must follow.
 template <int KEYS, int WIDTH, int PITCH, int THREADS, int AT_ONCE = 1, typename ELEMENT_TYPE>
 __device__ __forceinline__ void clear_tile(ELEMENT_TYPE* values, const BlockView& view, int64 first, uint32 thread) {
-    constexpr uint32 WORDS = WIDTH * sizeof(ELEMENT_TYPE) / 16, COUNT = KEYS * WORDS;
-    auto word = [&](uint32 n) -> uint4& { return reinterpret_cast<uint4*>(values + n / WORDS * PITCH)[n % WORDS]; };
+    constexpr uint32 ROW_WORDS = WIDTH * sizeof(ELEMENT_TYPE) / 16;
+    constexpr uint32 TILE_WORDS = KEYS * ROW_WORDS;
+    auto word = [&](uint32 n) -> uint4& {
+        return reinterpret_cast<uint4*>(values + n / ROW_WORDS * PITCH)[n % ROW_WORDS];
+    };
     bool irregular = false;
 #pragma unroll AT_ONCE
-    for (uint32 pass = 0; pass < COUNT; pass += THREADS)
-        if (COUNT % THREADS == 0 || pass + thread < COUNT) irregular |= is_irregular(word(pass + thread));
+    for (uint32 begin = 0; begin < TILE_WORDS; begin += THREADS)
+        if (TILE_WORDS % THREADS == 0 || begin + thread < TILE_WORDS) irregular |= has_irregular(word(begin + thread));
     if (__builtin_expect(!__any_sync(~0u, irregular), 1)) return;
+
     const Seen in_view = keys_in_view(view, first, KEYS);
     bool cleared = false;
 #pragma unroll 1
-    for (uint32 n = thread; n < COUNT; n += THREADS) cleared |= clear_word(word(n)) & in_view.has(n / WORDS);
-    note_cleared(cleared, first, KEYS);
+    for (uint32 n = thread; n < TILE_WORDS; n += THREADS) cleared |= clear_word(word(n)) & in_view.has(n / ROW_WORDS);
+    record_cleared(cleared, first, KEYS);
 }
 
-// Clear the values of KEYS keys, from the token `first` on, that a warp has in registers. `each_word(visit)` calls
-// `visit(word, key)` for those of the lane.
+// Clear values that a warp holds in registers: those of KEYS keys from token `first` on.
+// `each_word(visit)` must call `visit(word, key)` for each word of the calling lane.
 template <int KEYS, typename EachWord>
 __device__ __forceinline__ void clear_registers(const BlockView& view, int64 first, EachWord each_word) {
     bool irregular = false;
-    each_word([&](uint4& word, int) { irregular |= is_irregular(word); });
+    each_word([&](uint4& word, int) { irregular |= has_irregular(word); });
     if (__builtin_expect(!__any_sync(~0u, irregular), 1)) return;
+
     const Seen in_view = keys_in_view(view, first, KEYS);
     bool cleared = false;
     each_word([&](uint4& word, int key) { cleared |= clear_word(word) & in_view.has(key); });
-    note_cleared(cleared, first, KEYS);
+    record_cleared(cleared, first, KEYS);
 }
 
-// Shared memory for the end of a block that has cleared values.
+// The shared memory of `restore_values`.
 struct Restoring {
     double lse[BLOCK_ROWS];
     uint32 irregular_keys[WARPS];  // a bit for each thread
 };
 
-// A barrier of the first THREADS threads; others may have ended. So it is not the one of `__syncthreads`, nor 1 or 2 of half.cu.
+// A barrier for the first THREADS threads; the others may have exited.
+// It uses barrier 3, because `__syncthreads` uses 0, and half.cu uses 1 and 2.
 template <int THREADS>
 __device__ __forceinline__ void sync_threads() {
     __syncwarp();
     asm volatile("bar.sync 3, %0;" ::"n"(THREADS) : "memory");
 }
 
-// Whether the arrays of mask and bias show `token` to one of the first `rows` rows of the block.
+// Whether the mask and bias arrays show `token` to any of the first `rows` rows of the block.
 __device__ __forceinline__ bool arrays_show(const Call& call, const Place& block, int rows, int64 token) {
     const bool rows_differ = call.mask_strides.token || call.pair_strides.token;
 #pragma unroll 1
     for (int64 row = block.row; row < block.row + (rows_differ ? rows : 1); ++row) {
         bool shown = true;
 #ifdef SELECTS
-        shown = call.mask[element_of(call.mask_strides, block, row) + least(token - call.mask_start, call.mask_keys - 1)];
+        shown = call.mask[
+            element_of(call.mask_strides, block, row) + least(token - call.mask_start, call.mask_keys - 1)];
 #endif
         if constexpr (PAIRS >= 0) {
-            const int64 at = element_of(call.pair_strides, block, row) + least(token, call.pair_keys - 1);
-            shown &= load_element<PAIRS, double>(call.pairs, at) != negative_infinity(0.0);
+            const int64 index = element_of(call.pair_strides, block, row) + least(token, call.pair_keys - 1);
+            shown &= load_element<PAIRS, double>(call.pairs, index) != negative_infinity(0.0);
         }
         if (shown) return true;
     }
     return false;
 }
 
-// Whether `holds(element)` for one of the values of a piece's `key`.
-template <typename REAL, typename Holds>
-__device__ __forceinline__ bool any_value(const Call& call, const Piece& piece, const Place& block, int64 key, Holds holds) {
+// Whether `predicate(element)` is true for any element in the value vector of a piece's `key`.
+template <typename REAL, typename Predicate>
+__device__ __forceinline__ bool any_value(
+    const Call& call, const Piece& piece, const Place& block, int64 key, Predicate predicate) {
     const int64 first = element_of(call.value_strides, block, key);
     bool any = false;
 #pragma unroll 4
-    for (int column = 0; column < call.value_dim; ++column) any |= holds(load_element<ELEMENT, REAL>(piece.values, first + column));
+    for (int column = 0; column < call.value_dim; ++column)
+        any |= predicate(load_element<ELEMENT, REAL>(piece.values, first + column));
     return any;
 }
 
-// Add the irregular values of a piece's `key` to what is stored of `row`, if that sees the key. By one thread.
+// If `row` sees a piece's `key`, add the key's irregular values to the stored row. One thread calls this.
 template <typename REAL>
-__device__ __forceinline__ void restore_pair(const Call& call, const Piece& piece, const Place& block, int64 row, int64 key, double lse) {
-    if (lse != lse) return;  // the whole row is NaN
+__device__ __forceinline__ void restore_pair(
+    const Call& call, const Piece& piece, const Place& block, int64 row, int64 key, double lse) {
+    if (lse != lse) return;  // the whole row is NaN already
     const REAL score = visible_score<ELEMENT, REAL>(call, piece, block, row, key);
     if (score == negative_infinity(REAL(0))) return;
-    const REAL weight = exp_of(REAL(score - lse));  // if it is 0, an infinity gives NaN
+    const REAL weight = exp_of(REAL(score - lse));  // if this underflows to 0, an infinite value gives NaN
     const Destination to = destination_of<REAL>(call, block, row);
     const int64 first = element_of(call.value_strides, block, key);
 #pragma unroll 1
@@ -154,50 +172,57 @@ __device__ __forceinline__ void restore_pair(const Call& call, const Piece& piec
     }
 }
 
-// Add the irregular values of `cleared_keys` to the stored rows. First each thread looks at a key, then each at a row.
+// Add the irregular values of `cleared_keys` to the stored rows, THREADS keys at a time.
 template <typename REAL, int THREADS>
 #ifdef NO_CALLS
 __forceinline__
-#else  // as a function of its own, it takes no registers from the kernel's loop
+#else  // as a separate function, it takes no registers from the kernel's loop
 __noinline__
 #endif
 __device__ void restore_values(const Call& call, const Place block, const BlockView& view, Restoring& shared) {
     const int rows = int(least(call.query_tokens - block.row, BLOCK_ROWS));
 #pragma unroll 1
-    for (int number = 0; number < call.piece_count; ++number) {
-        const Piece& piece = call.pieces[number];
+    for (int piece_index = 0; piece_index < call.piece_count; ++piece_index) {
+        const Piece& piece = call.pieces[piece_index];
         const int64 begin = most(most(cleared_keys.low, view.outer.low) - piece.start, 0);
         const int64 end = least(least(cleared_keys.high, view.outer.high) - piece.start, piece.tokens);
 #pragma unroll 1
         for (int64 first = begin; first < end; first += THREADS) {
+            // Each thread checks one key.
             const int64 key = first + threadIdx.x;
             bool irregular = false;
             if (key < end && arrays_show(call, block, rows, piece.start + key))
                 irregular = any_value<REAL>(call, piece, block, key, [](REAL value) { return !isfinite(value); });
-            const uint32 of_warp = __ballot_sync(~0u, irregular);
-            if (threadIdx.x % 32 == 0) shared.irregular_keys[threadIdx.x / 32] = of_warp;
-            sync_threads<THREADS>();  // the first one also shows the stored rows to all threads
+            const uint32 ballot = __ballot_sync(~0u, irregular);
+            if (threadIdx.x % 32 == 0) shared.irregular_keys[threadIdx.x / 32] = ballot;
+            sync_threads<THREADS>();  // the first time, this also makes the stored rows visible to all threads
+
+            // Each thread adds all irregular keys to its own rows.
 #pragma unroll 1
             for (int row = threadIdx.x; row < rows; row += THREADS)
 #pragma unroll 1
                 for (int warp = 0; warp < THREADS / 32; ++warp)
 #pragma unroll 1
-                    for (uint32 left = shared.irregular_keys[warp]; left; left &= left - 1) {
-                        const int lane = __popc(~left & (left - 1));
-                        restore_pair<REAL>(call, piece, block, block.row + row, first + 32 * warp + lane, shared.lse[row]);
+                    for (uint32 bits = shared.irregular_keys[warp]; bits; bits &= bits - 1) {
+                        const int lane = __popc(~bits & (bits - 1));  // the lowest set bit
+                        restore_pair<REAL>(
+                            call, piece, block, block.row + row, first + 32 * warp + lane, shared.lse[row]);
                     }
             sync_threads<THREADS>();
         }
     }
 }
 
-// Store the rows by `end_rows(lse)`, which passes its argument to `end_of_row`, and add what was cleared. By the first
-// THREADS threads, which must have passed a barrier since the last clearing. `room` may have been in use until now.
+// Store the block's rows by calling `end_rows(lse)`, then add the values that were cleared.
+//
+// `end_rows` must pass its argument to `end_of_row` as `block_lse`. The first THREADS threads call this, and must have
+// passed a barrier since the last clearing. `scratch` is shared memory, which may have had another use until now.
 template <typename REAL, int THREADS, typename EndRows>
-__device__ __forceinline__ void end_and_restore(const Call& call, const Place& block, const BlockView& view, void* room, EndRows end_rows) {
-    Restoring& shared = *static_cast<Restoring*>(room);
-    const bool restores = cleared_keys.low < cleared_keys.high;
-    if (restores) sync_threads<THREADS>();
-    end_rows(restores ? shared.lse : nullptr);
-    if (__builtin_expect(restores, 0)) restore_values<REAL, THREADS>(call, block, view, shared);
+__device__ __forceinline__ void end_and_restore(
+    const Call& call, const Place& block, const BlockView& view, void* scratch, EndRows end_rows) {
+    Restoring& shared = *static_cast<Restoring*>(scratch);
+    const bool any_cleared = cleared_keys.low < cleared_keys.high;
+    if (any_cleared) sync_threads<THREADS>();
+    end_rows(any_cleared ? shared.lse : nullptr);
+    if (__builtin_expect(any_cleared, 0)) restore_values<REAL, THREADS>(call, block, view, shared);
 }

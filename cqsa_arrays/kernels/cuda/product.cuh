@@ -1,4 +1,4 @@
-// The product of two fragments of 16-bit elements, by a warp. Turing has float16 only, in steps of half the depth.
+// A warp's product of two fragments of 16-bit elements. Turing supports only float16, in two steps of depth 8.
 //
 // Source: PTX ISA, "Matrix fragments for mma.m16n8k16".
 #pragma once
@@ -27,7 +27,7 @@ __device__ __forceinline__ void multiply(float (&sum)[4], const uint32 (&a)[4], 
 #endif
 }
 
-// Two numbers in one register, the first in the low half.
+// Round two numbers to 16 bits, and pack them into one register.
 template <int KIND = ELEMENT>
 __device__ __forceinline__ uint32 packed(float low, float high) {
     uint32 both;

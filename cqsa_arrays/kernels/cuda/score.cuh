@@ -1,13 +1,15 @@
-// What becomes of a product: one hook for every kernel, between the products of a tile and its softmax.
+// The score hook: it turns the products of a tile into scores, before the softmax. Every kernel uses it.
 //
-//   SCORE    an expression of `x`, the product q . k, and of `at`, which pair it is; score.py writes it
+// These macros select its steps. Without them, it does nothing.
+//
+//   SCORE    the score as an expression of `x`, the product q . k, and of `at`, a PairAt; score.py generates it
 //   SQUARES  `x` is the sum of the squares of (q - k) times `factors` instead
-//   NEAR     a bias by distance is added, whose numbers begin at column NEAR of those of the head
-//   PAIRS    an array of this ElementKind is added, which has a number for each pair; -inf hides a NaN, too
-//   SELECTS  pairs that `call.mask` hides get the score -inf, whatever they had
+//   NEAR     add a bias by distance, whose numbers begin at index NEAR among those of the head
+//   PAIRS    add an array of this ElementKind with a number for each pair; -inf there also hides a NaN score
+//   SELECTS  set the score to -inf for the pairs that `call.mask` hides, whatever it was before
 //
-// Without them nothing happens here. Operations are functions that round once: the compiler may not contract them, and
-// the CPU finds the same numbers.
+// The operations of SCORE are functions that round once. The compiler cannot fuse them, so the CPU gets the same
+// numbers.
 #pragma once
 #include "state.cuh"
 
@@ -32,7 +34,7 @@ __device__ __forceinline__ float divide(float a, float b) { return __fdiv_rn(a, 
 __device__ __forceinline__ double divide(double a, double b) { return __ddiv_rn(a, b); }
 __device__ __forceinline__ float root(float a) { return __fsqrt_rn(a); }
 __device__ __forceinline__ double root(double a) { return __dsqrt_rn(a); }
-// A NaN wins, as in NumPy.
+// `minimum` and `maximum` propagate NaN, as in NumPy.
 template <typename REAL>
 __device__ __forceinline__ REAL minimum(REAL a, REAL b) { return a < b || a != a ? a : b; }
 template <typename REAL>
@@ -52,17 +54,23 @@ __device__ __forceinline__ REAL absolute(REAL a) { return a < 0 ? -a : a; }
 template <typename REAL>
 __device__ __forceinline__ REAL where(REAL condition, REAL a, REAL b) { return condition != 0 ? a : b; }
 
-// 1 - 2 / (e^2a + 1) where that loses no digits, else a + a^3 p(a^2) with the least error of degree 4.
+// tanh(a) = 1 - 2 / (e^2a + 1). That loses digits for small |a|, which use a + a^3 p(a^2) instead. p is the polynomial
+// of degree 4 with the least error.
 __device__ __forceinline__ float tanh_of(float a) {
-    float size = fabsf(a), power, share, square = a * a;
-    asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(power) : "f"(size * float(2 * LOG2E)));
-    asm("rcp.approx.ftz.f32 %0, %1;" : "=f"(share) : "f"(power + 1));
-    float p = fmaf(square, fmaf(square, fmaf(square, fmaf(square, -0.00619879f, 0.0210206f), -0.05384053f), 0.13332481f), -0.33333315f);
-    return size < 0.55f ? fmaf(a, square * p, a) : copysignf(fmaf(share, -2.0f, 1.0f), a);
+    float magnitude = fabsf(a);
+    float square = a * a;
+    float power, reciprocal;
+    asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(power) : "f"(magnitude * float(2 * LOG2E)));
+    asm("rcp.approx.ftz.f32 %0, %1;" : "=f"(reciprocal) : "f"(power + 1));
+    float p = fmaf(square, -0.00619879f, 0.0210206f);
+    p = fmaf(square, p, -0.05384053f);
+    p = fmaf(square, p, 0.13332481f);
+    p = fmaf(square, p, -0.33333315f);
+    return magnitude < 0.55f ? fmaf(a, square * p, a) : copysignf(fmaf(reciprocal, -2.0f, 1.0f), a);
 }
 __device__ __forceinline__ double tanh_of(double a) { return tanh(a); }
 
-// What coordinate `d` of a difference is multiplied by.
+// The factor for coordinate `d` of q - k.
 template <typename REAL>
 __device__ __forceinline__ REAL factor_at(const Call& call, int d) {
 #ifdef SQUARES
@@ -72,8 +80,8 @@ __device__ __forceinline__ REAL factor_at(const Call& call, int d) {
 #endif
 }
 
-// The sum of the products of two vectors, or of the squares of their differences, goes on by one coordinate. Products of
-// points instead of differences would lose all digits where these are small.
+// Add one coordinate to a dot product or, with SQUARES, to a squared distance. Distances use differences, because
+// deriving a small distance from the products of the points would lose all digits.
 template <typename REAL>
 __device__ __forceinline__ REAL with_coordinate(REAL a, REAL b, REAL factor, REAL sum) {
 #ifdef SQUARES
@@ -84,8 +92,9 @@ __device__ __forceinline__ REAL with_coordinate(REAL a, REAL b, REAL factor, REA
 #endif
 }
 
-// Which pair a score belongs to: a row of the launch that exists, and the key `step` tokens behind `key`. `step` is known
-// to the compiler, the others once a tile: so token numbers, 64-bit integers, are converted once a tile.
+// The pair that a score belongs to: `row`, which must exist, and the key at token `key + step`. `step` is a
+// compile-time constant, and the other fields change once per tile. So the 64-bit token numbers are converted to REAL
+// only once per tile.
 template <typename REAL>
 struct PairAt {
     const Call& call;
@@ -95,19 +104,25 @@ struct PairAt {
 
     // Constant n of the formula.
     __device__ __forceinline__ REAL constant(int n) const { return reinterpret_cast<const REAL*>(call.constants)[n]; }
+
+    // The token of the row.
     __device__ __forceinline__ int64 query() const { return call.query_start + row; }
-    // a query + b key + c
+
+    // a * query + b * key + c, of the pair's two tokens.
     __device__ __forceinline__ REAL tokens(int64 a, int64 b, int64 c) const {
         return add(REAL(a * query() + b * key + c), REAL(b * step));
     }
+
     // Number n of the head.
-    __device__ __forceinline__ REAL of_head(int n) const { return of_heads()[n]; }
-    __device__ __forceinline__ const REAL* of_heads() const {
+    __device__ __forceinline__ REAL of_head(int n) const { return head_numbers()[n]; }
+    __device__ __forceinline__ const REAL* head_numbers() const {
         return static_cast<const REAL*>(call.numbers) + element_of(call.number_strides, place, 0);
     }
-    // Entry  a query + b key + c  of table n, or the nearest one.
+
+    // The entry of table n at index  a * query + b * key + c, which is clamped to the table.
     __device__ __forceinline__ REAL entry(int n, int a, int b, int64 c) const {
-        int first = int(most(-(1 << 29), least(a * query() + b * key + c, 1 << 29))), length = int(call.table_length);
+        int first = int(most(-(1 << 29), least(a * query() + b * key + c, 1 << 29)));
+        int length = int(call.table_length);
         return static_cast<const REAL*>(call.tables)[n * length + min(max(first + b * step, 0), length - 1)];
     }
 };
@@ -115,64 +130,82 @@ struct PairAt {
 template <typename REAL>
 __device__ __forceinline__ REAL score_of(REAL x, const PairAt<REAL>& at) { return SCORE; }
 
-// A bias by distance: a table, and lines on both sides of it. `numbers` are what a token adds before it and after it, then
-// the table. The scores are those of `keys` keys from `first` on, counted from the table's first entry.
-template <typename REAL, int KEYS, typename Step, typename At>
-__device__ __forceinline__ void add_bias(const REAL* numbers, int64 first, int last, int width, Step step, At at) {
-    const REAL before = REAL(-first), after = REAL(first - last);
-    if (first >= last || first + width <= 0) {
+// Add a bias by distance to `score(n)`, for n < KEYS. The bias is a table, extended by a straight line on each side:
+//
+//   numbers[0]               is added for each token before the table
+//   numbers[1]               is added for each token after the table
+//   numbers[2 .. 2 + last]   the table
+//
+// Key n has the index  first + step(n)  in the table, where step(n) < width.
+template <typename REAL, int KEYS, typename Step, typename ScoreAt>
+__device__ __forceinline__ void add_bias(
+    const REAL* numbers, int64 first, int last, int width, Step step, ScoreAt score) {
+    // How far index `first` lies before and after the table.
+    const REAL before = REAL(-first);
+    const REAL after = REAL(first - last);
+    if (first >= last || first + width <= 0) {  // all keys are on the same line
         REAL slope = first >= last ? numbers[1] : -numbers[0];
-        REAL nearest = first >= last ? fma(slope, after, numbers[2 + last]) : fma(-slope, before, numbers[2]);
+        REAL first_bias = first >= last ? fma(slope, after, numbers[2 + last]) : fma(-slope, before, numbers[2]);
 #pragma unroll
-        for (int n = 0; n < KEYS; ++n) at(n) += fma(slope, REAL(step(n)), nearest);
+        for (int n = 0; n < KEYS; ++n) score(n) += fma(slope, REAL(step(n)), first_bias);
         return;
     }
 #pragma unroll
     for (int n = 0; n < KEYS; ++n) {
         int entry = min(max(int(first) + step(n), 0), last);
-        REAL left = before - step(n), right = after + step(n);
-        at(n) += numbers[2 + entry] + (left > 0 ? left * numbers[0] : right > 0 ? right * numbers[1] : REAL(0));
+        REAL left = before - step(n);
+        REAL right = after + step(n);
+        score(n) += numbers[2 + entry] + (left > 0    ? left * numbers[0]
+                                          : right > 0 ? right * numbers[1]
+                                                      : REAL(0));
     }
 }
 
-// Products become scores: `at(i, n)` is that of row `row(i)` of the block and of the key `step(n)` tokens behind `key`, which
-// are less than `width`. `x` of a formula is `unit` times the product.
-template <typename REAL, int ROWS, int KEYS, typename Row, typename Step, typename At>
+// Turn a thread's ROWS x KEYS products into scores, in place.
+//
+// `scores(i, n)` belongs to row `row(i)` of the block and to the key at token  key + step(n), where step(n) < width.
+// `x` of the formula is `unit` times the product. Rows and keys past the end of an array read its last entry.
+template <typename REAL, int ROWS, int KEYS, typename Row, typename Step, typename ScoreAt>
 __device__ __forceinline__ void score_pairs(
-    const Call& call, const Place& block, int64 key, int width, REAL unit, Row row, Step step, At at) {
+    const Call& call, const Place& block, int64 key, int width, REAL unit, Row row, Step step, ScoreAt scores) {
     if constexpr (SCORED) {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             const PairAt<REAL> first = {call, block, least(block.row + row(i), call.query_tokens - 1), key, 0};
-            auto at_row = [&](int n) -> REAL& { return at(i, n); };
+            auto score = [&](int n) -> REAL& { return scores(i, n); };
 #pragma unroll
             for (int n = 0; n < KEYS; ++n) {
                 const PairAt<REAL> pair = {call, block, first.row, key, step(n)};
-                at_row(n) = score_of<REAL>(at_row(n) * unit, pair);
+                score(n) = score_of<REAL>(score(n) * unit, pair);
             }
             if constexpr (NEAR >= 0) {
                 int64 distance = key - (call.query_start + first.row);
                 add_bias<REAL, KEYS>(
-                    first.of_heads() + NEAR, distance - call.bias_first, int(call.bias_last - call.bias_first), width, step,
-                    at_row);
+                    first.head_numbers() + NEAR, distance - call.bias_first, int(call.bias_last - call.bias_first),
+                    width, step, score);
             }
             if constexpr (PAIRS >= 0) {
-                const void* numbers =
-                    element_at<PAIRS>(call.pairs, element_of(call.pair_strides, block, first.row) + strided(key, call.pair_step));
+                const void* biases = element_at<PAIRS>(
+                    call.pairs, element_of(call.pair_strides, block, first.row) + offset_of_key(key, call.pair_step));
                 int last = int(least(call.pair_keys - 1 - key, width));
 #pragma unroll
                 for (int n = 0; n < KEYS; ++n) {
-                    const REAL added = load_element<PAIRS, REAL>(numbers, strided(min(step(n), last), call.pair_step));
-                    at_row(n) = added == negative_infinity(REAL(0)) ? added : at_row(n) + added;
+                    const auto index = offset_of_key(min(step(n), last), call.pair_step);
+                    const REAL bias = load_element<PAIRS, REAL>(biases, index);
+                    score(n) = bias == negative_infinity(REAL(0)) ? bias : score(n) + bias;
                 }
             }
 #ifdef SELECTS
             const int64 column = least(key - call.mask_start, call.mask_keys - 1);
-            const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first.row) + strided(column, call.mask_step);
+            const unsigned char* shown =
+                call.mask + element_of(call.mask_strides, block, first.row) + offset_of_key(column, call.mask_step);
             const int end = int(least(call.mask_keys - 1 - column, width));
 #pragma unroll
-            for (int n = 0; n < KEYS; ++n)  // a signed index needs a second register for its sign
-                at_row(n) = shown[strided(uint32(min(step(n), end)), call.mask_step)] ? at_row(n) : negative_infinity(REAL(0));
+            for (int n = 0; n < KEYS; ++n) {
+                // Unsigned, because a signed index needs a second register for its sign.
+                const auto index = offset_of_key(uint32(min(step(n), end)), call.mask_step);
+                score(n) = shown[index] ? score(n) : negative_infinity(REAL(0));
+            }
 #endif
         }
     }

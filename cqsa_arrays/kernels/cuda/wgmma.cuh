@@ -1,35 +1,38 @@
-// Warpgroup products and the barriers around them, compute capability 9.0: what PTX calls wgmma and mbarrier.
+// Warpgroup products (wgmma) and their barriers (mbarrier), for compute capability 9.0.
 //
-// Matrices lie in shared memory as atoms of 64 columns: rows of 128 bytes, the 16-byte word w of row r at place w ^ (r % 8)
-// ("128-byte swizzle"), each atom beginning at a multiple of 1024 bytes.
+// Matrices are stored in shared memory as atoms of 64 columns. An atom begins at a multiple of 1024 bytes, and has rows
+// of 128 bytes. The 16-byte word w of row r is stored at position w ^ (r % 8), the "128-byte swizzle".
 // Sources: PTX ISA, "Asynchronous warpgroup level matrix instructions", "Matrix descriptor" and "mbarrier".
 #pragma once
 #include "copy.cuh"
 
 constexpr int ATOM = 64;  // columns
 
-// A matrix for the tensor cores: the half of its descriptor that says where it is.
+// A matrix in shared memory, as an operand of the tensor cores. Its descriptor counts bytes in units of 16.
 struct Matrix {
-    uint32 place;
+    uint32 low_half;  // of the descriptor: the address, and the distance between atoms
 
-    // `leading`: bytes from one atom of columns to the next, where a product spans several.
-    __device__ static __forceinline__ Matrix at(const void* start, uint32 leading) {
-        return {leading >> 4 << 16 | (shared_address(start) & 0x3ffff) >> 4};
+    // `atom_bytes` is the distance from one atom to the next. It matters only if a product spans several atoms.
+    __device__ static __forceinline__ Matrix at(const void* start, uint32 atom_bytes) {
+        return {(atom_bytes >> 4 << 16) | ((shared_address(start) & 0x3ffff) >> 4)};
     }
-    __device__ __forceinline__ Matrix operator+(uint32 bytes) const { return {place + (bytes >> 4)}; }
+    __device__ __forceinline__ Matrix operator+(uint32 bytes) const { return {low_half + (bytes >> 4)}; }
     __device__ __forceinline__ unsigned long long descriptor() const {
-        constexpr uint32 SWIZZLE_128 = 1 << 30, EIGHT_ROWS = 1024 >> 4;
+        constexpr uint32 SWIZZLE_128 = 1 << 30;
+        constexpr uint32 EIGHT_ROW_STRIDE = 1024 >> 4;
         unsigned long long both;
-        asm("mov.b64 %0, {%1, %2};" : "=l"(both) : "r"(place), "r"(SWIZZLE_128 | EIGHT_ROWS));
+        asm("mov.b64 %0, {%1, %2};" : "=l"(both) : "r"(low_half), "r"(SWIZZLE_128 | EIGHT_ROW_STRIDE));
         return both;
     }
 };
 
-#if ELEMENT == 0
+#if ELEMENT == 0  // FLOAT16
 #define OPERANDS "f16.f16"
 #else
 #define OPERANDS "bf16.bf16"
 #endif
+
+// For n accumulator registers: LISTn is their text in the instruction, and SUMn(d) their asm operands.
 #define LIST8 "%0,%1,%2,%3,%4,%5,%6,%7"
 #define LIST16 LIST8 ",%8,%9,%10,%11,%12,%13,%14,%15"
 #define LIST24 LIST16 ",%16,%17,%18,%19,%20,%21,%22,%23"
@@ -64,25 +67,30 @@ struct Matrix {
 #define SUM120(d) SUM112(d), FOUR(d, 112), FOUR(d, 116)
 #define SUM128(d) SUM120(d), FOUR(d, 120), FOUR(d, 124)
 
-// sum (64 x N) = or += a (64 x 16) b (N x 16, transposed), both in shared memory with contiguous columns.
+// Asynchronous products of a (64 x 16) and b (16 x N), into the accumulators d (64 x N).
+//
+//   of_shared         d = a b, or d += a b if `add`; b is stored transposed, as N x 16, and a is in shared memory, too
+//   add_of_registers  d += a b; b is stored as 16 x N, and a is in registers
 template <int N>
 struct Product;
 
-#define DEFINE_PRODUCT(N, REGISTERS, A0, A1, A2, A3, A4)                                                                  \
-    template <>                                                                                                           \
-    struct Product<N> {                                                                                                   \
-        __device__ static __forceinline__ void of_shared(float* d, Matrix a, Matrix b, int add) {                         \
-            asm volatile("{ .reg .pred p; setp.ne.b32 p, " A2 ", 0; wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERANDS \
-                         " {" LIST##REGISTERS "}, " A0 ", " A1 ", p, 1, 1, 0, 0; }"                                       \
-                         : SUM##REGISTERS(d)                                                                              \
-                         : "l"(a.descriptor()), "l"(b.descriptor()), "r"(add));                                           \
-        }                                                                                                                 \
-        __device__ static __forceinline__ void add_of_registers(float* d, const uint32 (&a)[4], Matrix b) {             \
-            asm volatile("wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERANDS " {" LIST##REGISTERS "}, {" A0 ", " A1 \
-                         ", " A2 ", " A3 "}, " A4 ", 1, 1, 1, 1;"                                                         \
-                         : SUM##REGISTERS(d)                                                                              \
-                         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b.descriptor()));                              \
-        }                                                                                                                 \
+// A0 to A4 name the asm operands that follow the REGISTERS accumulators.
+#define DEFINE_PRODUCT(N, REGISTERS, A0, A1, A2, A3, A4)                                                               \
+    template <>                                                                                                        \
+    struct Product<N> {                                                                                                \
+        __device__ static __forceinline__ void of_shared(float* d, Matrix a, Matrix b, int add) {                      \
+            asm volatile("{ .reg .pred p; setp.ne.b32 p, " A2 ", 0;"                                                   \
+                         " wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERANDS                                   \
+                         " {" LIST##REGISTERS "}, " A0 ", " A1 ", p, 1, 1, 0, 0; }"                                    \
+                         : SUM##REGISTERS(d)                                                                           \
+                         : "l"(a.descriptor()), "l"(b.descriptor()), "r"(add));                                        \
+        }                                                                                                              \
+        __device__ static __forceinline__ void add_of_registers(float* d, const uint32 (&a)[4], Matrix b) {            \
+            asm volatile("wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERANDS                                    \
+                         " {" LIST##REGISTERS "}, {" A0 ", " A1 ", " A2 ", " A3 "}, " A4 ", 1, 1, 1, 1;"               \
+                         : SUM##REGISTERS(d)                                                                           \
+                         : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "l"(b.descriptor()));                           \
+        }                                                                                                              \
     };
 DEFINE_PRODUCT(16, 8, "%8", "%9", "%10", "%11", "%12")
 DEFINE_PRODUCT(32, 16, "%16", "%17", "%18", "%19", "%20")
@@ -94,37 +102,40 @@ DEFINE_PRODUCT(128, 64, "%64", "%65", "%66", "%67", "%68")
 DEFINE_PRODUCT(192, 96, "%96", "%97", "%98", "%99", "%100")
 DEFINE_PRODUCT(256, 128, "%128", "%129", "%130", "%131", "%132")
 
-// Registers that were written before are seen by the products that follow.
+// Make earlier writes to registers visible to the products that follow.
 __device__ __forceinline__ void products_begin() {
     asm volatile("wgmma.fence.sync.aligned;" ::: "memory");
 }
+
+// Close the group of products that have been started.
 __device__ __forceinline__ void products_issued() { asm volatile("wgmma.commit_group.sync.aligned;" ::: "memory"); }
 
-// The compiler moves neither the writing nor the reading of these registers across this place.
+// Keep the compiler from moving reads or writes of these registers across this point.
 template <int TILES>
 __device__ __forceinline__ void pin(float (&fragments)[TILES][4]) {
 #pragma unroll
     for (int n = 0; n < TILES; ++n) asm volatile("" : FOUR(fragments[n], 0)::"memory");
 }
 
-// Tells the compiler that nothing in these registers is needed, although a product that overwrites them names them as inputs.
+// Tell the compiler that the contents of these registers are not needed. It cannot know that, because a product that
+// overwrites them also lists them as inputs.
 template <int TILES>
 __device__ __forceinline__ void discard(float (&fragments)[TILES][4]) {
 #pragma unroll
     for (int n = 0; n < 4 * TILES; ++n) asm("" : "=f"(fragments[n / 4][n % 4]));
 }
 
-// Waits until only LEFT groups of products are in flight, none of which writes `sum`.
-template <int LEFT, int TILES>
+// Wait until at most PENDING groups of products are in flight. None of those may write `sum`.
+template <int PENDING, int TILES>
 __device__ __forceinline__ void products_done(float (&sum)[TILES][4]) {
-    asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(LEFT) : "memory");
+    asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(PENDING) : "memory");
     pin(sum);
 }
 
-// Shared memory that this thread wrote is seen by the products and tensor copies that follow.
+// Make this thread's writes to shared memory visible to the products and tensor copies that follow.
 __device__ __forceinline__ void show_to_async() { asm volatile("fence.proxy.async.shared::cta;" ::: "memory"); }
 
-// Barriers of shared memory, by address.
+// Operations on an mbarrier. `barrier` is its address in shared memory.
 __device__ __forceinline__ void barrier_init(uint32 barrier, int arrivals) {
     asm volatile("mbarrier.init.shared.b64 [%0], %1;" ::"r"(barrier), "r"(arrivals) : "memory");
 }
