@@ -152,11 +152,11 @@ struct BlockView {
     Interval outer;  // no row sees a key outside these
 };
 
-__device__ __forceinline__ int64 least(int64 a, int64 b) { return a < b ? a : b; }
-__device__ __forceinline__ int64 most(int64 a, int64 b) { return a > b ? a : b; }
+__device__ __forceinline__ int64 min64(int64 a, int64 b) { return a < b ? a : b; }
+__device__ __forceinline__ int64 max64(int64 a, int64 b) { return a > b ? a : b; }
 
 // The keys that a row sees, counted from the first key of a tile.
-struct Seen {
+struct TileKeys {
     int low, high;
 
     __device__ __forceinline__ bool has(int key) const { return key >= low && key < high; }
@@ -164,15 +164,15 @@ struct Seen {
 
 // The keys that `row` sees in a tile of `width` keys from token `first` on, of which only `count` exist.
 // Rows past the end of the launch get the result of the last row.
-__device__ __forceinline__ Seen seen_in_tile(const Call& call, int64 row, int64 first, int count, int width) {
-    const Interval keys = visible_keys(call, least(row, call.query_tokens - 1));
-    return {int(most(0, least(keys.low - first, width))), int(most(0, least(keys.high - first, count)))};
+__device__ __forceinline__ TileKeys seen_in_tile(const Call& call, int64 row, int64 first, int count, int width) {
+    const Interval keys = visible_keys(call, min64(row, call.query_tokens - 1));
+    return {int(max64(0, min64(keys.low - first, width))), int(max64(0, min64(keys.high - first, count)))};
 }
 
 // The view of the rows of `a` and `b` together.
 __device__ __forceinline__ BlockView join_views(const BlockView& a, const BlockView& b) {
-    return {{most(a.inner.low, b.inner.low), least(a.inner.high, b.inner.high)},
-            {least(a.outer.low, b.outer.low), most(a.outer.high, b.outer.high)}};
+    return {{max64(a.inner.low, b.inner.low), min64(a.inner.high, b.inner.high)},
+            {min64(a.outer.low, b.outer.low), max64(a.outer.high, b.outer.high)}};
 }
 
 // The work of one thread block.
@@ -222,10 +222,10 @@ template <int THREADS>
 __device__ __forceinline__ void map_keys(const Call& call, const Place& block, int rows, const Interval seen) {
     const unsigned char* mask = call.mask + element_of(call.mask_strides, block, block.row);
     const int64 stride = call.mask_strides.token;
-    rows = stride ? int(least(rows, call.query_tokens - block.row)) : 1;
+    rows = stride ? int(min64(rows, call.query_tokens - block.row)) : 1;
     // A token as an offset in a piece, clamped to the piece.
     auto in_piece = [&](int piece, int64 token) {
-        return most(0, least(token - call.pieces[piece].start, call.pieces[piece].tokens));
+        return max64(0, min64(token - call.pieces[piece].start, call.pieces[piece].tokens));
     };
 
     // Divide the bits among the pieces, then enlarge the cells until those of every piece fit.
@@ -244,12 +244,12 @@ __device__ __forceinline__ void map_keys(const Call& call, const Place& block, i
         const int64 low = in_piece(piece, seen.low);
         const int64 first_cell = low >> shift;
         const int64 cell = first_cell + ((bit - first_cell) & (piece_bits - 1));
-        const int64 begin = most(cell << shift, low);
-        const int64 end = least((cell + 1) << shift, in_piece(piece, seen.high));
+        const int64 begin = max64(cell << shift, low);
+        const int64 end = min64((cell + 1) << shift, in_piece(piece, seen.high));
         bool shown = false;
         if (begin < end) {
-            const int64 column = least(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
-            const int columns = int(least(end - begin, call.mask_keys - column));
+            const int64 column = min64(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
+            const int columns = int(min64(end - begin, call.mask_keys - column));
             const unsigned char* bytes = mask + offset_of_key(column, call.mask_step);
             // Scan along the contiguous axis, 8 bytes at a time if the alignment allows it.
             const bool transposed = TRANSPOSED && call.mask_step != 1;
@@ -307,7 +307,7 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
 
     // Join the rows of each thread, then the lanes of each warp, then the warps.
     BlockView view = {{-FAR, FAR}, {FAR, -FAR}};
-    for (int64 row = block.row + threadIdx.x; row < least(block.row + rows, call.query_tokens); row += THREADS) {
+    for (int64 row = block.row + threadIdx.x; row < min64(block.row + rows, call.query_tokens); row += THREADS) {
         Interval seen = visible_keys(call, row, first);
         view = join_views(view, {seen, seen});
     }
@@ -328,7 +328,7 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
         if (call.parts > 1) {  // the block sees only its own part of the keys
             Interval& outer = views[0].outer;
             int64 begin = call.pieces[0].start + block.part * call.part_keys;
-            outer = {most(outer.low, begin), least(outer.high, begin + call.part_keys)};
+            outer = {max64(outer.low, begin), min64(outer.high, begin + call.part_keys)};
         }
     }
     __syncthreads();
@@ -350,8 +350,8 @@ struct Walk {
     __device__ void seek_piece(const Call& call, const BlockView& view) {
         for (; piece < call.piece_count; ++piece) {
             const Piece& keys = call.pieces[piece];
-            offset = int(least(most(view.outer.low - keys.start, 0), keys.tokens)) / TILE * TILE;
-            end = int(most(least(view.outer.high - keys.start, keys.tokens), 0));
+            offset = int(min64(max64(view.outer.low - keys.start, 0), keys.tokens)) / TILE * TILE;
+            end = int(max64(min64(view.outer.high - keys.start, keys.tokens), 0));
             offset = next_shown_tile<TILE>(piece, offset, end);
             if (offset < end) return;
         }
@@ -385,7 +385,7 @@ struct Walk {
     // From a full tile, go to the last of the consecutive full tiles in its piece.
     // Return their number, including the first.
     __device__ int skip_full(const Call& call, const BlockView& view) {
-        const int tiles = max(int(least(view.inner.high - call.pieces[piece].start, end) - offset) / TILE, 1);
+        const int tiles = max(int(min64(view.inner.high - call.pieces[piece].start, end) - offset) / TILE, 1);
         offset += (tiles - 1) * TILE;
         return tiles;
     }

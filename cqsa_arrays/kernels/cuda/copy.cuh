@@ -7,7 +7,7 @@ __device__ __forceinline__ uint32 shared_address(const void* pointer) {
 }
 
 // Load 16 bytes that are read only once. Return zeros if they are not `wanted`.
-__device__ __forceinline__ uint4 word_at(const void* from, bool wanted) {
+__device__ __forceinline__ uint4 load_word(const void* from, bool wanted) {
     uint4 word = {0, 0, 0, 0};
     if (wanted)
         asm volatile("ld.global.nc.L1::no_allocate.L2::128B.v4.u32 {%0, %1, %2, %3}, [%4];"
@@ -27,9 +27,9 @@ __device__ __forceinline__ void copy_number(T* to, const T* from) {
     asm volatile("cp.async.ca.shared.global [%0], [%1], %2;" ::"r"(shared_address(to)), "l"(from), "n"(sizeof(T)));
 }
 // Close the group of copies that this thread has started.
-__device__ __forceinline__ void copies_issued() { asm volatile("cp.async.commit_group;" ::: "memory"); }
+__device__ __forceinline__ void commit_copies() { asm volatile("cp.async.commit_group;" ::: "memory"); }
 // Wait for all closed groups of this thread's copies.
-__device__ __forceinline__ void copies_arrived() { asm volatile("cp.async.wait_group 0;" ::: "memory"); }
+__device__ __forceinline__ void wait_for_copies() { asm volatile("cp.async.wait_group 0;" ::: "memory"); }
 #else  // Turing has no asynchronous copies, so it copies through registers
 __device__ __forceinline__ void copy_word(uint32 to, const void* from, bool wanted) {
     *static_cast<uint4*>(__cvta_shared_to_generic(to)) =
@@ -37,8 +37,8 @@ __device__ __forceinline__ void copy_word(uint32 to, const void* from, bool want
 }
 template <typename T>
 __device__ __forceinline__ void copy_number(T* to, const T* from) { *to = *from; }
-__device__ __forceinline__ void copies_issued() {}
-__device__ __forceinline__ void copies_arrived() {}
+__device__ __forceinline__ void commit_copies() {}
+__device__ __forceinline__ void wait_for_copies() {}
 #endif
 
 // Start to copy `count` rows of `columns` elements, `stride` elements apart, to a tile in shared memory.
@@ -81,6 +81,6 @@ template <int ROWS, int WIDTH, int PITCH, int THREADS, typename ELEMENT_TYPE>
 __device__ __forceinline__ void copy_queries(ELEMENT_TYPE* to, const Call& call, const Place& block) {
     copy_rows<ROWS, WIDTH, PITCH, THREADS>(
         to, static_cast<const ELEMENT_TYPE*>(call.queries) + element_of(call.query_strides, block, block.row),
-        call.query_strides.token, int(least(call.query_tokens - block.row, ROWS)), call.head_dim, call.aligned);
-    copies_issued();
+        call.query_strides.token, int(min64(call.query_tokens - block.row, ROWS)), call.head_dim, call.aligned);
+    commit_copies();
 }

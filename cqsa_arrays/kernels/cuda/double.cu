@@ -419,7 +419,7 @@ __device__ __forceinline__ void fetch(
     };
     if (call.aligned) copy_in_words_like(Pair());
     else copy_in_words_like(double());
-    copies_issued();
+    commit_copies();
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __grid_constant__ Call call) {
@@ -436,7 +436,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     if (threadIdx.x < 16) shared.powers[threadIdx.x] = POWERS[threadIdx.x];
     KeptQueries kept;
     load_queries(kept, shared.queries, call, block);
-    copies_arrived();
+    wait_for_copies();
     __syncthreads();
 
     // Where this lane starts to read the queries, and the keys and values of a step.
@@ -484,7 +484,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             first_span = false;
             span_keys = 0;
         }
-        copies_arrived();
+        wait_for_copies();
         __syncthreads();
     }
     if (!first_span) join_totals(rows, totals, c, shared.powers);

@@ -69,7 +69,7 @@ struct Keys {
             for (int word = 0; word < KEY_WORDS; ++word) {
                 int key = n * 8 + lane / 4;
                 int column = 8 * (lane % 4 + 4 * word);
-                words[n][word] = word_at(
+                words[n][word] = load_word(
                     tile.keys + key * call.key_strides.token + column, key < tile.count && column < call.head_dim);
             }
     }
@@ -94,7 +94,7 @@ struct Values {
                 for (int word = 0; word < VALUE_WORDS; ++word) {
                     int key = key_of(lane, k, i);
                     int column = 64 * word + 8 * (lane / 4);
-                    words[k][i][word] = word_at(
+                    words[k][i][word] = load_word(
                         tile.values + key * call.value_strides.token + column,
                         key < tile.count && column < call.value_dim);
                 }
@@ -169,7 +169,7 @@ __device__ __forceinline__ void share_origins(Rows& rows, Origins<ROWS>& origins
     for (int i = 0; i < ROWS; ++i) {
         float origin = origins.at[i];
         for (int warp = 0; warp < WARPS; ++warp) origin = fmaxf(origin, shared.origins[warp][i][lane]);
-        rows.base[i] = lowered(rows.base[i], origin - origins.at[i], c);
+        rows.base[i] = lowered_base(rows.base[i], origin - origins.at[i], c);
         origins.at[i] = origin;
     }
 }
@@ -184,11 +184,11 @@ __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared) {
         __syncthreads();
         if (warp >= half && warp < 2 * half)
 #pragma unroll
-            for (int i = 0; i < ROWS; ++i) keep_row(shared.sums[warp - half][lane], rows, i);
+            for (int i = 0; i < ROWS; ++i) save_totals(shared.sums[warp - half][lane], rows, i);
         __syncthreads();
         if (warp < half)
 #pragma unroll
-            for (int i = 0; i < ROWS; ++i) join_row(rows, shared.sums[warp][lane], i);
+            for (int i = 0; i < ROWS; ++i) add_totals(rows, shared.sums[warp][lane], i);
     }
 }
 
@@ -209,7 +209,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         values.load(call, WarpTile(call, block, walk));
     }
     copy_queries<BLOCK_ROWS, HEAD_DIM, QUERY_PITCH, THREADS>(shared.queries, call, block);
-    copies_arrived();
+    wait_for_copies();
     __syncthreads();
 
     int span_keys = 0;

@@ -73,7 +73,7 @@ struct Vector {
 #pragma unroll
         for (int word = 0; word < WORDS; ++word) {
             int column = (word * LANES + threadIdx.x % LANES) * WORD;
-            const uint4 bits = word_at(from + column, exists && column < dim);
+            const uint4 bits = load_word(from + column, exists && column < dim);
             memcpy(words[word], &bits, sizeof(bits));
         }
     }
@@ -127,8 +127,8 @@ struct Rows {
 // The sums over the closed spans. They are used once per span, so they live in local memory.
 struct Totals {
     REAL base;
-    LongSum<REAL> sum;
-    LongSum<REAL> acc[ROWS][LANE_COLUMNS];
+    CompensatedSum<REAL> sum;
+    CompensatedSum<REAL> acc[ROWS][LANE_COLUMNS];
 
     __device__ __forceinline__ Totals() : base(LOWEST), sum({0, 0}) {
         for (int n = 0; n < ROWS * LANE_COLUMNS; ++n) acc[n / LANE_COLUMNS][n % LANE_COLUMNS] = {0, 0};
@@ -205,7 +205,7 @@ __device__ __forceinline__ void score_keys(
 __device__ __forceinline__ void apply_hook_and_mask(
     REAL (&scores)[LANE_SCORES], const Call& call, const Place& block, int64 first_token, int count, bool full) {
     if (!SCORED && full) return;
-    const Interval seen = visible_keys(call, least(block.row + lane_row(), call.query_tokens - 1));
+    const Interval seen = visible_keys(call, min64(block.row + lane_row(), call.query_tokens - 1));
 #pragma unroll
     for (int i = 0; i < LANE_SCORES; ++i) {
         int key = (lane_first_step() + i) * GROUPS + threadIdx.x % 32 / LANES;
@@ -371,7 +371,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
 
     leave(totals, shared);
     __syncthreads();
-    __shared__ Restoring restoring;  // not in `memory`, which `end_rows` still reads
+    __shared__ RestoreScratch restoring;  // not in `memory`, which `end_rows` still reads
     end_and_restore<REAL, THREADS>(
         call, block, view, &restoring, [&](double* lse) { end_rows(call, block, shared, c, lse); });
 }

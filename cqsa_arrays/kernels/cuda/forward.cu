@@ -148,8 +148,8 @@ __device__ __noinline__ bool has_huge_value(const Call& call, Place block, const
     bool huge = false;
     for (int number = 0; number < call.piece_count; ++number) {
         const Piece& piece = call.pieces[number];
-        const int64 end = least(view.outer.high - piece.start, piece.tokens);
-        for (int64 key = most(view.outer.low - piece.start, 0) + threadIdx.x; key < end; key += THREADS)
+        const int64 end = min64(view.outer.high - piece.start, piece.tokens);
+        for (int64 key = max64(view.outer.low - piece.start, 0) + threadIdx.x; key < end; key += THREADS)
             huge |= any_value<REAL>(call, piece, block, key, is_huge);
     }
     return __syncthreads_or(huge);
@@ -201,8 +201,8 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         span.update_softmax(x);
 #if VALUE_DIM
         if (!CHUNKED || loaded) {  // otherwise the wait for the chunks of keys has covered the values
-            copies_issued();
-            copies_arrived();
+            commit_copies();
+            wait_for_copies();
             __syncthreads();
         }
         if (!tile.full(call, block.view)) {

@@ -26,7 +26,7 @@
 #include "half.cuh"
 
 // The fragments of short queries stay in registers. Longer queries are loaded again for every tile.
-constexpr bool QUERIES_STAY = HEAD_DIM <= 64;
+constexpr bool QUERIES_IN_REGISTERS = HEAD_DIM <= 64;
 
 // Load the 16 x 16 query fragment of row tile t, from column 16 k on.
 __device__ __forceinline__ void load_queries(uint32 (&a)[4], uint32 queries, int t, int k) {
@@ -35,7 +35,7 @@ __device__ __forceinline__ void load_queries(uint32 (&a)[4], uint32 queries, int
 
 struct Operands {
     uint32 queries, keys, values;  // the addresses that this lane passes to ldmatrix, for the first slot
-    uint32 query_fragments[QUERIES_STAY ? HEAD_DIM / 16 : 1][ROW_TILES][4];
+    uint32 query_fragments[QUERIES_IN_REGISTERS ? HEAD_DIM / 16 : 1][ROW_TILES][4];
 };
 
 // S = Q K^T, with the keys in the slot at byte offset `slot`.
@@ -46,7 +46,7 @@ __device__ __forceinline__ void score_tile(Scores& scores, const Operands& opera
         uint32 a[ROW_TILES][4];
 #pragma unroll
         for (int t = 0; t < ROW_TILES; ++t) {
-            if (QUERIES_STAY) {
+            if (QUERIES_IN_REGISTERS) {
                 for (int e = 0; e < 4; ++e) a[t][e] = operands.query_fragments[k][t][e];
             } else {
                 load_queries(a[t], operands.queries, t, k);
@@ -97,16 +97,16 @@ __device__ __forceinline__ void begin_stretch(
     copy_rows<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS, false>(
         shared.values[0], value, call.value_strides.token, stretch.tile_keys, call.value_dim, call.aligned,
         thread_now());
-    copies_issued();
+    commit_copies();
     streams.keys.start(key + BLOCK_KEYS * call.key_strides.token, call.key_strides.token);
     streams.values.start(value + BLOCK_KEYS * call.value_strides.token, call.value_strides.token);
-    copies_arrived();
+    wait_for_copies();
     __syncthreads();
 }
 
 // The byte offset of the value slot after `slot`, in the ring of three.
 __device__ __forceinline__ uint32 value_slot_after(uint32 slot) {
-    return slot == 2 * VALUE_TILE ? 0 : slot + VALUE_TILE;
+    return slot == 2 * VALUE_TILE_BYTES ? 0 : slot + VALUE_TILE_BYTES;
 }
 
 // The main loop: process all tiles of a stretch, after `begin_stretch`. Ends with a barrier.
@@ -121,10 +121,10 @@ __device__ __forceinline__ void attend_stretch(
     wait_for_turn(group);
     uint32 key_slot = 0;  // slots are byte offsets
     uint32 value_slot = 0;
-    uint32 next_value_slot = VALUE_TILE;
+    uint32 next_value_slot = VALUE_TILE_BYTES;
     if (group == 0 && remaining > 0) {
-        streams.copy_part(call, KEY_TILE, VALUE_TILE, 0, 1, true);
-        copies_issued();
+        streams.copy_part(call, KEY_TILE_BYTES, VALUE_TILE_BYTES, 0, 1, true);
+        commit_copies();
     }
     Scores scores;
     Weights weights;
@@ -152,11 +152,11 @@ __device__ __forceinline__ void attend_stretch(
         uint32 free_value_slot = value_slot_after(next_value_slot);
         uint32 free_key_slot = key_slot;
         int copies = group == 0 && remaining > 0;
-        key_slot = KEY_TILE - key_slot;
+        key_slot = KEY_TILE_BYTES - key_slot;
         add_values(rows, weights, operands, value_slot, [&](int k) {
             streams.copy_part(call, free_key_slot, free_value_slot, k, BLOCK_KEYS / 16, copies);
         });
-        copies_issued();
+        commit_copies();
         score_tile(scores, operands, key_slot);
         pass_turn(group);
         value_slot = next_value_slot;
@@ -173,7 +173,7 @@ __device__ __forceinline__ void attend_stretch(
 // Copy the block's queries to shared memory, and return this lane's operands. Contains a barrier.
 __device__ __forceinline__ Operands begin_block(const Call& call, const Place& block, Shared& shared) {
     copy_queries<BLOCK_ROWS, HEAD_DIM, KEY_PITCH, THREADS>(shared.queries, call, block);
-    copies_arrived();
+    wait_for_copies();
     __syncthreads();
     // Each lane gives ldmatrix the address of 8 columns of one row:
     //
@@ -190,7 +190,7 @@ __device__ __forceinline__ Operands begin_block(const Call& call, const Place& b
     operands.queries = shared_address(shared.queries + (warp * 16 * ROW_TILES + row) * KEY_PITCH + column);
     operands.keys = shared_address(shared.keys[0]) + 2 * ((lane % 8 + lane / 16 * 8) * KEY_PITCH + lane / 8 % 2 * 8);
     operands.values = shared_address(shared.values[0]) + 2 * (row * VALUE_PITCH + column);
-    if (QUERIES_STAY)
+    if (QUERIES_IN_REGISTERS)
 #pragma unroll
         for (int k = 0; k < HEAD_DIM / 16; ++k)
             for (int t = 0; t < ROW_TILES; ++t) load_queries(operands.query_fragments[k][t], operands.queries, t, k);

@@ -23,8 +23,8 @@ struct Shared {
     uint16 values[3][BLOCK_KEYS * VALUE_PITCH];
 };
 // The bytes of one slot.
-constexpr uint32 KEY_TILE = sizeof(Shared::keys) / 2;
-constexpr uint32 VALUE_TILE = sizeof(Shared::values) / 3;
+constexpr uint32 KEY_TILE_BYTES = sizeof(Shared::keys) / 2;
+constexpr uint32 VALUE_TILE_BYTES = sizeof(Shared::values) / 3;
 static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size");
 static_assert(GROUPS == 1 || GROUPS == 2, "two groups take turns");
 static_assert(ROW_TILES * 16 * WARPS == BLOCK_ROWS && BLOCK_KEYS % 16 == 0, "whole fragments");
@@ -95,7 +95,7 @@ struct Streams {
 // Wait for this thread's copies, and then until the other group passes the turn. With one group, this is a barrier of
 // the block.
 __device__ __forceinline__ void wait_for_turn(int group) {
-    copies_arrived();
+    wait_for_copies();
     if (GROUPS == 1) {
         __syncthreads();
     } else {
@@ -137,7 +137,7 @@ struct Progress {
     __device__ __forceinline__ Stretch next_stretch(const Call& call, const BlockView& view) {
         const Piece& piece = call.pieces[walk.piece];
         Stretch stretch = {walk.piece, walk.offset, 1, walk.count(call), 0, 0};
-        int end = int(least(walk.end, piece.tokens));
+        int end = int(min64(walk.end, piece.tokens));
         if (call.aligned && stretch.tile_keys == BLOCK_KEYS) {
             int visible_tiles = (end - walk.offset + BLOCK_KEYS - 1) / BLOCK_KEYS;
             int complete_tiles = int(piece.tokens - walk.offset) / BLOCK_KEYS;
@@ -156,8 +156,8 @@ struct Progress {
         if (view.inner.low - piece.start - walk.offset < 0) full_begin = 0;
         if (view.inner.high - piece.start - walk.offset < 0) full_end = 0;
         if (stretch.tile_keys < BLOCK_KEYS) full_end = 0;
-        int clamped_begin = int(least(full_begin, stretch.tiles));
-        int clamped_end = int(least(full_end, stretch.tiles));
+        int clamped_begin = int(min64(full_begin, stretch.tiles));
+        int clamped_end = int(min64(full_end, stretch.tiles));
         stretch.full_low = stretch.tiles - clamped_end;
         stretch.full_high = stretch.tiles - clamped_begin;
 

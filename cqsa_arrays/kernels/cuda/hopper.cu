@@ -50,7 +50,7 @@ __device__ __forceinline__ void issue_scores(Scores& scores, const Shared& share
             scores.at[0][0], queries + (before_atom * BLOCK_ROWS + in_atom),
             keys + (before_atom * BLOCK_KEYS + in_atom), k > 0);
     }
-    products_issued();
+    commit_products();
 }
 
 // Start O += P V with the values at `position`. Does not wait for the result.
@@ -61,7 +61,7 @@ __device__ __forceinline__ void issue_values(
 #pragma unroll
     for (int k = 0; k < BLOCK_KEYS / 16; ++k)
         Product<VALUE_DIM>::add_of_registers(rows.acc.at[0][0], weights.at[k][0], values + k * 16 * 128);
-    products_issued();
+    commit_products();
 }
 
 // Read a field of `shared.tiles` in lane 0, which later releases the stage, and broadcast it to the warp.
@@ -108,7 +108,7 @@ __device__ __forceinline__ bool attend_in_sequence(
         issue_scores(scores, shared, group, ring);
         const int flags = read_tile_field(shared.tiles[ring.stage].flags);
         await(shared.value_full, ring);
-        products_done<0>(scores.at[0]);
+        wait_for_products<0>(scores.at[0]);
 
         compute_weights(
             scores, softmax, call, shared, ring, flags, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
@@ -116,7 +116,7 @@ __device__ __forceinline__ bool attend_in_sequence(
 
         issue_values(rows, weights, shared, ring);
         if (!(flags & LAST)) await(shared.key_full, ring.next());
-        products_done<0>(rows.acc.at[0]);
+        wait_for_products<0>(rows.acc.at[0]);
         release(shared.value_empty, ring);
         ring = ring.next();
         if (flags & ENDS_SPAN) return flags & LAST;
@@ -133,7 +133,7 @@ __device__ __forceinline__ bool attend_overlapped(
     // The weights of the first tile. Nothing is accumulated yet, so nothing needs rescaling.
     issue_scores(scores, shared, group, ring);
     int flags = read_tile_field(shared.tiles[ring.stage].flags);
-    products_done<0>(scores.at[0]);
+    wait_for_products<0>(scores.at[0]);
     compute_weights(scores, softmax, call, shared, ring, flags, [](const float(&)[ROWS]) {});
     pack(weights, scores);
     if (!(flags & LAST)) await(shared.key_full, ring.next());
@@ -144,7 +144,7 @@ __device__ __forceinline__ bool attend_overlapped(
         await(shared.value_full, ring);
         issue_values(rows, weights, shared, ring);
         flags = read_tile_field(shared.tiles[next.stage].flags);
-        products_done<1>(scores.at[0]);
+        wait_for_products<1>(scores.at[0]);
 
         // The product with the values is still writing the accumulators, so their rescaling must wait.
         bool needs_rescale = false;
@@ -156,7 +156,7 @@ __device__ __forceinline__ bool attend_overlapped(
         // The wait for the keys also keeps the assembler from moving the wait for the product above the exponentials.
         pin(scores.at[0]);
         if (!(flags & LAST)) await(shared.key_full, next.next());
-        products_done<0>(rows.acc.at[0]);
+        wait_for_products<0>(rows.acc.at[0]);
         release(shared.value_empty, ring);
         if (__builtin_expect(needs_rescale, 0)) rescale(rows, alpha);
         pack(weights, scores);
@@ -166,7 +166,7 @@ __device__ __forceinline__ bool attend_overlapped(
     // The values of the last tile.
     await(shared.value_full, ring);
     issue_values(rows, weights, shared, ring);
-    products_done<0>(rows.acc.at[0]);
+    wait_for_products<0>(rows.acc.at[0]);
     release(shared.value_empty, ring);
     ring = ring.next();
     return flags & LAST;
@@ -187,7 +187,7 @@ __device__ __forceinline__ void attend_rows(const Call& call, const BlockView& v
         close_span(rows, totals, first, last);
     }
     // Each thread has waited for all values, and therefore for their clearing. That replaces a barrier here.
-    end_and_restore<float, COMPUTING>(call, shared.block, view, shared.queries, [&](double* lse) {
+    end_and_restore<float, COMPUTING_THREADS>(call, shared.block, view, shared.queries, [&](double* lse) {
         end_block(rows, origins, call, shared.block, lse);
     });
 }
@@ -197,10 +197,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1)
     extern __shared__ __align__(1024) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
-    if (threadIdx.x == COMPUTING && call.piece_count) begin_block(call, maps, block, shared);
+    if (threadIdx.x == COMPUTING_THREADS && call.piece_count) begin_block(call, maps, block, shared);
     reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
-    const bool computing = threadIdx.x < COMPUTING;
+    const bool computing = threadIdx.x < COMPUTING_THREADS;
     if (computing && call.piece_count) barrier_wait(shared_address(&shared.query_full), 0);
 
     if (!Walk<BLOCK_KEYS>(call, view).more(call)) {  // the block sees no key
@@ -211,8 +211,8 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1)
     if (!computing) {
         asm volatile("setmaxnreg.dec.sync.aligned.u32 %0;" ::"n"(COPYING_REGISTERS));
         // The shuffle tells the assembler that no warp diverges here. Without it, the computing loop spills registers.
-        if (__shfl_sync(~0u, threadIdx.x, 0) >= FIRST_CLEARING) clear_tiles(call, view, shared);
-        else if (threadIdx.x == COMPUTING) copy_tiles(call, maps, view, shared);
+        if (__shfl_sync(~0u, threadIdx.x, 0) >= FIRST_CLEARING_THREAD) clear_tiles(call, view, shared);
+        else if (threadIdx.x == COMPUTING_THREADS) copy_tiles(call, maps, view, shared);
         return;
     }
     asm volatile("setmaxnreg.inc.sync.aligned.u32 %0;" ::"n"(COMPUTING_REGISTERS));

@@ -2,7 +2,7 @@
 #pragma once
 constexpr int THREADS = 32 * WARPS;
 constexpr int GROUPS = WARPS / 4 - 1;  // that compute
-constexpr int COMPUTING = 128 * GROUPS;  // threads; they come first, and the next thread copies
+constexpr int COMPUTING_THREADS = 128 * GROUPS;  // threads; they come first, and the next thread copies
 constexpr int ROW_TILES = 1;
 constexpr int WARP_ROWS = 16;
 
@@ -13,7 +13,7 @@ constexpr int WARP_ROWS = 16;
 
 constexpr int KEY_ATOMS = (HEAD_DIM + ATOM - 1) / ATOM;
 constexpr int VALUE_ATOMS = (VALUE_DIM + ATOM - 1) / ATOM;
-static_assert(BLOCK_ROWS == 64 * GROUPS && THREADS == COMPUTING + 128, "64 rows a group");
+static_assert(BLOCK_ROWS == 64 * GROUPS && THREADS == COMPUTING_THREADS + 128, "64 rows a group");
 
 enum TileFlags {
     PARTIAL = 1,    // some row does not see some key, or the tile is incomplete
@@ -42,8 +42,8 @@ static_assert(sizeof(Shared) == SHARED_BYTES, "the host computes the same size")
 // The values of a PARTIAL tile complete this barrier instead of `value_full`, because they must be cleared first.
 __shared__ unsigned long long value_arrived[STAGES];
 // The first of the threads that clear them, and their number: all warps of the last group but the one that copies.
-constexpr int FIRST_CLEARING = COMPUTING + 32;
-constexpr int CLEARING = THREADS - FIRST_CLEARING;
+constexpr int FIRST_CLEARING_THREAD = COMPUTING_THREADS + 32;
+constexpr int CLEARING_THREADS = THREADS - FIRST_CLEARING_THREAD;
 
 // A position in the ring of stages. `parity` is the phase of the barriers, which flips with each round.
 struct RingPosition {
@@ -75,7 +75,7 @@ __device__ __forceinline__ void begin_block(
         barrier_init(barrier_of(shared.key_empty, {stage, 0}), COMPUTING_WARPS);
         barrier_init(barrier_of(shared.value_empty, {stage, 0}), COMPUTING_WARPS);
     }
-    show_to_async();
+    fence_async();
     copy_tile(
         shared.queries, maps.queries, call.queries, call.query_strides, block, int(call.query_tokens), int(block.row),
         shared_address(&shared.query_full));
@@ -148,12 +148,12 @@ __device__ __forceinline__ void clear_tiles(const Call& call, const BlockView& v
         parities ^= 1 << stage;
 #pragma unroll 1
         for (auto& atom : shared.values[stage])
-            clear_tile<BLOCK_KEYS, ATOM, ATOM, CLEARING, 2>(
-                atom[0], view, walk.token(call), threadIdx.x - FIRST_CLEARING);
-        show_to_async();
+            clear_tile<BLOCK_KEYS, ATOM, ATOM, CLEARING_THREADS, 2>(
+                atom[0], view, walk.token(call), threadIdx.x - FIRST_CLEARING_THREAD);
+        fence_async();
         __syncwarp();
-        asm volatile("bar.sync 1, %0;" ::"n"(CLEARING) : "memory");
-        if (threadIdx.x == FIRST_CLEARING) barrier_arrive(barrier_of(shared.value_full, {stage, 0}));
+        asm volatile("bar.sync 1, %0;" ::"n"(CLEARING_THREADS) : "memory");
+        if (threadIdx.x == FIRST_CLEARING_THREAD) barrier_arrive(barrier_of(shared.value_full, {stage, 0}));
         stage = (stage + 1) % STAGES;
     }
 }

@@ -58,8 +58,8 @@ __device__ __forceinline__ bool clear_word(uint4& word) {
 }
 
 // The keys in the block's view, among the `count` keys from token `first` on.
-__device__ __forceinline__ Seen keys_in_view(const BlockView& view, int64 first, int count) {
-    return {int(most(0, least(view.outer.low - first, count))), int(most(0, least(view.outer.high - first, count)))};
+__device__ __forceinline__ TileKeys keys_in_view(const BlockView& view, int64 first, int count) {
+    return {int(max64(0, min64(view.outer.low - first, count))), int(max64(0, min64(view.outer.high - first, count)))};
 }
 
 // If any lane has `cleared` an element, add the `count` keys from token `first` on to `cleared_keys`.
@@ -87,7 +87,7 @@ __device__ __forceinline__ void clear_tile(ELEMENT_TYPE* values, const BlockView
         if (TILE_WORDS % THREADS == 0 || begin + thread < TILE_WORDS) irregular |= has_irregular(word(begin + thread));
     if (__builtin_expect(!__any_sync(~0u, irregular), 1)) return;
 
-    const Seen in_view = keys_in_view(view, first, KEYS);
+    const TileKeys in_view = keys_in_view(view, first, KEYS);
     bool cleared = false;
 #pragma unroll 1
     for (uint32 n = thread; n < TILE_WORDS; n += THREADS) cleared |= clear_word(word(n)) & in_view.has(n / ROW_WORDS);
@@ -102,14 +102,14 @@ __device__ __forceinline__ void clear_registers(const BlockView& view, int64 fir
     each_word([&](uint4& word, int) { irregular |= has_irregular(word); });
     if (__builtin_expect(!__any_sync(~0u, irregular), 1)) return;
 
-    const Seen in_view = keys_in_view(view, first, KEYS);
+    const TileKeys in_view = keys_in_view(view, first, KEYS);
     bool cleared = false;
     each_word([&](uint4& word, int key) { cleared |= clear_word(word) & in_view.has(key); });
     record_cleared(cleared, first, KEYS);
 }
 
 // The shared memory of `restore_values`.
-struct Restoring {
+struct RestoreScratch {
     double lse[BLOCK_ROWS];
     uint32 irregular_keys[WARPS];  // a bit for each thread
 };
@@ -130,10 +130,10 @@ __device__ __forceinline__ bool arrays_show(const Call& call, const Place& block
         bool shown = true;
 #ifdef SELECTS
         shown = call.mask[
-            element_of(call.mask_strides, block, row) + least(token - call.mask_start, call.mask_keys - 1)];
+            element_of(call.mask_strides, block, row) + min64(token - call.mask_start, call.mask_keys - 1)];
 #endif
         if constexpr (PAIRS >= 0) {
-            const int64 index = element_of(call.pair_strides, block, row) + least(token, call.pair_keys - 1);
+            const int64 index = element_of(call.pair_strides, block, row) + min64(token, call.pair_keys - 1);
             shown &= load_element<PAIRS, double>(call.pairs, index) != negative_infinity(0.0);
         }
         if (shown) return true;
@@ -179,13 +179,13 @@ __forceinline__
 #else  // as a separate function, it takes no registers from the kernel's loop
 __noinline__
 #endif
-__device__ void restore_values(const Call& call, const Place block, const BlockView& view, Restoring& shared) {
-    const int rows = int(least(call.query_tokens - block.row, BLOCK_ROWS));
+__device__ void restore_values(const Call& call, const Place block, const BlockView& view, RestoreScratch& shared) {
+    const int rows = int(min64(call.query_tokens - block.row, BLOCK_ROWS));
 #pragma unroll 1
     for (int piece_index = 0; piece_index < call.piece_count; ++piece_index) {
         const Piece& piece = call.pieces[piece_index];
-        const int64 begin = most(most(cleared_keys.low, view.outer.low) - piece.start, 0);
-        const int64 end = least(least(cleared_keys.high, view.outer.high) - piece.start, piece.tokens);
+        const int64 begin = max64(max64(cleared_keys.low, view.outer.low) - piece.start, 0);
+        const int64 end = min64(min64(cleared_keys.high, view.outer.high) - piece.start, piece.tokens);
 #pragma unroll 1
         for (int64 first = begin; first < end; first += THREADS) {
             // Each thread checks one key.
@@ -220,7 +220,7 @@ __device__ void restore_values(const Call& call, const Place block, const BlockV
 template <typename REAL, int THREADS, typename EndRows>
 __device__ __forceinline__ void end_and_restore(
     const Call& call, const Place& block, const BlockView& view, void* scratch, EndRows end_rows) {
-    Restoring& shared = *static_cast<Restoring*>(scratch);
+    RestoreScratch& shared = *static_cast<RestoreScratch*>(scratch);
     const bool any_cleared = cleared_keys.low < cleared_keys.high;
     if (any_cleared) sync_threads<THREADS>();
     end_rows(any_cleared ? shared.lse : nullptr);

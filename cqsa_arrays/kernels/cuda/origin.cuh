@@ -30,7 +30,7 @@ struct Origins {
 };
 
 // The new value of a base after its row's origin has risen by `rise`.
-__device__ __forceinline__ float lowered(float base, float rise, float c) {
+__device__ __forceinline__ float lowered_base(float base, float rise, float c) {
     return fmaxf(fmaf(rise, -c, base), NO_BASE);
 }
 

@@ -29,7 +29,7 @@ __device__ __forceinline__ void multiply(float (&sum)[4], const uint32 (&a)[4], 
 
 // Round two numbers to 16 bits, and pack them into one register.
 template <int KIND = ELEMENT>
-__device__ __forceinline__ uint32 packed(float low, float high) {
+__device__ __forceinline__ uint32 pack_pair(float low, float high) {
     uint32 both;
 #if __CUDA_ARCH__ >= 800
     if (KIND == FLOAT16) {

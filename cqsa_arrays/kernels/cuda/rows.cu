@@ -50,7 +50,7 @@ __device__ __forceinline__ int row_of(int i) { return threadIdx.x % 32 + 32 * i;
 struct Rows {
     REAL query[ROWS][HEAD_DIM];
     REAL base[ROWS];  // the largest score so far
-    LongSum<REAL> acc[ROWS][COLUMNS] = {};
+    CompensatedSum<REAL> acc[ROWS][COLUMNS] = {};
 
     // Move row i to a base that is not lower, and rescale its sums. Return the factor that they were multiplied by.
     __device__ __forceinline__ REAL raise_base(int i, REAL new_base, REAL c) {
@@ -91,7 +91,7 @@ __device__ __forceinline__ void attend_keys(
     Rows& rows, const Call& call, const Place& block, const Shared& shared, int stage, int64 token, int count, REAL c) {
     const int warp_offset = threadIdx.x / 32 * WARP_KEYS;
     REAL tile_acc[ROWS][COLUMNS] = {};
-    Seen seen[ROWS] = {};
+    TileKeys seen[ROWS] = {};
 #pragma unroll
     for (int i = 0; MASKED && i < ROWS; ++i)
         seen[i] = seen_in_tile(call, block.row + row_of(i), token, count, BLOCK_KEYS);
@@ -173,7 +173,7 @@ struct Prefetched {
 __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared, REAL c) {
     struct SentRows {
         REAL base[32];
-        LongSum<REAL> acc[COLUMNS][32];
+        CompensatedSum<REAL> acc[COLUMNS][32];
     };
     static_assert(sizeof(SentRows) <= SHARED_BYTES, "the rows of all lanes fit there");
     SentRows& sent = reinterpret_cast<SentRows&>(shared);
@@ -206,7 +206,7 @@ __device__ __forceinline__ void end_block(const Rows& rows, const Call& call, co
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         const int64 row = block.row + row_of(i);
-        const LongSum<REAL>& sum = rows.acc[i][SUM_COLUMN];
+        const CompensatedSum<REAL>& sum = rows.acc[i][SUM_COLUMN];
         bool exists = row < call.query_tokens;
         bool saw_no_key = rows.base[i] == LOWEST && sum.high == 0;
         Base base = base_of(call.scale, rows.base[i], saw_no_key ? negative_infinity(0.0) : UNIT * LN2);
@@ -228,7 +228,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Rows rows;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        int64 start = element_of(call.query_strides, block, least(block.row + row_of(i), call.query_tokens - 1));
+        int64 start = element_of(call.query_strides, block, min64(block.row + row_of(i), call.query_tokens - 1));
         rows.base[i] = LOWEST;
 #pragma unroll
         for (int d = 0; d < HEAD_DIM; ++d)

@@ -121,7 +121,7 @@ struct PairAt {
 
     // The entry of table n at index  a * query + b * key + c, which is clamped to the table.
     __device__ __forceinline__ REAL entry(int n, int a, int b, int64 c) const {
-        int first = int(most(-(1 << 29), least(a * query() + b * key + c, 1 << 29)));
+        int first = int(max64(-(1 << 29), min64(a * query() + b * key + c, 1 << 29)));
         int length = int(call.table_length);
         return static_cast<const REAL*>(call.tables)[n * length + min(max(first + b * step, 0), length - 1)];
     }
@@ -171,7 +171,7 @@ __device__ __forceinline__ void score_pairs(
     if constexpr (SCORED) {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            const PairAt<REAL> first = {call, block, least(block.row + row(i), call.query_tokens - 1), key, 0};
+            const PairAt<REAL> first = {call, block, min64(block.row + row(i), call.query_tokens - 1), key, 0};
             auto score = [&](int n) -> REAL& { return scores(i, n); };
 #pragma unroll
             for (int n = 0; n < KEYS; ++n) {
@@ -187,7 +187,7 @@ __device__ __forceinline__ void score_pairs(
             if constexpr (PAIRS >= 0) {
                 const void* biases = element_at<PAIRS>(
                     call.pairs, element_of(call.pair_strides, block, first.row) + offset_of_key(key, call.pair_step));
-                int last = int(least(call.pair_keys - 1 - key, width));
+                int last = int(min64(call.pair_keys - 1 - key, width));
 #pragma unroll
                 for (int n = 0; n < KEYS; ++n) {
                     const auto index = offset_of_key(min(step(n), last), call.pair_step);
@@ -196,10 +196,10 @@ __device__ __forceinline__ void score_pairs(
                 }
             }
 #ifdef SELECTS
-            const int64 column = least(key - call.mask_start, call.mask_keys - 1);
+            const int64 column = min64(key - call.mask_start, call.mask_keys - 1);
             const unsigned char* shown =
                 call.mask + element_of(call.mask_strides, block, first.row) + offset_of_key(column, call.mask_step);
-            const int end = int(least(call.mask_keys - 1 - column, width));
+            const int end = int(min64(call.mask_keys - 1 - column, width));
 #pragma unroll
             for (int n = 0; n < KEYS; ++n) {
                 // Unsigned, because a signed index needs a second register for its sign.

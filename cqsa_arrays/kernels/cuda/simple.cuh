@@ -46,7 +46,7 @@ __device__ __forceinline__ REAL visible_score(
 
 // A compensated sum (Knuth's two-sum), whose error does not grow with the number of terms.
 template <typename REAL>
-struct LongSum {
+struct CompensatedSum {
     REAL high;  // the rounded sum
     REAL low;   // the sum of its rounding errors
 
@@ -68,8 +68,8 @@ struct LongSum {
 template <typename REAL>
 struct SimpleRow {
     REAL m;                                    // the largest score so far
-    LongSum<double> l;                         // the sum of the weights
-    LongSum<double> acc[SIMPLE_COLUMNS / 32];  // acc[i] belongs to value column first_column + lane + 32 i
+    CompensatedSum<double> l;                         // the sum of the weights
+    CompensatedSum<double> acc[SIMPLE_COLUMNS / 32];  // acc[i] belongs to value column first_column + lane + 32 i
 };
 
 // Add `count` <= 32 keys of a piece, from `first_key` on, to the `state` of a row. Each lane first scores one key, and
@@ -95,7 +95,7 @@ __device__ void simple_keys(
     double alpha = state.m == minus_inf ? 0.0 : exp(double(state.m) - double(base));
     state.m = m;
     state.l.scale(alpha);
-    for (LongSum<double>& sum : state.acc) sum.scale(alpha);
+    for (CompensatedSum<double>& sum : state.acc) sum.scale(alpha);
 
     // Sum the weights and weighted values of the visible keys.
     uint32 visible_bits = __ballot_sync(~0u, visible);
@@ -147,7 +147,7 @@ __device__ __forceinline__ void simple_row(const Call& call, const Place& block,
 // registers from the loop that calls it.
 template <int KIND, typename REAL, int ROWS, int TILE, int THREADS>
 __device__ __noinline__ void simple_rows(const Call& call, Place block, const BlockView& view) {
-    for (int64 row = block.row + threadIdx.x / 32; row < least(block.row + ROWS, call.query_tokens);
+    for (int64 row = block.row + threadIdx.x / 32; row < min64(block.row + ROWS, call.query_tokens);
          row += THREADS / 32)
         simple_row<KIND, REAL, TILE>(call, block, view, row);
 }

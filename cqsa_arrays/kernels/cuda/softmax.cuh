@@ -3,13 +3,13 @@
 // Weights are 2^(s c - base). A row gets a new base only when the largest weight of a tile leaves a window. (Zadouri et
 // al., "FlashAttention-4", do this for growing weights only.)
 //
-//   2^LEAST ------------------ 2^TOP ------------- 2^MOST
+//   2^WINDOW_LOW ------------------ 2^TOP ------------- 2^WINDOW_HIGH
 //   below this,           the largest weight       above this,
 //   the base falls        after a new base         the base rises
 //
-// float16 weights use their whole range: 2^MOST is just below the largest float16. The base also falls, so that
+// float16 weights use their whole range: 2^WINDOW_HIGH is just below the largest float16. The base also falls, so that
 // the small weights of later tiles still count. Relative to the largest of all keys they would round to 0, yet many of
-// them together may be most of the sum. The base falls by at most MOST_FALL, because the accumulators grow as it falls.
+// them together may be most of the sum. The base falls by at most MAX_FALL, because the accumulators grow as it falls.
 //
 // bfloat16 has the range of float32. Its weights are kept so small that a sum of large values stays finite, and its
 // base never falls.
@@ -18,14 +18,14 @@
 #include "product.cuh"
 #include "quads.cuh"
 
-constexpr bool FALLS = ELEMENT == FLOAT16;  // whether a base can fall
+constexpr bool BASE_FALLS = ELEMENT == FLOAT16;  // whether a base can fall
 // Exponents of 2; see the diagram above.
-constexpr float TOP = FALLS ? 12 : -24;
-constexpr float MOST = FALLS ? 15.99f : -16;
-constexpr float LEAST = -5;
-constexpr float MOST_FALL = 64;
-// The largest sum of the weights of one span of 2^15 keys. `join_row` keeps the sum of several spans below it, too.
-constexpr float LARGEST_SUM = FALLS ? 0x1p31f : 0x1p-1f;
+constexpr float TOP = BASE_FALLS ? 12 : -24;
+constexpr float WINDOW_HIGH = BASE_FALLS ? 15.99f : -16;
+constexpr float WINDOW_LOW = -5;
+constexpr float MAX_FALL = 64;
+// The largest sum of the weights of one span of 2^15 keys. `add_totals` keeps the sum of several spans below it, too.
+constexpr float MAX_WEIGHT_SUM = BASE_FALLS ? 0x1p31f : 0x1p-1f;
 
 // The weights of one tile, as A operands of 16 keys each.
 struct Weights {
@@ -33,25 +33,25 @@ struct Weights {
 };
 
 // Whether a tile whose largest weight is 2^x needs a new base.
-__device__ __forceinline__ bool outside_window(float x) { return x > MOST || (FALLS && x < LEAST); }
+__device__ __forceinline__ bool outside_window(float x) { return x > WINDOW_HIGH || (BASE_FALLS && x < WINDOW_LOW); }
 
 // Whether any row of this thread may need a new base. `best` covers only this lane's scores, so it is not certain.
 __device__ __forceinline__ bool may_need_new_base(const Rows& rows, const float (&best)[ROWS], float c) {
-    constexpr float MIDDLE = (MOST + LEAST) / 2;
-    constexpr float HALF_WIDTH = (MOST - LEAST) / 2;
+    constexpr float MIDDLE = (WINDOW_HIGH + WINDOW_LOW) / 2;
+    constexpr float HALF_WIDTH = (WINDOW_HIGH - WINDOW_LOW) / 2;
     bool outside = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i)
-        outside |= FALLS ? fabsf(fmaf(best[i], c, -(rows.base[i] + MIDDLE))) > HALF_WIDTH
-                         : fmaf(best[i], c, -rows.base[i]) > MOST;
+        outside |= BASE_FALLS ? fabsf(fmaf(best[i], c, -(rows.base[i] + MIDDLE))) > HALF_WIDTH
+                         : fmaf(best[i], c, -rows.base[i]) > WINDOW_HIGH;
     return outside;
 }
 
 // Adjust the bases of row i after its origin has risen by `rise`.
 __device__ __forceinline__ void lower_bases(Rows& rows, Totals& totals, int i, float rise, float c) {
-    rows.base[i] = lowered(rows.base[i], rise, c);
-    rows.highest_base[i] = lowered(rows.highest_base[i], rise, c);
-    totals.base[i] = lowered(totals.base[i], rise, c);
+    rows.base[i] = lowered_base(rows.base[i], rise, c);
+    rows.highest_base[i] = lowered_base(rows.highest_base[i], rise, c);
+    totals.base[i] = lowered_base(totals.base[i], rise, c);
 }
 
 // Give new bases to the rows that need them, and rescale their sums. Set `alpha` to the factors by which the caller
@@ -62,8 +62,8 @@ __device__ __forceinline__ void rebase(Rows& rows, const float (&best)[ROWS], fl
         float peak = __fmul_rn(best[i], c);  // rounded once, so that the largest score gets the weight 2^TOP
         float base = rows.base[i];
         if (outside_window(peak - base) && peak >= NO_BASE) base = peak - TOP;
-        if (FALLS) {
-            base = fmaxf(base, rows.highest_base[i] - MOST_FALL);
+        if (BASE_FALLS) {
+            base = fmaxf(base, rows.highest_base[i] - MAX_FALL);
             rows.highest_base[i] = fmaxf(rows.highest_base[i], base);
         }
         alpha[i] = exp2_of(rows.base[i] - base);
@@ -103,17 +103,17 @@ __device__ __forceinline__ void pack(Weights& weights, const Scores& scores) {
     for (int n = 0; n < SCORE_TILES; ++n)
 #pragma unroll
         for (int i = 0; i < ROWS; ++i)
-            weights.at[n / 2][i / 2][n % 2 * 2 + i % 2] = packed(scores(i, 2 * n), scores(i, 2 * n + 1));
+            weights.at[n / 2][i / 2][n % 2 * 2 + i % 2] = pack_pair(scores(i, 2 * n), scores(i, 2 * n + 1));
 }
 
 // Add row i of `totals` to row i of `rows`, on the larger of their bases.
-__device__ __forceinline__ void join_row(Rows& rows, const Totals& totals, int i) {
+__device__ __forceinline__ void add_totals(Rows& rows, const Totals& totals, int i) {
     float base = fmaxf(rows.base[i], totals.base[i]);
     float span_factor = exp2_of(rows.base[i] - base);
     float total_factor = exp2_of(totals.base[i] - base);
     float sum = fmaf(rows.sum[i], span_factor, totals.sum[i] * total_factor);
     // Halve a sum that is too large. base + 1 may be rounded, so the factor is computed from the actual new base.
-    float new_base = sum > LARGEST_SUM ? base + 1 : base;
+    float new_base = sum > MAX_WEIGHT_SUM ? base + 1 : base;
     float alpha = exp2_of(base - new_base);
     span_factor *= alpha;
     total_factor *= alpha;
@@ -125,7 +125,7 @@ __device__ __forceinline__ void join_row(Rows& rows, const Totals& totals, int i
 }
 
 // Copy row i of `rows` to `totals`.
-__device__ __forceinline__ void keep_row(Totals& totals, const Rows& rows, int i) {
+__device__ __forceinline__ void save_totals(Totals& totals, const Rows& rows, int i) {
     totals.base[i] = rows.base[i];
     totals.sum[i] = rows.sum[i];
 #pragma unroll
@@ -138,8 +138,8 @@ __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool firs
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         rows.sum[i] = quad_sum(rows.sum[i]);
-        if (!first) join_row(rows, totals, i);
-        if (!last) keep_row(totals, rows, i);
+        if (!first) add_totals(rows, totals, i);
+        if (!last) save_totals(totals, rows, i);
     }
     if (!last) rows.clear();
 }

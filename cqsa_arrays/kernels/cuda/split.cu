@@ -211,7 +211,7 @@ __device__ __forceinline__ void attend_tile(
     const bool unscale_first = value_exponent > MAX_FUSED_EXPONENT;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        tile_base[i] = whole(best[i] * step);
+        tile_base[i] = ceil_base(best[i] * step);
         row_factor[i] = exp2_of(tile_base[i] - rows.base[i] - (TOP + SPAN_BITS));
         last_factor[i] = unscale_first ? row_factor[i] : row_factor[i] * unscale;
     }
@@ -263,7 +263,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         int count = walk.count(call);
 
         // Wait for the raw tile, and find its largest finite magnitudes.
-        copies_arrived();
+        wait_for_copies();
         if (!call.aligned) __syncthreads();  // other threads have copied this thread's share
         uint32 key_max = thread_max<KEY_ELEMENTS>(shared.raw_keys);
         Magnitudes largest = block_max(warp_maxima, key_max, thread_max<VALUE_ELEMENTS>(shared.raw_values));

@@ -202,7 +202,7 @@ constexpr int QUERIES_TOO_LARGE = 1 << 20;
 __device__ __noinline__ int split_queries(
     const Call& call, const Place& block, Shared& shared, Magnitudes (&warp_maxima)[WARPS]) {
     const float* query = static_cast<const float*>(call.queries) + element_of(call.query_strides, block, block.row);
-    int count = int(least(call.query_tokens - block.row, BLOCK_ROWS));
+    int count = int(min64(call.query_tokens - block.row, BLOCK_ROWS));
     auto largest_query = [&](bool finite_only) {
         uint32 magnitude = 0;
         for (int i = threadIdx.x; i < count * HEAD_DIM; i += THREADS)
@@ -267,7 +267,7 @@ __device__ __forceinline__ bool has_imprecise_key_or_query(
     if (!queries_checked)
         imprecise |= has_imprecise_vector(
             static_cast<const float*>(call.queries) + element_of(call.query_strides, block, block.row),
-            call.query_strides.token, int(least(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim,
+            call.query_strides.token, int(min64(call.query_tokens - block.row, BLOCK_ROWS)), call.head_dim,
             query_exponent);
     queries_checked = true;
     return __syncthreads_or(imprecise);
@@ -284,5 +284,5 @@ __device__ __forceinline__ void fetch(
         shared.raw_keys, key, call.key_strides.token, count, call.head_dim, call.aligned);
     copy_rows<BLOCK_KEYS, VALUE_DIM, VALUE_DIM, THREADS>(
         shared.raw_values, value, call.value_strides.token, count, call.value_dim, call.aligned);
-    copies_issued();
+    commit_copies();
 }

@@ -197,7 +197,7 @@ __device__ __forceinline__ bool has_overflowed_row(const Rows& rows) {
 // NaN among the values that it has copied. This ends with a barrier.
 __device__ __forceinline__ void await_tile(
     Shared& shared, int stage, const Call& call, const BlockView& view, const Walk<BLOCK_KEYS>& walk) {
-    copies_arrived();
+    wait_for_copies();
     if (!call.aligned) __syncthreads();  // other threads have copied the values that this one clears
     if (walk.more(call))
         clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS, 4>(
@@ -216,7 +216,7 @@ __device__ __forceinline__ void fetch(
         shared.keys[stage], key, call.key_strides.token, count, call.head_dim, call.aligned);
     copy_rows<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
         shared.values[stage], value, call.value_strides.token, count, call.value_dim, call.aligned);
-    copies_issued();
+    commit_copies();
 }
 
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {

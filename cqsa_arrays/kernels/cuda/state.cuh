@@ -119,7 +119,7 @@ __device__ RowEnd end_of_row(
 // The new value of one element, from the sum `accumulated` by this launch and the value `before` in the state.
 // `before` is ignored if the state is empty. The result is rounded once.
 template <typename REAL, typename TOTAL>
-__device__ __forceinline__ REAL merged(const RowEnd& end, TOTAL accumulated, REAL before) {
+__device__ __forceinline__ REAL merge_element(const RowEnd& end, TOTAL accumulated, REAL before) {
     TOTAL fresh = end.has_fresh ? accumulated * TOTAL(end.fresh) : TOTAL(0);
     return end.has_old ? REAL(fma(double(before), end.old, end.has_fresh ? accumulated * end.fresh : 0.0))
                        : REAL(fresh);
@@ -132,7 +132,7 @@ __device__ __forceinline__ void end_element(
     if (end.skip) return;
     REAL* acc = static_cast<REAL*>(call.acc);
     int64 index = state_element_of(call, call.acc_strides, place, row) + column;
-    REAL value = merged<REAL, TOTAL>(end, accumulated, end.has_old ? acc[index] : REAL(0));
+    REAL value = merge_element<REAL, TOTAL>(end, accumulated, end.has_old ? acc[index] : REAL(0));
     if (call.out) {
         store_element(call.out, call.out_kind, element_of(call.out_strides, place, row) + column, value);
     } else {
@@ -183,7 +183,7 @@ __device__ __forceinline__ void end_elements(
     if (end.skip) return;
     const int64 acc_index = state_element_of(call, call.acc_strides, place, row);
     const int columns = call.value_dim;
-    // Without an old state, the factor is applied while storing. Otherwise `merged` applies it.
+    // Without an old state, the factor is applied while storing. Otherwise `merge_element` applies it.
     const REAL factor = end.has_old || !end.has_fresh ? REAL(1) : REAL(end.fresh);
     if (!end.has_old && !end.has_fresh) {
 #pragma unroll
@@ -193,7 +193,7 @@ __device__ __forceinline__ void end_elements(
         const REAL* before = static_cast<const REAL*>(call.acc) + acc_index;
 #pragma unroll
         for (int n = 0; n < COUNT; ++n)
-            if (column(n) < columns) value(n) = merged<REAL, REAL>(end, value(n), before[column(n)]);
+            if (column(n) < columns) value(n) = merge_element<REAL, REAL>(end, value(n), before[column(n)]);
     }
     const auto [to, kind, first] = destination_of<REAL>(call, place, row);
     switch (kind) {

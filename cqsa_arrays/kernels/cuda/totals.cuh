@@ -14,17 +14,17 @@
 
 // Weights are at most 2^-SPAN_BITS. The weights of a span then sum to at most 1/4, so weighted sums are smaller than
 // the values. This also holds for the totals, because a base rises when one of the row's four lanes has a sum above
-// MOST_SUM.
+// MAX_LANE_SUM.
 #ifndef BOUNDED_VALUES
 constexpr int SPAN_BITS = 12;
-constexpr float MOST_SUM = 0.0625f;
+constexpr float MAX_LANE_SUM = 0.0625f;
 #else  // values are below 2^63, so sums are finite anyway, and larger weights underflow later
 constexpr int SPAN_BITS = 0;
-constexpr float MOST_SUM = 1 << 30;
+constexpr float MAX_LANE_SUM = 1 << 30;
 #endif
 
 // `x` rounded up to an integer, and at least NO_BASE.
-__device__ __forceinline__ float whole(float x) { return fmaxf(ceilf(x), NO_BASE); }
+__device__ __forceinline__ float ceil_base(float x) { return fmaxf(ceilf(x), NO_BASE); }
 
 // Elements of a row's totals that are loaded together. Waiting for each load in turn would be slower.
 constexpr int BATCH = 4;
@@ -56,16 +56,16 @@ __device__ __forceinline__ void raise_bases(
     if (!__any_sync(~0u, needs_update)) return;
 
     subtract_origins<2 * SCORE_TILES>(origins, rows.shifted, best, c, unit, scores, [&](int i, float rise) {
-        rows.base[i] = lowered(rows.base[i], rise, c);
-        totals.base[i] = lowered(totals.base[i], rise, c);
+        rows.base[i] = lowered_base(rows.base[i], rise, c);
+        totals.base[i] = lowered_base(totals.base[i], rise, c);
     });
 #pragma unroll
-    for (int i = 0; i < ROWS; ++i) move_base(rows, i, fmaxf(whole(best[i] * factor), rows.base[i]));
+    for (int i = 0; i < ROWS; ++i) move_base(rows, i, fmaxf(ceil_base(best[i] * factor), rows.base[i]));
 }
 
 // Set  total = factor * total + x, and leave the rounding error in `x`. `factor` is a power of 2.
 // In the rare case that x is the larger term, its last bit may be lost.
-__device__ __forceinline__ void move_to(float& total, float factor, float& x) {
+__device__ __forceinline__ void add_compensated(float& total, float factor, float& x) {
     float sum = fmaf(factor, total, x);
     x -= fmaf(-factor, total, sum);
     total = sum;
@@ -78,10 +78,10 @@ __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool firs
     for (int i = 0; i < ROWS; ++i) {
         float factor = first ? 0 : exp2_of(totals.base[i] - rows.base[i]);
         float sum = first ? 0 : totals.sum[i];
-        move_to(sum, factor, rows.sum[i]);
+        add_compensated(sum, factor, rows.sum[i]);
         totals.base[i] = rows.base[i];
         totals.sum[i] = sum;
-        too_large |= sum > MOST_SUM;
+        too_large |= sum > MAX_LANE_SUM;
 #pragma unroll
         for (int n = 0; n < 2 * VALUE_TILES; n += BATCH) {
             float total[BATCH] = {};
@@ -92,7 +92,7 @@ __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool firs
                 for (int j = 0; j < BATCH; ++j) total[j] = totals.acc[i][n + j];
 #pragma unroll
             for (int j = 0; j < BATCH; ++j) {
-                move_to(total[j], factor, rows.acc(i, n + j));
+                add_compensated(total[j], factor, rows.acc(i, n + j));
                 totals.acc[i][n + j] = total[j];
             }
         }
@@ -101,7 +101,7 @@ __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool firs
     // Raise only the bases of rows whose own total is too large. The weights of other rows would underflow.
 #pragma unroll
     for (int i = 0; i < ROWS; ++i)
-        move_base(rows, i, quad_max(totals.sum[i]) > MOST_SUM ? rows.base[i] + 1 : rows.base[i]);
+        move_base(rows, i, quad_max(totals.sum[i]) > MAX_LANE_SUM ? rows.base[i] + 1 : rows.base[i]);
 }
 
 // End the last span: add the totals to `rows`, unless it is also the `first`, and sum the weights over each quad.

@@ -108,7 +108,7 @@ __device__ __forceinline__ void products_begin() {
 }
 
 // Close the group of products that have been started.
-__device__ __forceinline__ void products_issued() { asm volatile("wgmma.commit_group.sync.aligned;" ::: "memory"); }
+__device__ __forceinline__ void commit_products() { asm volatile("wgmma.commit_group.sync.aligned;" ::: "memory"); }
 
 // Keep the compiler from moving reads or writes of these registers across this point.
 template <int TILES>
@@ -127,13 +127,13 @@ __device__ __forceinline__ void discard(float (&fragments)[TILES][4]) {
 
 // Wait until at most PENDING groups of products are in flight. None of those may write `sum`.
 template <int PENDING, int TILES>
-__device__ __forceinline__ void products_done(float (&sum)[TILES][4]) {
+__device__ __forceinline__ void wait_for_products(float (&sum)[TILES][4]) {
     asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(PENDING) : "memory");
     pin(sum);
 }
 
 // Make this thread's writes to shared memory visible to the products and tensor copies that follow.
-__device__ __forceinline__ void show_to_async() { asm volatile("fence.proxy.async.shared::cta;" ::: "memory"); }
+__device__ __forceinline__ void fence_async() { asm volatile("fence.proxy.async.shared::cta;" ::: "memory"); }
 
 // Operations on an mbarrier. `barrier` is its address in shared memory.
 __device__ __forceinline__ void barrier_init(uint32 barrier, int arrivals) {

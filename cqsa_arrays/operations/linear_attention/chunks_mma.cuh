@@ -53,7 +53,7 @@ struct Units {
 
     // Divide elements i and i + 1 of a fragment by their unit, and round them into one register.
     __device__ __forceinline__ uint32 pack(const float (&x)[4], int i) const {
-        return packed(x[i] * inverse[i / 2], x[i + 1] * inverse[i / 2]);
+        return pack_pair(x[i] * inverse[i / 2], x[i + 1] * inverse[i / 2]);
     }
 };
 
@@ -156,7 +156,7 @@ struct Sum {
             };
 #pragma unroll
             for (int j = 0; j < 4; ++j)
-                if (decays) a[j] = packed(decayed(j, 0), decayed(j, 1));
+                if (decays) a[j] = pack_pair(decayed(j, 0), decayed(j, 1));
 #pragma unroll
             for (int n = 0; n < HEAD_DIM / 8; n += 2) {
                 load_transposed(b, square_address<true>(shared.k, key, 8 * n));

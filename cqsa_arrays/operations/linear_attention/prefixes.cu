@@ -32,7 +32,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
     const double factor = args.factors[thread / args.elements % (args.heads * args.variants)];
     const unsigned char* restarts = args.restarts + place.batch * args.restart_stride;
     double total = 0;  // the prefix of the current chunk
-    for (int64 first = least(0, args.first_row); first < args.stop_row; first += AHEAD) {
+    for (int64 first = min64(0, args.first_row); first < args.stop_row; first += AHEAD) {
         ARITHMETIC sums[AHEAD];
 #pragma unroll
         for (int i = 0; i < AHEAD; ++i) {

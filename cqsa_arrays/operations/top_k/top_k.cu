@@ -107,7 +107,7 @@ __device__ __noinline__ void merge(Queue& queue, int waiting, List list, int64 c
 #pragma unroll 1
     for (int64 end = count; end > positions[0]; end -= 32) {
         const int64 from = end - 32 + lane;
-        const Entry moved = {scores[most(from, 0)], tokens[most(from, 0)]};
+        const Entry moved = {scores[max64(from, 0)], tokens[max64(from, 0)]};
         int shift = 0;
 #pragma unroll
         for (int step = QUEUE / 2; step; step /= 2) shift += positions[shift + step - 1] <= from ? step : 0;
@@ -139,7 +139,7 @@ __device__ __noinline__ void merge_parts(const Call& call, const Arrays& arrays,
     for (int64 first = 0, rejected = 0; first < call.parts * arrays.width && rejected < call.parts; first += 32) {
         const int64 rank = (first + lane) / call.parts;
         const List list = list_of_part(call, arrays.width, place, row, (first + lane) % call.parts);
-        const Entry entry = list[least(rank, arrays.width - 1)];
+        const Entry entry = list[min64(rank, arrays.width - 1)];
         const bool enters = rank < arrays.width && precedes(entry, state[arrays.width - 1]);
         const uint32 entering_lanes = __ballot_sync(~0u, enters);
         const uint32 slot = __popc(entering_lanes & ((1u << lane) - 1));
@@ -229,7 +229,7 @@ struct Selection {
 __device__ __forceinline__ void clear_target_lists(const Block& block) {
     const int64 first = block.place.row + threadIdx.x / 32 * WARP_ROWS;
 #pragma unroll 1
-    for (int64 row = first; row < least(first + WARP_ROWS, block.call.query_tokens); ++row) {
+    for (int64 row = first; row < min64(first + WARP_ROWS, block.call.query_tokens); ++row) {
         const List list = target_list(block, row);
 #pragma unroll 1
         for (int64 rank = threadIdx.x % 32; rank < block.arrays.width; rank += 32) {

@@ -129,7 +129,7 @@ struct Block {
     __device__ __forceinline__ bool has_row(int i) const { return place.row + row_of(i) < call.query_tokens; }
 
     // The index of this thread's row `i` in the launch. A row that does not exist gets the index of the last row.
-    __device__ __forceinline__ int64 row(int i) const { return least(place.row + row_of(i), call.query_tokens - 1); }
+    __device__ __forceinline__ int64 row(int i) const { return min64(place.row + row_of(i), call.query_tokens - 1); }
 
     // Whether the rows visit several heads of columns whose masks have different bounds.
     __device__ __forceinline__ bool has_several_views() const {
@@ -176,13 +176,13 @@ struct Block {
 #pragma unroll 1
         for (bool first = true;; first = false) {  // the first iteration only fetches
             if (next.more(call)) fetch(next);
-            copies_issued();
+            commit_copies();
             if (!first) compute(tile, next);
-            copies_arrived();
+            wait_for_copies();
             if (!next.more(call)) return;
             arrived(next);
 #if WARP_GROUPS
-            show_to_async();
+            fence_async();
 #endif
             __syncthreads();
             tile = next;
@@ -265,7 +265,7 @@ struct Copies {
         const Call& call = block.call;
         const Strides& strides = VALUES ? block.arrays.values.strides : call.query_strides;
         const Element* from = static_cast<const Element*>(VALUES ? block.arrays.values.data : call.queries);
-        const int count = int(least(call.query_tokens - block.place.row, BLOCK_ROWS));
+        const int count = int(min64(call.query_tokens - block.place.row, BLOCK_ROWS));
         copy<BLOCK_ROWS>(
             to, from + element_of(strides, block.place, block.place.row), strides.token, count, first,
             [&](int row) { return CHUNKED || block.may_see(block.place.row + row); });
@@ -367,10 +367,10 @@ struct Factors : Copies<VALUES> {
                     this->copy_block_rows(next.rows, first + WIDTH);
                     this->copy_columns(next.columns[0], tile, first + WIDTH);
                 }
-                copies_issued();
+                commit_copies();
                 if (STAGES > 1) compute();
                 if (first + WIDTH < dim()) {
-                    copies_arrived();
+                    wait_for_copies();
                     __syncthreads();
                 }
             }
@@ -398,8 +398,8 @@ struct Factors : Copies<VALUES> {
         __syncthreads();
         if (with_rows) this->copy_block_rows(shared.rows, first);
         this->copy_columns(shared.columns[0], tile, first);
-        copies_issued();
-        copies_arrived();
+        commit_copies();
+        wait_for_copies();
         __syncthreads();
     }
 };

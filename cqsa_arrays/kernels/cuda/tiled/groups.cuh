@@ -30,8 +30,8 @@ __device__ __forceinline__ void with_fragments(float (&sums)[ROWS][N], Issue iss
     pin(fragments);
     products_begin();
     issue(fragments[0]);
-    products_issued();
-    products_done<0>(fragments);
+    commit_products();
+    wait_for_products<0>(fragments);
 #pragma unroll
     for (int n = 0; n < N; ++n) {
         sums[0][n] = fragments[n / 2][n % 2];

@@ -127,8 +127,8 @@ struct Sums {
 #pragma unroll
             for (int n = 0; n < KEYS; n += 2)
                 a[n / 4][i / 2][n % 4 + i % 2] = ELEMENT == FLOAT16
-                    ? packed(w[i][n] * scale(i), w[i][n + 1] * scale(i))
-                    : packed(w[i][n], w[i][n + 1]);
+                    ? pack_pair(w[i][n] * scale(i), w[i][n + 1] * scale(i))
+                    : pack_pair(w[i][n], w[i][n + 1]);
         if (__builtin_expect(has_nonfinite, 0)) return add_fragments<true>(a, columns);
 #if WARP_GROUPS
         add_by_group(acc, a, columns);
