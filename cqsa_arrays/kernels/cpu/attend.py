@@ -1,8 +1,8 @@
-"""The softmax reduction of a work item, in panels.
+"""Emits the attention kernel: the softmax reduction of one work item, panel by panel.
 
-Spans of ``SPAN_KEYS`` keys are accumulated from zero and merged into float64 totals (in two parts if the arithmetic is
-float64), whose precision keeps the error from growing with the number of spans. The totals are merged into the state
-once.
+Each span of ``SPAN_KEYS`` keys is accumulated from zero, and then merged into float64 totals. Their precision keeps the
+error from growing with the number of spans; in float64 arithmetic, each total has a high and a low part. The totals are
+merged into the state once, at the end.
 """
 
 from __future__ import annotations
@@ -20,27 +20,33 @@ from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights
 from .work_queue import Work
 
-# Values whose rows are farther apart are copied to rows with a cache line of padding: at a stride that is a multiple
-# of 1024 bytes, a column maps to too few cache sets for the keys of a part.
+# Values with a larger stride, in bytes, are copied to rows with a cache line of padding. At a stride that is a multiple
+# of 1024 bytes, the keys of a part would map a column to too few cache sets.
 MAX_VALUE_STRIDE = 512
 
 
 def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
-    """Compute one work item. The scratch has its panels, then alpha, a block of scores and one of values.
+    """Emit the function that computes one work item.
 
-    Rows with a sum that is not finite are computed again with a margin, because the sum may have overflowed. If that
-    does not help, their inputs are not finite, and they are computed a third time without it.
+    The scratch holds the item's panels, then alpha, a block of scores and a block of values.
+
+    A row whose sum is not finite may have overflowed, so a second attempt computes it with a margin. If that does not
+    help, the row's inputs are not finite, and a third attempt computes it without the margin.
     """
-    item, layout = attention_item(e, call, work), Layout(e.tile, call.head_dim, call.value_dim)
+    item = attention_item(e, call, work)
+    layout = Layout(e.tile, call.head_dim, call.value_dim)
     alpha = work.scratch + call.max_panels * layout.size
     scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)  # as ``Tile.panel_bytes`` counts
     with groups(e, call, item, work.workspace, work.scratch, layout.size) as group:
-        attempt, pending, is_finite = e.variable(0), e.variable(1), e.variable(1)
+        attempt = e.variable(0)
+        pending = e.variable(1)
+        is_finite = e.variable(1)
         with e.repeat(lambda: pending.value != 0):
             with scored_blocks(e, call, item, group, scores) as (panel, block):
                 with e.when(attempt.value > 0), e.loop(panel.vectors) as v:
                     margins = e.load(panel.queries + layout.margins, 0, v)
                     e.store(e.load(block.maxima, 0, v) + margins, block.maxima, 0, v)
+                # At a panel's first block, prefetch its output rows unless other rows are being prefetched.
                 with e.when((panel.span < 0) & (block.during_values.rows <= 0)):
                     out = call.acc.row(item.state_batch, item.head, panel.first_row)
                     block.during_values.request(e, out, call.acc.row_stride, panel.rows, call.value_dim)
@@ -54,23 +60,31 @@ def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
 
 @subroutine
 def _add_block(e: Emitter, call: AttentionCall, panel: Panel, block: Block, alpha: Value, was_finite: Value) -> Value:
-    """Add a block to the sums of a panel. Return whether the values that were copied last are finite."""
-    layout, value_dim, is_new = Layout(e.tile, call.head_dim, call.value_dim), call.value_dim, panel.span != block.span
-    with e.when(is_new):
+    """Emit code that adds a scored block to the sums of a panel.
+
+    It returns whether the most recently copied values are all finite. Panels share the copy of a block's values, so
+    ``was_finite`` is the result of the previous call.
+    """
+    layout = Layout(e.tile, call.head_dim, call.value_dim)
+    value_dim = call.value_dim
+    is_new_span = panel.span != block.span
+    with e.when(is_new_span):
         with e.when(panel.span >= 0):
             _merge_span(e, call, panel, panel.queries, alpha, value_dim + 1)
         _begin_span(e, call, panel, block.span)
-    acc, copied = e.at(panel.queries + layout.sums, 1), e.at(block.scores, BLOCK_KEYS)
+    acc = e.at(panel.queries + layout.sums, 1)
+    copied_values = e.at(block.scores, BLOCK_KEYS)
     weights(e, block, panel.vectors, panel.queries + layout.m, panel.queries + layout.sums, alpha)
     with e.when(value_dim == 0):
         e.leave(was_finite)
-    is_masked, is_finite = block.is_masked != 0, Variable(was_finite)
-    with e.when(
-        (block.values.astype(I64) != copied.astype(I64)) & (is_masked | (block.value_stride > MAX_VALUE_STRIDE))
-    ):
-        is_finite.value = copy_values(e, block, copied, layout.columns * e.itemsize + ALIGNMENT, value_dim)
-    with e.when((block.offset >= PART_KEYS) & ~is_new), e.loop(panel.vectors) as v:
-        with e.loop(value_dim) as column:  # rounded as by the part that was left out
+    is_masked = block.is_masked != 0
+    is_finite = Variable(was_finite)
+    not_yet_copied = block.values.astype(I64) != copied_values.astype(I64)
+    with e.when(not_yet_copied & (is_masked | (block.value_stride > MAX_VALUE_STRIDE))):
+        is_finite.value = copy_values(e, block, copied_values, layout.columns * e.itemsize + ALIGNMENT, value_dim)
+    # If the block's first part is skipped, rescale acc separately, which rounds as that part would have.
+    with e.when((block.offset >= PART_KEYS) & ~is_new_span), e.loop(panel.vectors) as v:
+        with e.loop(value_dim) as column:
             e.store(e.fma(e.load(acc, column, v), e.load(alpha, 0, v), 0), acc, column, v)
         e.store(e.splat(1), alpha, 0, v)
     with e.either(is_masked & (is_finite.value == 0)) as (masked, plain):
@@ -84,7 +98,10 @@ def _add_block(e: Emitter, call: AttentionCall, panel: Panel, block: Block, alph
 
 @subroutine
 def _begin_span(e: Emitter, call: AttentionCall, panel: Panel, span: Value) -> None:
-    layout, memory, panel.span = Layout(e.tile, call.head_dim, call.value_dim), panel.queries, span
+    """Emit code that starts a new span of a panel: m is -inf, and the sums are 0."""
+    layout = Layout(e.tile, call.head_dim, call.value_dim)
+    memory = panel.queries
+    panel.span = span
     for v in range(e.tile.vectors):
         e.store(e.splat(-np.inf), memory + layout.m, 0, v)
     with e.loop(layout.columns + 1) as column:
@@ -92,50 +109,63 @@ def _begin_span(e: Emitter, call: AttentionCall, panel: Panel, span: Value) -> N
             e.store(e.splat(0), memory + layout.sums, column, v)
 
 
+def _total_pointers(e: Emitter, layout: Layout, totals: Value, v: Value) -> list[Value]:
+    """Emit pointers to vector ``v`` of ``top``, ``unit``, ``high`` and ``low`` in the panel scratch at ``totals``."""
+    return [e.at(totals + offset, 0, v, e.wide) for offset in (layout.top, layout.unit, layout.high, layout.low)]
+
+
 @subroutine
 def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, checks: Value, widened: Value) -> None:
-    """Merge the span of a panel into the totals of the panel scratch at ``totals``.
+    """Emit code that merges the current span of a panel into the totals in the panel scratch at ``totals``.
 
-    The sum of the weights stays at most 1: if it would be larger, all sums and the unit are multiplied by a power of 2,
-    which is exact. ``checks`` become NaN for rows with a total that is not finite, and 0 for others. Of a first
-    span, only the first ``widened`` sums become totals.
+    The sum of the weights stays at most 1. If it would be larger, all sums and the unit are multiplied by a power of 2,
+    which is exact. ``checks`` become NaN for rows with a total that is not finite, and 0 for other rows. If this is the
+    panel's first span, only the first ``widened`` sums are converted to totals.
     """
-    layout, columns = Layout(e.tile, call.head_dim, call.value_dim), call.value_dim + 1
+    layout = Layout(e.tile, call.head_dim, call.value_dim)
+    columns = call.value_dim + 1
     with e.loop(panel.vectors) as v:
-        top, unit, high, low = (
-            e.at(totals + x, 0, v, e.wide) for x in (layout.top, layout.unit, layout.high, layout.low)
-        )
-        sums, m = e.at(panel.queries + layout.sums, 0, v), e.load(panel.queries + layout.m, 0, v).astype(F64)
-        weight = sums.load(e.vector).astype(F64)
-        with e.either(panel.has_totals == 0) as (first, later):
-            with first:
+        top, unit, high, low = _total_pointers(e, layout, totals, v)
+        sums = e.at(panel.queries + layout.sums, 0, v)
+        m = e.load(panel.queries + layout.m, 0, v).astype(F64)
+        weight_sum = sums.load(e.vector).astype(F64)
+        with e.either(panel.has_totals == 0) as (first_span, later_span):
+            with first_span:
                 top.store(m)
-                unit.store(e.where(weight > 1, wide.inverse_power(weight), 1))
+                unit.store(e.where(weight_sum > 1, wide.inverse_power(weight_sum), 1))
                 _begin_totals(e, sums, unit, high, low, widened)
-                check = e.variable(e.splat(0).view(e.integer))
+                nan_bits = e.variable(e.splat(0).view(e.integer))
                 with e.loop(columns) as column:
                     term = e.load(sums, column, 0)
-                    check.value |= (term - term).view(e.integer)
-                e.store(check.value.view(e.scalar), checks, 0, v)
-            with later:
-                best = top.load(e.wide)
-                top.store(joint := e.maximum(m, best))
-                smaller = e.where(m == best, 1, wide.exp(e, e.minimum(m, best) - joint))
-                kept, added = e.where(m > best, smaller, 1), e.where(m > best, 1, smaller) * unit.load(e.wide)
-                total = high.load(e.wide) * kept + weight * added
-                less = e.where(total > 1, wide.inverse_power(total), 1)
-                unit.store(unit.load(e.wide) * less)
-                kept, added, check = kept * less, added * less, e.variable(e.splat(e.value(0)))
+                    nan_bits.value |= (term - term).view(e.integer)  # x - x is 0 unless x is not finite
+                e.store(nan_bits.value.view(e.scalar), checks, 0, v)
+            with later_span:
+                # The side with the smaller maximum is scaled down to the larger maximum.
+                old_top = top.load(e.wide)
+                new_top = e.maximum(m, old_top)
+                top.store(new_top)
+                rescale = e.where(m == old_top, 1, wide.exp(e, e.minimum(m, old_top) - new_top))
+                totals_factor = e.where(m > old_top, rescale, 1)
+                span_factor = e.where(m > old_top, 1, rescale) * unit.load(e.wide)
+                total = high.load(e.wide) * totals_factor + weight_sum * span_factor
+                shrink = e.where(total > 1, wide.inverse_power(total), 1)
+                unit.store(unit.load(e.wide) * shrink)
+                totals_factor *= shrink
+                span_factor *= shrink
+                nan_bits = e.variable(e.splat(e.value(0)))
                 with e.loop(columns) as column:
-                    term = e.load(sums, column, 0).astype(F64) * added
-                    total = wide.add_to_sum(e, e.at(high, column, 0, e.wide), e.at(low, column, 0, e.wide), kept, term)
-                    check.value |= (total - total).view(I64)
-                e.store(check.value.view(F64).astype(e.scalar), checks, 0, v)
+                    term = e.load(sums, column, 0).astype(F64) * span_factor
+                    high_part = e.at(high, column, 0, e.wide)
+                    low_part = e.at(low, column, 0, e.wide)
+                    total = wide.add_to_sum(e, high_part, low_part, totals_factor, term)
+                    nan_bits.value |= (total - total).view(I64)
+                e.store(nan_bits.value.view(F64).astype(e.scalar), checks, 0, v)
     panel.has_totals = 1
 
 
 @subroutine
 def _begin_totals(e: Emitter, sums: Value, unit: Value, high: Value, low: Value, columns: Value) -> None:
+    """Emit code that initialises ``columns`` totals to ``sums * unit``."""
     factor = unit.load(e.wide)
     with e.loop(columns) as column:
         e.store(e.load(sums, column, 0).astype(F64) * factor + 0, high, column, 0)  # adding to 0 drops the sign of -0
@@ -145,25 +175,29 @@ def _begin_totals(e: Emitter, sums: Value, unit: Value, high: Value, low: Value,
 
 @subroutine
 def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Value, attempt: Value) -> None:
-    """Write the results of a panel, or leave it pending with margins for the next attempt.
+    """Emit code that writes the results of a panel, or leaves it pending with margins for the next attempt.
 
-    A panel of one span uses the totals of the ``spare`` panel scratch, which are still in the cache. In float32
-    its results come straight from the sums, of which the totals would be exact multiples.
+    A panel with a single span uses the totals of the ``spare`` panel scratch, which are still in the cache. In float32
+    its results come straight from the sums, because the totals would be exact multiples of them.
     """
-    layout, panel.is_pending = Layout(e.tile, call.head_dim, call.value_dim), e.value(0)
-    with e.when(panel.span < 0):
+    layout = Layout(e.tile, call.head_dim, call.value_dim)
+    panel.is_pending = e.value(0)
+    with e.when(panel.span < 0):  # the panel saw no key: a state stays as it is, but an output must be written
         with e.when(call.normalizer.data.is_set):
             e.leave()
         _begin_span(e, call, panel, 0)
-    totals, checks = e.where(panel.has_totals != 0, panel.queries, spare), e.stack(e.vector, e.tile.vectors)
+    totals = e.where(panel.has_totals != 0, panel.queries, spare)
+    checks = e.stack(e.vector, e.tile.vectors)
     from_sums = (panel.has_totals == 0) & (e.itemsize < 8)
     _merge_span(e, call, panel, totals, checks, e.where(from_sums, 1, call.value_dim + 1))
-    panel.span, panel.has_totals = -1, 0
+    panel.span = -1
+    panel.has_totals = 0
     with e.when(attempt < 2), e.loop(panel.vectors) as v:
         failed = (e.load(checks, 0, v) != 0) & e.below(panel.rows - v * e.lanes)
         margins = e.at(panel.queries + layout.margins, 0, v)
-        first, second = e.where(failed, e.splat(MARGIN), 0), e.where(failed, 0, margins.load(e.vector))
-        margins.store(e.where(attempt == 0, first, second))
+        with_margin = e.where(failed, e.splat(MARGIN), 0)
+        without_margin = e.where(failed, 0, margins.load(e.vector))
+        margins.store(e.where(attempt == 0, with_margin, without_margin))
         panel.is_pending |= e.reduce("or", failed).astype(I64)
     with e.when(panel.is_pending == 0), e.loop(panel.vectors) as v:
         _write_vector(e, call, item, panel, layout, totals, v, from_sums)
@@ -172,18 +206,28 @@ def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Va
 def _write_vector(
     e: Emitter, call: AttentionCall, item: Item, panel: Panel, layout: Layout, totals: Value, v: Value, from_sums: Value
 ) -> None:
-    top, unit, high, low = (e.at(totals + x, 0, v, e.wide) for x in (layout.top, layout.unit, layout.high, layout.low))
-    row, count, value_dim = panel.first_row + v * e.lanes, panel.rows - v * e.lanes, call.value_dim
+    """Emit code that merges vector ``v`` of a panel into the state, or writes its output if there is no state.
+
+    The results are built in the panel's acc, and then transposed into rows. With ``from_sums``, only the total of the
+    weights exists yet, and the weighted values are still in acc.
+    """
+    top, unit, high, low = _total_pointers(e, layout, totals, v)
+    row = panel.first_row + v * e.lanes
+    count = panel.rows - v * e.lanes
+    value_dim = call.value_dim
     factors = merge_weights(e, call, item, row, count, top.load(e.wide), high.load(e.wide), unit.load(e.wide))
-    out, acc = call.acc.row(item.state_batch, item.head, row), e.at(panel.queries + layout.sums, 1, v)
-    has_state, saw_no_key = call.normalizer.data.is_set, factors.new < 0
+    out = call.acc.row(item.state_batch, item.head, row)
+    acc = e.at(panel.queries + layout.sums, 1, v)
+    has_state = call.normalizer.data.is_set
+    saw_no_key = factors.new < 0
 
     def total(column: Value) -> Value:
         return wide.whole_sum(e, e.at(high, column + 1, 0, e.wide), e.at(low, column + 1, 0, e.wide))
 
-    needs_acc = e.reduce("or", (saw_no_key | ~(factors.old < 0)) & e.below(count))
+    # The old acc matters for rows that saw no key in this call, and for rows that had seen one before it.
+    needs_old_acc = e.reduce("or", (saw_no_key | ~(factors.old < 0)) & e.below(count))
     with e.when(value_dim != 0):
-        with e.either(has_state & needs_acc) as (merged, fresh):
+        with e.either(has_state & needs_old_acc) as (merged, fresh):
             with merged:
                 with e.when(from_sums):
                     _begin_totals(e, e.at(acc, -1), unit, high, low, value_dim + 1)
@@ -192,12 +236,12 @@ def _write_vector(
                     e.store(merged_acc(e, e.load(acc, column, 0), total(column), factors), acc, column, 0)
             with fresh:
                 divisor = e.where(has_state, 1, factors.normalizer)
-                kept = e.where(saw_no_key, 0, e.splat(e.value(-1, e.integer)))
+                kept_bits = e.where(saw_no_key, 0, e.splat(e.value(-1, e.integer)))  # rows without keys become 0
                 factor = unit.load(e.wide) * factors.new
 
                 def write(scaled: Value, column: Value) -> None:
                     result = scaled.astype(e.scalar) / divisor
-                    e.store((result.view(e.integer) & kept).view(e.scalar), acc, column, 0)
+                    e.store((result.view(e.integer) & kept_bits).view(e.scalar), acc, column, 0)
 
                 with e.either(from_sums) as (of_sums, of_totals):
                     with of_sums, e.loop(value_dim) as column:

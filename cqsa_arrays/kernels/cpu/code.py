@@ -1,4 +1,4 @@
-"""Turns the Python functions that write kernels into machine code for this processor."""
+"""Compiles the functions that emit kernels into machine code for this processor."""
 
 from __future__ import annotations
 
@@ -20,31 +20,36 @@ from .tiles import Tile, instruction_set, tile_for
 
 @once
 def host_tile(dtype: str) -> Tile:
-    """The tile of this machine."""
+    """Return the register tile of this machine."""
     return tile_for(instruction_set(target().triple, target().features), dtype)
 
 
 def module_of(body: Callable[..., Any], tile: Tile, *constants: Hashable) -> ir.Module:
-    """Return the module with the C function that ``body(emitter, *pointers, *constants)`` writes.
+    """Return the LLVM module with the C function that ``body(emitter, *pointers, *constants)`` emits.
 
-    Each pointer is annotated as a ``Value`` or as a class of records. The function returns nothing, or an integer.
+    ``body`` annotates each pointer as a ``Value`` or as a class of records. The function returns nothing, or an
+    integer.
     """
-    _, *classes, returns = get_annotations(body, eval_str=True).values()
-    kinds, e = [POINTER if kind is Value else kind for kind in classes[: len(classes) - len(constants)]], Emitter(tile)
+    _, *annotations, returns = get_annotations(body, eval_str=True).values()
+    pointers = annotations[: len(annotations) - len(constants)]
+    kinds = [POINTER if kind is Value else kind for kind in pointers]
+    e = Emitter(tile)
     e.define(body.__name__, lambda *arguments: body(*arguments, *constants), kinds, VOID if returns is None else I64)
     return e.module
 
 
 @once
 def address_of(body: Callable[..., Any], dtype: str, *constants: Hashable) -> int:
-    """Compile that function, or load it from disk, and return its address. Raises MemoryError or KernelError.
+    """Compile the function that ``body`` emits, or load it from disk, and return its address.
 
-    ``constants`` are told apart by their ``repr``. The cache depends on this folder and on that of ``body``.
+    ``constants`` are told apart by their ``repr``. The cache depends on the sources in this folder and in the folder of
+    ``body``. Raises MemoryError or KernelError.
     """
-    file = code_file(body, (tile := host_tile(dtype), constants), folders=[Path(__file__).parent])
+    tile = host_tile(dtype)
+    file = code_file(body, (tile, constants), folders=[Path(__file__).parent])
     try:
         return load_function(lambda: module_of(body, tile, *constants), body.__name__, file)
     except MemoryError:
         raise
-    except Exception as error:  # of LLVM, or of a changed llvmlite
+    except Exception as error:  # raised by LLVM, or by an llvmlite whose interface has changed
         raise KernelError(f"the vector kernel does not compile ({error!r:.200})") from error

@@ -1,4 +1,4 @@
-"""Describes the inputs of a call to compiled code: the fields of ``records.Call``."""
+"""Packs the inputs of a call into the fields of ``records.Call``. This module runs in Python and emits no code."""
 
 from __future__ import annotations
 
@@ -22,25 +22,28 @@ from .records import Keys, Layer
 from .scores import score_block, variant_of
 
 DTYPE_NAMES = {np.dtype(name): name for name in ("float32", "float64")}
-_PIECE, _NO_DISTANCES = struct.Struct("5q"), (*NO_ARRAY, 0, 0)
+_PIECE = struct.Struct("5q")
+_NO_DISTANCES = (*NO_ARRAY, 0, 0)
 
 
 def _piece_of(band: Band) -> bytes:
+    """Return the table of a band: a single piece that starts at row 0."""
     low, high = band.low, band.high
     return _PIECE.pack(0, low.at, low.slope, high.at, high.slope)
 
 
+# The constant tables and layers of a mask that shows all keys, and of one that shows none.
 _PIECES = _piece_of(Full()), bytes(_PIECE.size)
 _ALL_KEYS, _NO_KEYS = (Layer.layout.pack(bytes_address(piece), 1, 8, 0) for piece in _PIECES)
 _FULL_FIELDS = bytes_address(_ALL_KEYS), 1, 0, 0
 
 
 class Descriptor:
-    """``fields`` are those of ``Call`` from ``batches`` on. They are valid while this object exists.
+    """The inputs of a call: ``fields`` are those of ``Call`` from ``batches`` on, valid while this object exists.
 
     Arrays have four axes, one dtype and a contiguous last axis; ``blocks`` are (first token, keys, values), in token
     order. ``bias`` and ``booleans`` are broadcast to (batch, heads, rows, keys), with any strides. The booleans begin
-    at ``first_key``. ``by_rows`` leaves out the code of scores, which the row kernel does not call.
+    at ``first_key``. ``by_rows`` skips compiling the score code, which the row kernel does not call.
     """
 
     __slots__ = ("_owners", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape", "start", "variant")
@@ -57,7 +60,9 @@ class Descriptor:
         by_rows: bool = False,
     ) -> None:
         batches, heads, rows, head_dim = queries.shape
-        dtype, key_tokens, key_records = DTYPE_NAMES[queries.dtype], 0, b""
+        dtype = DTYPE_NAMES[queries.dtype]
+        key_tokens = 0
+        key_records = b""
         for start, keys, values in blocks:
             key_batches, key_heads, tokens, value_dim = values.shape
             fields_of = array_fields if len(keys) == key_batches == batches else strided
@@ -65,47 +70,66 @@ class Descriptor:
             key_tokens += tokens
         self._owners: list[Any] = [queries, blocks, attention, bias, booleans, key_records]
         mask = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
-        self.dtype, self.layer_count, self.by_rows, self.key_tokens = dtype, mask[1], by_rows, key_tokens
+        _, self.layer_count, _, _ = mask
+        self.dtype = dtype
+        self.by_rows = by_rows
+        self.key_tokens = key_tokens
         self.variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
-        self.start, self.shape = query_start, (batches, heads, rows, head_dim, value_dim)
-        added, shown = NO_ARRAY if bias is None else strided(bias), NO_ARRAY if booleans is None else strided(booleans)
-        if first_key:
-            shown = shown[0] - first_key * shown[4], *shown[1:]
-        code = 0 if by_rows else address_of(score_block, dtype, self.variant)
+        self.start = query_start
+        self.shape = (batches, heads, rows, head_dim, value_dim)
+        bias_fields = NO_ARRAY if bias is None else strided(bias)
+        boolean_fields = NO_ARRAY if booleans is None else strided(booleans)
+        if first_key:  # the kernel indexes the booleans from key 0
+            address, *strides = boolean_fields
+            boolean_fields = address - first_key * strides[-1], *strides
+        score_code = 0 if by_rows else address_of(score_block, dtype, self.variant)
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
             bytes_address(key_records), len(blocks), *mask,
-            code, *self._score(attention, head_dim), *array_fields(queries), *added, *shown,
+            score_code, *self._score(attention, head_dim), *array_fields(queries), *bias_fields, *boolean_fields,
         )  # fmt: skip
 
     def _keep(self, data: bytes) -> int:
+        """Keep ``data`` alive as long as this descriptor, and return its address."""
         self._owners.append(data)
         return bytes_address(data)
 
     def _mask(self, mask: Mask, start: int, rows: int) -> tuple[int, int, int, int]:
-        """The fields from ``layers`` to ``mask_head_stride``. Empty layers give all heads the same number."""
+        """Return the fields from ``layers`` to ``mask_head_stride``.
+
+        Masks of heads are padded with empty layers, so that all have the same number.
+        """
         if type(mask) is not HeadMasks:
             records = [self._layer(layer, start, rows) for layer in mask.layers]
             return self._keep(b"".join(records)), len(records), 0, 0
-        heads = [[self._layer(layer, start, rows) for layer in own.layers] for row in mask.masks for own in row]
+        masks = [head_mask for row in mask.masks for head_mask in row]
+        heads = [[self._layer(layer, start, rows) for layer in head_mask.layers] for head_mask in masks]
         count = max(map(len, heads))
         padded = b"".join([b"".join(records) + _NO_KEYS * (count - len(records)) for records in heads])
-        return self._keep(padded), count, mask.by_batch * len(mask.masks[0]) * count, mask.by_head * count
+        batch_stride = len(mask.masks[0]) * count if mask.by_batch else 0
+        head_stride = count if mask.by_head else 0
+        return self._keep(padded), count, batch_stride, head_stride
 
     def _layer(self, layer: IntervalMask, start: int, rows: int) -> bytes:
+        """Return the packed ``Layer`` for ``rows`` queries from token ``start`` on."""
         if isinstance(layer, Band):
             return Layer.layout.pack(self._keep(_piece_of(layer)), 1, 8, 0)
         if isinstance(layer, PiecewiseMask):
             table = np.asarray(layer.table, np.int64)
         else:  # a piece for each row
             table = np.zeros((5, rows), np.int64)
-            table[0], table[1::2] = np.arange(start, start + rows), layer.bounds(Range(start, start + rows))
+            table[0] = np.arange(start, start + rows)
+            table[1::2] = layer.bounds(Range(start, start + rows))  # the slopes stay 0
         self._owners.append(table)
         return Layer.layout.pack(array_fields(table)[0], table.shape[1], *table.strides)
 
     def _score(self, attention: Attention, head_dim: int) -> tuple[float, ...]:
-        """The fields from ``scale`` to ``last_distance``."""
-        score, bias, scale, factors, parameters = attention.score, attention.bias, 1.0, 0, 0
+        """Return the fields from ``scale`` to ``last_distance``."""
+        score = attention.score
+        bias = attention.bias
+        scale = 1.0
+        factors = 0
+        parameters = 0
         if isinstance(score, DotProduct):
             scale = score.scale
             if score.softcap is not None:
@@ -113,7 +137,8 @@ class Descriptor:
         elif isinstance(score, Distance):
             factors = self._keep(score.factors(head_dim).astype(self.dtype).tobytes())
         if score.formula is not None:
-            self._owners.append(program := program_of(score.node, self.dtype))
+            program = program_of(score.node, self.dtype)
+            self._owners.append(program)
             parameters = bytes_address(program.parameters)
         distances = _NO_DISTANCES if bias is None else (*strided(bias.numbers), bias.first, bias.last)
         return scale, factors, parameters, score.first_head, *distances

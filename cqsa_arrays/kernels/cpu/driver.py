@@ -1,4 +1,4 @@
-"""Divides a described call into work items, and has the thread pool compute them."""
+"""Divides a described call into work items, and runs them on the thread pool. This module emits no code."""
 
 from __future__ import annotations
 
@@ -21,14 +21,18 @@ from .rows import attend_rows
 from .thread_pool import run_items
 from .tiles import LEAST_KEYS, SHARING_PANELS, room_panels, segment_keys
 
-# With fewer items for each thread, some would wait for others at the end. With ``MANY_ITEMS``, their order no longer
-# matters, and each thread takes neighbouring ones, which share keys and pages of the output.
-ITEMS_PER_THREAD, MANY_ITEMS = 16, 64
-# The time of a pair's exponential, in operations, and the number of rows that take as long as reading the keys.
-EXP_FLOPS, READING_ROWS = 32, 4
+# With fewer items for each thread, some threads would wait for the others at the end.
+ITEMS_PER_THREAD = 16
+# With this many items for each thread, their order no longer matters. Each thread then takes neighbouring items, which
+# share keys and pages of the output.
+MANY_ITEMS = 64
+# The cost of a pair's exponential, in floating-point operations.
+EXP_FLOPS = 32
+# Reading the keys takes as long as computing this many rows.
+READING_ROWS = 4
 # acc, m and l of a state; or the output, any log-sum-exp, and None.
 Targets = tuple[np.ndarray, np.ndarray | None, np.ndarray | None]
-# Gets the tokens of rows that one head has finished.
+# A callback that receives each range of rows that a head has finished.
 Done = Callable[[Range], None] | None
 
 
@@ -40,14 +44,24 @@ def load_item_code(dtype: str, by_rows: bool, biased: bool) -> int:
 
 @lru_cache(maxsize=256)
 def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int = 0) -> tuple[int, int, int]:
-    """Return the rows of a work item, and the panels and bytes of its scratch, for ``Descriptor.shape``."""
-    (batches, heads, rows, *dims), tile = shape, host_tile(dtype)
-    heads, panels, max_panels = batches * heads, -(-rows // tile.rows), max_panels or room_panels(tile, rows, *dims)
-    groups = min(-(-ITEMS_PER_THREAD * threads // heads), panels // SHARING_PANELS)
-    groups = max(groups, -(-panels // max_panels), -(-threads // heads))
-    if heads < threads:
-        groups += -groups % (threads // heads)
-    return -(-panels // groups) * tile.rows, max_panels, tile.panel_bytes(max_panels, *dims)
+    """Return the rows of a work item, the panels of its scratch, and the bytes of its scratch.
+
+    ``shape`` is a ``Descriptor.shape``. With ``max_panels`` 0, the scratch gets its default size.
+    """
+    batches, heads, rows, *dims = shape
+    tile = host_tile(dtype)
+    all_heads = batches * heads
+    panels = -(-rows // tile.rows)
+    max_panels = max_panels or room_panels(tile, rows, *dims)
+    # The rows of each head are divided into groups, one for each work item.
+    groups_for_balance = -(-ITEMS_PER_THREAD * threads // all_heads)
+    groups_for_scratch = -(-panels // max_panels)
+    groups_for_threads = -(-threads // all_heads)
+    groups = max(min(groups_for_balance, panels // SHARING_PANELS), groups_for_scratch, groups_for_threads)
+    if all_heads < threads:
+        groups += -groups % (threads // all_heads)  # round up to a multiple of the threads of a head
+    item_rows = -(-panels // groups) * tile.rows
+    return item_rows, max_panels, tile.panel_bytes(max_panels, *dims)
 
 
 def compute(
@@ -60,18 +74,21 @@ def compute(
     scratches: np.ndarray | None = None,
     stream: KeyStream | None = None,
 ) -> None:
-    """Compute the attention of ``inputs``. ``acc`` is not read for rows that have seen no key yet.
+    """Compute the attention of ``inputs`` into ``targets``. ``acc`` is not read for rows that have seen no key yet.
 
-    ``whole`` is the number of rows of a whole step and of keys of the problem, by which keys are divided into segments.
-    ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; by default the pool's is used.
-    With a ``stream``, the only key block of ``inputs`` gives no more than shapes and strides.
+    ``whole`` is (rows of the whole step, keys of the whole problem); it decides how keys are divided into segments.
+    ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; the default is the pool's memory.
+    With a ``stream``, ``inputs`` has a single key block, of which only the shapes and strides are used.
     """
     batches, heads, rows, head_dim, value_dim = shape = inputs.shape
-    (acc, m, normalizer), keys, segments = targets, inputs.key_tokens or 1, 1
-    if whole[1] >= LEAST_KEYS:
-        keys = segment_keys(host_tile(inputs.dtype), batches * heads, whole[0], value_dim, whole[1], keys)
+    acc, m, normalizer = targets
+    step_rows, problem_keys = whole
+    keys = inputs.key_tokens or 1  # in one segment
+    segments = 1
+    if problem_keys >= LEAST_KEYS:
+        keys = segment_keys(host_tile(inputs.dtype), batches * heads, step_rows, value_dim, problem_keys, keys)
         segments = -(-inputs.key_tokens // keys) or 1
-    if segments > 1:
+    if segments > 1:  # each segment gets its own state, as if it were another batch entry
         parts = BlockStatistics.empty((segments, batches, heads, rows), value_dim, inputs.dtype)
         shape = segments * batches, *shape[1:]
         acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in (parts.acc, parts.m, parts.l))
@@ -83,14 +100,14 @@ def compute(
         item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer),
         *(stream.fields(layer_bytes, items) if stream else NO_STREAM),
     )  # fmt: skip
-    progress = done and ItemProgress(done, inputs, item_rows)
-    run_items(
-        load_item_code(inputs.dtype, inputs.by_rows, inputs.variant.is_biased), call, items, threads,
-        all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS),
-        layer_bytes + (stream.size_bytes if stream else 0), scratch_bytes if scratches is None else scratches,
-        not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads),
-        progress.report if progress and segments == 1 else None,
-    )  # fmt: skip
+    progress = None if done is None else ItemProgress(done, inputs, item_rows)
+    function = load_item_code(inputs.dtype, inputs.by_rows, inputs.variant.is_biased)
+    flops = all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS)
+    workspace_bytes = layer_bytes + (stream.size_bytes if stream else 0)
+    scratch = scratch_bytes if scratches is None else scratches
+    in_parts = not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads)
+    report = progress.report if progress and segments == 1 else None
+    run_items(function, call, items, threads, flops, workspace_bytes, scratch, in_parts, report)
     if segments > 1:
         join(parts, *targets, threads)
     if progress:
@@ -98,21 +115,26 @@ def compute(
 
 
 class ItemProgress:
-    """Tells ``done`` of each row of each head once, in ranges that are as long as possible."""
+    """Reports each row of each head to ``done`` exactly once, in ranges that are as long as possible."""
 
     def __init__(self, done: Callable[[Range], None], inputs: Descriptor, item_rows: int) -> None:
-        self._done, self._heads, self._item_rows = done, inputs.shape[0] * inputs.shape[1], item_rows
+        self._done = done
+        self._heads = inputs.shape[0] * inputs.shape[1]
+        self._item_rows = item_rows
         self._rows = Range(inputs.start, inputs.start + inputs.shape[2])
         self._reported: np.ndarray | None = None
 
     def report(self, finished: np.ndarray) -> None:
-        """Take a boolean for each item, (heads, groups of rows)."""
-        new, self._reported = finished if self._reported is None else finished & ~self._reported, finished
+        """Report the newly finished items. ``finished`` has a boolean for each item, (heads, groups of rows)."""
+        new = finished if self._reported is None else finished & ~self._reported
+        self._reported = finished
+        # Each run of new items within a head has two edges: its start and its stop.
         edges = np.diff(new.reshape(self._heads, -1), prepend=False, append=False).nonzero()[1]
         for start, stop in sorted((self._rows.start + edges.reshape(-1, 2) * self._item_rows).tolist()):
             self._done(Range(start, stop) & self._rows)
 
     def finish(self) -> None:
+        """Report all rows that have not been reported yet."""
         if self._reported is not None:
             self.report(np.ones_like(self._reported))
             return

@@ -22,9 +22,12 @@ ELEMENT_FLOPS = 16
 
 
 class FinalizeCall(Record):
-    """Each head has ``groups`` work items."""
+    """The descriptor for ``finalize_rows``. Each head has ``groups`` work items."""
 
-    groups, heads, rows, value_dim = Field(), Field(), Field(), Field()
+    groups = Field()
+    heads = Field()
+    rows = Field()
+    value_dim = Field()
     acc, m, normalizer, out, lse = (Field(Strided) for _ in range(5))
 
 
@@ -37,24 +40,29 @@ def finalize(
     """
     batches, heads, rows, value_dim = (1, 1, *state.acc.shape)[-4:]
     groups = -(-rows // ITEM_ROWS)
-    call = FinalizeCall.layout.pack(
-        groups, heads, rows, value_dim, *strided(state.acc), *strided(state.m[..., None]), *strided(state.l[..., None]),
-        *(NO_ARRAY if out is None else strided(out)), *(NO_ARRAY if lse is None else strided(lse[..., None])),
-    )  # fmt: skip
+    state_fields = *strided(state.acc), *strided(state.m[..., None]), *strided(state.l[..., None])
+    out_fields = NO_ARRAY if out is None else strided(out)
+    lse_fields = NO_ARRAY if lse is None else strided(lse[..., None])
+    call = FinalizeCall.layout.pack(groups, heads, rows, value_dim, *state_fields, *out_fields, *lse_fields)
     function = address_of(finalize_rows, DTYPE_NAMES[state.acc.dtype])
     run_items(function, call, batches * heads * groups, threads, ELEMENT_FLOPS * state.m.size * (value_dim + 2))
 
 
 def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
-    """Compute one work item."""
-    head, first = work.item // call.groups, work.item % call.groups * ITEM_ROWS
-    count, value_dim = e.minimum(call.rows - first, ITEM_ROWS), call.value_dim
+    """Emit the function that finalises one work item: at most ``ITEM_ROWS`` rows of one head."""
+    head = work.item // call.groups
+    first = work.item % call.groups * ITEM_ROWS
+    count = e.minimum(call.rows - first, ITEM_ROWS)
+    value_dim = call.value_dim
     arrays = call.acc, call.m, call.normalizer, call.out, call.lse
     acc, m, normalizer, out, lse = (array.row(head // call.heads, head % call.heads, first) for array in arrays)
     acc_stride, m_stride, l_stride, out_stride, lse_stride = (array.row_stride for array in arrays)
     acc_step, out_step = call.acc.column_stride, call.out.column_stride
-    whole = e.where((acc_step == e.itemsize) & (out_step == e.itemsize), value_dim & -e.lanes, 0)
-    for start, stop, step, kind in ((e.value(0), whole, e.lanes, e.vector), (whole, value_dim, 1, e.scalar)):
+    # Contiguous rows are divided a vector at a time; their tails and all other rows, a scalar at a time.
+    vector_columns = e.where((acc_step == e.itemsize) & (out_step == e.itemsize), value_dim & -e.lanes, 0)
+    in_vectors = e.value(0), vector_columns, e.lanes, e.vector
+    in_scalars = vector_columns, value_dim, 1, e.scalar
+    for start, stop, step, kind in (in_vectors, in_scalars):
         with e.when(call.out.data.is_set & (start < stop)), e.loop(count) as row:
             divisor = (normalizer + row * l_stride).load(e.scalar)
             with e.loop(stop, step, start) as d:

@@ -1,4 +1,8 @@
-"""Formulas of users' own as vector code. Their numbers and tables are parameters, so new ones need no new code."""
+"""Compiles a user's score formula to vector code.
+
+``Program`` runs in Python and flattens the formula into steps; ``formula`` emits their code. Numbers and tables are
+parameters of that code, so changing them compiles nothing.
+"""
 
 from __future__ import annotations
 
@@ -14,45 +18,59 @@ from ...scoring.expressions.tree import Array, Node, of_tokens
 from ...system.ir_builder import F64, I64, POINTER, Value
 from .emitter import Emitter
 
-# Rows past the last query of a panel read as many entries beyond a table.
+# Tables are padded on both sides: lanes past the last query of a panel may read this many entries beyond a table.
 _PADDING = 128
-# Each step is an operation and its arguments: the numbers of earlier steps or, for a leaf, an offset in the parameters.
+# Each step is an operation and its arguments: the indices of earlier steps or, for a leaf, an offset in the parameters.
 Steps = tuple[tuple[Any, ...], ...]
 
 
 class Program:
-    """A formula as ``steps`` and ``parameters``. These hold addresses, which are valid while this object exists."""
+    """A formula as ``steps`` and ``parameters``. The addresses in the parameters are valid while this object exists."""
 
     def __init__(self, node: Node, dtype: str) -> None:
         self.steps: Steps = ()
-        self.parameters, self._dtype = b"", dtype
+        self.parameters = b""
+        self._dtype = dtype
         self._tables: list[Array] = []
         self._step_of: dict[Node, int] = {}
         self._add(node)
 
     def _add(self, node: Node) -> int:
+        """Add the steps that compute ``node``, unless they exist. Return the index of its step."""
         if isinstance(node, float) or node not in self._step_of:  # numbers that happen to be equal stay apart
             step = self._step(node)
-            self._step_of[node], self.steps = len(self.steps), (*self.steps, step)
+            self._step_of[node] = len(self.steps)
+            self.steps = (*self.steps, step)
         return self._step_of[node]
 
     def _step(self, node: Node) -> tuple[Any, ...]:
-        if (tokens := of_tokens(node)) is not None:
-            return "tokens", self._offset("q", tokens[2]), *tokens[:2]
+        """Return the step of ``node``, after adding its arguments and parameters.
+
+        An index of tokens is ``a * query + b * key + c``. The step holds a and b, and c is a parameter.
+        """
+        tokens = of_tokens(node)
+        if tokens is not None:
+            a, b, c = tokens
+            return "tokens", self._offset("q", c), a, b
         match node:
             case str():
                 return (node,)
             case ("table", index, table):
-                (a, b, c), numbers = of_tokens(index) or (0, 0, 0), table.numbers.astype(self._dtype)
-                if a < 0:  # the rows of a vector read a table forwards
-                    a, b, c, numbers = -a, -b, len(table) - 1 - c, numbers[::-1]
-                self._tables.append(padded := np.pad(numbers, _PADDING, mode="edge"))
-                return "table", self._offset("3q", c, len(table), padded[_PADDING:].ctypes.data), a, b, index == "head"
+                a, b, c = of_tokens(index) or (0, 0, 0)
+                numbers = table.numbers.astype(self._dtype)
+                if a < 0:  # reverse the table, because the rows of a vector must read it forwards
+                    a, b, c = -a, -b, len(table) - 1 - c
+                    numbers = numbers[::-1]
+                padded = np.pad(numbers, _PADDING, mode="edge")
+                self._tables.append(padded)
+                offset = self._offset("3q", c, len(table), padded[_PADDING:].ctypes.data)
+                return "table", offset, a, b, index == "head"
             case (operation, *arguments):
                 return operation, *map(self._add, arguments)
         return "number", self._offset("d", node)
 
     def _offset(self, codes: str, *numbers: Any) -> int:
+        """Append ``numbers`` to the parameters, packed by the struct ``codes``. Return their offset in bytes."""
         self.parameters += struct.pack(codes, *numbers)
         return len(self.parameters) - 8 * len(numbers)
 
@@ -61,21 +79,26 @@ program_of = lru_cache(maxsize=64)(Program)
 
 
 def formula(e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value) -> Callable[[Value, Value], Value]:
-    """Return the function of a vector of scores and their key; ``query`` is the token of the first lane."""
-    numbers = {s[1]: e.splat((parameters + s[1]).load(F64).astype(e.scalar)) for s in steps if s[0] == "number"}
+    """Emit the loads of a formula's numbers, and return a function that emits the formula itself.
+
+    That function takes a vector of scores and their key. ``query`` is the token of the first lane.
+    """
+    number_offsets = [arguments[0] for kind, *arguments in steps if kind == "number"]
+    numbers = {offset: e.splat((parameters + offset).load(F64).astype(e.scalar)) for offset in number_offsets}
 
     def evaluate(score: Value, key: Value) -> Value:
         values: list[Value] = []
         for step in steps:
             match step:
-                case "number", at:
-                    value = numbers[at]
-                case "tokens", at, a, b:
-                    first = query * a + key * b + (parameters + at).load(I64)
+                case "number", offset:
+                    value = numbers[offset]
+                case "tokens", offset, a, b:
+                    first = query * a + key * b + (parameters + offset).load(I64)
                     value = first.astype(e.scalar) + (e.lane_numbers() * a).astype(e.scalar)
-                case "table", at, a, b, by_head:
-                    first = head if by_head else query * a + key * b + (parameters + at).load(I64)
-                    length, table = (parameters + at + 8).load(I64), (parameters + at + 16).load(POINTER)
+                case "table", offset, a, b, by_head:
+                    first = head if by_head else query * a + key * b + (parameters + offset).load(I64)
+                    length = (parameters + offset + 8).load(I64)
+                    table = (parameters + offset + 16).load(POINTER)
                     entry = table + e.clip(first, -_PADDING, length) * e.itemsize
                     value = e.splat(entry.load(e.vector if a else e.scalar))
                 case ("head",):
@@ -91,7 +114,7 @@ def formula(e: Emitter, steps: Steps, parameters: Value, head: Value, query: Val
 
 
 def _operate(e: Emitter, operation: str, *arguments: Value) -> Value:
-    """Return the value of an ``operation`` of ``formula.OPERATIONS``."""
+    """Emit an ``operation`` of ``formula.OPERATIONS``. Booleans are the numbers 0 and 1."""
     operations: dict[str, Callable[..., Value]] = {
         "add": lambda a, b: a + b,
         "subtract": lambda a, b: a - b,

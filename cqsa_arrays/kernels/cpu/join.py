@@ -1,4 +1,4 @@
-"""Merges the statistics of the segments of keys, in token order. Sums are of float64, and rounded once."""
+"""Merges the statistics of key segments, in token order. Sums are computed in float64 and rounded once."""
 
 from __future__ import annotations
 
@@ -28,28 +28,35 @@ def join(
     parts: BlockStatistics, acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None, threads: int = 1
 ) -> None:
     """Merge ``parts`` (segments, B, H, rows) into a state. Without a ``normalizer``, write the output and any lse."""
-    (segments, batches, heads, rows), dtype = parts.m.shape, DTYPE_NAMES[acc.dtype]
-    lanes, arrays = host_tile(dtype).lanes, (parts.acc, parts.m, parts.l)
-    groups, given = -(-rows // lanes), [x.reshape(segments * batches, *x.shape[2:]) for x in arrays]
-    call = JoinCall.layout.pack(groups, *parts.acc.shape, *state_fields(*given), *state_fields(acc, m, normalizer))
-    run_items(
-        load(dtype), call, batches * heads * groups, threads, ELEMENT_FLOPS * parts.acc.size, segments * lanes * 8
-    )
+    segments, batches, heads, rows = parts.m.shape
+    dtype = DTYPE_NAMES[acc.dtype]
+    lanes = host_tile(dtype).lanes
+    groups = -(-rows // lanes)
+    as_batches = [array.reshape(segments * batches, *array.shape[2:]) for array in (parts.acc, parts.m, parts.l)]
+    call = JoinCall.layout.pack(groups, *parts.acc.shape, *state_fields(*as_batches), *state_fields(acc, m, normalizer))
+    items = batches * heads * groups
+    flops = ELEMENT_FLOPS * parts.acc.size
+    workspace_bytes = segments * lanes * 8
+    run_items(load(dtype), call, items, threads, flops, workspace_bytes)
 
 
 def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
-    """Compute one work item. The workspace has the weights of each segment."""
-    item, head, row = Item.on_stack(e), work.item // call.groups, work.item % call.groups * e.lanes
+    """Emit the function that merges the segments of one vector of rows. The workspace holds each segment's weights."""
+    item = Item.on_stack(e)
+    head = work.item // call.groups
+    row = work.item % call.groups * e.lanes
     item.state_batch, item.head = head // call.heads, head % call.heads
 
-    def place(array: Strided, column: Value | int = 0, segment: Value | int = 0) -> tuple[Value, Value, Value]:
+    def column_at(array: Strided, column: Value | int = 0, segment: Value | int = 0) -> tuple[Value, Value, Value]:
+        """Emit the address of a column, its row stride and the number of rows, for ``gather`` and ``scatter``."""
         first = array.row(call.batches * segment + item.state_batch, item.head, row)
         return first + array.column_stride * column, array.row_stride, call.rows - row
 
     def read(array: Strided, segment: Value, column: Value | int = 0) -> Value:
-        return gather(e, *place(array, column, segment)).astype(F64)
+        return gather(e, *column_at(array, column, segment)).astype(F64)
 
-    top, total = e.variable(-np.inf, e.wide), e.variable(0, e.wide)
+    top = e.variable(-np.inf, e.wide)
+    total = e.variable(0, e.wide)
     unit = e.splat(wide.inverse_power(call.segments.astype(F64)))  # with this factor no sum of values overflows
     with e.loop(call.segments) as segment:
         top.value = e.maximum(read(call.part_m, segment), top.value)
@@ -62,6 +69,6 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
         weighted = e.variable(0, e.wide)
         with e.loop(call.segments) as segment:
             weighted.value += read(call.part_acc, segment, column) * e.load(work.workspace, 0, segment, e.wide)
-        merged = merged_acc(e, gather(e, *place(call.acc, column)), weighted.value, factors)
+        merged = merged_acc(e, gather(e, *column_at(call.acc, column)), weighted.value, factors)
         output = e.where(factors.new < 0, 0, (weighted.value * factors.new).astype(e.scalar) / factors.normalizer)
-        scatter(e, e.where(call.normalizer.data.is_set, merged, output), *place(call.acc, column))
+        scatter(e, e.where(call.normalizer.data.is_set, merged, output), *column_at(call.acc, column))

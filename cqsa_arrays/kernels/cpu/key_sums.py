@@ -1,8 +1,9 @@
-"""Sums over the queries of each key, to which threads add in a fixed order.
+"""Emits kernels that sum over the queries of each key. Threads add to the shared sums in a fixed order.
 
-A work item is some queries of one head. It sums a cache block of keys in its scratch, and adds that to the shared sums
-once all earlier items of the same key head have passed the block. Items are taken from the last to the first, so those
-that it waits for are running. Neighbouring items have different key heads if there are several, and then seldom wait.
+A work item is a range of queries of one head. It sums a cache block of keys in its own scratch. It adds the result to
+the shared sums once all earlier items of the same key head have passed that block. The items of one key head form a
+chain. Threads take items from last to first, so the items that one waits for are already running. If there are several
+key heads, neighbouring items belong to different chains, and seldom wait.
 """
 
 from __future__ import annotations
@@ -28,38 +29,57 @@ from .work_queue import Work, load_atomic, update_atomic, wait_while
 
 
 class KeySumsCall(Call):
-    """Pairs weigh ``exp(score - m) / normalizer``; a missing normalizer is 1."""
+    """A call in which a pair has the weight ``exp(score - m) / normalizer``. A missing normalizer is 1."""
 
     m, normalizer = Field(Strided), Field(Strided)
     # A ``Keys`` record with the sums of each key block, if they are wanted, and whether they are float64.
-    sums, is_wide = Field(POINTER), Field()
+    sums = Field(POINTER)
+    is_wide = Field()
     # For each item, the key before which it will add nothing more.
-    items, passed = Field(), Field(POINTER)
+    items = Field()
+    passed = Field(POINTER)
 
 
 class OrderedItem:
-    """Writes the loops of a work item. Its number is the index of (queries, head of the key, batch, key head)."""
+    """Emits the loops of a work item.
+
+    The item's number is the flat index of (row group, query head within its key head, batch, key head).
+    """
 
     def __init__(self, e: Emitter, call: KeySumsCall, work: Work) -> None:
-        self._e, self._call, self._work, self.item = e, call, work, Item.on_stack(e)
-        item, sharing, key_heads = self.item, call.heads_per_key, call.heads // call.heads_per_key
+        self._e = e
+        self._call = call
+        self._work = work
+        self.item = item = Item.on_stack(e)
+        heads_per_key = call.heads_per_key
+        key_heads = call.heads // call.heads_per_key
         self._chains = call.batches * key_heads
         chain, position = work.item % self._chains, work.item // self._chains
-        item.segment, item.batch, item.head = 0, chain // key_heads, chain % key_heads * sharing + position % sharing
-        item.first_row = position // sharing * call.item_rows
+        batch = chain // key_heads
+        head = chain % key_heads * heads_per_key + position % heads_per_key
+        item.segment = 0
+        item.batch = batch
+        item.head = head
+        item.first_row = position // heads_per_key * call.item_rows
         item.stop_row = e.minimum(item.first_row + call.item_rows, call.rows)
-        self._oldest = e.variable(call.items - self._chains + chain)  # that may be unfinished
+        # The oldest item of this chain that may still be unfinished.
+        self._oldest = e.variable(call.items - self._chains + chain)
 
     @contextmanager
     def groups(self, scratch: Value, panel_bytes: Value) -> Iterator[Group]:
-        """``panels.groups``."""
-        e, call, lowest = self._e, self._call, self._e.variable(FAR)
+        """Emit ``panels.groups``, and tell later items which keys this item does not touch.
+
+        Before the loop, the item passes all keys below the lowest that it sees. After the loop, it passes all keys.
+        """
+        e = self._e
+        call = self._call
+        lowest_key = self._e.variable(FAR)
         start, stop = call.query_start + self.item.first_row, call.query_start + self.item.stop_row
         with e.range(0, call.layer_count) as index:
             layer = self.item.layers(call)[index]
             with pieces(e, layer, piece_of(e, layer, start), start, stop) as (piece, token, _):
-                lowest.value = e.minimum(lowest.value, bounds(layer, piece, token)[0])
-        self._pass(lowest.value)
+                lowest_key.value = e.minimum(lowest_key.value, bounds(layer, piece, token)[0])
+        self._pass(lowest_key.value)
         with groups(e, call, self.item, self._work.workspace, scratch, panel_bytes) as group:
             yield group
         self._pass(FAR)
@@ -68,12 +88,16 @@ class OrderedItem:
     def blocks(
         self, group: Group, begin: Callable[[Block], object], add: Callable[[Keys], object], *around: Around
     ) -> Iterator[tuple[Panel, Block]]:
-        """``scored_blocks``, with the scores at the start of the scratch.
+        """Emit ``scored_blocks``, with the scores at the start of the scratch.
 
-        Each cache block has a call of ``begin`` and, in its turn, one of ``add`` with the rows of its sums.
+        ``begin`` emits the code that runs before each cache block. ``add`` emits the code that runs after it, when it
+        is this item's turn; its argument points to the block's rows of the shared sums.
         """
-        e, call, target, last = self._e, self._call, Keys.on_stack(self._e), group.panels[group.size - 1]
-        target.start = -1
+        e = self._e
+        call = self._call
+        target = Keys.on_stack(self._e)
+        last_panel = group.panels[group.size - 1]
+        target.start = -1  # no block has begun
 
         def end_block() -> None:
             with e.when((target.start >= 0) & call.sums.is_set):
@@ -85,7 +109,8 @@ class OrderedItem:
         with scored_blocks(e, call, self.item, group, self._work.scratch, *around) as (panel, block):
             with e.when(block.start != target.start):
                 end_block()
-                with e.when(last.first_row + last.rows == self.item.stop_row):  # a later group would start over
+                # Only the item's last group may pass keys: a later group would start at the first key again.
+                with e.when(last_panel.first_row + last_panel.rows == self.item.stop_row):
                     self._pass(block.start)
                 target.start, target.tokens = block.start, block.tokens
                 begin(block)
@@ -93,14 +118,19 @@ class OrderedItem:
         end_block()
 
     def _pass(self, key: Value | int) -> None:
+        """Emit code that announces that this item adds nothing more to keys before ``key``."""
         update_atomic("xchg", self._call.passed + self._work.item * 8, key)
 
 
 @subroutine
-def wait_turn(e: Emitter, all_passed: Value, own: Value, step: Value, key: Value, oldest: Value) -> Value:
-    """Wait until the items from ``oldest`` down to ``own`` have passed ``key``. Return the oldest unfinished one."""
-    other, unfinished = e.variable(oldest), e.variable(own)
-    with e.repeat(lambda: other.value > own):
+def wait_turn(e: Emitter, all_passed: Value, item: Value, step: Value, key: Value, oldest: Value) -> Value:
+    """Emit a wait until the items ``oldest``, ``oldest - step``, ... above ``item`` have passed ``key``.
+
+    It returns the oldest item that is still unfinished, where the next wait can start.
+    """
+    other = e.variable(oldest)
+    unfinished = e.variable(item)
+    with e.repeat(lambda: other.value > item):
         passed = all_passed + other.value * 8
         with e.when(load_atomic(passed) < key):
             wait_while(e, lambda: load_atomic(passed) < key)
@@ -112,16 +142,21 @@ def wait_turn(e: Emitter, all_passed: Value, own: Value, step: Value, key: Value
 
 @subroutine
 def _locate(e: Emitter, call: KeySumsCall, item: Item, target: Keys) -> None:
-    """Point ``target`` to the sums of its tokens."""
-    with e.loop(call.key_block_count) as index, e.when((sums := Keys(call.sums)[index]).start <= target.start):
-        for rows, array in ((target.keys, sums.keys), (target.values, sums.values)):
-            rows.data = array.row(item.batch, item.head // call.heads_per_key, target.start - sums.start)
-            rows.row_stride = array.row_stride
+    """Emit code that points ``target`` to the shared sums of its tokens."""
+    # Key blocks are in token order, so the last one that starts at or before the target contains it.
+    with e.loop(call.key_block_count) as index:
+        sums = Keys(call.sums)[index]
+        with e.when(sums.start <= target.start):
+            for rows, array in ((target.keys, sums.keys), (target.values, sums.values)):
+                rows.data = array.row(item.batch, item.head // call.heads_per_key, target.start - sums.start)
+                rows.row_stride = array.row_stride
 
 
 def statistics_of(e: Emitter, call: KeySumsCall, item: Item, panel: Panel, v: Value) -> tuple[Value, Value]:
-    """Return m and the normalizer of a vector of queries."""
-    row, count, normalizer = panel.first_row + v * e.lanes, panel.rows - v * e.lanes, e.variable(1, e.vector)
+    """Emit loads of m and the normalizer for vector ``v`` of a panel."""
+    row = panel.first_row + v * e.lanes
+    count = panel.rows - v * e.lanes
+    normalizer = e.variable(1, e.vector)
     with e.when(call.normalizer.data.is_set):
         first = call.normalizer.row(item.batch, item.head, row)
         normalizer.value = gather(e, first, call.normalizer.row_stride, count)
@@ -129,83 +164,114 @@ def statistics_of(e: Emitter, call: KeySumsCall, item: Item, panel: Panel, v: Va
 
 
 def weights_of(e: Emitter, block: Block, v: Value, m: Value, factor: Value) -> Iterator[tuple[Value, Value, Value]]:
-    """Loop over the scored keys of a vector of queries: yield the key, the weights, and which pairs are hidden.
+    """Emit a loop over the scored keys for vector ``v`` of a panel, and yield (key, weights, which pairs are hidden).
 
-    The last iteration may add up to three hidden keys.
+    A weight is ``exp(score - m) * factor``. The loop is unrolled, so its last iteration may yield up to three extra
+    keys, which are hidden.
     """
-    scores, count = e.at(block.scores, 0, v), block.count
+    scores = e.at(block.scores, 0, v)
+    count = block.count
     for j in range(EXP_KEYS - 1):
         e.store(e.splat(-np.inf), scores, count + j, 0)
-    # ``exps`` rounds log2(e). All exponents are near -log(keys), so that error would be common to all weights.
+    # ``exps`` rounds log2(e). All exponents are near -log(keys), so all weights would share that error.
     correction = factor * (1 - float(np.dtype(e.tile.dtype).type(LOG2E)) / LOG2E)
     with e.loop(count, EXP_KEYS) as key:
         row = e.at(scores, key)
         exponents = [e.load(row, j, 0) - m for j in range(EXP_KEYS)]
         for j, weight in enumerate(e.exps(exponents)):
-            yield key + j, weight * e.fma(exponents[j], correction, factor), e.load(row, j, 0) == -np.inf
+            index = key + j
+            corrected = weight * e.fma(exponents[j], correction, factor)
+            is_hidden = e.load(row, j, 0) == -np.inf
+            yield index, corrected, is_hidden
 
 
 def clear(e: Emitter, memory: Value, size_bytes: Value | int) -> None:
-    """Fill whole vectors with zeros."""
+    """Emit code that fills memory with zeros, a whole vector at a time."""
     with e.loop(size_bytes, e.lanes * e.itemsize) as offset:
         (memory + offset).store(e.splat(0))
 
 
 def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = False) -> None:
-    """Add the weights of a work item to the float64 sums of their keys. Each panel is followed by m and 1 / l.
+    """Emit the function that adds the weights of a work item to the float64 sums of their keys.
 
-    If it ``keeps_scores``, after the panels, it needs no statistics: a first loop finds them, with the bits that
-    attention gives for one span of keys, and the second multiplies nothing.
+    The scratch holds a block of scores, the sums of each key by lane, and the panels. A panel's queries are followed by
+    its m and 1 / l.
+
+    With ``keeps_scores``, the call needs no statistics. A first loop over the keys stores the scores after the panels
+    and finds the statistics, with the bits that attention gives for one span of keys. The second loop reads the stored
+    scores, and multiplies nothing.
     """
-    ordered, size, keys = OrderedItem(e, call, work), e.lanes * e.itemsize, BLOCK_KEYS + 16
-    by_lane, row_bytes = e.at(work.scratch, keys), e.tile.rows * e.itemsize
+    ordered = OrderedItem(e, call, work)
+    vector_bytes = e.lanes * e.itemsize
+    padded_keys = BLOCK_KEYS + 16
+    lane_sums = e.at(work.scratch, padded_keys)
+    row_bytes = e.tile.rows * e.itemsize
+
+    def begin(block: Block) -> None:
+        clear(e, lane_sums, padded_keys * vector_bytes)
 
     def add(target: Keys) -> None:
+        """Emit code that sums the lanes of each key, and adds the result to the shared sums."""
         sums = e.stack(e.vector, BLOCK_KEYS // e.lanes)
         with e.loop(target.tokens, e.lanes) as key:
-            vectors = [(by_lane + (key + j) * size).load(e.vector) for j in range(e.lanes)]
+            vectors = [(lane_sums + (key + j) * vector_bytes).load(e.vector) for j in range(e.lanes)]
             (sums + key * e.itemsize).store(e.sums(vectors))
         with e.loop(target.tokens) as key:
             total = target.keys.data + key * target.keys.row_stride
             total.store(total.load(F64) + (sums + key * e.itemsize).load(e.scalar).astype(F64))
 
     def next_kept(block: Block, score: Callable[[], object], *, is_new: bool) -> None:
-        header, block.scores = kept.value, kept.value + row_bytes
-        kept.value += (1 + keys) * row_bytes
+        """Emit code that points ``block`` to the next stored scores. If they are new, compute them there.
+
+        A header of one row holds the block's offset and count.
+        """
+        header = kept_cursor.value
+        block.scores = kept_cursor.value + row_bytes
+        kept_cursor.value += (1 + padded_keys) * row_bytes
         if is_new:
             score()
             header.store(block.offset)
             (header + 8).store(block.count)
         block.offset, block.count = header.load(I64), (header + 8).load(I64)
 
-    panels, panel_bytes = e.at(by_lane, keys), (call.head_dim + 2) * row_bytes
-    kept = e.variable(first_kept := panels + call.max_panels * panel_bytes)
+    panels = e.at(lane_sums, padded_keys)
+    panel_bytes = (call.head_dim + 2) * row_bytes
+    first_kept = panels + call.max_panels * panel_bytes
+    kept_cursor = e.variable(first_kept)
+
+    @contextmanager
+    def each_vector(group: Group) -> Iterator[tuple[Panel, Value]]:
+        with e.loop(group.size) as index:
+            panel = group.panels[index]
+            with e.loop(panel.vectors) as v:
+                yield panel, v
+
     with ordered.groups(panels, panel_bytes) as group:
-        if keeps_scores:
-            with e.loop(group.size) as index, e.loop((panel := group.panels[index]).vectors) as v:
+        if keeps_scores:  # the first loop: store the scores, and find m and l
+            with each_vector(group) as (panel, v):
                 e.store(e.splat(-np.inf), panel.queries, call.head_dim, v)
                 e.store(e.splat(0), panel.queries, call.head_dim + 1, v)
-            kept.value, keep = first_kept, partial(next_kept, is_new=True)
+            kept_cursor.value = first_kept
+            keep = partial(next_kept, is_new=True)
             with scored_blocks(e, call, ordered.item, group, work.scratch, keep) as (panel, block):
                 m, normalizer = (e.at(panel.queries, call.head_dim + i) for i in range(2))
                 weights(e, block, panel.vectors, m, normalizer, work.scratch, stores=False)
-            kept.value = first_kept
-        with e.loop(group.size) as index, e.loop((panel := group.panels[index]).vectors) as v:
+            kept_cursor.value = first_kept
+        # Put m and 1 / l after the queries of each panel.
+        with each_vector(group) as (panel, v):
             if keeps_scores:
-                m, normalizer, _ = normalized(
-                    e, *(e.load(panel.queries, call.head_dim + i, v).astype(F64) for i in (0, 1))
-                )
+                top, total = (e.load(panel.queries, call.head_dim + i, v).astype(F64) for i in (0, 1))
+                m, normalizer, _ = normalized(e, top, total)
             else:
                 m, normalizer = statistics_of(e, call, ordered.item, panel, v)
             e.store(m, panel.queries, call.head_dim, v)
             e.store(e.splat(1) / normalizer, panel.queries, call.head_dim + 1, v)
-        around = [partial(next_kept, is_new=False)] * keeps_scores
-        with (
-            ordered.blocks(group, lambda _: clear(e, by_lane, keys * size), add, *around) as (panel, block),
-            e.loop(panel.vectors) as v,
-        ):
+        # The main loop: add the weights of each block to the sums by lane, and these to the shared sums.
+        around = [partial(next_kept, is_new=False)] if keeps_scores else []
+        with ordered.blocks(group, begin, add, *around) as (panel, block), e.loop(panel.vectors) as v:
             m, factor = (e.load(panel.queries, call.head_dim + i, v) for i in range(2))
-            is_padding, first = ~e.below(panel.rows - v * e.lanes), by_lane + block.offset * size
+            is_padding = ~e.below(panel.rows - v * e.lanes)
+            first = lane_sums + block.offset * vector_bytes
             for key, weight, is_hidden in weights_of(e, block, v, m, factor):
-                total = first + key * size
-                total.store(total.load(e.vector) + e.where(is_hidden | is_padding, 0, weight))
+                lane_sum = first + key * vector_bytes
+                lane_sum.store(lane_sum.load(e.vector) + e.where(is_hidden | is_padding, 0, weight))

@@ -1,4 +1,4 @@
-"""The loops that reductions share: over the panels of a work item, and over the blocks of keys that they see."""
+"""Emits the loops that all reductions share: over the panels of a work item, and over the key blocks that they see."""
 
 from __future__ import annotations
 
@@ -34,19 +34,30 @@ class Group(NamedTuple):
 
 @contextmanager
 def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value, panel_bytes: Value) -> Iterator[Group]:
-    """Loop over the rows of an item in groups: one, unless the mask cuts panels short.
+    """Emit a loop over the rows of an item, and yield them as groups of panels.
 
-    Each panel has ``panel_bytes`` of the ``scratch``, which begin with its queries.
+    An item is a single group, unless the mask cuts panels short. Each panel gets ``panel_bytes`` of the ``scratch``,
+    which begin with its queries.
     """
-    panels, reaches, row = Panel.on_stack(e, GROUP_PANELS), Reach(workspace), e.variable(item.first_row)
+    panels = Panel.on_stack(e, GROUP_PANELS)
+    reaches = Reach(workspace)
+    row = e.variable(item.first_row)
     with e.repeat(lambda: row.value < item.stop_row):
         size = e.variable(0)
         with e.repeat(lambda: (row.value < item.stop_row) & (size.value < call.max_panels)):
-            panel, max_rows = panels[size.value], e.minimum(item.stop_row - row.value, e.tile.rows)
+            panel = panels[size.value]
+            max_rows = e.minimum(item.stop_row - row.value, e.tile.rows)
             rows = cut_panel(e, call, item.layers(call), reaches[size.value * call.layer_count], row.value, max_rows)
-            panel.first_row, panel.rows, panel.vectors = row.value, rows, (rows + (e.lanes - 1)) // e.lanes
-            panel.queries, panel.is_packed = scratch + size.value * panel_bytes, 0
-            panel.is_pending, panel.span, panel.has_totals = 1, -1, 0
+            first_row = row.value
+            vectors = (rows + (e.lanes - 1)) // e.lanes
+            panel.first_row = first_row
+            panel.rows = rows
+            panel.vectors = vectors
+            panel.queries = scratch + size.value * panel_bytes
+            panel.is_packed = 0
+            panel.is_pending = 1
+            panel.span = -1
+            panel.has_totals = 0
             row.value += rows
             size.value += 1
         yield Group(panels, size.value, reaches)
@@ -56,30 +67,45 @@ def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value,
 def scored_blocks(
     e: Emitter, call: Call, item: Item, group: Group, scores: Value, around: Around = _just_score
 ) -> Iterator[tuple[Panel, Block]]:
-    """Loop over each block and pending panel with a visible pair, once for each layer in which they have one.
+    """Emit a loop that yields (panel, scored block) for each layer in which a pending panel sees a key of a block.
 
     ``scores`` is a panel array of ``BLOCK_KEYS`` keys. Blocks are the outer loop, so that their keys and values stay in
-    the first-level cache while all panels use them. Blocks that no panel sees take no time.
-    ``around`` gets each block and a function that scores it, which it may replace.
+    the first-level cache while all panels use them. Blocks that no panel sees are skipped.
+
+    ``around`` gets each block and a function that emits its scoring. It may call that function or emit other code.
     """
-    block, first_span, span_keys = Block.on_stack(e), e.variable(0), e.variable(0)
-    block.scores, block.maxima = scores, e.stack(e.vector, e.tile.vectors)
+    block = Block.on_stack(e)
+    first_span = e.variable(0)
+    span_keys = e.variable(0)
+    maxima = e.stack(e.vector, e.tile.vectors)
+    block.scores = scores
+    block.maxima = maxima
     block.bits = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS)
     with e.loop(group.size) as index:
         group.panels[index].next_key = e.where(group.panels[index].is_pending != 0, 0, FAR)
     with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):
-        at, value_stride = e.variable(0), block.value_stride
-        with e.repeat(lambda: at.value < tokens):
-            start, count = first_key + at.value, e.minimum(tokens - at.value, BLOCK_KEYS)
-            block.start, block.tokens, block.keys = start, count, keys + at.value * block.key_stride
-            block.values, block.value_stride = values + at.value * value_stride, value_stride
-            block.span = first_span.value + _span_at(e, span_keys.value, at.value + count)[0]
+        position = e.variable(0)
+        value_stride = block.value_stride
+        with e.repeat(lambda: position.value < tokens):
+            start = first_key + position.value
+            count = e.minimum(tokens - position.value, BLOCK_KEYS)
+            block_keys = keys + position.value * block.key_stride
+            block.start = start
+            block.tokens = count
+            block.keys = block_keys
+            block.values = values + position.value * value_stride
+            block.value_stride = value_stride
+            span_before = first_span.value
+            new_spans, _ = _span_at(e, span_keys.value, position.value + count)
+            block.span = span_before + new_spans
+            # Prefetch this block's values while it is scored, and the next block's keys while its values are added.
             block.during_scores.request(e, block.values, value_stride, count, call.value_dim)
-            following = block.keys + count * block.key_stride
-            block.during_values.request(e, following, block.key_stride, BLOCK_KEYS, call.head_dim)
+            next_keys = block.keys + count * block.key_stride
+            block.during_values.request(e, next_keys, block.key_stride, BLOCK_KEYS, call.head_dim)
             next_key = e.variable(FAR)
             with e.loop(group.size) as index:
-                panel, reaches = group.panels[index], group.reaches[index * call.layer_count]
+                panel = group.panels[index]
+                reaches = group.reaches[index * call.layer_count]
                 with _layers_within(e, call, item, panel, reaches, block) as (layer, reach):
                     with e.when(panel.is_packed == 0):
                         _pack(e, call, item, panel, block.during_scores)
@@ -87,7 +113,9 @@ def scored_blocks(
                     with e.when(block.count > 0):
                         yield panel, block
                 next_key.value = e.minimum(next_key.value, panel.next_key)
-            at.value = e.maximum(next_key.value - first_key, at.value + BLOCK_KEYS) // BLOCK_KEYS * BLOCK_KEYS
+            # Go to the next block in which any panel may see a key.
+            next_position = e.maximum(next_key.value - first_key, position.value + BLOCK_KEYS)
+            position.value = next_position // BLOCK_KEYS * BLOCK_KEYS
         spans, span_keys.value = _span_at(e, span_keys.value, tokens)
         first_span.value += spans
 
@@ -96,7 +124,7 @@ def scored_blocks(
 def _layers_within(
     e: Emitter, call: Call, item: Item, panel: Panel, reaches: Reach, block: Block
 ) -> Iterator[tuple[Layer, Reach]]:
-    """Loop over the layers in which a panel reaches into a block, and find the next key that it may see."""
+    """Emit a loop over the layers in which a panel reaches into a block. It also updates ``panel.next_key``."""
     start, stop = block.start, block.start + block.tokens
     with e.when((panel.next_key < stop) & (panel.is_pending != 0)):
         panel.next_key = e.value(FAR)
@@ -108,25 +136,33 @@ def _layers_within(
 
 
 def _span_at(e: Emitter, span_keys: Value, tokens: Value) -> tuple[Value, Value]:
-    """Return how many spans begin within ``tokens`` keys that follow ``span_keys`` of a span, and the keys of the last.
+    """Emit the position after ``tokens`` further keys, when the current span already has ``span_keys`` keys.
 
-    A span has as many whole blocks as fit. Hidden keys count, so the spans of a row do not depend on other rows.
+    The result is (number of spans that begin, keys in the last span). A span has as many whole blocks as fit. Hidden
+    keys count, so the spans of a row do not depend on other rows.
     """
-    fits, last = span_keys + tokens <= SPAN_KEYS, tokens - 1 - (SPAN_KEYS - span_keys) // BLOCK_KEYS * BLOCK_KEYS
-    return e.where(fits, 0, last // SPAN_KEYS + 1), e.where(fits, span_keys + tokens, last % SPAN_KEYS + 1)
+    fits = span_keys + tokens <= SPAN_KEYS
+    # The index of the last key, counted from the end of the current span.
+    last = tokens - 1 - (SPAN_KEYS - span_keys) // BLOCK_KEYS * BLOCK_KEYS
+    new_spans = e.where(fits, 0, last // SPAN_KEYS + 1)
+    return new_spans, e.where(fits, span_keys + tokens, last % SPAN_KEYS + 1)
 
 
 @subroutine
 def _pack(e: Emitter, call: Call, item: Item, panel: Panel, prefetch: Prefetch) -> None:
-    """Fill a panel with its queries, transposed and scaled in float64."""
-    queries, scale, panel.is_packed = call.queries, e.splat(call.scale), 1
-    is_exact = call.scale.astype(e.scalar).astype(F64) == call.scale  # then a narrow product has the same bits
+    """Emit code that fills a panel with its queries, transposed, and scaled in float64."""
+    queries = call.queries
+    scale = e.splat(call.scale)
+    panel.is_packed = 1
+    # If the dtype holds the scale exactly, a product in that dtype has the same bits as one in float64.
+    is_exact = call.scale.astype(e.scalar).astype(F64) == call.scale
     factor = e.where(is_exact, call.scale.astype(e.scalar), 1)
     with e.when(prefetch.rows <= 0):
-        following = queries.row(item.batch, item.head, panel.first_row + panel.rows)
-        prefetch.request(e, following, queries.row_stride, 2 * e.tile.rows, call.head_dim)
+        next_queries = queries.row(item.batch, item.head, panel.first_row + panel.rows)
+        prefetch.request(e, next_queries, queries.row_stride, 2 * e.tile.rows, call.head_dim)
     with e.loop(panel.vectors) as v:
-        packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
+        packed = e.at(panel.queries, 0, v)
+        first = queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
         to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim, factor)
         with e.when(~is_exact), e.loop(call.head_dim) as d:
             e.store((e.load(packed, d, 0).astype(F64) * scale).astype(e.scalar), packed, d, 0)

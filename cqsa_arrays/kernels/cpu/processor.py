@@ -17,7 +17,7 @@ else:
 
 
 def this_instruction_set() -> str:
-    """The tile family of this machine, for example "avx512" or "avx2". The bits of results depend on it.
+    """Return the tile family of this machine, for example "avx512" or "avx2". The bits of results depend on it.
 
     Numba's environment variables select another one. Different machines give the same bits with, for example,
     ``NUMBA_CPU_NAME=haswell NUMBA_CPU_FEATURES=+avx,+avx2,+fma``.
@@ -30,12 +30,12 @@ def this_instruction_set() -> str:
             return _instruction_set_of_llvm()
         features = ",".join(f"+{flag}" for flag in flags)
         if os.environ.get("NUMBA_ENABLE_AVX") == "0":
-            features = ",".join(one for one in features.split(",") if not one.startswith("+avx"))
+            features = ",".join(feature for feature in features.split(",") if not feature.startswith("+avx"))
     return instruction_set(f"{platform.machine().lower()}-", features)
 
 
 def processor_name() -> str:
-    """The model of this processor, or its architecture if the system does not say."""
+    """Return the model of this processor, or its architecture if the system does not say."""
     return host.processor_name()
 
 

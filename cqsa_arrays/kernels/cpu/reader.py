@@ -1,7 +1,10 @@
 """Reads runs of elements from a file or from memory, and widens them while they are in a core's cache.
 
-Threads read a whole block, or a work item reads its own keys and values as a stream of pieces. Few rows use a key so
-briefly that writing a widened block to memory and fetching it again would take as long.
+There are two modes. In ``read_runs``, the threads read a whole block. With a ``Stream``, each work item reads its own
+keys and values piece by piece. That suits few rows, which use a key so briefly that writing a widened block to memory
+and fetching it again would take as long.
+
+``read_piece`` and ``read_elements`` emit code; the rest runs in Python.
 """
 
 from __future__ import annotations
@@ -21,40 +24,49 @@ from .work_queue import Work
 
 # Stored bytes of a work item. They fit in the memory that plans count for each thread.
 ITEM_BYTES = 128 << 10
-# The last item of a run takes a shorter rest, too: conversions need a whole vector.
+# A conversion needs a whole vector, so the last item of a run also takes any remainder shorter than this.
 MIN_ELEMENTS = 64
 # Reading an element takes as long as this many operations of a product.
 ELEMENT_FLOPS = 32
 # The widened keys and values of a piece. With their stored form, they fit in the memory that plans count for a thread.
 PIECE_BYTES = 192 << 10
-# Conversions need a whole vector, and a piece may have a single key.
+# The shortest vectors that can be streamed: a conversion needs a whole vector, and a piece may have a single key.
 MIN_DIM = 8
 
 
 class Source(Record):
     """A ``StoredBlock``."""
 
-    descriptor, itemsize, widen, positions = Field(), Field(), Field(POINTER), Field(POINTER)
+    descriptor = Field()
+    itemsize = Field()
+    widen = Field(POINTER)
+    positions = Field(POINTER)
 
 
 class Stream(Record):
-    """The sources of the only key block of a call. Without ``piece_keys``, the keys are in memory as usual.
+    """The sources of a call's only key block. If ``piece_keys`` is 0, there is no stream and the keys are in memory.
 
-    Offsets count from the workspace. Values at the offset of the keys are the same elements, or there are none.
+    Offsets count from the workspace. If the values have the offset of the keys, they are the same elements, or there
+    are no values.
     """
 
-    piece_keys, keys_offset, values_offset, stage_offset, items = (Field() for _ in range(5))
-    failed, keys, values = Field(POINTER), Field(Source), Field(Source)
+    piece_keys = Field()
+    keys_offset, values_offset, stage_offset = Field(), Field(), Field()
+    items = Field()
+    failed = Field(POINTER)
+    keys = Field(Source)
+    values = Field(Source)
 
 
 NO_STREAM = (0,) * (Stream.layout.size // 8)
 
 
 class KeyStream:
-    """Describes a ``Stream``. After a call, ``failed[0]`` says whether a read was short or a conversion was flagged."""
+    """Packs a ``Stream``. After a call, ``failed[0]`` says whether a read was short or a conversion was flagged."""
 
     def __init__(self, keys: StoredBlock, values: StoredBlock, head_dim: int, value_dim: int, itemsize: int) -> None:
-        self._blocks, self.failed = (keys, values), np.zeros(1, np.int64)
+        self._blocks = (keys, values)
+        self.failed = np.zeros(1, np.int64)
         dims = (head_dim,) if values is keys else (head_dim, value_dim)
         self._piece_keys = PIECE_BYTES // (sum(dims) * itemsize) // BLOCK_KEYS * BLOCK_KEYS
         self._values_offset = 0 if values is keys else self._piece_keys * head_dim * itemsize
@@ -62,16 +74,25 @@ class KeyStream:
         self.size_bytes = PIECE_BYTES + PIECE_BYTES // 2
 
     def fields(self, offset: int, items: int) -> tuple[int, ...]:
-        """The fields for ``size_bytes`` of the workspace from ``offset`` on."""
-        offsets, (keys, values) = (offset, offset + self._values_offset, offset + PIECE_BYTES), self._blocks
+        """Return the fields of a stream that uses ``size_bytes`` of the workspace from ``offset`` on."""
+        keys, values = self._blocks
+        offsets = offset, offset + self._values_offset, offset + PIECE_BYTES
         return self._piece_keys, *offsets, items, self.failed.ctypes.data, *keys.fields, *values.fields
 
 
 class ReadCall(Record):
-    """``targets`` has an address for each run of ``length`` elements, which is ``pieces`` work items."""
+    """The descriptor for ``read_piece``.
 
-    items, pieces, length, out_itemsize = (Field() for _ in range(4))
-    targets, failed, source = Field(POINTER), Field(POINTER), Field(Source)
+    ``targets`` has an address for each run. A run has ``length`` elements, and is divided into ``pieces`` work items.
+    """
+
+    items = Field()
+    pieces = Field()
+    length = Field()
+    out_itemsize = Field()
+    targets = Field(POINTER)
+    failed = Field(POINTER)
+    source = Field(Source)
 
 
 def load() -> int:
@@ -82,20 +103,24 @@ def load() -> int:
 
 def read_runs(stored: StoredBlock, targets: Sequence[np.ndarray], threads: int) -> bool:
     """Fill a contiguous array for each run, all of one size. Returns False if a conversion or a read failed."""
-    table, out = np.array([target.ctypes.data for target in targets], np.int64), targets[0]
-    pieces, failed = -(-(out.size - MIN_ELEMENTS) * stored.itemsize // ITEM_BYTES), np.zeros(1, np.int64)
+    table = np.array([target.ctypes.data for target in targets], np.int64)
+    out = targets[0]
+    pieces = -(-(out.size - MIN_ELEMENTS) * stored.itemsize // ITEM_BYTES)
+    failed = np.zeros(1, np.int64)
     call = ReadCall.layout.pack(
         len(targets) * pieces, pieces, out.size, out.itemsize, table.ctypes.data, failed.ctypes.data, *stored.fields
     )
-    flops, stage_bytes = ELEMENT_FLOPS * len(targets) * out.size, ITEM_BYTES + MIN_ELEMENTS * stored.itemsize
-    # One after the other, not in parts: a disk then sees a single sequential reader.
+    flops = ELEMENT_FLOPS * len(targets) * out.size
+    stage_bytes = ITEM_BYTES + MIN_ELEMENTS * stored.itemsize
+    # Items are taken in order, not in parts, so that the disk sees a single sequential reader.
     run_items(load(), call, len(targets) * pieces, threads, flops, scratch=stage_bytes, in_parts=False)
     return not failed[0]
 
 
 def read_piece(e: Emitter, call: ReadCall, work: Work) -> None:
-    """Read one work item. They are taken from the last to the first."""
-    item, step = call.items - 1 - work.item, e.value(ITEM_BYTES) // call.source.itemsize
+    """Emit the function that reads one work item. Threads take items from last to first, so it reverses them."""
+    item = call.items - 1 - work.item
+    step = e.value(ITEM_BYTES) // call.source.itemsize
     run, piece = item // call.pieces, item % call.pieces
     count = e.where(piece == call.pieces - 1, call.length - piece * step, step)
     target = (call.targets + run * 8).load(POINTER) + piece * step * call.out_itemsize
@@ -106,15 +131,18 @@ def read_piece(e: Emitter, call: ReadCall, work: Work) -> None:
 def read_elements(
     e: Builder, source: Source, run: Value, first: Value, count: Value, target: Value, stage: Value, failed: Value
 ) -> None:
-    """Read ``count`` elements of a run, from ``first`` on. Those of a file are widened from the ``stage``."""
+    """Emit code that reads ``count`` elements of a run, from ``first`` on, into ``target``.
+
+    Elements of a file that need widening are first read into ``stage``. A failure sets ``failed``.
+    """
     position = e.variable((source.positions + run * 8).load(I64) + first * source.itemsize)
     with e.when(source.descriptor >= 0):
-        buffer, size = e.where(source.widen.is_set, stage, target), count * source.itemsize
+        buffer = e.where(source.widen.is_set, stage, target)
+        size = count * source.itemsize
         with e.when(calls.read_at(e, source.descriptor, buffer, size, position.value) != size):
             failed.store(e.value(1))
         position.value = buffer.astype(I64)
-    with (
-        e.when(source.widen.is_set),
-        e.when(e.call(source.widen, position.value, target, 1, count, 0, 0, returns=I8) != 0),
-    ):
-        failed.store(e.value(1))
+    with e.when(source.widen.is_set):
+        is_flagged = e.call(source.widen, position.value, target, 1, count, 0, 0, returns=I8) != 0
+        with e.when(is_flagged):
+            failed.store(e.value(1))

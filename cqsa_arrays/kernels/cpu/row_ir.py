@@ -1,7 +1,7 @@
-"""The inner loops of single query rows, as LLVM vector code like ``vector_ir``.
+"""Emits the inner loops of the row kernel (``rows.py``), as ``vector_ir`` does for panels.
 
-Lanes are coordinates here, and keys in the softmax. Nothing is transposed or copied, so that few rows against few keys
-take no longer than their arithmetic, and few rows against many keys no longer than reading them.
+Here lanes are coordinates, and in the softmax they are keys. Nothing is transposed or copied. So few rows against few
+keys take no longer than their arithmetic, and few rows against many keys no longer than reading the keys.
 """
 
 from __future__ import annotations
@@ -16,28 +16,37 @@ from .records import Call, Item, Strided
 from .scores import distance_biases
 from .work_queue import LINE_BYTES
 
-# Keys at once: they stay in the first-level cache while some rows use them.
+# The keys of a step. They stay in the first-level cache while several rows use them.
 STEP_KEYS = 32
-# Sums that are added up side by side: as many as take the time of one addition.
+# Independent sums that are accumulated together, enough to hide the latency of an addition.
 SUMS = 8
 
 
 class Step(Record):
-    """At most ``STEP_KEYS`` keys. Those ``ahead`` keys later are prefetched, unless it is 0.
+    """At most ``STEP_KEYS`` keys. Unless ``ahead`` is 0, the keys that many tokens further on are prefetched.
 
-    Both dimensions are multiples of the lanes. ``unit`` is the factor of all weights.
+    Both dimensions are multiples of the number of lanes. All weights are multiplied by ``unit``.
     """
 
-    keys, key_stride, values, value_stride = Field(POINTER), Field(), Field(POINTER), Field()
-    count, ahead, head_dim, value_dim, unit = Field(), Field(), Field(), Field(), Field(F64)
+    keys = Field(POINTER)
+    key_stride = Field()
+    values = Field(POINTER)
+    value_stride = Field()
+    count = Field()
+    ahead = Field()
+    head_dim = Field()
+    value_dim = Field()
+    unit = Field(F64)
     # If the row is biased: two terms for the score of each key. ``biases`` are -inf for hidden keys.
-    distance_biases, biases = Field(POINTER), Field(POINTER)
+    distance_biases = Field(POINTER)
+    biases = Field(POINTER)
 
 
 def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
-    """The offset of the low-order parts within the sums of a row, and the size of both.
+    """Emit the offset of the low-order parts within the sums of a row, and the total size of these sums.
 
-    The sums are of float64: a vector for the weights, then ``value_dim`` weighted values.
+    The sums are float64: a vector for the weights, then ``value_dim`` weighted values. Only float64 arithmetic has
+    low-order parts.
     """
     size = (value_dim + e.lanes) * 8
     return size, size * (e.itemsize // 4)
@@ -45,35 +54,45 @@ def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
 
 @subroutine
 def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *, rows: int, biased: bool) -> None:
-    """Add the keys of a step to the ``sums`` of one or two rows, and update their largest scores, ``tops``."""
+    """Emit code that adds the keys of a step to the ``sums`` of one or two rows, and updates their maxima ``tops``."""
     scores = [e.stack(e.vector, STEP_KEYS // e.lanes) for _ in range(rows)]
-    low, row_bytes = sum_bytes(e, step.value_dim)
-    kept, count, stride, value_dim = [], step.count, step.value_stride, step.value_dim
-    for row, best in enumerate(_scores(e, step, queries, scores, biased)):
-        before, factor = (tops + row * e.itemsize).load(e.scalar), e.variable(1, F64)
-        top = e.variable(before)
-        with e.when(e.reduce("or", best > before)):
-            top.value = e.largest_lane(best)
+    low_offset, row_bytes = sum_bytes(e, step.value_dim)
+    rescales = []
+    count = step.count
+    stride = step.value_stride
+    value_dim = step.value_dim
+    # The online softmax of each row: the new maximum, the factor for the old sums, and the weights.
+    for row, maxima in enumerate(_scores(e, step, queries, scores, biased)):
+        old_top = (tops + row * e.itemsize).load(e.scalar)
+        factor = e.variable(1, F64)
+        top = e.variable(old_top)
+        with e.when(e.reduce("or", maxima > old_top)):
+            top.value = e.largest_lane(maxima)
             (tops + row * e.itemsize).store(top.value)
-            with e.when(before > -np.inf):
-                factor.value = wide.exp(e, before.astype(F64) - top.value.astype(F64))
-        kept.append(e.splat(factor.value))
-        total, high = _weigh(e, scores[row], count, top.value, step.unit), sums + row_bytes * row
-        wide.add_to_sum(e, high, high + low, kept[row], total.astype(F64))
-    whole, values, ahead = value_dim & -(SUMS // rows * e.lanes), step.values, step.ahead * stride
+            with e.when(old_top > -np.inf):
+                factor.value = wide.exp(e, old_top.astype(F64) - top.value.astype(F64))
+        rescales.append(e.splat(factor.value))
+        total = _to_weights(e, scores[row], count, top.value, step.unit)
+        high = sums + row_bytes * row
+        wide.add_to_sum(e, high, high + low_offset, rescales[row], total.astype(F64))
+    # The weighted values: first several vectors of columns at a time, then the remaining vectors one by one.
+    wide_columns = value_dim & -(SUMS // rows * e.lanes)
+    values = step.values
+    ahead = step.ahead * stride
     if biased:
-        zeros, biases = e.stack(e.vector, SUMS), step.biases
+        zeros = e.stack(e.vector, SUMS)
+        biases = step.biases
         for v in range(SUMS):
             e.store(e.splat(0), zeros, 0, v)
-    for start, stop, vectors in ((e.value(0), whole, SUMS // rows), (whole, value_dim, 1)):
-        with e.range(start, stop, vectors * e.lanes) as d:  # many at once read memory in order
+    for start, stop, vectors in ((e.value(0), wide_columns, SUMS // rows), (wide_columns, value_dim, 1)):
+        with e.range(start, stop, vectors * e.lanes) as d:  # taking many vectors at once reads memory in order
             totals = [[e.variable(0, e.vector) for _ in range(vectors)] for _ in range(rows)]
             with e.loop(count) as i:
                 first = values + d * e.itemsize + i * stride
                 with e.when(ahead != 0):
                     for line in range(0, vectors * e.lanes * e.itemsize, LINE_BYTES):
                         e.prefetch(first + ahead + line)
-                if biased:  # a hidden value may be NaN, which a weight of 0 does not remove
+                if biased:  # read zeros for a hidden value: it may be NaN, which a weight of 0 does not remove
                     bias = (biases + i * e.itemsize).load(e.integer)
                     first = e.where(bias == e.value(-np.inf, e.scalar).view(e.integer), zeros, first)
                 loaded = [e.load(first, 0, v) for v in range(vectors)]
@@ -83,22 +102,28 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
                         part.value = e.fma(weight, value, part.value)
             for row in range(rows):
                 first = sums + row_bytes * row + d * 8
-                for v, part in enumerate(totals[row], 1):
+                for v, part in enumerate(totals[row], 1):  # vector 0 is the sum of the weights
                     high = e.at(first, 0, v, e.wide)
-                    wide.add_to_sum(e, high, high + low, kept[row], part.value.astype(F64))
+                    wide.add_to_sum(e, high, high + low_offset, rescales[row], part.value.astype(F64))
 
 
 def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased: bool) -> list[Value]:
-    """Set the ``scores`` of each row, with -inf up to a whole vector. Return a vector with the largest for each row."""
-    lanes, rows, count = e.lanes, len(scores), step.count
-    together, maxima = max(lanes, SUMS) // rows, [e.variable(-np.inf, e.vector) for _ in scores]
-    with e.loop(count, max(lanes, together)) as first:
+    """Emit code that sets the ``scores`` of each row, padded with -inf to a whole vector.
+
+    Return a vector for each row, whose largest lane is the row's largest score.
+    """
+    lanes = e.lanes
+    rows = len(scores)
+    count = step.count
+    keys_at_once = max(lanes, SUMS) // rows
+    maxima = [e.variable(-np.inf, e.vector) for _ in scores]
+    with e.loop(count, max(lanes, keys_at_once)) as first:
         vectors = []
-        for start in range(0, max(lanes, together), together):
-            pointers = e.following(step.keys, first + start, count, step.key_stride, together)
+        for start in range(0, max(lanes, keys_at_once), keys_at_once):
+            pointers = e.following(step.keys, first + start, count, step.key_stride, keys_at_once)
             totals = _products(e, step, queries, pointers, rows)
             vectors += [e.sums(totals[i : i + lanes]) for i in range(0, len(totals), lanes)]
-        if together < lanes:  # half of each vector belongs to another row
+        if keys_at_once < lanes:  # half of each vector belongs to another row
             vectors = [e.interleaved(vectors[0], vectors[1], lanes // 2, half) for half in range(2)]
         for i, vector in enumerate(vectors):
             row, v = divmod(i, len(vectors) // rows)
@@ -112,46 +137,52 @@ def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased:
 
 
 def _products(e: Emitter, step: Step, queries: Value, pointers: list[Value], rows: int) -> list[Value]:
-    """For each row and then each key, a vector whose lanes add up to the dot product."""
-    totals, row_bytes = [[e.variable(0, e.vector) for _ in pointers] for _ in range(rows)], step.head_dim * e.itemsize
-    ahead, vector_bytes = step.ahead * step.key_stride, e.lanes * e.itemsize
-    with e.loop(row_bytes, vector_bytes) as at:
-        with e.when(ahead != 0):  # in the order of memory, if keys are contiguous
+    """Emit, for each row and then each key, a vector whose lanes add up to their dot product."""
+    totals = [[e.variable(0, e.vector) for _ in pointers] for _ in range(rows)]
+    row_bytes = step.head_dim * e.itemsize
+    ahead = step.ahead * step.key_stride
+    vector_bytes = e.lanes * e.itemsize
+    with e.loop(row_bytes, vector_bytes) as offset:
+        with e.when(ahead != 0):  # prefetch in memory order, if keys are contiguous
             for line in range(0, len(pointers) * vector_bytes, LINE_BYTES):
-                e.prefetch(pointers[0] + ahead + at * len(pointers) + line)
-        keys = [(pointer + at).load(e.vector) for pointer in pointers]
+                e.prefetch(pointers[0] + ahead + offset * len(pointers) + line)
+        keys = [(pointer + offset).load(e.vector) for pointer in pointers]
         for row in range(rows):
-            query = (queries + row_bytes * row + at).load(e.vector)
+            query = (queries + row_bytes * row + offset).load(e.vector)
             for key, total in zip(keys, totals[row], strict=True):
                 total.value = e.fma(query, key, total.value)
-    return [total.value for some in totals for total in some]
+    return [total.value for row_totals in totals for total in row_totals]
 
 
-def _weigh(e: Emitter, scores: Value, count: Value, top: Value, unit: Value) -> Value:
-    """Turn the scores of a row into weights, and return a vector whose lanes add up to their sum."""
-    base, unit = e.splat(e.where(top == -np.inf, 0, top)), e.splat(unit.astype(e.scalar))
+def _to_weights(e: Emitter, scores: Value, count: Value, top: Value, unit: Value) -> Value:
+    """Emit code that turns the scores of a row into weights. Return a vector whose lanes add up to their sum."""
+    base = e.splat(e.where(top == -np.inf, 0, top))
+    unit = e.splat(unit.astype(e.scalar))
     total = e.variable(0, e.vector)
     with e.loop(count, e.lanes) as i:
-        place = scores + i * e.itemsize
-        place.store(weight := e.exp(place.load(e.vector) - base) * unit)
+        pointer = scores + i * e.itemsize
+        weight = e.exp(pointer.load(e.vector) - base) * unit
+        pointer.store(weight)
         total.value += weight
     return total.value
 
 
 @subroutine
 def read_biases(e: Emitter, call: Call, item: Item, step: Step, row: Value, first_key: Value) -> Value:
-    """Fill ``step.biases`` and ``step.distance_biases``. Return 1 if the row sees any key of the step, else 0."""
+    """Emit code that fills ``step.biases`` and ``step.distance_biases``. It returns 1 if the row sees a key, else 0."""
     kind = ir.VectorType(e.scalar, STEP_KEYS)
 
     def read(array: Strided, element: ir.Type, itemsize: int) -> Value:
-        """Lanes beyond the step repeat its last key."""
+        """Emit a load of the step's entries of ``array``. Lanes beyond the step repeat its last key."""
         first = array.row(item.batch, item.head, row) + first_key * array.column_stride
-        copy, is_whole = e.stack(element, STEP_KEYS), (array.column_stride == itemsize) & (step.count == STEP_KEYS)
-        with e.when(~is_whole), e.loop(STEP_KEYS) as i:
+        copy = e.stack(element, STEP_KEYS)
+        is_full_vector = (array.column_stride == itemsize) & (step.count == STEP_KEYS)
+        with e.when(~is_full_vector), e.loop(STEP_KEYS) as i:
             (copy + i * itemsize).store((first + e.minimum(i, step.count - 1) * array.column_stride).load(element))
-        return e.where(is_whole, first, copy).load(ir.VectorType(element, STEP_KEYS))
+        return e.where(is_full_vector, first, copy).load(ir.VectorType(element, STEP_KEYS))
 
-    biases, by_distance = e.variable(0, kind), e.variable(0, kind)
+    biases = e.variable(0, kind)
+    by_distance = e.variable(0, kind)
     with e.when(call.bias.data.is_set):
         biases.value = read(call.bias, e.scalar, e.itemsize)
     with e.when(call.booleans.data.is_set):

@@ -1,7 +1,10 @@
-"""Query rows one by one: few rows, or few keys, as fast as the arithmetic or the memory allows.
+"""The row kernel: attention for few rows or few keys, as fast as the arithmetic or the memory allows.
 
-Others are computed in panels, whose lanes are rows: queries and results are transposed, values are copied, and few rows
-would leave lanes empty. Here lanes are coordinates. Two rows that see the same keys are computed together.
+Other problems are computed in panels, whose lanes are rows. Panels transpose queries and results and copy values, and
+few rows would leave their lanes empty. Here lanes are coordinates, and rows are computed one by one, or in pairs if
+they see the same keys.
+
+``suits`` runs in Python; the other functions emit code.
 """
 
 from __future__ import annotations
@@ -19,14 +22,19 @@ from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
 from .work_queue import Work
 
-# With more of both, panels are faster.
-MOST_ROWS, MOST_KEYS = 8, 32
+# With both more rows and more keys than these, panels are faster.
+MOST_ROWS = 8
+MOST_KEYS = 32
 # Rows with biases or booleans are computed one by one, not in pairs.
 MAX_BIASED_ROWS = 2
-# Against many keys, a panel is faster as soon as rows fill over half of a vector, or a quarter if they are short.
-MANY_KEYS, SHORT_DIM = 1 << 16, 16
-# Later keys are asked for if there are more than in a cache. Processors do not read ahead across pages.
-MEMORY_KEYS, KEYS_AHEAD = 4096, 16
+# From MANY_KEYS on, a panel is faster once the rows fill over half of a vector, or over a quarter if the head dimension
+# is at most SHORT_DIM.
+MANY_KEYS = 1 << 16
+SHORT_DIM = 16
+# More than MEMORY_KEYS keys do not fit a cache, and are prefetched KEYS_AHEAD keys ahead. Processors do not prefetch
+# across pages.
+MEMORY_KEYS = 4096
+KEYS_AHEAD = 16
 
 
 class Interval(Record):
@@ -36,38 +44,53 @@ class Interval(Record):
 
 
 def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int, biased: bool = False) -> bool:
-    """Whether ``attend_rows`` computes the dot products of a problem: few rows or few keys."""
+    """Return whether ``attend_rows`` should compute a dot-product problem: few rows or keys, and whole vectors."""
     if biased and rows > MAX_BIASED_ROWS:
         return False
-    few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
     if key_tokens >= MANY_KEYS:
-        few = rows <= host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4) or rows == 1
-    return few and (head_dim | value_dim) % host_tile(dtype).lanes == 0
+        max_rows = host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4)
+        is_few = rows <= max_rows or rows == 1
+    else:
+        is_few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
+    if not is_few:
+        return False
+    lanes = host_tile(dtype).lanes
+    return head_dim % lanes == 0 and value_dim % lanes == 0
 
 
 def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> None:
-    """What ``attend_panels`` does, for dot products in dimensions of whole vectors.
+    """Emit the function that computes one work item, like ``attend_panels``.
 
-    The sums of ``STEP_KEYS`` keys are added up in float64, with what rounding leaves of them. Keys outside a row's
-    intervals are not touched. Only the ``biased`` version reads biases and booleans.
+    Scores are dot products, and both dimensions are whole vectors. The sums of each ``STEP_KEYS`` keys are added up in
+    float64, together with their rounding errors. Keys outside a row's intervals are not read. Only the ``biased``
+    version reads biases and booleans.
     """
-    item, step, tops = attention_item(e, call, work), Step.on_stack(e), e.stack(e.vector, e.tile.vectors)
+    item = attention_item(e, call, work)
+    step = Step.on_stack(e)
+    tops = e.stack(e.vector, e.tile.vectors)
     step.head_dim, step.value_dim = call.head_dim, call.value_dim
     step.distance_biases, step.biases = (e.stack(e.scalar, STEP_KEYS) for _ in range(2))
-    # With this factor no sum of weighted values overflows; in float32 arithmetic those of a step.
+    # This factor keeps sums of weighted values from overflowing: those of a segment, or in float32 those of a step.
     step.unit = wide.inverse_power((call.segment_keys if e.itemsize == 8 else e.value(STEP_KEYS)).astype(F64))
-    query_bytes, row_bytes = call.head_dim * e.itemsize, sum_bytes(e, call.value_dim)[1]
-    queries, sums, scale = work.scratch, work.scratch + query_bytes * e.tile.rows, e.splat(call.scale)
-    with e.loop(item.stop_row, e.tile.rows, item.first_row) as first:  # their sums stay in the first-level cache
+    query_bytes = call.head_dim * e.itemsize
+    _, row_bytes = sum_bytes(e, call.value_dim)
+    queries = work.scratch
+    sums = work.scratch + query_bytes * e.tile.rows
+    scale = e.splat(call.scale)
+    # Take as many rows at a time as a panel has, so that their sums stay in the first-level cache.
+    with e.loop(item.stop_row, e.tile.rows, item.first_row) as first:
         count = e.minimum(item.stop_row - first, e.tile.rows)
         for v in range(e.tile.vectors):
             e.store(e.splat(-np.inf), tops, 0, v)
-        with e.loop(count * row_bytes, e.lanes * 8) as at:
-            (sums + at).store(e.value(0, e.wide))
+        with e.loop(count * row_bytes, e.lanes * 8) as offset:
+            (sums + offset).store(e.value(0, e.wide))
         with e.loop(count) as row:
-            query, packed = call.queries.row(item.batch, item.head, first + row), queries + row * query_bytes
-            with e.loop(query_bytes, e.lanes * e.itemsize) as at:
-                (packed + at).store(((query + at).load(e.vector).astype(F64) * scale).astype(e.scalar))
+            query = call.queries.row(item.batch, item.head, first + row)
+            packed = queries + row * query_bytes
+            with e.loop(query_bytes, e.lanes * e.itemsize) as offset:
+                target = packed + offset
+                scaled = (query + offset).load(e.vector).astype(F64) * scale
+                target.store(scaled.astype(e.scalar))
         _add_keys(e, call, item, step, Interval(work.workspace), first, count, queries, tops, sums, biased=biased)
         with e.loop(count, e.lanes) as row:
             rows = e.minimum(count - row, e.lanes)
@@ -79,67 +102,90 @@ def _add_keys(
     e: Emitter, call: AttentionCall, item: Item, step: Step, intervals: Interval,
     first_row: Value, rows: Value, queries: Value, tops: Value, sums: Value, *, biased: bool,
 ) -> None:  # fmt: skip
-    """Add what some rows see to their sums."""
-    lowest, highest, block = e.variable(FAR), e.variable(0), Block.on_stack(e)
+    """Emit code that adds the visible keys of ``rows`` rows to their sums.
+
+    It first finds the interval of each row in each layer, and then goes through the keys in steps.
+    """
+    lowest_key = e.variable(FAR)
+    highest_key = e.variable(0)
+    block = Block.on_stack(e)
     with e.loop(call.layer_count) as index, e.loop(rows) as i:
-        layer, token = item.layers(call)[index], call.query_start + first_row + i
+        layer = item.layers(call)[index]
+        token = call.query_start + first_row + i
         interval = intervals[index * rows + i]
         interval.low, interval.high = bounds(layer, piece_of(e, layer, token), token)
-        lowest.value, highest.value = e.minimum(lowest.value, interval.low), e.maximum(highest.value, interval.high)
+        new_lowest = e.minimum(lowest_key.value, interval.low)
+        new_highest = e.maximum(highest_key.value, interval.high)
+        lowest_key.value = new_lowest
+        highest_key.value = new_highest
     with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):
         step.key_stride, step.value_stride = block.key_stride, block.value_stride
         step.ahead = e.where(tokens > MEMORY_KEYS, KEYS_AHEAD, 0)
-        first, stop = (e.clip(key.value - first_key, 0, tokens) for key in (lowest, highest))
+        first, stop = (e.clip(key.value - first_key, 0, tokens) for key in (lowest_key, highest_key))
         with e.range(first & -STEP_KEYS, stop, STEP_KEYS) as start, e.loop(call.layer_count) as index:
-            row, end = e.variable(0), e.minimum(start + STEP_KEYS, tokens)
+            row = e.variable(0)
+            end = e.minimum(start + STEP_KEYS, tokens)
 
             def seen(row: Value) -> tuple[Value, Value]:
+                """Emit the range of this step's keys that ``row`` sees."""
                 interval = intervals[index * rows + row]
                 return e.maximum(interval.low - first_key, start), e.minimum(interval.high - first_key, end)
 
             with e.repeat(lambda: row.value < rows):
                 i = row.value
-                (low, high), (next_low, next_high) = seen(i), seen(e.minimum(i + 1, rows - 1))
-                together = e.where((i + 1 < rows) & (low == next_low) & (high == next_high), 2, 1)
+                low, high = seen(i)
+                next_low, next_high = seen(e.minimum(i + 1, rows - 1))
+                rows_at_once = e.where((i + 1 < rows) & (low == next_low) & (high == next_high), 2, 1)
                 step.keys, step.values = keys + low * step.key_stride, values + low * step.value_stride
-                step.count, query = high - low, queries + i * call.head_dim * e.itemsize
-                own = query, tops + i * e.itemsize, sums + i * sum_bytes(e, call.value_dim)[1]
+                count = high - low
+                query = queries + i * call.head_dim * e.itemsize
+                step.count = count
+                top = tops + i * e.itemsize
+                _, row_bytes = sum_bytes(e, call.value_dim)
+                row_sums = sums + i * row_bytes
                 if biased:
-                    with (
-                        e.when(low < high),
-                        e.when(read_biases(e, call, item, step, first_row + i, first_key + low) != 0),
-                    ):
-                        add_step(e, step, *own, rows=1, biased=True)
+                    with e.when(low < high):
+                        sees_a_key = read_biases(e, call, item, step, first_row + i, first_key + low) != 0
+                        with e.when(sees_a_key):
+                            add_step(e, step, query, top, row_sums, rows=1, biased=True)
                 else:
                     for number in (1, 2):
-                        with e.when((low < high) & (together == number)):
-                            add_step(e, step, *own, rows=number, biased=False)
-                row.value += 1 if biased else together
+                        with e.when((low < high) & (rows_at_once == number)):
+                            add_step(e, step, query, top, row_sums, rows=number, biased=False)
+                row.value += 1 if biased else rows_at_once
 
 
 @subroutine
 def _write_rows(
     e: Emitter, call: AttentionCall, item: Item, first_row: Value, rows: Value, tops: Value, sums: Value, unit: Value
 ) -> None:
-    """Merge the sums of at most a vector of rows into their state, or write their output."""
-    (low, row_bytes), weights = sum_bytes(e, call.value_dim), e.stack(e.wide)
+    """Emit code that merges the sums of at most one vector of rows into their state, or writes their output."""
+    low_offset, row_bytes = sum_bytes(e, call.value_dim)
+    weights = e.stack(e.wide)
     weights.store(e.value(0, e.wide))
+    # Add up the lanes of each row's sum of weights, and put the results in one vector.
     with e.loop(rows) as row:
         high = sums + row * row_bytes
         total = sum(((high + 8 * lane).load(F64) for lane in range(1, e.lanes)), high.load(F64))
         if e.itemsize == 8:  # the rounding error of an infinite sum is NaN
-            exact = sum(((high + low + 8 * lane).load(F64) for lane in range(e.lanes)), total)
+            exact = sum(((high + low_offset + 8 * lane).load(F64) for lane in range(e.lanes)), total)
             total = e.where(total < np.inf, exact, total)
         (weights + row * 8).store(total)
     factors = merge_weights(e, call, item, first_row, rows, tops.load(e.vector).astype(F64), weights.load(e.wide), unit)
     with e.loop(rows) as row:
-        own = Factors(*(Value(e, e.build.extract_element(vector, row)) for vector in factors))
-        out, has_state = call.acc.row(item.state_batch, item.head, first_row + row), call.normalizer.data.is_set
+        row_factors = Factors(*(Value(e, e.build.extract_element(vector, row)) for vector in factors))
+        out = call.acc.row(item.state_batch, item.head, first_row + row)
+        has_state = call.normalizer.data.is_set
         with e.range(0, call.value_dim, e.lanes) as d:
-            high, place = sums + row * row_bytes + (d + e.lanes) * 8, out + d * e.itemsize
-            total = wide.whole_sum(e, high, high + low)
+            high = sums + row * row_bytes + (d + e.lanes) * 8
+            target = out + d * e.itemsize
+            total = wide.whole_sum(e, high, high + low_offset)
             with e.either(has_state) as (state, output):
                 with state:
-                    place.store(merged_acc(e, place.load(e.vector), total, own))
+                    target.store(merged_acc(e, target.load(e.vector), total, row_factors))
                 with output:
-                    place.store(e.where(own.new < 0, 0, (total * own.new).astype(e.scalar) / own.normalizer))
+                    target.store(
+                        e.where(
+                            row_factors.new < 0, 0, (total * row_factors.new).astype(e.scalar) / row_factors.normalizer
+                        )
+                    )

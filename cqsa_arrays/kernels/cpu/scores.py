@@ -1,6 +1,7 @@
-"""The scores of a panel against a cache block, with every kind of score, bias and mask.
+"""Emits the function that scores a panel against a cache block, for every kind of score, bias and mask.
 
-This function is compiled apart from the reductions that call it, and only with what a call needs.
+``score_block`` is compiled separately from the reductions that call it, with only the features that a call needs.
+``Variant`` and ``variant_of`` run in Python and select these features.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from .visible import find_visible, hide
 
 
 class Variant(NamedTuple):
-    """What the machine code of scores depends on. ``is_long``: vectors have more than ``SEGMENT_DIM`` coordinates."""
+    """The features that select the machine code of scores. ``is_long``: the head dimension exceeds ``SEGMENT_DIM``."""
 
     form: int = PRODUCTS
     steps: Steps = ()
@@ -39,7 +40,8 @@ class Variant(NamedTuple):
 
 def variant_of(dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool) -> Variant:
     """Return the variant of a call."""
-    if isinstance(score := attention.score, DotProduct):
+    score = attention.score
+    if isinstance(score, DotProduct):
         form = PRODUCTS if score.softcap is None else CAPPED
     else:
         form = DISTANCES if cast("Distance", score).kind == "laplacian" else SQUARES
@@ -50,13 +52,17 @@ def variant_of(dtype: str, attention: Attention, head_dim: int, has_bias: bool, 
 def score_block(
     e: Emitter, call: Call, item: Item, panel: Panel, layer: Layer, reach: Reach, block: Block, variant: Variant
 ) -> None:
-    """Find the keys of a block that a panel sees in a layer, and set their scores (-inf if hidden) and row maxima."""
+    """Emit the function that finds which keys of a block a panel sees in a layer, and scores them.
+
+    It sets the block's scores, which are -inf for hidden pairs, and their row maxima.
+    """
     find_visible(
         e, call, item, panel, layer, reach, block, has_booleans=variant.has_booleans, has_bias=variant.has_bias
     )
     with e.when(block.count <= 0):
         e.leave()
-    keys, squares = block.keys + block.offset * block.key_stride, variant.form in (SQUARES, DISTANCES)
+    keys = block.keys + block.offset * block.key_stride
+    squares = variant.form in (SQUARES, DISTANCES)
     all_products(
         e, call, block, panel.queries, keys, panel.vectors, squares=squares, is_long=variant.is_long, prefetches=True
     )
@@ -69,15 +75,18 @@ def score_block(
 
 
 def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, variant: Variant) -> None:
-    """Apply the expression of the score, and add the bias of distances, in one pass."""
-    query, first_key, count = call.query_start + panel.first_row, block.start + block.offset, block.count
+    """Emit one pass over the scores that applies the root, softcap or formula, and adds the distance bias."""
+    query = call.query_start + panel.first_row
+    first_key = block.start + block.offset
+    count = block.count
     if variant.form == CAPPED:
         inverse, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
     if variant.has_distance_bias:
         diagonals = distance_biases(e, call, item, first_key + count - 1 - query, count + e.tile.rows)
     with e.loop(panel.vectors) as v:
         evaluate = formula(e, variant.steps, call.formula_parameters, call.first_head + item.head, query + v * e.lanes)
-        scores, best = e.at(block.scores, 0, v), e.variable(-np.inf, e.vector)
+        scores = e.at(block.scores, 0, v)
+        best = e.variable(-np.inf, e.vector)
         with e.loop(count) as key:
             score = e.load(scores, key, 0)
             if variant.form == DISTANCES:
@@ -94,39 +103,56 @@ def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, v
 
 
 def distance_biases(e: Emitter, call: Call, item: Item, farthest: Value, count: Value) -> Value:
-    """Return the biases of ``count`` distances, from ``farthest`` down: along a diagonal the bias is the same."""
-    diagonals, numbers = e.stack(e.scalar, BLOCK_KEYS + e.tile.rows), call.distance_bias
-    row, step, last = numbers.data + item.head * numbers.row_stride, numbers.column_stride, call.last_distance
-    before, after, first = row.load(F64), (row + step).load(F64), call.first_distance
+    """Emit code that computes the biases of ``count`` distances, from ``farthest`` down. Return a pointer to them.
+
+    All pairs on a diagonal have the same distance, and so the same bias. The numbers of a head are the slopes before
+    and after its table, and then the table. Outside the table, the bias continues linearly.
+    """
+    diagonals = e.stack(e.scalar, BLOCK_KEYS + e.tile.rows)
+    numbers = call.distance_bias
+    row = numbers.data + item.head * numbers.row_stride
+    step = numbers.column_stride
+    last = call.last_distance
+    slope_before = row.load(F64)
+    slope_after = (row + step).load(F64)
+    first = call.first_distance
 
     def entry(distance: Value) -> Value:
         return (row + (e.clip(distance, first, last) - first + 2) * step).load(F64)
 
-    with e.either((farthest < first) | (farthest - count >= last)) as (on_a_line, near_the_table):
-        with on_a_line:
-            slope, end = e.where(farthest < first, -before, after), e.clip(farthest, first, last)
-            nearest, tokens = entry(farthest), (farthest - end).astype(F64)
+    with e.either((farthest < first) | (farthest - count >= last)) as (outside_table, near_table):
+        with outside_table:
+            slope = e.where(farthest < first, -slope_before, slope_after)
+            end = e.clip(farthest, first, last)
+            end_bias = entry(farthest)
+            tokens = (farthest - end).astype(F64)
             with e.loop(count, e.lanes) as i:
-                line = nearest + slope * (tokens - (e.lane_numbers() + i.astype(I32)).astype(F64))
+                line = end_bias + slope * (tokens - (e.lane_numbers() + i.astype(I32)).astype(F64))
                 (diagonals + i * e.itemsize).store(line.astype(e.scalar))
-        with near_the_table, e.loop(count) as i:
-            at = farthest - i
-            outside = before * e.maximum(first - at, 0).astype(F64) + after * e.maximum(at - last, 0).astype(F64)
-            (diagonals + i * e.itemsize).store((entry(at) + outside).astype(e.scalar))
+        with near_table, e.loop(count) as i:
+            distance = farthest - i
+            outside = slope_before * e.maximum(first - distance, 0).astype(F64)
+            outside += slope_after * e.maximum(distance - last, 0).astype(F64)
+            (diagonals + i * e.itemsize).store((entry(distance) + outside).astype(e.scalar))
     return diagonals
 
 
 def _add_bias(e: Emitter, call: Call, item: Item, panel: Panel, block: Block) -> None:
-    bias, step, count = call.bias, call.bias.column_stride, block.count
+    """Emit code that adds the bias array to the scores, and recomputes their maxima."""
+    bias = call.bias
+    step = call.bias.column_stride
+    count = block.count
     with e.loop(panel.vectors) as v:
-        scores, best = e.at(block.scores, 0, v), e.variable(-np.inf, e.vector)
+        scores = e.at(block.scores, 0, v)
+        best = e.variable(-np.inf, e.vector)
         first = bias.row(item.batch, item.head, panel.first_row + v * e.lanes)
         first += (block.start + block.offset) * step
-        with e.either(bias.row_stride == 0) as (of_keys, of_pairs):
-            with of_keys, e.loop(count) as key:
-                e.store(score := e.load(scores, key, 0) + (first + key * step).load(e.scalar), scores, key, 0)
+        with e.either(bias.row_stride == 0) as (same_for_all_rows, by_row):
+            with same_for_all_rows, e.loop(count) as key:
+                score = e.load(scores, key, 0) + (first + key * step).load(e.scalar)
+                e.store(score, scores, key, 0)
                 best.value = e.maximum(score, best.value)
-            with of_pairs:
+            with by_row:
                 to_lanes(e, scores, first, bias.row_stride, panel.rows - v * e.lanes, step, count, add=True)
                 with e.loop(count) as key:
                     best.value = e.maximum(e.load(scores, key, 0), best.value)

@@ -1,6 +1,7 @@
-"""Each variant of the vector kernel computes a small probe before it computes anything else.
+"""Tests each variant of the vector kernel on a small probe before its first use. This module emits no code.
 
-A pass is cached beside the machine code, for that code and processor model. A failure is tested again by each process.
+A pass is cached beside the machine code, for that code and processor model. A failure is not cached on disk, so each
+process tests again.
 """
 
 from __future__ import annotations
@@ -30,10 +31,13 @@ from .symmetric import SymmetricKernel
 from .tiles import CAPPED, DISTANCES, SEGMENT_DIM, SPAN_KEYS, SQUARES, SYMMETRIC_TILE_TOKENS, symmetric_sizes
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-12}
-# More than one panel of rows and one span of keys, each with a rest. The row kernel needs whole vectors.
-ROWS, KEYS, DIM = 53, SPAN_KEYS + 101, 16
-# Three tiles with a rest, and values that take register tiles of every size.
-SYMMETRIC_TOKENS, SYMMETRIC_DIM = 2 * SYMMETRIC_TILE_TOKENS + 53, 11
+# More than one panel of rows and one span of keys, each with a remainder. The row kernel needs whole vectors.
+ROWS = 53
+KEYS = SPAN_KEYS + 101
+DIM = 16
+# Three tiles, the last incomplete, and a value dimension that needs register tiles of every size.
+SYMMETRIC_TOKENS = 2 * SYMMETRIC_TILE_TOKENS + 53
+SYMMETRIC_DIM = 11
 _PLAIN = Variant()
 
 
@@ -41,21 +45,23 @@ def require_sound(dtype: str, by_rows: bool = False, variant: Variant = _PLAIN) 
     """Raise KernelError unless this variant, without a user's formula, compiles and passes. Raises MemoryError."""
     if variant.steps or (by_rows and variant.is_long):
         variant = variant._replace(steps=(), is_long=variant.is_long and not by_rows)
-    if failure := failure_of(probe, dtype, by_rows, variant):
+    failure = failure_of(probe, dtype, by_rows, variant)
+    if failure:
         raise KernelError(failure)
 
 
 def require_sound_symmetry(dtype: str, score: Distance, value_dim: int) -> None:
-    """Do the same for symmetric mode."""
-    if failure := failure_of(symmetric_probe, dtype, score.kind, SYMMETRIC_DIM * (value_dim > 0)):
+    """Raise KernelError unless the kernel of symmetric mode compiles and passes. Raises MemoryError."""
+    failure = failure_of(symmetric_probe, dtype, score.kind, SYMMETRIC_DIM if value_dim > 0 else 0)
+    if failure:
         raise KernelError(failure)
 
 
 @once
 def failure_of(error_of: Callable[..., float], dtype: str, *features: object) -> str:
-    """Return what is wrong with the code that a probe uses for these ``features``, or ""."""
-    passed = replace(code_file(error_of, (dtype, features, processor_name())), variable="")
-    if passed.load() is not None:
+    """Run the probe ``error_of(dtype, *features)`` unless it has passed before. Return why it fails, or ""."""
+    pass_file = replace(code_file(error_of, (dtype, features, processor_name())), variable="")
+    if pass_file.load() is not None:
         return ""
     try:
         error = error_of(dtype, *features)
@@ -63,29 +69,41 @@ def failure_of(error_of: Callable[..., float], dtype: str, *features: object) ->
         return str(failure)
     if not error <= TOLERANCES[dtype]:
         return f"the vector kernel fails its self-test on {processor_name()} (error {error:.2g} in {dtype})"
-    passed.save(b"")
+    pass_file.save(b"")
     return ""
 
 
 def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
     """Return the error of a causal problem with the kinds of score, bias and booleans of the ``variant``."""
-    dim, rows = DIM + SEGMENT_DIM * variant.is_long, 2 if by_rows else ROWS
+    dim = DIM + SEGMENT_DIM if variant.is_long else DIM
+    rows = 2 if by_rows else ROWS
     q, k, v, bias = _arrays(dtype, (rows, dim), (KEYS, dim), (KEYS, DIM), (1, KEYS))
     score: Score = DotProduct(4 / dim**0.5, 3.0 if variant.form == CAPPED else None)
     if variant.form in (SQUARES, DISTANCES):
         score = Distance("gaussian" if variant.form == SQUARES else "laplacian", (dim**0.5 / 3,))
     by_distance = DistanceBias(np.array([[-0.002, -0.004, 0.5, 0.0, 1.0]]), -1) if variant.has_distance_bias else None
-    attention, booleans = Attention(Causal(KEYS - rows), score, by_distance), (bias > -0.5) | (not variant.has_booleans)
-    out, lse = np.full((1, 1, rows, DIM), np.nan, dtype), np.full((1, 1, rows), np.nan, dtype)
-    arrays = bias if variant.has_bias else None, booleans if variant.has_booleans else None
-    compute(Descriptor(q, 0, [(0, k, v)], attention, *arrays, 0, by_rows), (out, lse, None), 1, (0, 0))
-    added = np.where(booleans, variant.has_bias * bias, -np.inf).ravel()
+    attention = Attention(Causal(KEYS - rows), score, by_distance)
+    booleans = bias > -0.5 if variant.has_booleans else np.ones(bias.shape, bool)
+    out = np.full((1, 1, rows, DIM), np.nan, dtype)
+    lse = np.full((1, 1, rows), np.nan, dtype)
+    inputs = Descriptor(
+        q,
+        0,
+        [(0, k, v)],
+        attention,
+        bias=bias if variant.has_bias else None,
+        booleans=booleans if variant.has_booleans else None,
+        by_rows=by_rows,
+    )
+    compute(inputs, (out, lse, None), 1, (0, 0))
+    added = np.where(booleans, bias if variant.has_bias else np.zeros_like(bias), -np.inf).ravel()
     return _error(attention, added, *(array[0, 0] for array in (q, k, v, out, lse)))
 
 
 def symmetric_probe(dtype: str, kind: str, value_dim: int) -> float:
     """Return the error of a problem in symmetric mode."""
-    tokens, attention = SYMMETRIC_TOKENS, Attention(Full(), Distance(kind, (0.5,)))
+    tokens = SYMMETRIC_TOKENS
+    attention = Attention(Full(), Distance(kind, (0.5,)))
     x, v = _arrays(dtype, (tokens, 3), (tokens, value_dim))
     scratch_bytes, shape = symmetric_sizes(x.itemsize, 1, 1, tokens, 3, value_dim)
     state = BlockStatistics.empty((1, 1, tokens), value_dim, dtype)
@@ -95,6 +113,7 @@ def symmetric_probe(dtype: str, kind: str, value_dim: int) -> float:
 
 
 def _arrays(dtype: str, *shapes: tuple[int, int]) -> Iterator[np.ndarray]:
+    """Yield deterministic test data between -1 and 1, of shape (1, 1, tokens, width)."""
     for seed, (tokens, width) in enumerate(shapes):
         yield np.sin(np.arange(tokens * width) ** 1.5 + seed).reshape(1, 1, tokens, width).astype(dtype)
 
@@ -102,14 +121,20 @@ def _arrays(dtype: str, *shapes: tuple[int, int]) -> Iterator[np.ndarray]:
 @np.errstate(all="ignore")
 def _error(attention: Attention, added: Any, *arrays: np.ndarray) -> float:
     """Return the largest error of the outputs and log-sum-exps of one head, against their definition in float64."""
-    (q, k, v, out, lse), score, errors = arrays, attention.score, []
+    q, k, v, out, lse = arrays
+    score = attention.score
+    errors = []
     keys = np.arange(len(k))
     for row, query in enumerate(q.astype(np.float64)):  # without BLAS, which would allocate its buffers
         if isinstance(score, DotProduct):
             base = score.scale * (query * k).sum(axis=1)
         else:
             base = np.square((query - k) / bandwidths(score, len(query))).sum(axis=1)
-        scores = scores_of(attention, Range(0, 1), base[None, None], 0.0, np.array([row]), keys, 0.0)[0][0, 0]
-        weights = np.exp(scores + added) * in_intervals(key_intervals(attention.mask, 0, 0, np.array([row])), keys)[0]
-        errors += [lse[row] - np.log(total := weights.sum()), *out[row] - (v.T * weights).sum(1) / total]
+        token = np.array([row])
+        scores = scores_of(attention, Range(0, 1), base[None, None], 0.0, token, keys, 0.0)[0][0, 0]
+        visible = in_intervals(key_intervals(attention.mask, 0, 0, token), keys)[0]
+        weights = np.exp(scores + added) * visible
+        total = weights.sum()
+        errors.append(lse[row] - np.log(total))
+        errors.extend(out[row] - (v.T * weights).sum(1) / total)
     return float(np.abs(errors).max())

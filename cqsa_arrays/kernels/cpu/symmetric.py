@@ -1,4 +1,4 @@
-"""Runs the kernel of ``symmetric_ir``, in which one weight serves both directions between two points."""
+"""Runs the kernel of ``symmetric_ir``, in which one weight serves both directions. This module emits no code."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from .symmetric_ir import SymmetricCall, sum_tiles, write_rows
 from .thread_pool import load_queue, run_items
 from .tiles import SYMMETRIC_TILE_TOKENS
 
-# Each item follows the one before by two tiles, so a thread needs this many of them to gain from mirroring.
+# Each work item trails the previous one by two tiles, so a thread needs this many tiles to gain from mirroring.
 MIN_TILES_PER_THREAD = 3
+# The rows of a work item of ``write_rows``.
 WRITTEN_ROWS = 1 << 12
 
 
@@ -36,73 +37,107 @@ def load(dtype: str, score: Score, value_dim: int) -> tuple[int, int]:
 class SymmetricKernel:
     """Computes the parts of a task that has both (a, b) and (b, a) for each pair of its chunks.
 
-    It has a thread for each array of ``scratch``; see ``tiles.symmetric_sizes`` for these and ``totals``.
+    It uses one thread for each array of ``scratch``. ``tiles.symmetric_sizes`` gives the sizes of these and of
+    ``totals``.
 
-    What earlier rows of a task have added to later ones stays in the totals. A state gets only whole steps of its row,
-    as from any kernel, so a job can be saved between parts. Whoever goes on from there lacks the totals, and does not
-    mirror until the next task.
+    "Mirroring" adds a weight to the totals of both its row and its key. What earlier rows of a task add to later rows
+    stays in the totals. As with any kernel, a state receives only whole steps of its row, so a job can be saved between
+    parts. A run that resumes from there lacks the totals, and does not mirror until the next task.
     """
 
     def __init__(self, scratch: Sequence[np.ndarray], totals: np.ndarray, tokens: int) -> None:
-        self._scratch, self._totals, self._tokens = list(scratch), totals, tokens
-        self._addresses, self._next_tile = np.array([array.ctypes.data for array in self._scratch]), 0
+        self._scratch = list(scratch)
+        self._totals = totals
+        self._tokens = tokens
+        self._addresses = np.array([array.ctypes.data for array in self._scratch])
+        self._next_tile = 0
         self._begin_task(mirrors=False)
 
     def _begin_task(self, *, mirrors: bool) -> None:
-        # By the first token of each chunk: its place in the totals, and whether all its pairs are in them.
-        self._mirrors, self._places, self._complete = mirrors, dict[int, int](), set[int]()
+        self._mirrors = mirrors
+        # Both identify a chunk by its first token.
+        self._offsets: dict[int, int] = {}  # where each chunk lies in the totals
+        self._complete: set[int] = set()  # the chunks whose pairs are all in the totals
         self._totals.fill(0)
 
     def _placed(self, chunk: KeyBlock) -> tuple[int, np.ndarray, np.ndarray]:
-        return self._places.setdefault(chunk.start, len(self._places) * self._totals.shape[2]), chunk.keys, chunk.values
+        """Return ``chunk`` as a key block that starts at its offset in the totals. New chunks are appended."""
+        offset = self._offsets.setdefault(chunk.start, len(self._offsets) * self._totals.shape[2])
+        return offset, chunk.keys, chunk.values
 
     def accumulate(
         self, rows: Range, blocks: Sequence[KeyBlock], state: BlockStatistics, attention: Attention,
         done: Callable[[Range], None],
     ) -> None:  # fmt: skip
-        """Update the ``state`` of ``rows``, which must come in order, as ``blocks`` do in the order of their steps.
+        """Update the ``state`` of ``rows``. Rows must come in order, and ``blocks`` in the order of their steps.
 
-        The chunk of the rows is the first block in the first step of a task. In others it is the last, and is not seen.
+        In the first step of a task, the rows' own chunk is the first block. In other steps it is the last block, and
+        the rows do not attend to it.
         """
         is_first_step = blocks[0].start <= rows.start < blocks[0].tokens.stop
-        own, seen = (blocks[0], blocks) if is_first_step else (blocks[-1], blocks[:-1])
-        offset, threads = rows.start - own.start, len(self._scratch)
-        (batches, heads, tokens, head_dim), value_dim = own.keys.shape, own.values.shape[3]
-        heads, tiles = batches * heads, -(-tokens // SYMMETRIC_TILE_TOKENS)
+        if is_first_step:
+            row_chunk = blocks[0]
+            seen = blocks
+        else:
+            row_chunk = blocks[-1]
+            seen = blocks[:-1]
+        offset = rows.start - row_chunk.start
+        threads = len(self._scratch)
+        batches, heads_per_batch, tokens, head_dim = row_chunk.keys.shape
+        value_dim = row_chunk.values.shape[3]
+        heads = batches * heads_per_batch
+        tiles = -(-tokens // SYMMETRIC_TILE_TOKENS)
         if offset == 0 and is_first_step:
             self._begin_task(mirrors=heads * tiles * len(seen) >= MIN_TILES_PER_THREAD * threads)
-        chunks = [self._placed(one) for one in (own, *seen) if one.start not in self._complete]
-        first, unit = offset and max(self._next_tile, offset // SYMMETRIC_TILE_TOKENS), -(-threads // heads)
-        count = max(0, -(-(offset + len(rows)) // SYMMETRIC_TILE_TOKENS) - first)
-        count = min(count + -count % unit, tiles - first)  # further tiles for threads that would be idle
-        passed, reported = np.zeros(count * heads, np.int64), rows.start
-        inputs = Descriptor(own.part(rows).keys, chunks[0][0] + offset, chunks, attention, by_rows=True)
-        terms = self._tokens if own.keys.itemsize == 8 else SYMMETRIC_TILE_TOKENS  # of a sum in that element type
+        chunks = [self._placed(chunk) for chunk in (row_chunk, *seen) if chunk.start not in self._complete]
+
+        # The tiles that cover the rows and were not computed for an earlier part.
+        first_tile = max(self._next_tile, offset // SYMMETRIC_TILE_TOKENS) if offset else 0
+        stop_tile = -(-(offset + len(rows)) // SYMMETRIC_TILE_TOKENS)
+        tile_count = max(0, stop_tile - first_tile)
+        # Threads that would be idle compute further tiles.
+        threads_per_head = -(-threads // heads)
+        tile_count = min(tile_count + -tile_count % threads_per_head, tiles - first_tile)
+        items = tile_count * heads
+        passed = np.zeros(items, np.int64)
+
+        row_chunk_offset, _, _ = chunks[0]
+        inputs = Descriptor(row_chunk.part(rows).keys, row_chunk_offset + offset, chunks, attention, by_rows=True)
+        # Weights are scaled by ``unit``, so that the longest sum of values in the element type cannot overflow.
+        terms = self._tokens if row_chunk.keys.itemsize == 8 else SYMMETRIC_TILE_TOKENS
+        unit = 0.5 ** terms.bit_length() if value_dim else 1
         call = SymmetricCall.layout.pack(
             WRITTEN_ROWS, 0, tokens, *inputs.fields, *state_fields(state.acc, state.m, state.l), *NO_STREAM,
-            self._totals.ctypes.data, self._totals.strides[0], first, len(passed), self._mirrors,
-            0.5 ** terms.bit_length() if value_dim else 1, passed.ctypes.data,
+            self._totals.ctypes.data, self._totals.strides[0], first_tile, items, self._mirrors, unit,
+            passed.ctypes.data,
         )  # fmt: skip
+        reported = rows.start
 
         def report(stop: int) -> None:
+            """Report the rows before ``stop`` that have not been reported, once for each head."""
             nonlocal reported
-            for _ in range(heads if stop > reported else 0):
-                done(Range(reported, stop))
-            reported = max(reported, stop)
+            if stop > reported:
+                for _ in range(heads):
+                    done(Range(reported, stop))
+                reported = stop
 
         def progress(finished: np.ndarray) -> None:
-            report(min(rows.stop, own.start + (first + int(finished.sum()) // heads) * SYMMETRIC_TILE_TOKENS))
+            next_tile = first_tile + int(finished.sum()) // heads
+            report(min(rows.stop, row_chunk.start + next_tile * SYMMETRIC_TILE_TOKENS))
 
         summing, writing = load(inputs.dtype, attention.score, value_dim)
-        if pairs := len(passed) * SYMMETRIC_TILE_TOKENS * (inputs.key_tokens - tokens):
+        pairs = items * SYMMETRIC_TILE_TOKENS * (inputs.key_tokens - tokens)
+        if pairs:
             flops = pairs * (2 * (head_dim + value_dim) + EXP_FLOPS)
-            run_items(summing, call, len(passed), threads, flops, 0, self._addresses, in_parts=False, report=progress)
-        run_items(writing, call, heads * -(-len(rows) // WRITTEN_ROWS), threads, state.acc.size, 0, self._addresses)
-        self._next_tile = first + count
-        if self._mirrors and rows.stop == own.tokens.stop:
-            self._complete.add(own.start)
+            run_items(summing, call, items, threads, flops, 0, self._addresses, in_parts=False, report=progress)
+        writing_items = heads * -(-len(rows) // WRITTEN_ROWS)
+        run_items(writing, call, writing_items, threads, state.acc.size, 0, self._addresses)
+        self._next_tile = first_tile + tile_count
+        if self._mirrors and rows.stop == row_chunk.tokens.stop:
+            self._complete.add(row_chunk.start)
         report(rows.stop)
 
     def close(self) -> None:
         """Release the memory."""
-        self._scratch, self._totals = [], np.empty(0)
+        self._scratch = []
+        self._totals = np.empty(0)

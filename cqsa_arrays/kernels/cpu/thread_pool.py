@@ -1,7 +1,9 @@
-"""The persistent threads of the CPU kernels, which take over a part of a call within a microsecond.
+"""The persistent threads of the CPU kernels, which pick up their share of a call within a microsecond.
 
-Between calls they look for the next one for a while, as those of OpenMP do, and then sleep. A thread that is asked by
-Python starts 50 to 100 microseconds later, in which others have finished a call for a hundred tokens.
+Between calls they poll for a while, as OpenMP's threads do, and then sleep. A thread that Python wakes starts 50 to 100
+microseconds later, which is as long as a whole call for a hundred tokens takes.
+
+This module runs in Python; ``work_queue`` emits the code that the threads run.
 """
 
 from __future__ import annotations
@@ -37,20 +39,21 @@ from .work_queue import (
     use_queue,
 )
 
-# Calls that are computed at the same time and keep their threads and memory for later ones.
+# The number of concurrent calls whose threads and memory are kept for later calls.
 MAX_POOLS = 8
-# How long after the system has refused a thread another one is asked for.
+# After the system has refused a thread, wait this long before asking again.
 RETRY_S = 1.0
 # The caller returns to Python this often, for signals and progress.
 SLICE_NS = 50_000_000
-# A sleeping thread is woken for this many operations, which take it 5 microseconds. Short calls at the same time keep
-# the processors busy by themselves, so all pools but the first need more.
-WAKING_FLOPS, CONCURRENT_WAKING_FLOPS = 250_000, 50_000_000
+# One sleeping thread is woken for each WAKING_FLOPS operations, which take it 5 microseconds. Concurrent short calls
+# keep the processors busy by themselves, so all pools but the first use the higher threshold.
+WAKING_FLOPS = 250_000
+CONCURRENT_WAKING_FLOPS = 50_000_000
 
 
 @once
 def load_queue() -> Any:
-    """``work_queue.use_queue`` as a function that releases the GIL."""
+    """Return the compiled ``work_queue.use_queue`` as a function that releases the GIL."""
     return ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p, ctypes.c_char_p)(address_of(use_queue, "float32"))
 
 
@@ -62,7 +65,7 @@ _STOP = _command(STOP)
 
 
 def _help(use: Any, queue: np.ndarray, number: int, semaphore: host.Semaphore) -> None:
-    """Be the helper ``number`` until the queue ends. The arguments keep the queue and the semaphore alive."""
+    """Run as helper ``number`` until the queue ends. The arguments keep the queue and the semaphore alive."""
     use(queue.ctypes.data, _command(HELP, number))
 
 
@@ -74,19 +77,21 @@ class ThreadPool:
         self.queue = allocate((THREADS_OFFSET + MAX_THREADS * LINE_BYTES) // 8, np.int64)
         Queue.layout.pack_into(self.queue.data, 0, CLOSED, 0, 0, -1, False, host.can_move_threads())
         self.states = self.queue[THREADS_OFFSET // 8 :].reshape(MAX_THREADS, -1)
-        self.queue_address, self.memory, self.memory_address = self.queue.ctypes.data, np.empty(0, np.uint8), 0
+        self.queue_address = self.queue.ctypes.data
+        self.memory = np.empty(0, np.uint8)
+        self.memory_address = 0
         self.helpers: list[threading.Thread] = []
         self._semaphores: list[host.Semaphore] = []
         self._refused_at = -RETRY_S
 
     def reserve(self, size_bytes: int) -> None:
-        """Replace the working memory."""
+        """Replace the working memory. The old memory is released first."""
         self.memory = np.empty(0, np.uint8)
         memory = allocate(size_bytes, np.uint8)
         self.memory, self.memory_address = memory, memory.ctypes.data
 
     def start_helpers(self, count: int) -> None:
-        """Have at least ``count`` helpers, if the system grants them."""
+        """Start helpers until there are ``count``, or the system refuses a thread."""
         while len(self.helpers) < count and time.monotonic() - self._refused_at >= RETRY_S:
             try:
                 self._start_helper(len(self.helpers) + 1)
@@ -100,7 +105,7 @@ class ThreadPool:
         self.states[number, ThreadState.semaphore.offset // 8] = semaphore.handle
         arguments = load_queue(), self.queue, number, semaphore
         thread = threading.Thread(target=_help, args=arguments, name=f"cqsa-kernel_{number}", daemon=True)
-        self.helpers.append(thread)  # first: an interrupt may arrive when it has started
+        self.helpers.append(thread)  # before it starts: an interrupt may arrive right after that
         try:
             thread.start()
         except RuntimeError:
@@ -109,27 +114,28 @@ class ThreadPool:
 
     def end(self) -> None:
         """Stop the helpers. Callers then compute alone."""
-        self.queue[Queue.is_ending.offset // 8], self._refused_at = True, np.inf
+        self.queue[Queue.is_ending.offset // 8] = True
+        self._refused_at = np.inf
         for thread, semaphore in zip(self.helpers, self._semaphores, strict=False):
             semaphore.post()
             if thread.is_alive():
                 thread.join()
 
 
-# The pools that no call uses. Calls of one thread have their own, and leave those with helpers to others.
+# The idle pools. Single-threaded calls use those in _SOLO, and so leave the pools with helpers to other calls.
 _IDLE: deque[ThreadPool] = deque()
 _SOLO: deque[ThreadPool] = deque(maxlen=MAX_POOLS)
 
 
 def _start_again() -> None:
-    """A child process has none of the threads."""
+    """Reset the pools. A forked child has none of its parent's threads."""
     _IDLE.clear()
     _SOLO.clear()
     _IDLE.append(ThreadPool())
 
 
 def _end() -> None:
-    """Threads must not go on when the interpreter has ended."""
+    """Stop all helpers, which must not outlive the interpreter."""
     for pool in list(_IDLE):
         pool.end()
 
@@ -150,15 +156,19 @@ def run_items(
     in_parts: bool = True,
     report: Callable[[np.ndarray], None] | None = None,
 ) -> None:
-    """Call the machine code ``function(call, Work)`` for each item, in at most ``threads`` threads with this one.
+    """Call the machine code ``function(call, Work)`` for each item, on at most ``threads`` threads including this one.
 
-    ``flops`` estimates the whole work. ``scratch`` is the bytes that each thread needs, or an array with the address of
-    each thread's. Items are taken from the last to the first; if ``in_parts``, each thread begins with a range of its
-    own. During a long call, ``report`` gets a boolean for each item: whether it is finished. After an exception or an
-    interrupt, this returns once the items that were begun have ended.
+    ``flops`` estimates the total work. ``scratch`` is the number of bytes that each thread needs, or an array with the
+    address of each thread's scratch. Threads take items from last to first; with ``in_parts``, each thread begins with
+    its own range of items.
+
+    During a long call, ``report`` receives a boolean for each item that says whether it is finished. After an exception
+    or an interrupt, this function first waits for the items that have begun.
     """
-    use, threads = load_queue(), min(threads, items, MAX_THREADS) or 1
-    scratch_bytes, scratches = (scratch, 0) if isinstance(scratch, int) else (0, scratch.ctypes.data)
+    use = load_queue()
+    threads = min(threads, items, MAX_THREADS) or 1
+    scratch_bytes = scratch if isinstance(scratch, int) else 0
+    scratch_addresses = 0 if isinstance(scratch, int) else scratch.ctypes.data
     workspace_bytes += -workspace_bytes % LINE_BYTES
     thread_bytes = workspace_bytes + scratch_bytes + -scratch_bytes % LINE_BYTES
     finished = None if report is None else np.zeros(items, bool)
@@ -169,29 +179,31 @@ def run_items(
     try:
         if len(pool.memory) < threads * thread_bytes:
             pool.reserve(threads * thread_bytes)
-        if (woken := min(threads, flops // pool.waking_flops)) > len(pool.helpers) + 1:
+        woken = min(threads, flops // pool.waking_flops)
+        if woken > len(pool.helpers) + 1:
             pool.start_helpers(woken - 1)
+        parts = min(threads, MAX_PARTS) if in_parts else 1
+        finished_address = 0 if finished is None else finished.ctypes.data
         launch = Launch.layout.pack(
-            RUN, function, bytes_address(call), items, threads, woken, min(threads, MAX_PARTS) if in_parts else 1,
-            pool.memory_address, thread_bytes, workspace_bytes, scratches,
-            0 if finished is None else finished.ctypes.data, SLICE_NS,
+            RUN, function, bytes_address(call), items, threads, woken, parts,
+            pool.memory_address, thread_bytes, workspace_bytes, scratch_addresses, finished_address, SLICE_NS,
         )  # fmt: skip
         began = trace.now()
-        while use(pool.queue_address, launch):
+        while use(pool.queue_address, launch):  # returns after each time slice
             if report is not None and finished is not None:
                 report(finished.copy())
         if trace.is_recording():
             for thread, ended in enumerate(pool.states[:threads, ThreadState.ended_ns.offset // 8].tolist()):
                 trace.add_span("kernel", began, f"cqsa-kernel_{thread}", max(began, ended))
     except BaseException:
-        use(pool.queue_address, _STOP)  # first: Python handles no second signal before this call
+        use(pool.queue_address, _STOP)  # must come first, so that Python handles no second signal before it
         raise
     finally:
         give_back(pool, threads)
 
 
 def give_back(pool: ThreadPool, threads: int) -> None:
-    """Keep the ``pool`` for later calls."""
+    """Keep ``pool`` for later calls, or stop it if there are enough pools. The first pool is reused first."""
     if threads == 1:
         _SOLO.append(pool)
     elif pool.waking_flops == WAKING_FLOPS:

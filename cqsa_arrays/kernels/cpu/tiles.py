@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import accumulate
 from typing import Any
 
 # Keys in a cache block, a multiple of every ``keys`` below. With head dimension 64, 96 keys or values stay in a 48 KiB
@@ -15,26 +14,29 @@ BLOCK_KEYS = 96
 # grows with their number.
 PART_KEYS = 32
 SPAN_KEYS = 1536
-# Added to the largest score of a row whose sums are not finite, in case they overflowed: the weights of a span then add
-# up to less than 1.
+# If a row's sums are not finite, they may have overflowed. This margin is then added to its largest score, so that the
+# weights of a span add up to less than 1.
 MARGIN = 8.0
 # Longest dot product that is summed in one go: the error grows with the square root of the length.
 SEGMENT_DIM = 256
 # Upper bounds of a group: the query panels that stay in the second-level cache while all keys stream past them.
 GROUP_BYTES = 768 << 10
 GROUP_PANELS = 32
-# Panels that share a pass over the keys if there are few rows. Panels take 20 % longer if each has a pass of its own,
+# With few rows, this many panels share one pass over the keys. Panels take 20 % longer if each has its own pass,
 # 8 % longer in pairs and 2 % longer in fours.
 SHARING_PANELS = 4
-# Symmetric mode transposes squares of weights, and sums tiles of several squares from zero. A square is whole panels.
-SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS = 48, 192
-# A problem has at most one segment for every ``LEAST_KEYS`` keys. With ``MOST_ITEMS`` work items, there is no need to
-# divide the keys. The statistics of all segments take at most ``MOST_BYTES``.
-LEAST_KEYS, MOST_ITEMS, MOST_BYTES = 1 << 15, 64, 1 << 20
+# Symmetric mode transposes squares of weights, and sums tiles of several squares from zero. The side of a square is a
+# multiple of the rows of every panel.
+SQUARE_TOKENS = 48
+SYMMETRIC_TILE_TOKENS = 192
+# Limits on dividing keys into segments.
+LEAST_KEYS = 1 << 15  # a problem has at most key_tokens // LEAST_KEYS segments
+MOST_ITEMS = 64  # with this many work items, threads need no further segments
+MOST_BYTES = 1 << 20  # the statistics of all segments together
 # Segments are shorter if a step has only some of the keys.
 MIN_SEGMENT_KEYS = 1 << 12
 ALIGNMENT = 64
-# What scores are: products, products with a softcap, minus squared distances, or minus distances.
+# The forms of scores: products, products with a softcap, minus squared distances, or minus distances.
 PRODUCTS, CAPPED, SQUARES, DISTANCES = range(4)
 
 
@@ -70,25 +72,38 @@ class Tile:
         return self.panel_bytes(panels, head_dim, value_dim)
 
     def panel_bytes(self, panels: int, head_dim: int, value_dim: int) -> int:
-        """The same for a work item of so many panels."""
+        """Scratch of one thread in bytes, for a work item of ``panels`` panels."""
         layout = Layout(self, head_dim, value_dim)
         elements = self.rows * (4 + BLOCK_KEYS) + BLOCK_KEYS * layout.columns
         return panels * layout.size + elements * self.itemsize + 2 * 8 * self.rows + (BLOCK_KEYS + 2) * ALIGNMENT
 
 
 class Layout:
-    """The offsets of the panel arrays within the scratch of one panel, for integers or for values of compiled code.
+    """The byte offsets of the panel arrays within the scratch of one panel.
 
-    The queries come first. ``sums`` are l and then acc of the current span. ``high`` and ``low`` are their totals,
-    which are relative to ``top`` and multiplied by ``unit``, a power of 2.
+    With integer dimensions this is plain Python; with ``Value`` dimensions it emits the same arithmetic.
+
+    The queries come first. ``m`` and ``sums`` belong to the current span; ``sums`` are l and then acc. ``high`` and
+    ``low`` are the float64 totals of the sums. They are relative to the score ``top``, and multiplied by ``unit``, a
+    power of 2.
     """
 
     def __init__(self, tile: Tile, head_dim: Any, value_dim: Any) -> None:
         self.columns = tile.columns(value_dim)
-        row, wide_row, sums = tile.rows * tile.itemsize, tile.rows * 8, self.columns + 1
+        row = tile.rows * tile.itemsize
+        wide_row = tile.rows * 8
+        sums = self.columns + 1
         low_bytes = sums * wide_row if tile.itemsize == 8 else 0
-        sizes: Any = head_dim * row, row, row, sums * row, wide_row, wide_row, sums * wide_row, low_bytes
-        self.margins, self.m, self.sums, self.top, self.unit, self.high, self.low, self.size = accumulate(sizes)
+        self.margins = head_dim * row
+        sums_bytes = sums * row
+        high_bytes = sums * wide_row
+        self.m = self.margins + row
+        self.sums = self.m + row
+        self.top = self.sums + sums_bytes
+        self.unit = self.top + wide_row
+        self.high = self.unit + wide_row
+        self.low = self.high + high_bytes
+        self.size = self.low + low_bytes
 
 
 # The bytes of a vector, and the vectors and keys of a tile. Accumulators, query vectors and one broadcast fill the
@@ -119,7 +134,7 @@ def group_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
 
 
 def room_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
-    """Number of panels that the scratch has room for: those of a work item, or some that share a pass over the keys."""
+    """Number of panels that the scratch has room for: those of a work item, or more that share a pass over the keys."""
     sharing = min(SHARING_PANELS, most_panels(tile, head_dim, value_dim), -(-rows // tile.rows))
     return max(sharing, group_panels(tile, rows, head_dim, value_dim))
 
@@ -145,10 +160,13 @@ def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: 
     >>> [segment_keys(tile, heads, 1, 64, 10**7, keys) for heads, keys in ((1, 10**7), (1, 10**5), (64, 10**5))]
     [156672, 4608, 100000]
     """
-    items, state_bytes = heads * -(-rows // tile.rows), heads * rows * (value_dim + 2) * tile.itemsize
+    items = heads * -(-rows // tile.rows)
+    state_bytes = heads * rows * (value_dim + 2) * tile.itemsize
     segments = min(key_tokens // LEAST_KEYS, step_keys // MIN_SEGMENT_KEYS)
     segments = min(segments, MOST_ITEMS // items, MOST_BYTES // state_bytes)
-    return -(-step_keys // segments // 512) * 512 if segments > 1 else max(step_keys, 1)
+    if segments <= 1:
+        return max(step_keys, 1)
+    return -(-step_keys // segments // 512) * 512  # rounded up to a multiple of 512
 
 
 def symmetric_sizes(
@@ -158,4 +176,5 @@ def symmetric_sizes(
     elements = 2 * SQUARE_TOKENS**2 + SYMMETRIC_TILE_TOKENS * (2 * (1 + value_dim) + head_dim)
     # Whole tiles, and room for a vector that begins at the last token.
     padded = tokens + -tokens % SYMMETRIC_TILE_TOKENS + 24
-    return elements * itemsize, (heads * (1 + value_dim) * (itemsize // 4), chunks, padded)
+    parts = itemsize // 4  # in float64 arithmetic, a second part holds the rounding errors
+    return elements * itemsize, (heads * (1 + value_dim) * parts, chunks, padded)

@@ -1,4 +1,4 @@
-"""The inner loops of the CPU kernel, written as LLVM vector code.
+"""Emits the inner loops of the CPU kernel as LLVM vector code.
 
 Vector lanes are query rows, so a softmax row lives in one lane and no step reduces across lanes. With R rows in a panel
 (R = lanes * vectors) and at most ``BLOCK_KEYS`` keys in a block, three functions process one block:
@@ -35,7 +35,10 @@ STRIP_COLUMNS = 64
 
 
 def tile_scalars(e: Emitter, width: int) -> int:
-    """Scalars of a register tile of ``width`` vectors. Eight sums hide the latency of a multiply-add."""
+    """Return the number of scalars in a register tile of ``width`` vectors. This emits no code.
+
+    A tile has at least eight sums, which hide the latency of a multiply-add.
+    """
     return max(e.tile.keys, 8 // width)
 
 
@@ -49,21 +52,24 @@ def multiply_tile(
     visible: Callable[[Value], Value] | None = None,
     factors: Value | None = None,
 ) -> list[list[Value]]:
-    """A register tile, [pointer][vector]: the sum over i < count of scalar(pointers[j] + i * stride) * panel[i].
+    """Emit the product of one register tile, and return its sums as [pointer][vector].
 
-    With ``factors``, one for each i, it is minus the sum of ((scalar - panel[i]) * factor)^2. A scalar counts as 0 in
-    lanes that are not ``visible(i)``.
+    Each is the sum over i < count of scalar(pointers[j] + i * stride) * panel[i]. With ``factors``, one for each i, it
+    is minus the sum of ((scalar - panel[i]) * factor)^2. A scalar counts as 0 in lanes that are not ``visible(i)``.
     """
     sums = [[e.variable(0, e.vector) for _ in range(width)] for _ in pointers]
     with e.loop(count) as i:
-        first, offset = e.at(panel, i), i * stride
-        rows, shown = [e.load(first, 0, v) for v in range(width)], visible(i) if visible else None
+        first = e.at(panel, i)
+        offset = i * stride
+        rows = [e.load(first, 0, v) for v in range(width)]
+        shown = visible(i) if visible else None
         factor = None if factors is None else e.splat((factors + i * e.itemsize).load(e.scalar))
         for pointer, totals in zip(pointers, sums, strict=True):
             scalar = e.splat((pointer + offset).load(e.scalar))
             for row, total in zip(rows, totals, strict=True):
                 if factor is None:
-                    total.value = e.fma(scalar if shown is None else e.where(shown, scalar, 0), row, total.value)
+                    value = scalar if shown is None else e.where(shown, scalar, 0)
+                    total.value = e.fma(value, row, total.value)
                 else:
                     difference = (scalar - row) * factor
                     total.value = e.fma(-difference, difference, total.value)
@@ -75,8 +81,15 @@ def products(
     e: Emitter, block: Block, queries: Value, keys: Value, dim: Value, factors: Value,
     *, width: int, squares: bool, add: bool, prefetches: bool = False,
 ) -> None:  # fmt: skip
-    """Set the scores and maxima of a block from ``dim`` coordinates, or ``add`` further coordinates to them."""
-    count, stride, scores, maxima = block.count, block.key_stride, block.scores, block.maxima
+    """Emit code that sets the scores and maxima of a block from ``dim`` coordinates.
+
+    With ``add``, the products are added to the scores that are there. With ``squares``, scores are minus squared
+    distances.
+    """
+    count = block.count
+    stride = block.key_stride
+    scores = block.scores
+    maxima = block.maxima
     for v in range(width):
         e.store(e.splat(-np.inf), maxima, 0, v)
     with e.loop(count, tile_scalars(e, width)) as first:
@@ -88,7 +101,8 @@ def products(
         for v in range(width):
             best = e.load(maxima, 0, v)
             for j, sums in enumerate(tile):
-                e.store(score := e.load(out, j, v) + sums[v] if add else sums[v], out, j, v)
+                score = e.load(out, j, v) + sums[v] if add else sums[v]
+                e.store(score, out, j, v)
                 best = e.maximum(score, best)
             e.store(best, maxima, 0, v)
 
@@ -97,12 +111,16 @@ def all_products(
     e: Emitter, call: Call, block: Block, queries: Value, keys: Value, vectors: Value | int,
     *, squares: bool, is_long: bool = True, prefetches: bool = False,
 ) -> None:  # fmt: skip
-    """``products`` for a panel of so many ``vectors``. Coordinates are summed in segments, if there may be several."""
+    """Emit ``products`` over all coordinates, for a panel that is ``vectors`` vectors wide.
+
+    With ``is_long``, there may be more than ``SEGMENT_DIM`` coordinates, which are summed in segments of that length.
+    """
 
     def multiply(first: Value | int, add: bool) -> None:
-        dim, at = e.minimum(call.head_dim - first, SEGMENT_DIM), first * e.itemsize
+        dim = e.minimum(call.head_dim - first, SEGMENT_DIM)
+        offset = first * e.itemsize
         for width in [vectors] if isinstance(vectors, int) else e.widths(vectors):
-            arrays = e.at(queries, first), keys + at, dim, call.factors + at
+            arrays = e.at(queries, first), keys + offset, dim, call.factors + offset
             products(e, block, *arrays, width=width, squares=squares, add=add, prefetches=prefetches)
 
     multiply(0, False)
@@ -115,25 +133,35 @@ def all_products(
 def weights(
     e: Emitter, block: Block, vectors: Value, m: Value, normalizer: Value, alpha: Value, *, stores: bool = True
 ) -> None:
-    """One softmax step, which ``stores`` the weights over the scores. It updates m and l, and sets ``alpha``."""
-    offset, count, bases = block.offset, block.count, block.maxima
+    """Emit one step of the online softmax: update m and l, and set ``alpha``, the factor that rescales old sums.
+
+    With ``stores``, the weights overwrite the scores.
+    """
+    offset = block.offset
+    count = block.count
+    maxima = block.maxima
     with e.loop(vectors) as v:
-        old = e.load(m, 0, v)
-        e.store(new := e.maximum(e.load(bases, 0, v), old), m, 0, v)
+        old_m = e.load(m, 0, v)
+        new_m = e.maximum(e.load(maxima, 0, v), old_m)
+        e.store(new_m, m, 0, v)
         # A row that has seen only -inf keeps m = -inf. Subtracting 0 instead of m gives weight 0, not NaN.
-        base = e.where(new == -np.inf, 0, new)
-        e.store(e.exp(old - base), alpha, 0, v)
-        scores, total = e.at(block.scores, 0, v), e.variable(0, e.vector)
+        base = e.where(new_m == -np.inf, 0, new_m)
+        e.store(e.exp(old_m - base), alpha, 0, v)
+        scores = e.at(block.scores, 0, v)
+        total = e.variable(0, e.vector)
         with parts(e, offset, count) as (first, keys):
-            part, middle = e.variable(0, e.vector), first + (keys & -EXP_KEYS)
-            for start, stop, step in ((first, middle, EXP_KEYS), (middle, first + keys, 1)):
+            part_sum = e.variable(0, e.vector)
+            tail_start = first + (keys & -EXP_KEYS)
+            # Groups of EXP_KEYS keys, then the remaining keys one by one.
+            for start, stop, step in ((first, tail_start, EXP_KEYS), (tail_start, first + keys, 1)):
                 with e.range(start, stop, step) as key:
                     row = e.at(scores, key)
-                    for j, weight in enumerate(e.exps([e.load(row, j, 0) - base for j in range(step)])):
+                    exponents = [e.load(row, j, 0) - base for j in range(step)]
+                    for j, weight in enumerate(e.exps(exponents)):
                         if stores:
                             e.store(weight, row, j, 0)
-                        part.value += weight
-            total.value += part.value
+                        part_sum.value += weight
+            total.value += part_sum.value
         e.store(e.fma(e.load(normalizer, 0, v), e.load(alpha, 0, v), total.value), normalizer, 0, v)
 
 
@@ -141,45 +169,57 @@ def weights(
 def values(
     e: Emitter, block: Block, value_dim: Value, alpha: Value, acc: Value, vector: Value, *, width: int, masked: bool
 ) -> None:
-    """Multiply ``acc`` by ``alpha`` and add the weighted values, for ``width`` vectors of rows from ``vector`` on.
+    """Emit ``acc = acc * alpha + weighted values``, for ``width`` vectors of rows from ``vector`` on.
 
     The products of ``PART_KEYS`` keys are summed from zero, then added to the accumulator. The masked variant replaces
     invisible values by 0 before it multiplies: weight 0 times NaN would be NaN in a row that does not see the value.
     """
-    offset, stride, bits = block.offset, block.value_stride, block.bits
+    offset = block.offset
+    stride = block.value_stride
+    bits = block.bits
     scores, alpha, acc = (e.at(array, 0, vector) for array in (block.scores, alpha, acc))
     columns = e.tile.keys if masked else tile_scalars(e, width)
     ones = e.stack(e.vector, width)
     for v in range(width):
         e.store(e.splat(1), ones, 0, v)
     with e.loop(value_dim, STRIP_COLUMNS) as strip, parts(e, offset, block.count) as (first, keys):
-        factors = e.where(first == 0, alpha, ones)
-        row, panel = block.values + (offset + first) * stride, e.at(scores, first)
+        factors = e.where(first == 0, alpha, ones)  # only the first part rescales the accumulator
+        row = block.values + (offset + first) * stride
+        panel = e.at(scores, first)
         visible = (lambda i: sees(e, bits, offset + first + i, vector)) if masked else None
         with e.loop(e.minimum(strip + STRIP_COLUMNS, value_dim), columns, strip) as column:
             block.during_values.advance(e, columns // 2)
             pointers = e.following(row, column, value_dim, e.itemsize, columns)
             tile = multiply_tile(e, pointers, stride, panel, keys, width, visible)
+            # The accumulator is padded only to a multiple of ``tile.keys`` columns, and this tile may be wider.
             for start in range(0, columns, e.tile.keys):
                 with e.when(column + start < value_dim) if start else nullcontext():
                     out = e.at(acc, column + start)
                     for v in range(width):
                         factor = e.load(factors, 0, v)
                         for j in range(e.tile.keys):
-                            place = e.at(out, j, v)
-                            place.store(e.fma(place.load(e.vector), factor, tile[start + j][v]))
+                            pointer = e.at(out, j, v)
+                            pointer.store(e.fma(pointer.load(e.vector), factor, tile[start + j][v]))
 
 
 @subroutine
 def copy_values(e: Emitter, block: Block, out: Value, out_stride: Value, value_dim: Value) -> Value:
-    """Copy the values of a block to ``out``, where it then finds them. Return 1 if all are finite, else 0."""
-    source, stride, whole = block.values, block.value_stride, value_dim & -e.lanes
-    check = e.variable(e.splat(0).view(e.integer))  # x - x has no bit set unless it is NaN
+    """Emit code that copies a block's values to ``out`` and points the block there. It returns 1 if all are finite."""
+    source = block.values
+    stride = block.value_stride
+    vector_columns = value_dim & -e.lanes
+    nan_bits = e.variable(e.splat(0).view(e.integer))  # x - x has no bit set unless it is NaN
     with e.loop(block.tokens) as key:
-        row, copied = source + key * stride, out + key * out_stride
-        for start, stop, step, kind in ((e.value(0), whole, e.lanes, e.vector), (whole, value_dim, 1, e.scalar)):
+        row = source + key * stride
+        copied = out + key * out_stride
+        in_vectors = e.value(0), vector_columns, e.lanes, e.vector
+        in_scalars = vector_columns, value_dim, 1, e.scalar
+        for start, stop, step, kind in (in_vectors, in_scalars):
             with e.range(start, stop, step) as column:
-                (copied + column * e.itemsize).store(x := (row + column * e.itemsize).load(kind))
-                check.value |= (x - x).view(e.integer)
-    block.values, block.value_stride = out, out_stride
-    return e.reduce("and", check.value == 0).astype(I64)
+                target = copied + column * e.itemsize
+                x = (row + column * e.itemsize).load(kind)
+                target.store(x)
+                nan_bits.value |= (x - x).view(e.integer)
+    block.values = out
+    block.value_stride = out_stride
+    return e.reduce("and", nan_bits.value == 0).astype(I64)

@@ -1,4 +1,4 @@
-"""Which keys the rows of a panel see, from the tables of the mask, its booleans, and biases of -inf."""
+"""Emits the code that finds which keys the rows of a panel see: from mask tables, booleans, and biases of -inf."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .tiles import BLOCK_KEYS, PART_KEYS
 
 @subroutine
 def piece_of(e: Emitter, layer: Layer, token: Value) -> Value:
-    """The piece that has the query ``token``."""
+    """Emit a binary search for the piece that contains the query ``token``."""
     low, high = e.variable(0), e.variable(layer.pieces)
     with e.repeat(lambda: high.value - low.value > 1):
         middle = (low.value + high.value) >> 1
@@ -28,42 +28,54 @@ def piece_of(e: Emitter, layer: Layer, token: Value) -> Value:
 
 
 def bounds(layer: Layer, piece: Value, token: Value) -> list[Value]:
-    """The first key that the query ``token`` sees, and the one after its last."""
-    return [layer.entry(at, piece) + layer.entry(slope, piece) * token for at, slope in (LOW, HIGH)]
+    """Emit the first key that the query ``token`` sees, and the key after its last."""
+    return [layer.entry(intercept, piece) + layer.entry(slope, piece) * token for intercept, slope in (LOW, HIGH)]
 
 
 @contextmanager
 def pieces(e: Emitter, layer: Layer, first: Value, start: Value, stop: Value) -> Iterator[tuple[Value, Value, Value]]:
-    """Loop over the pieces of the queries from ``start`` to ``stop``: yield each, its first such query, and its end."""
-    piece, token = e.variable(first), e.variable(start)
+    """Emit a loop over the pieces of the queries from ``start`` to ``stop``, beginning with the piece ``first``.
+
+    Yield (piece, its first query in that range, its end).
+    """
+    piece = e.variable(first)
+    token = e.variable(start)
     with e.repeat(lambda: token.value < stop):
-        following = e.minimum(piece.value + 1, layer.pieces - 1)
-        end = e.where(following > piece.value, layer.entry(START, following), FAR)
+        next_piece = e.minimum(piece.value + 1, layer.pieces - 1)
+        end = e.where(next_piece > piece.value, layer.entry(START, next_piece), FAR)
         yield piece.value, token.value, end
-        piece.value, token.value = following, end
+        piece.value = next_piece
+        token.value = end
 
 
 @subroutine
 def cut_panel(e: Emitter, call: Call, layers: Layer, reaches: Reach, first_row: Value, max_rows: Value) -> Value:
-    """Return the number of rows of the panel that begins at ``first_row``, and set its reach in each layer.
+    """Emit code that returns the number of rows of the panel at ``first_row``, and sets its reach in each layer.
 
-    A panel computes every key that any of its rows sees, so it ends where a vector of rows or more see other keys.
+    A panel computes every key that any of its rows sees. So it ends before a piece of at least one vector of rows whose
+    first row shares no key with the row before it.
     """
     start = call.query_start + first_row
     stop = e.variable(start + max_rows)
     with e.loop(call.layer_count) as index:
-        layer, reach = layers[index], reaches[index]
+        layer = layers[index]
+        reach = reaches[index]
         reach.piece = piece_of(e, layer, start)
         with (
             pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end),
             e.when((token > start) & (end - token >= e.lanes)),
         ):
-            (low, high), (last_low, last_high) = bounds(layer, piece, token), bounds(layer, piece - 1, token - 1)
-            with e.when(e.maximum(low, last_low) >= e.minimum(high, last_high)):
+            low, high = bounds(layer, piece, token)
+            previous_low, previous_high = bounds(layer, piece - 1, token - 1)
+            with e.when(e.maximum(low, previous_low) >= e.minimum(high, previous_high)):
                 stop.value = e.minimum(stop.value, token)
     with e.loop(call.layer_count) as index:
-        layer, reach = layers[index], reaches[index]
-        reach.any_low, reach.any_high, reach.all_low, reach.all_high = FAR, 0, 0, FAR
+        layer = layers[index]
+        reach = reaches[index]
+        reach.any_low = FAR
+        reach.any_high = 0
+        reach.all_low = 0
+        reach.all_high = FAR
         with pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end):
             low, high = bounds(layer, piece, token)
             reach.any_low, reach.all_high = e.minimum(reach.any_low, low), e.minimum(reach.all_high, high)
@@ -77,40 +89,56 @@ def find_visible(
     e: Emitter, call: Call, item: Item, panel: Panel, layer: Layer, reach: Reach, block: Block,
     *, has_booleans: bool, has_bias: bool,
 ) -> None:  # fmt: skip
-    """Set ``offset``, ``count``, ``is_masked`` and ``bits`` of a block. ``count`` is not positive if none is seen."""
-    start, tokens, rows = block.start, block.tokens, panel.rows
+    """Emit code that sets ``offset``, ``count``, ``is_masked`` and ``bits`` of a block.
+
+    ``count`` is not positive if the panel sees no key. If all rows see the same range, ``bits`` is not needed.
+    Otherwise each row gets a word for each ``PART_KEYS`` keys, with a set bit for each visible key.
+    """
+    start = block.start
+    tokens = block.tokens
+    rows = panel.rows
     if not (has_booleans or has_bias):
         limits = reach.any_low, reach.any_high, reach.all_low, reach.all_high
         low, high, all_low, all_high = (e.clip(key - start, 0, tokens) for key in limits)
         with e.when((low == all_low) & (high == all_high)):
-            block.offset, block.count, block.is_masked = low, high - low, 0
+            block.offset, block.count = low, high - low
+            block.is_masked = 0
             e.leave()
-    selections = [_read_flags(e, call.booleans, I8, 0, item, panel, block)] if has_booleans else []
-    selections += [_read_flags(e, call.bias, e.scalar, -np.inf, item, panel, block)] if has_bias else []
+    selections = []
+    if has_booleans:
+        selections.append(_read_flags(e, call.booleans, I8, 0, item, panel, block))
+    if has_bias:
+        selections.append(_read_flags(e, call.bias, e.scalar, -np.inf, item, panel, block))
     row_bounds = _row_bounds(e, call, panel, layer, reach, block)
-    first, stop, common, is_poison = e.variable(BLOCK_KEYS), e.variable(0), e.variable(0), e.value(0, I1)
+    first, stop = e.variable(BLOCK_KEYS), e.variable(0)  # the range of the keys that any row sees
+    common = e.variable(0)  # the number of keys that all rows see
+    zero_is_poison = e.value(0, I1)  # the second argument of LLVM's cttz and ctlz
     with e.loop(tokens, PART_KEYS) as key:
-        some, every = e.variable(0, e.words), e.variable(-1, e.words)
+        any_row = e.variable(0, e.words)
+        all_rows = e.variable(-1, e.words)
         with e.loop(panel.vectors) as v:
             low, high = (e.maximum(e.load(array, 0, v, e.words) - key.astype(I32), 0) for array in row_bounds)
-            word = e.where(low < 32, -1 << low, 0) & ~e.where(high < 32, -1 << high, 0)
+            word = e.where(low < 32, -1 << low, 0) & ~e.where(high < 32, -1 << high, 0)  # bits low to high - 1
             for bits in selections:
                 word &= e.load(bits, key // PART_KEYS, v, e.words)
             is_row = e.below(rows - v * e.lanes)
-            e.store(word := e.where(is_row, word, 0), block.bits, key // PART_KEYS, v)
-            some.value |= word
-            every.value &= e.where(is_row, word, -1)
-        common.value += e.intrinsic("ctpop", e.reduce("and", every.value)).astype(I64)
-        with e.when((seen := e.reduce("or", some.value)) != 0):
-            first.value = e.minimum(first.value, key + e.intrinsic("cttz", seen, is_poison).astype(I64))
-            stop.value = key + PART_KEYS - e.intrinsic("ctlz", seen, is_poison).astype(I64)
+            word = e.where(is_row, word, 0)
+            e.store(word, block.bits, key // PART_KEYS, v)
+            any_row.value |= word
+            all_rows.value &= e.where(is_row, word, -1)
+        common.value += e.intrinsic("ctpop", e.reduce("and", all_rows.value)).astype(I64)
+        seen = e.reduce("or", any_row.value)
+        with e.when(seen != 0):
+            first.value = e.minimum(first.value, key + e.intrinsic("cttz", seen, zero_is_poison).astype(I64))
+            stop.value = key + PART_KEYS - e.intrinsic("ctlz", seen, zero_is_poison).astype(I64)
     block.offset, block.count = first.value, stop.value - first.value
     block.is_masked = (common.value != block.count).astype(I64)
 
 
 def _row_bounds(e: Emitter, call: Call, panel: Panel, layer: Layer, reach: Reach, block: Block) -> list[Value]:
-    """Return two arrays of 32-bit integers: the bounds of each row, counted from the start of the block."""
-    arrays, start = [e.stack(e.words, e.tile.vectors + 1) for _ in range(2)], call.query_start + panel.first_row
+    """Emit two arrays of 32-bit integers: the low and the high bound of each row, counted from the block's start."""
+    arrays = [e.stack(e.words, e.tile.vectors + 1) for _ in range(2)]
+    start = call.query_start + panel.first_row
     stop = start + panel.rows
     with (
         pieces(e, layer, reach.piece, start, stop) as (piece, first, end),
@@ -126,22 +154,29 @@ def _row_bounds(e: Emitter, call: Call, panel: Panel, layer: Layer, reach: Reach
 def _read_flags(
     e: Emitter, array: Strided, kind: ir.Type, hidden: float, item: Item, panel: Panel, block: Block
 ) -> Value:
-    """Return words like ``block.bits`` for the pairs whose entry in ``array``, of type ``kind``, is not ``hidden``."""
-    row_stride, key_stride, tokens = array.row_stride, array.column_stride, block.tokens
-    bits, itemsize = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS), 1 if kind == I8 else e.itemsize
+    """Emit words like ``block.bits``, with a set bit for each pair whose entry in ``array`` is not ``hidden``.
+
+    The entries have the type ``kind``. The array may be broadcast along rows or keys.
+    """
+    row_stride = array.row_stride
+    key_stride = array.column_stride
+    tokens = block.tokens
+    bits = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS)
+    itemsize = 1 if kind == I8 else e.itemsize
     first = array.row(item.batch, item.head, panel.first_row) + block.start * key_stride
     with e.loop(e.where(row_stride == 0, 1, panel.rows)) as row, e.loop(tokens, PART_KEYS) as key:
-        flags, word = first + row * row_stride, e.variable(0, I32)
+        flags = first + row * row_stride
+        word = e.variable(0, I32)
         with e.either((key_stride == itemsize) & (tokens >= PART_KEYS)) as (at_once, one_by_one):
             with at_once:
-                at = e.minimum(key, tokens - PART_KEYS)  # never past the end
-                shown = (flags + at * itemsize).load(ir.VectorType(kind, PART_KEYS)) != hidden
-                word.value = Value(e, e.build.bitcast(shown, I32)) >> (key - at).astype(I32)
+                start = e.minimum(key, tokens - PART_KEYS)  # never read past the end; the shift drops the overlap
+                shown = (flags + start * itemsize).load(ir.VectorType(kind, PART_KEYS)) != hidden
+                word.value = Value(e, e.build.bitcast(shown, I32)) >> (key - start).astype(I32)
             with one_by_one:
                 with e.loop(e.where(key_stride == 0, 1, e.minimum(tokens - key, PART_KEYS))) as i:
                     shown = (flags + (key + i) * key_stride).load(kind) != hidden
                     word.value |= shown.astype(I32) << i.astype(I32)
-                word.value = e.where(key_stride == 0, -word.value, word.value)
+                word.value = e.where(key_stride == 0, -word.value, word.value)  # broadcast: 1 becomes all bits
         (e.at(bits, key // PART_KEYS, 0, e.words) + row * 4).store(word.value)
         with e.when(row_stride == 0):
             for v in range(e.tile.vectors):
@@ -151,9 +186,9 @@ def _read_flags(
 
 @contextmanager
 def parts(e: Emitter, offset: Value, count: Value) -> Iterator[tuple[Value, Value]]:
-    """Loop over the scored keys of a block in parts: yield the first key of each, from ``offset``, and their number.
+    """Emit a loop over the scored keys of a block in parts. Yield (first key, counted from ``offset``; number of keys).
 
-    Parts end at multiples of ``PART_KEYS`` in the block, so that their sums do not depend on the keys left out.
+    Parts end at multiples of ``PART_KEYS`` in the block, so that their sums do not depend on which keys are skipped.
     """
     with e.loop(count, PART_KEYS, -(offset % PART_KEYS)) as start:
         first = e.maximum(start, 0)
@@ -161,14 +196,16 @@ def parts(e: Emitter, offset: Value, count: Value) -> Iterator[tuple[Value, Valu
 
 
 def sees(e: Emitter, bits: Value, key: Value, v: Value) -> Value:
-    """Which rows of the vector ``v`` see this ``key`` of a masked block."""
+    """Emit a mask of the rows of vector ``v`` that see this ``key`` of a masked block."""
     return e.load(bits, key // PART_KEYS, v, e.words) & (1 << (key % PART_KEYS).astype(I32)) != 0
 
 
 @subroutine
 def hide(e: Emitter, block: Block) -> None:
-    """Set the scores of hidden pairs to -inf, and compute the maxima again."""
-    offset, scores, vectors = block.offset, block.scores, range(e.tile.vectors)
+    """Emit code that sets the scores of hidden pairs to -inf, and recomputes the maxima."""
+    offset = block.offset
+    scores = block.scores
+    vectors = range(e.tile.vectors)
     maxima = [e.variable(-np.inf, e.vector) for _ in vectors]
     with parts(e, offset, block.count) as (first, count):
         words = [e.load(block.bits, (offset + first) // PART_KEYS, v, e.words) for v in vectors]
@@ -176,8 +213,10 @@ def hide(e: Emitter, block: Block) -> None:
         with e.loop(first + count, start=first) as key:
             row = e.at(scores, key)
             for v in vectors:
-                # Without the addition LLVM makes a masked store of this, which takes ten cycles on AMD's processors.
-                e.store(score := e.where(words[v] & bit.value == 0, -np.inf, e.load(row, 0, v) + 0), row, 0, v)
+                # Without the addition of 0, LLVM turns this into a masked store, which takes ten cycles
+                # on AMD processors.
+                score = e.where(words[v] & bit.value == 0, -np.inf, e.load(row, 0, v) + 0)
+                e.store(score, row, 0, v)
                 maxima[v].value = e.maximum(score, maxima[v].value)
             bit.value += bit.value
     for v in vectors:

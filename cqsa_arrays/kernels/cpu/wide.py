@@ -1,4 +1,4 @@
-"""Arithmetic on vectors of float64. ``exp`` and ``log`` return the bits of ``system.exponentials``."""
+"""Emits arithmetic on vectors of float64. ``exp`` and ``log`` give the same bits as ``system.exponentials``."""
 
 from __future__ import annotations
 
@@ -6,40 +6,45 @@ from ...system.exponentials import LN2_HIGH, LN2_LOW, LOG2E, MAX_EXPONENT, MIN_E
 from ...system.ir_builder import F64, I32, I64, Value, subroutine
 from .emitter import Emitter
 
-_MANTISSA, _BIAS = 52, 1023
+# The mantissa bits and the exponent bias of float64.
+_MANTISSA = 52
+_BIAS = 1023
 
 
 @subroutine
 def exp(e: Emitter, x: Value) -> Value:
-    """e^x, also of a scalar."""
-    regular = x > MIN_EXPONENT  # others are left out, because a product that underflows is slow
+    """Emit e^x, for a vector or a scalar."""
+    regular = x > MIN_EXPONENT  # other lanes compute with 0, because a product that underflows is slow
     y = e.minimum(e.where(regular, x, 0), MAX_EXPONENT)
     power = e.intrinsic("floor", y * LOG2E + 0.5)
-    result, exponents = exp_of_rest((y - power * LN2_HIGH) - power * LN2_LOW), power.astype(I32) + 2 * _BIAS
-    for exponent in (exponents >> 1, (exponents + 1) >> 1):  # 2^power itself may underflow or overflow
+    result = exp_of_rest((y - power * LN2_HIGH) - power * LN2_LOW)
+    exponents = power.astype(I32) + 2 * _BIAS
+    # Multiply by 2^power in two halves, because 2^power itself may underflow or overflow.
+    for exponent in (exponents >> 1, (exponents + 1) >> 1):
         result *= (exponent.astype(I64) << _MANTISSA).view(F64)
     return e.where(regular, result, e.maximum(0, x))
 
 
 @subroutine
 def log(e: Emitter, x: Value) -> Value:
-    """The natural logarithm of x."""
+    """Emit the natural logarithm of x."""
     f, power = e.log_reduced(x)
     return e.log_completed(x, power * LN2_HIGH + (log_of_ratio(f) + power * LN2_LOW))
 
 
 def inverse_power(x: Value) -> Value:
-    """The largest power of 2 whose product with x, which must be positive and finite, is less than 1."""
+    """Emit the largest power of 2 whose product with x is less than 1. x must be positive and finite."""
     return ((2 * _BIAS - 1 - (x.view(I64) >> _MANTISSA)) << _MANTISSA).view(F64)
 
 
 def add_to_sum(e: Emitter, high: Value, low: Value, factor: Value, term: Value) -> Value:
-    """Multiply the sums at ``high`` by ``factor``, add ``term``, and return them.
+    """Emit code that multiplies the sums at ``high`` by ``factor`` and adds ``term``. Return the new sums.
 
     In float64 arithmetic, ``low`` collects the rounding errors (Knuth's two-sum).
     """
     before = high.load(e.wide) * factor
-    high.store(total := before + term)
+    total = before + term
+    high.store(total)
     if e.itemsize == 8:
         back = total - before
         low.store(e.fma(low.load(e.wide), factor, (before - (total - back)) + (term - back)))
@@ -47,6 +52,9 @@ def add_to_sum(e: Emitter, high: Value, low: Value, factor: Value, term: Value) 
 
 
 def whole_sum(e: Emitter, high: Value, low: Value) -> Value:
-    """Read such sums. The rounding error of one that is not finite is NaN, and is left out."""
+    """Emit a load of a sum plus its rounding error. If the sum is not finite, its error is NaN and is left out."""
     total = high.load(e.wide)
-    return total if e.itemsize < 8 else e.where(total * 0 == 0, total + low.load(e.wide), total)
+    if e.itemsize < 8:
+        return total
+    is_finite = total * 0 == 0
+    return e.where(is_finite, total + low.load(e.wide), total)

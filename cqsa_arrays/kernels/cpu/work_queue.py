@@ -1,11 +1,14 @@
-"""How threads of compiled code share the items of a call, without Python and without locks.
+"""Emits the work queue, through which threads share the items of a call without Python and without locks.
 
 The queue holds the items of one call while its caller works on it. Any thread may take the next item. The caller
-returns when all are done, and waits for no thread that has taken none.
+returns when all items are done, and does not wait for threads that have taken none.
 
-All atomic operations are sequentially consistent, which ARM needs in three places. The caller's change of ``working``
-publishes the call. A helper's change of it publishes its results. And a helper that goes to sleep sets its state before
-it looks for a call, while the caller opens the call before it reads that state, so one of them sees the other.
+All atomic operations are sequentially consistent. ARM needs that in three places:
+
+- The caller's update of ``working`` publishes the call.
+- A helper's update of ``working`` publishes its results.
+- A helper that goes to sleep sets its state before it looks for a call, and the caller opens the call before it reads
+  that state. So at least one of them sees the other.
 """
 
 from __future__ import annotations
@@ -16,51 +19,73 @@ from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, 
 from ...system.llvm_target import target
 from ...system.platforms.compiled_calls import calls
 
-MAX_PARTS, MAX_THREADS, CLOSED = 16, 1024, -(1 << 40)
-# The queue's record, then the number of items left in each part, then the threads' states; each in a cache line.
+MAX_PARTS = 16
+MAX_THREADS = 1024
+CLOSED = -(1 << 40)
+# The memory of a queue: its record, a counter for each part, and each thread's state. Each has its own cache line.
 LINE_BYTES = 64
 THREADS_OFFSET = LINE_BYTES * (1 + MAX_PARTS)
-# How long a thread polls before it sleeps, and how often before it lets others run.
-SPIN_NS, YIELD_POLLS = 300_000, 50
+SPIN_NS = 300_000  # how long a thread polls before it sleeps
+YIELD_POLLS = 50  # how many times it polls before it lets other threads run
 RUN, STOP, HELP = range(3)
 
 
 class Launch(Record):
-    """``function(call, Work)`` is to be called for each of ``items`` items, by at most ``threads`` threads."""
+    """A request to call ``function(call, Work)`` for each of ``items`` items, on at most ``threads`` threads."""
 
-    # Each thread begins with a part of its own. The first ``woken`` threads are worth waking.
-    command, function, call = Field(), Field(POINTER), Field(POINTER)
-    items, threads, woken, parts = Field(), Field(), Field(), Field()
+    command = Field()
+    function = Field(POINTER)
+    call = Field(POINTER)
+    items = Field()
+    threads = Field()
+    woken = Field()  # only this many threads are worth waking
+    parts = Field()  # each thread begins with its own range of the items
     # The workspace of each thread is followed by its scratch, unless there is an array of the addresses of scratches.
-    memory, thread_bytes, workspace_bytes, scratches = Field(POINTER), Field(), Field(), Field(POINTER)
-    # A byte for each item, if any, and the time after which the caller returns to Python between two items.
-    finished, slice_ns = Field(POINTER), Field()
+    memory = Field(POINTER)
+    thread_bytes = Field()
+    workspace_bytes = Field()
+    scratches = Field(POINTER)
+    finished = Field(POINTER)  # null, or a byte for each item
+    slice_ns = Field()  # after this time the caller returns to Python, between two items
 
 
 class Work(Record):
     """The number of an item, and the memory of the thread that computes it."""
 
-    item, workspace, scratch = Field(), Field(POINTER), Field(POINTER)
+    item = Field()
+    workspace = Field(POINTER)
+    scratch = Field(POINTER)
 
 
 class Queue(Record):
-    """``working`` counts the helpers that take part in the call ``number``, less ``CLOSED`` if there is no call."""
+    """The shared state of a pool. ``working`` is its first field, so ``queue.pointer`` is its address.
 
-    working, number, launch = Field(), Field(), Field(POINTER)
-    caller_cpu, is_ending, may_move = Field(), Field(), Field()
+    ``working`` counts the helpers that take part in the call ``number``. While there is no call, the negative constant
+    ``CLOSED`` is added to it.
+    """
+
+    working = Field()
+    number = Field()
+    launch = Field(POINTER)
+    caller_cpu = Field()
+    is_ending = Field()
+    may_move = Field()
 
 
 class ThreadState(Record):
     """Whether a thread sleeps, when it last ran out of items, and the handle of the semaphore that wakes it."""
 
-    is_asleep, ended_ns, semaphore = Field(), Field(), Field(POINTER)
+    is_asleep = Field()
+    ended_ns = Field()
+    semaphore = Field(POINTER)
 
 
 def use_queue(e: Builder, queue: Queue, launch: Launch) -> Value:
-    """Carry out ``launch.command``.
+    """Emit the function that carries out ``launch.command``.
 
-    RUN begins or continues a call, and returns 1 if it must be continued; the helpers go on meanwhile. STOP ends it
-    after the items that were taken. HELP makes this thread the helper ``launch.threads`` until the queue ends.
+    RUN begins or continues a call, and returns 1 if it must be continued; the helpers keep working meanwhile. STOP ends
+    the call after the items that were already taken. HELP makes this thread the helper with the number
+    ``launch.threads``, until the queue ends.
     """
     with e.when(launch.command == HELP):
         _help(e, queue, launch.threads)
@@ -70,62 +95,80 @@ def use_queue(e: Builder, queue: Queue, launch: Launch) -> Value:
             _open(e, queue, launch)
         with e.when(_take_items(e, queue, 0, _now(e, 0) + launch.slice_ns) != 0):
             e.leave(1)
+    # Close the call, and wait until the last helper has left it.
     with e.when(load_atomic(queue.pointer) >= 0):
         with e.when(launch.command == STOP), e.loop(MAX_PARTS) as part:
-            update_atomic("xchg", _left(queue, part), 0)
+            update_atomic("xchg", _counter_of(queue, part), 0)
         update_atomic("add", queue.pointer, CLOSED)
         wait_while(e, lambda: load_atomic(queue.pointer) != CLOSED)
     return e.value(0)
 
 
 def _open(e: Builder, queue: Queue, launch: Launch) -> None:
+    """Emit code that fills the queue with the items of ``launch``, publishes the call, and wakes sleeping helpers."""
     with e.loop(launch.parts) as part:
-        _left(queue, part).store(launch.items * (part + 1) // launch.parts)
-    queue.launch, queue.number = launch.pointer, queue.number + 1
+        _counter_of(queue, part).store(launch.items * (part + 1) // launch.parts)
+    number = queue.number + 1
+    queue.launch = launch.pointer
+    queue.number = number
     with e.when(queue.may_move != 0):
         queue.caller_cpu = calls.processor(e)
     update_atomic("add", queue.pointer, -CLOSED)
-    with e.range(1, launch.woken) as thread, e.when(load_atomic(state := _state_of(queue, thread).pointer) != 0):
-        update_atomic("xchg", state, 0)
-        calls.post(e, ThreadState(state).semaphore)
+    with e.range(1, launch.woken) as thread:
+        state = _state_of(queue, thread)
+        is_asleep = load_atomic(state.pointer) != 0
+        with e.when(is_asleep):
+            update_atomic("xchg", state.pointer, 0)
+            calls.post(e, state.semaphore)
 
 
 @subroutine
 def _take_items(e: Builder, queue: Queue, thread: Value, deadline_ns: Value) -> Value:
-    """Compute items, the last of a part first. Return 0 if none is left, or 1 if the caller's deadline has passed."""
-    launch, work = Launch(queue.launch), Work.on_stack(e)
+    """Emit a loop that computes items. It returns 0 if none is left, or 1 if the caller's deadline has passed.
+
+    A thread begins with its own part and then helps with the others. It takes the last item of a part first.
+    """
+    launch = Launch(queue.launch)
+    work = Work.on_stack(e)
     work.workspace = launch.memory + thread * launch.thread_bytes
     work.scratch = work.workspace + launch.workspace_bytes
     with e.when(launch.scratches.is_set):
         work.scratch = (launch.scratches + thread * 8).load(POINTER)
     with e.loop(launch.parts) as turn:
         part = (thread + turn) % launch.parts
-        first, left = launch.items * part // launch.parts, _left(queue, part)
-        with e.repeat(lambda: load_atomic(left) > first), e.when((item := update_atomic("add", left, -1) - 1) >= first):
-            work.item = item
-            e.call(launch.function, launch.call, work)
-            with e.when(launch.finished.is_set):
-                update_atomic("xchg", launch.finished + item, e.value(1, I8))
-            _state_of(queue, thread).ended_ns = now = _now(e, 0)
-            with e.when((thread == 0) & (now >= deadline_ns)):
-                e.leave(1)
+        first = launch.items * part // launch.parts
+        counter = _counter_of(queue, part)
+        with e.repeat(lambda: load_atomic(counter) > first):
+            item = update_atomic("add", counter, -1) - 1
+            with e.when(item >= first):  # else another thread was faster
+                work.item = item
+                e.call(launch.function, launch.call, work)
+                with e.when(launch.finished.is_set):
+                    update_atomic("xchg", launch.finished + item, e.value(1, I8))
+                now = _now(e, 0)
+                _state_of(queue, thread).ended_ns = now
+                with e.when((thread == 0) & (now >= deadline_ns)):
+                    e.leave(1)
     return e.value(0)
 
 
 def _help(e: Builder, queue: Queue, thread: Value) -> None:
-    """Take items of the calls that appear. If none comes for a while, sleep."""
-    last, polls, sleep_at, state = e.variable(0), e.variable(0), e.variable(_now(e, SPIN_NS)), _state_of(queue, thread)
+    """Emit the main loop of a helper: take items of each new call, and sleep if none comes for a while."""
+    last_call = e.variable(0)
+    polls = e.variable(0)
+    sleep_at = e.variable(_now(e, SPIN_NS))
+    state = _state_of(queue, thread)
 
     def has_new_call() -> Value:
-        return (load_atomic(queue.pointer) >= 0) & (load_atomic(queue.pointer + Queue.number.offset) != last.value)
+        return (load_atomic(queue.pointer) >= 0) & (load_atomic(queue.pointer + Queue.number.offset) != last_call.value)
 
     with e.repeat(lambda: load_atomic(queue.pointer + Queue.is_ending.offset) == 0):
         with e.when((polls.value % YIELD_POLLS == 0) & (queue.may_move != 0)):
             calls.leave_processor(e, queue.caller_cpu)
         with e.when(has_new_call()):
-            # The caller does not return, nor change the call, while somebody takes part in it.
+            # The caller neither returns nor changes the call while a helper takes part in it.
             with e.when(update_atomic("add", queue.pointer, 1) >= 0):
-                last.value = queue.number
+                last_call.value = queue.number
                 with e.when(thread < Launch(queue.launch).threads):
                     _take_items(e, queue, thread, 0)
                     sleep_at.value = _now(e, SPIN_NS)
@@ -133,14 +176,15 @@ def _help(e: Builder, queue: Queue, thread: Value) -> None:
         polls.value += 1
         with e.when(_wait(e, polls.value, sleep_at.value) != 0):
             update_atomic("xchg", state.pointer, 1)
-            with e.when(~has_new_call()):  # whose caller may have found this thread awake
+            with e.when(~has_new_call()):  # the caller of a new call may have seen this thread awake
                 calls.wait(e, state.semaphore)
             sleep_at.value = _now(e, SPIN_NS)
 
 
 def wait_while(e: Builder, condition: Callable[[], Value]) -> None:
-    """Poll ``condition`` until it is false. After ``SPIN_NS``, sleep between the polls."""
-    polls, sleep_at = e.variable(0), _now(e, SPIN_NS)
+    """Emit a loop that polls ``condition`` until it is false. After ``SPIN_NS``, it sleeps between polls."""
+    polls = e.variable(0)
+    sleep_at = _now(e, SPIN_NS)
     with e.repeat(condition):
         polls.value += 1
         with e.when(_wait(e, polls.value, sleep_at) != 0):
@@ -149,7 +193,10 @@ def wait_while(e: Builder, condition: Callable[[], Value]) -> None:
 
 @subroutine
 def _wait(e: Builder, polls: Value, sleep_at_ns: Value) -> Value:
-    """Wait for a moment, and return 1 if it is time to sleep. Another thread may need this processor."""
+    """Emit a short pause. It returns 1 if it is time to sleep.
+
+    Every ``YIELD_POLLS`` polls it yields the processor, which another thread may need.
+    """
     if target().triple.startswith("x86"):
         e.call("llvm.x86.sse2.pause")
     elif target().triple.startswith(("aarch64", "arm64")):
@@ -162,10 +209,12 @@ def _wait(e: Builder, polls: Value, sleep_at_ns: Value) -> Value:
 
 @subroutine
 def _now(e: Builder, later_ns: Value) -> Value:
+    """Emit the current time plus ``later_ns``."""
     return calls.now_ns(e) + later_ns
 
 
-def _left(queue: Queue, part: Value) -> Value:
+def _counter_of(queue: Queue, part: Value) -> Value:
+    """Emit a pointer to the counter of a part: the number after its last item that no thread has taken."""
     return queue.pointer + (part + 1) * LINE_BYTES
 
 
@@ -174,11 +223,11 @@ def _state_of(queue: Queue, thread: Value) -> ThreadState:
 
 
 def load_atomic(pointer: Value) -> Value:
-    """Read an integer that other threads change."""
+    """Emit an atomic load of an integer that other threads change."""
     return Value(pointer.builder, pointer.builder.build.load_atomic(pointer, "seq_cst", 8, typ=I64))
 
 
 def update_atomic(operation: str, pointer: Value, operand: Value | int) -> Value:
-    """Change an integer atomically, and return what it was before."""
+    """Emit an atomic update of an integer, and return its previous value."""
     e = pointer.builder
     return Value(e, e.build.atomic_rmw(operation, pointer, e.value(operand), "seq_cst"))
