@@ -16,7 +16,7 @@ from ...scoring.ranges import Range
 from ...system.lazy import plan_cache
 from ..base import KeyBlock, live_layers
 
-# Bounds of at most so many rows, of all masks, are kept for the next call: each layer of a model has the same.
+# Bounds with at most this many rows, summed over all masks, are cached: every layer of a model uses the same bounds.
 _MAX_CACHED_ROWS = 1 << 18
 # Slots for bounds: one for each launch in flight, and one for the next.
 BOUND_SLOTS = 5
@@ -34,8 +34,8 @@ class Diagonals:
 class Bounds:
     """``array`` (2, batch, heads, rows) has ``low`` and ``high``: a row sees the keys ``low <= j < high``.
 
-    Along batch and heads, a length of 1 stands for all. If the bounds ``are_diagonals``, all rows share the same two,
-    which count from their tokens. ``address`` is that of a copy on the device, once there is one.
+    A batch or head axis of length 1 is broadcast. With ``are_diagonals``, all rows share one pair of bounds, which
+    count from each row's token. ``address`` is that of the copy on the device, once there is one.
     """
 
     array: NDArray[np.int64]
@@ -44,7 +44,7 @@ class Bounds:
 
 
 def live_bounds(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> list[Diagonals | Bounds]:
-    """Return what ``rows`` see in each of the ``live_layers`` of ``mask``."""
+    """Return the keys that ``rows`` see in each of the ``live_layers`` of ``mask``."""
     mask = intervals_of(mask)
     live = live_layers(mask, rows, blocks)
     if not isinstance(mask, HeadMasks):
@@ -60,34 +60,35 @@ def _head_bounds(mask: HeadMasks, number: int, rows: Range) -> Bounds:
     """Return layer ``number`` of each mask. Rows see nothing in a layer that their mask lacks."""
     are_diagonals = _has_only_diagonals(mask)
     array = np.empty((2, len(mask.masks), len(mask.masks[0]), 1 if are_diagonals else len(rows)), np.int64)
-    earlier: dict[Mask, NDArray[np.int64]] = {}  # many entries have the same length
+    bounds_by_mask: dict[Mask, NDArray[np.int64]] = {}  # many batch entries have the same mask
     for batch, head in np.ndindex(array.shape[1:3]):
-        head_mask, bounds = mask.masks[batch][head], array[:, batch, head]
-        if head_mask in earlier:
-            bounds[:] = earlier[head_mask]
+        head_mask = mask.masks[batch][head]
+        bounds = array[:, batch, head]
+        if head_mask in bounds_by_mask:
+            bounds[:] = bounds_by_mask[head_mask]
         elif number >= len(head_mask.layers):
             bounds[:] = [[FAR], [-FAR]]
         else:
             bounds[:] = head_mask.layers[number].bounds(Range(0, 1) if are_diagonals else rows)
-        earlier[head_mask] = bounds
+        bounds_by_mask[head_mask] = bounds
     return Bounds(array, are_diagonals)
 
 
 _cached_head_bounds = plan_cache(maxsize=2)(_head_bounds)
 
 
-@plan_cache(maxsize=4)  # the planner asks for each candidate
+@plan_cache(maxsize=4)  # the planner calls this for each candidate plan
 def _has_only_diagonals(mask: HeadMasks) -> bool:
     return all(diagonals_of(layer) for row in mask.masks for head_mask in row for layer in head_mask.layers)
 
 
 def bounded_layers(mask: Mask) -> int:
-    """Return how many layers need an array of bounds. Those of a single head may, if the whole mask does not."""
+    """Return how many layers need an array of bounds. If the mask differs by batch entry or head, all count."""
     return sum(mask.by_batch or mask.by_head or diagonals_of(layer) is None for layer in mask.layers)
 
 
 def slot_shape(mask: Mask, heads: int, heads_per_entry: int, rows: int) -> tuple[int, int]:
-    """Return the masks of a launch, and the numbers that each takes in a slot for ``Bounds``.
+    """Return the shape of a slot for ``Bounds``: the number of masks in a launch, and the integers for each mask.
 
     The launch has ``rows`` rows in each of ``heads`` heads: whole batch entries, or a part of one.
     """
@@ -106,5 +107,5 @@ def diagonals_of(layer: IntervalMask) -> Diagonals | None:
 
 
 def _diagonal(line: Line) -> int | None:
-    """Return a bound that moves with the rows or is beyond all keys, or None for any other."""
+    """Return the offset of a bound that moves with the rows or lies beyond all keys; None for any other bound."""
     return line.at if line.slope or abs(line.at) >= FAR else None

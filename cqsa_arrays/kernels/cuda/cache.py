@@ -1,4 +1,4 @@
-"""Files in CuPy's cache folder: machine code, and what the self-tests have found."""
+"""Files in CuPy's cache folder: machine code, and the results of self-tests."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ def cache_file(cache_key: object, extension: str) -> CodeFile:
 
     With ``CUPY_CACHE_IN_MEMORY=1`` it is neither loaded nor saved.
     """
-    made_from = repr(cache_key).encode()
-    name = f"cqsa_{hashlib.sha256(made_from).hexdigest()[:40]}.{extension}"
+    key_bytes = repr(cache_key).encode()
+    name = f"cqsa_{hashlib.sha256(key_bytes).hexdigest()[:40]}.{extension}"
     if os.environ.get("CUPY_CACHE_IN_MEMORY", "").strip() == "1":
-        return CodeFile((), name, made_from, "")
-    named = os.environ.get("CUPY_CACHE_DIR")
-    return CodeFile([Path(named)] if named else home_folder("~/.cupy/kernel_cache"), name, made_from, "CUPY_CACHE_DIR")
+        return CodeFile((), name, key_bytes, "")
+    folder = os.environ.get("CUPY_CACHE_DIR")
+    return CodeFile(
+        [Path(folder)] if folder else home_folder("~/.cupy/kernel_cache"), name, key_bytes, "CUPY_CACHE_DIR"
+    )

@@ -17,11 +17,12 @@ from .bounds import Bounds, Diagonals
 
 MAX_PIECES = 64
 CONSTANTS = 32
-# The kernels count the tokens of a piece in 32 bits. Parts of the keys are whole tiles of every kernel, also behind the
-# first piece.
+# The keys of a part are a multiple of this, and so are whole tiles of every kernel. PIECE_TOKENS is a multiple too, so
+# this also holds after the first piece.
 PART_UNIT = 768
+# The longest piece: the kernels count its tokens in 32 bits.
 PIECE_TOKENS = (1 << 29) // PART_UNIT * PART_UNIT
-# Heads that share keys share the tiles of a block, too, if together they have at most this many rows.
+# Query heads of one key head also share the tiles of a thread block, if together they have at most this many rows.
 MOST_FOLDED_ROWS = 128
 ELEMENT_KINDS = {"float16": 0, "bfloat16": 1, "float32": 2, "float64": 3}
 _KIND_OF_DTYPE = {np.dtype(getattr(ml_dtypes, name, name)): kind for name, kind in ELEMENT_KINDS.items()}
@@ -50,17 +51,21 @@ CALL = np.dtype(
 
 
 def _c_type(dtype: np.dtype) -> Any:
+    """Return the ctypes type with the layout of ``dtype``."""
     if dtype.names:
         return type("Record", (ctypes.Structure,), {"_fields_": [(name, _c_type(dtype[name])) for name in dtype.names]})
-    return _c_type(dtype.base) * dtype.shape[0] if dtype.shape else np.ctypeslib.as_ctypes_type(dtype)
+    if dtype.shape:
+        return _c_type(dtype.base) * dtype.shape[0]
+    return np.ctypeslib.as_ctypes_type(dtype)
 
 
-# NumPy takes microseconds to set one field of a record, and copies a record field by field.
+# Calls are filled through ctypes: NumPy takes microseconds to set one field of a record, and copies a record
+# field by field.
 _Fields = _c_type(CALL)
 
 
 def fields_of(call: np.ndarray) -> Any:
-    """Return an array of one ``CALL`` as a structure of ctypes, over the same memory."""
+    """Return a ctypes view of an array of one ``CALL``."""
     return call.base if type(call.base) is _Fields else _Fields.from_buffer(call.view(np.uint8))
 
 
@@ -95,7 +100,7 @@ class ScoreNumbers:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The heads of a launch: those of one ``batch`` entry, those that use one ``key_head``, or else all."""
+    """The heads that one launch computes: those of one ``batch`` entry, those of one ``key_head``, or else all."""
 
     batch: int | None = None
     key_head: int | None = None
@@ -126,49 +131,64 @@ def pack_call(
 
     ``seen`` says which keys each row sees: two diagonals, or bounds that were copied to the device.
     ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
-    ``mask_start`` on. ``scale`` is that of the products, or 1 if ``numbers`` say what becomes of them.
+    ``mask_start`` on. ``scale`` multiplies the products; it is 1 if the hook scales them with ``numbers``.
 
-    Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. The launch has a
-    ``share`` of them; see ``shares_of``. Without ``queries`` and ``blocks``, it only finishes the rows of ``state``.
-    Without ``regroup``, the kernel finds the key head of each query head itself.
+    Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. The launch computes
+    a ``share`` of the heads; see ``shares_of``. Without ``queries`` and ``blocks``, it only finishes the rows of
+    ``state``. Without ``regroup``, the kernel finds the key head of each query head itself.
     """
 
     def address(array: Any) -> int:
+        """Return the address of the share's first element of ``array``."""
         first_head = share.key_head * array.shape[1] // blocks[0].keys.shape[1] if share.key_head else 0
         return array.data.ptr + (share.batch or 0) * array.strides[0] + first_head * array.strides[1]
 
-    entry, aligned = _Fields(), queries is None or is_aligned(queries)
-    arrays: dict[str, Any] = {}
+    entry = _Fields()
+    aligned = queries is None or is_aligned(queries)
+    arrays: dict[str, Any] = {}  # by the prefix of their field of strides
     if queries is not None:
-        entry.queries, entry.head_dim, arrays["query"] = address(queries), queries.shape[3], queries
-    if (
-        len(blocks) > 1
-        and len({(block.keys.strides, block.values.shape[3] and block.values.strides) for block in blocks}) > 1
-    ):
-        raise ValueError("the key blocks of one launch must have equal strides")
+        entry.queries = address(queries)
+        entry.head_dim = queries.shape[3]
+        arrays["query"] = queries
+    if len(blocks) > 1:
+        # The strides of values without columns do not matter.
+        strides = {(block.keys.strides, block.values.strides if block.values.shape[3] else None) for block in blocks}
+        if len(strides) > 1:
+            raise ValueError("the key blocks of one launch must have equal strides")
     for block, piece in zip(blocks, entry.pieces, strict=False):
-        piece.keys, piece.values = address(block.keys), address(block.values)
-        piece.start, piece.tokens = block.start, block.keys.shape[2]
-        arrays["key"], arrays["value"] = block.keys, block.values
+        piece.keys = address(block.keys)
+        piece.values = address(block.values)
+        piece.start = block.start
+        piece.tokens = block.keys.shape[2]
+        arrays["key"] = block.keys
+        arrays["value"] = block.values
         aligned = aligned and is_aligned(block.keys) and is_aligned(block.values)
     if state is not None:
         entry.acc, entry.m, entry.l = (address(part) for part in (state.acc, state.m, state.l))
         arrays |= {"acc": state.acc, "stat": state.m}
     if finish is not None:
-        entry.out, entry.out_kind = address(finish.out), _KIND_OF_DTYPE[finish.out.dtype]
+        entry.out = address(finish.out)
+        entry.out_kind = _KIND_OF_DTYPE[finish.out.dtype]
         arrays["out"] = finish.out
         if finish.lse is not None:
-            entry.lse, arrays["lse"] = address(finish.lse), finish.lse
+            entry.lse = address(finish.lse)
+            arrays["lse"] = finish.lse
     if numbers is not None:
-        entry.numbers, arrays["number"] = address(numbers.heads), numbers.heads
-        entry.factors, entry.tables = numbers.factors.data.ptr, numbers.tables.data.ptr
+        entry.numbers = address(numbers.heads)
+        arrays["number"] = numbers.heads
+        entry.factors = numbers.factors.data.ptr
+        entry.tables = numbers.tables.data.ptr
         entry.table_length = numbers.tables.shape[1]
         entry.bias_first, entry.bias_last = numbers.bias_first, numbers.bias_last
         np.frombuffer(entry.constants, numbers.constants.dtype)[: len(numbers.constants)] = numbers.constants
     if pairs is not None:
-        entry.pairs, entry.pair_keys, arrays["pair"] = address(pairs), pairs.shape[3], pairs
+        entry.pairs = address(pairs)
+        entry.pair_keys = pairs.shape[3]
+        arrays["pair"] = pairs
     if mask is not None:
-        entry.mask, entry.mask_start, entry.mask_keys = address(mask), mask_start, mask.shape[3]
+        entry.mask = address(mask)
+        entry.mask_start = mask_start
+        entry.mask_keys = mask.shape[3]
         arrays["mask"] = mask
     rows = arrays.get("query", arrays.get("acc"))
     assert rows is not None, "pass queries or a state"
@@ -176,22 +196,28 @@ def pack_call(
     _lay_out(entry, rows.shape, arrays, seen, share, regroup)
     entry.value_dim = arrays["value" if blocks else "acc"].shape[3]
     entry.query_start = query_start
-    entry.span_keys, entry.scale, entry.fresh = span_keys, scale, fresh
-    entry.piece_count, entry.aligned = len(blocks), aligned
+    entry.span_keys = span_keys
+    entry.scale = scale
+    entry.fresh = fresh
+    entry.piece_count = len(blocks)
+    entry.aligned = aligned
     return np.ndarray(1, CALL, entry)
 
 
 def shares_of(queries: Any, blocks: Sequence[KeyBlock], others: Iterable[Any]) -> list[Share]:
-    """Return the argument ``share`` of each launch for these arrays; ``others`` may include None.
+    """Return the ``share`` of each launch that these arrays need; ``others`` may include None.
 
-    Every shared key head becomes a batch entry of a launch. Therefore one stride must lead from each key head to the
-    next, also from the last of a batch entry to the first of the next. Otherwise each entry or each key head needs a
-    launch, whichever are fewer.
+    Every shared key head becomes a batch entry of a launch. So a single stride must lead from each key head to the
+    next, also from the last of one batch entry to the first of the next. If it does not, each batch entry or each key
+    head needs its own launch, whichever are fewer.
     """
     key_heads = blocks[0].keys.shape[1]
     if len(queries) == 1 or key_heads in (1, queries.shape[1]):
         return [ALL_HEADS]
-    arrays = [queries, *(one for block in blocks for one in block[1:]), *(one for one in others if one is not None)]
+    arrays = [queries]
+    for block in blocks:
+        arrays += [block.keys, block.values]
+    arrays += [array for array in others if array is not None]
     if all(len(array) == 1 or array.strides[0] == array.shape[1] * array.strides[1] for array in arrays):
         return [ALL_HEADS]
     if key_heads < len(queries):
@@ -200,19 +226,20 @@ def shares_of(queries: Any, blocks: Sequence[KeyBlock], others: Iterable[Any]) -
 
 
 def _lay_out(
-    entry: Any, rows: Sequence[int], arrays: Mapping[str, Any], seen: Diagonals | Bounds, share: Share, regroup: bool
+    entry: Any, shape: Sequence[int], arrays: Mapping[str, Any], seen: Diagonals | Bounds, share: Share, regroup: bool
 ) -> None:
-    """Set ``batches``, ``heads``, strides and bounds of ``entry``; ``rows`` is a shape (batch, heads, rows, ...).
+    """Set ``batches``, ``heads``, strides and bounds of ``entry``; ``shape`` is (batch, heads, rows, ...).
 
     If query heads share key heads, every key head becomes a batch entry of the launch, with its query heads as heads.
     """
-    key_heads = arrays["key"].shape[1] if "key" in arrays else rows[1]
-    grouped = regroup and key_heads < rows[1]
+    key_heads = arrays["key"].shape[1] if "key" in arrays else shape[1]
+    grouped = regroup and key_heads < shape[1]
     entries_per_batch = key_heads if grouped and share.key_head is None else 1
-    entry.batches = (rows[0] if share.batch is None else 1) * entries_per_batch
-    entry.heads = rows[1] // key_heads if grouped else rows[1]
+    entry.batches = (shape[0] if share.batch is None else 1) * entries_per_batch
+    entry.heads = shape[1] // key_heads if grouped else shape[1]
     for name, array in arrays.items():
-        strides, size = array.strides, array.itemsize
+        strides = array.strides
+        size = array.itemsize
         batch, head, token = strides[0] // size, strides[1] // size, strides[2] // size
         if grouped:
             heads_per_key = array.shape[1] // key_heads  # 1 for keys and values, which have a head stride of 0
@@ -220,9 +247,9 @@ def _lay_out(
             head = head if heads_per_key > 1 else 0
         step = getattr(entry, f"{name}_strides")
         step.batch, step.head, step.token = batch, head, token
-    entry.tokens = rows[2]
-    if max(rows[0] * rows[1], rows[2]) >> 31:  # ctypes would cut the numbers silently
-        raise OverflowError(f"too many rows for one launch: {rows[:3]}")
+    entry.tokens = shape[2]
+    if max(shape[0] * shape[1], shape[2]) >= 1 << 31:  # ctypes would silently truncate the numbers
+        raise OverflowError(f"too many rows for one launch: {shape[:3]}")
     if isinstance(seen, Diagonals):
         entry.low_diagonal, entry.high_diagonal = seen.low, seen.high
     else:
@@ -232,7 +259,7 @@ def _lay_out(
 
 
 def _lay_out_bounds(entry: Any, bounds: Bounds, share: Share, entries_per_batch: int) -> None:
-    """Set the addresses and steps of ``bounds``, for a launch with so many entries for each batch entry."""
+    """Set the addresses and steps of ``bounds``. A batch entry becomes ``entries_per_batch`` entries of the launch."""
     _, batches, heads, rows = bounds.array.shape
     steps = entry.bound_steps
     steps.batch = heads * rows if batches > 1 else 0
@@ -246,16 +273,18 @@ def _lay_out_bounds(entry: Any, bounds: Bounds, share: Share, entries_per_batch:
 
 
 def _fold_heads(entry: Any, arrays: Mapping[str, Any]) -> None:
-    """Let the few rows of all heads of ``entry`` follow each other as if they were of one head, if strides allow it."""
-    heads, tokens = entry.heads, entry.query_tokens
+    """Treat the few rows of all heads of ``entry`` as consecutive rows of one head, if the strides allow it."""
+    heads = entry.heads
+    tokens = entry.query_tokens
     steps = [getattr(entry, f"{name}_strides") for name in ("query", "acc", "stat", "out", "lse") if name in arrays]
-    even = tokens == 1 or all(step.head == tokens * step.token for step in steps)
-    if heads * tokens > MOST_FOLDED_ROWS or not even or "number" in arrays or "pair" in arrays:
+    is_evenly_spaced = tokens == 1 or all(step.head == tokens * step.token for step in steps)
+    if heads * tokens > MOST_FOLDED_ROWS or not is_evenly_spaced or "number" in arrays or "pair" in arrays:
         return
     if tokens == 1:
         for step in steps:
             step.token = step.head
-    entry.heads, entry.query_tokens = 1, heads * tokens
+    entry.heads = 1
+    entry.query_tokens = heads * tokens
 
 
 def is_aligned(array: Any) -> bool:
@@ -263,4 +292,6 @@ def is_aligned(array: Any) -> bool:
     if not array.shape[3]:
         return True
     batch, head, token, _ = array.strides
-    return not (array.data.ptr | array.shape[3] * array.itemsize | batch | head | token) % _ALIGNMENT_BYTES
+    vector_bytes = array.shape[3] * array.itemsize
+    # The alignment is a power of 2, so one test of the combined bits covers all five numbers.
+    return (array.data.ptr | vector_bytes | batch | head | token) % _ALIGNMENT_BYTES == 0

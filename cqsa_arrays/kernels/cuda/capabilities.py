@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 AMPERE, HOPPER = (8, 0), (9, 0)
-# The most multiprocessors that plans provide for, and the warps that keep one busy.
-MAX_MULTIPROCESSORS, RESIDENT_WARPS = 160, 8
+MAX_MULTIPROCESSORS = 160  # the largest number that plans provide for
+RESIDENT_WARPS = 8  # the warps that keep one multiprocessor busy
 # Shared memory that one block may use, by compute capability; all others allow at least 99 KiB.
 _SHARED_KIB = {(7, 5): 64, (8, 0): 163, (8, 7): 163, (9, 0): 227, (10, 0): 227, (10, 3): 227, (11, 0): 227}
 _USUAL_SHARED_KIB = 99

@@ -62,9 +62,9 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
     except library_errors() as error:
         if is_out_of_memory(error):
             raise
-        cupy.cuda.get_current_stream().synchronize()  # raises if earlier work has crashed, which is then to blame
+        cupy.cuda.get_current_stream().synchronize()  # if earlier work has crashed, raise that error instead
         raise record_failure(cache_key, device_index, f"{name} cannot be loaded: {error}", options) from error
-    # With fewer, warps would wait for ever for registers that the others cannot give up.
+    # With fewer registers than these, warps would wait forever for registers that the others cannot release.
     registers = _REGISTERS // variant.threads // 8 * 8
     if variant.shares_registers and function.num_regs != registers:
         cause = f"{name} is compiled for {function.num_regs} registers instead of {registers}, and would hang"
@@ -73,7 +73,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
 
 
 def _raw_kernel(code: bytes, digest: str) -> cupy.RawKernel:
-    """RawModule takes machine code only from a file, and knows modules by their paths."""
+    """Load ``code`` through a temporary file: RawModule reads machine code only from files, and caches by path."""
     for parent in (None, *host.SPARE_FOLDERS):
         try:
             with tempfile.TemporaryDirectory(prefix="cqsa_", dir=parent, ignore_cleanup_errors=True) as folder:

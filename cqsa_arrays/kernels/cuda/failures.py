@@ -41,7 +41,7 @@ _UNSAVED: dict[str, KernelFailure] = {}
 
 
 def describe_machine(index: int) -> str:
-    """Return all that decides whether a kernel works on GPU ``index``."""
+    """Return a description of everything that decides whether a kernel works on GPU ``index``."""
     return f"{describe_gpu(index).model}, driver {driver_version()}, NVRTC {nvrtc_version()}"
 
 
@@ -56,7 +56,7 @@ def record_failure(cache_key: object, index: int, cause: str, options: Sequence[
     """Record that the kernel with this key has failed on GPU ``index``. Return the error to raise."""
     name = _name(cache_key, index)
     failure = KernelFailure(cause, describe_machine(index), " ".join(options), log)
-    # Of two processes that write at once, one loses its entry. That kernel is then tried once more.
+    # If two processes write at once, one loses its entry. That kernel is then tried once more.
     entries = {key: asdict(entry) for key, entry in (_all_failures() | {name: failure}).items()}
     if not failures_file().save(json.dumps(entries).encode()):
         _UNSAVED[name] = failure
@@ -86,7 +86,7 @@ def retry_advice() -> str:
 
 @lru_cache  # logs each message once per process
 def warn_of_substitute(cause: str, substitute: str) -> None:
-    """Log that ``substitute`` computes in place of a kernel that has failed for this ``cause``."""
+    """Log that ``substitute`` is used in place of a kernel that has failed with this ``cause``."""
     logger.warning("%s. %s computes instead, which may be several times slower. %s", cause, substitute, REPORT)
 
 

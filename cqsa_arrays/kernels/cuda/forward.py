@@ -1,4 +1,4 @@
-"""The tiles of forward.cu, the kernel of attention for whatever the specialised ones leave."""
+"""The tiles of forward.cu, the general kernel of attention for problems that no specialised kernel takes."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ _LONGEST_PLAIN = 128
 
 
 class ForwardVariant(TiledVariant):
-    """The kernel; its ``value_dim`` is 0 without values."""
+    """A variant of forward.cu. Its ``value_dim`` is 0 if there are no values."""
 
     file = FORWARD
 
     @property
     def span_keys(self) -> int:
-        return 8192 if self.tensor else 512 if self.element == "float64" else 128
+        if self.tensor:
+            return 8192
+        return 512 if self.element == "float64" else 128
 
     def struct_bytes(self) -> int:
         values = self.block_keys * (self.value_dim * np.dtype(self.element).itemsize + 16)
@@ -34,15 +36,26 @@ class ForwardVariant(TiledVariant):
         return self.stages * self.vector_bytes(self.head_dim) + (values + exchange if self.value_dim else 0)
 
     def candidates(self) -> Iterator[tuple[TiledVariant, int]]:
-        """Large tiles in registers count for more than whole vectors: loads from shared memory limit small ones."""
+        """Prefer large register tiles to unchunked vectors, because loads from shared memory limit small tiles."""
         widths = PADDED if self.tensor else (8, 16, *PADDED)
-        value_dim = self.value_dim and next((width for width in widths if width >= self.value_dim), widths[-1])
-        warp_rows = (32, 16) if self.tensor else (16, 8) if self.element == "float64" else (32, 16, 8)
+        value_dim = 0
+        if self.value_dim:
+            value_dim = next((width for width in widths if width >= self.value_dim), widths[-1])
+        warp_rows: tuple[int, ...]
+        if self.tensor:
+            warp_rows = (32, 16)
+        elif self.element == "float64":
+            warp_rows = (16, 8)
+        else:
+            warp_rows = (32, 16, 8)
         tiles = [*product(warp_rows[:2], (64,)), *product(warp_rows[1:], (32, 16))]
         for resident, (rows, keys), padded, warps in product((8, 4), tiles, self._padded(widths), (4, 8)):
-            numbers = rows * (value_dim + keys * (1 + padded.chunked)) // 32
-            # Plain arithmetic holds 16 bytes of each row besides.
-            if numbers * self.real.itemsize // 4 + (0 if self.tensor else rows) <= _TILE_REGISTERS:
+            pair_tiles = 2 if padded.chunked else 1
+            numbers = rows * (value_dim + keys * pair_tiles) // 32  # of one thread
+            registers = numbers * self.real.itemsize // 4
+            if not self.tensor:
+                registers += rows  # plain arithmetic also holds 16 bytes of each row
+            if registers <= _TILE_REGISTERS:
                 tiled = replace(padded, value_dim=value_dim, block_rows=warps * rows, block_keys=keys, warps=warps)
                 yield tiled, resident
 
@@ -51,12 +64,16 @@ class ForwardVariant(TiledVariant):
         if self.head_dim <= (widths[-1] if self.tensor else _LONGEST_PLAIN):
             yield replace(self, head_dim=next(width for width in widths if width >= self.head_dim), stages=1)
         for chunk_bytes, stages in ((256, 2), (128, 2), (128, 1)):
-            if (chunk := chunk_bytes // np.dtype(self.element).itemsize) < self.head_dim:
+            chunk = chunk_bytes // np.dtype(self.element).itemsize
+            if chunk < self.head_dim:
                 yield replace(self, head_dim=chunk, chunked=True, stages=stages)
 
 
 def has_one_factor(score: Distance) -> bool:
-    """Return whether the sums of squares may be scaled in place of the differences: what underflows has no effect."""
+    """Return whether the kernel may scale each sum of squares instead of each difference.
+
+    That needs one bandwidth for all coordinates, in a range where underflow has no effect.
+    """
     return score.formula is None and len(set(score.bandwidth)) == 1 and 2.0**-20 < score.bandwidth[0] < 2.0**100
 
 

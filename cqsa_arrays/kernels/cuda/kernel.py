@@ -27,7 +27,7 @@ from ...system.errors import GpuKernelError
 from ..base import KeyBlock, in_token_order
 from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
 from .bounds import Bounds, Diagonals, live_bounds
-from .call import CALL, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call, shares_of
+from .call import CALL, ELEMENT_KINDS, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call, shares_of
 from .capabilities import RESIDENT_WARPS
 from .cubin import load
 from .failures import warn_of_substitute
@@ -40,6 +40,7 @@ from .variants import variant_for
 
 # The argument as one element without fields: otherwise CuPy has NumPy describe every field at every launch.
 _OPAQUE = np.dtype((np.void, CALL.itemsize))
+_KIND_BYTES = (2, 2, 4, 8)  # the size of an element of each of the ``ELEMENT_KINDS``
 _MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
 
 
@@ -58,12 +59,10 @@ class Launch:
     def of(cls, variant: Variant, device_index: int, call: np.ndarray) -> Launch:
         """Return the launch of ``variant`` on the current device, whose number is ``device_index``."""
         entry = fields_of(call)
-        rows = -(-entry.query_tokens // variant.block_rows)
-        blocks = rows * entry.heads * entry.batches * max(1, entry.parts)
-        function, maps = (
-            load(variant, device_index).function,
-            tensor_maps(entry, variant) if variant.uses_maps else None,
-        )
+        row_blocks = -(-entry.query_tokens // variant.block_rows)
+        blocks = row_blocks * entry.heads * entry.batches * max(1, entry.parts)
+        function = load(variant, device_index).function
+        maps = tensor_maps(entry, variant) if variant.uses_maps else None
         return cls(function, blocks, variant.threads, variant.shared_bytes, call, () if maps is None else (maps,))
 
     def start(self) -> None:
@@ -75,14 +74,22 @@ class Launch:
 class CudaKernel:
     """Attention of CuPy arrays of one type; states are float32, or float64 for float64 elements.
 
-    ``bounds`` are device arrays of int64, of ``slot_shape``: ``BOUND_SLOTS`` for each of the ``bounded_layers``.
-    ``numbers`` are as many arrays for what `score.numbers_of` returns, in the dtype of the states, and ``tiles``
-    has one for the computed tiles of a mask.
-    ``pairs``: the type of the ``bias`` that calls pass, if they do. ``rows``: how many there are for each key head, if
-    they are few. ``part_keys``: how many keys a block takes, if they are divided; ``partial`` are device arrays for the
-    states of all parts then, one for each stream, and ``scores`` likewise for ``parts.kept_scores``. ``variant``
-    replaces the usual choice, and ``general`` is as for ``variant_for``. ``check`` is called before a variant is
-    launched, with whether the merging kernel follows it, and may raise GpuKernelError.
+    The plan provides these device arrays:
+
+    - ``bounds``: int64 arrays of ``slot_shape``; ``BOUND_SLOTS`` for each of the ``bounded_layers``.
+    - ``numbers``: as many arrays for the result of ``score.numbers_of``, in the dtype of the states.
+    - ``tiles``: one array for the computed tiles of a mask.
+    - ``partial``: for each stream, an array for the states of all parts, if keys are divided.
+    - ``scores``: for each stream, an array for ``parts.kept_scores``.
+
+    These arguments select and check the kernel:
+
+    - ``pairs``: the dtype of the ``bias`` that calls pass, if they pass one.
+    - ``rows``: the number of rows for each key head, if they are few.
+    - ``part_keys``: the number of keys for each thread block, if keys are divided.
+    - ``variant`` replaces the usual choice, and ``general`` is as for ``variant_for``.
+    - ``check`` is called before a variant is launched, and told whether the merging kernel follows. It may raise
+      GpuKernelError.
     """
 
     def __init__(
@@ -108,11 +115,14 @@ class CudaKernel:
         problem = dtype, head_dim, value_dim, describe_gpu(device.id).capability, attention
         self._variant_for = functools.partial(variant_for, *problem, pairs=pairs)
         self.variant = variant or self._variant_for(rows=rows, general=general)
-        load(self.variant, device.id)  # before anything is computed
-        self._device, self._check = device.id, check
-        self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
+        load(self.variant, device.id)  # compile now, so that a failure comes before anything is computed
+        self._device = device.id
+        self._check = check
+        self._bounds = deque(bounds)
+        self._numbers = deque(numbers)
+        self._tiles = deque(tiles)
         self._part_keys = part_keys
-        # By stream, for launches on different streams may run at the same time.
+        # Each stream takes its own array on first use, because launches on different streams may run at the same time.
         self._partial: dict[int, Any] = defaultdict(list(partial).pop)
         self._scores: dict[int, Any] | None = defaultdict(list(scores).pop) if len(scores) else None
 
@@ -132,12 +142,13 @@ class CudaKernel:
     ) -> object:
         """Queue the merge of ``blocks`` into ``state``. Return the host arrays that must live until that is done.
 
-        ``fresh``: the state is not initialised yet. ``finish``: the blocks hold all keys of the rows, and finished rows
-        are written there; then a state is needed only if there are several launches, at least one for each layer of the
-        mask. ``loaded`` is called before the first launch; it makes the stream wait for the blocks.
+        With ``fresh``, the state is not initialised yet. With ``finish``, the blocks hold all keys of the rows, and the
+        finished rows are written there. A state is then needed only if there are several launches; each layer of the
+        mask takes at least one. ``loaded`` is called before the first launch, and makes the stream wait for the blocks.
         """
         rows = Range(query_start, query_start + queries.shape[2])
-        if not (isinstance(mask := attention.mask, Condition) and is_computed(mask)):
+        mask = attention.mask
+        if not (isinstance(mask, Condition) and is_computed(mask)):
             calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
                 mask=masks[0] if masks else None,
@@ -147,21 +158,28 @@ class CudaKernel:
             return copied
         assert state is not None, "each computed tile is a launch"
         loaded()
-        for some in rows.split(DEVICE_TILE_ROWS):
-            at = some.within(rows)
-            part = BlockStatistics(state.acc[:, :, at], state.m[:, :, at], state.l[:, :, at])
-            arrays = [part_of(array[0, 0], at) for array in masks]
-            tiles = computed_tiles(mask, some, in_token_order(blocks), arrays, download)
-            # Rows that see no key need a state, too.
-            nothing = blocks[0].part(Range(blocks[0].start, blocks[0].start + 1)), np.zeros((1, 1), bool)
-            for number, (block, shown) in enumerate(chain([next(tiles, nothing)], tiles)):
+        # The mask is computed on the host, tile by tile.
+        for strip in rows.split(DEVICE_TILE_ROWS):
+            index = strip.within(rows)
+            strip_state = BlockStatistics(state.acc[:, :, index], state.m[:, :, index], state.l[:, :, index])
+            arrays = [part_of(array[0, 0], index) for array in masks]
+            tiles = computed_tiles(mask, strip, in_token_order(blocks), arrays, download)
+            # Rows that see no key need a state too, so without any tile a single hidden key is launched.
+            hidden_tile = blocks[0].part(Range(blocks[0].start, blocks[0].start + 1)), np.zeros((1, 1), bool)
+            for number, (block, shown) in enumerate(chain([next(tiles, hidden_tile)], tiles)):
                 slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
                 cupy.cuda.get_current_stream().synchronize()  # the next tile overwrites this one on the host
                 calls, copied = self.calls(  # ``copied`` lives until the next wait
-                    queries[:, :, at], some.start, [block], part, attention=attention, fresh=fresh and not number,
-                    bias=None if bias is None else part_of(bias, at), mask=slot.reshape(shown.shape),
+                    queries[:, :, index],
+                    strip.start,
+                    [block],
+                    strip_state,
+                    attention=attention,
+                    fresh=fresh and number == 0,
+                    bias=None if bias is None else part_of(bias, index),
+                    mask=slot.reshape(shown.shape),
                     mask_start=block.start,
-                )  # fmt: skip
+                )
                 self._start(calls)
         cupy.cuda.get_current_stream().synchronize()  # the next call may fill the slot from another stream
         return None
@@ -185,60 +203,85 @@ class CudaKernel:
         fresh: bool = False,
         finish: Finish | None = None,
     ) -> tuple[list[np.ndarray], object]:
-        """Return the arguments of the launches for ``accumulate``, and host arrays that are being copied for them."""
+        """Return the arguments of the launches for ``accumulate``, and the host arrays that are being copied for them.
+
+        There is a call for each share of the heads, each layer of the mask, and each ``MAX_PIECES`` pieces of keys.
+        Within a share, only the first call is ``fresh`` and only the last one finishes the rows.
+        """
         pieces = blocks
         if len(blocks) > 1 or blocks[0].keys.shape[2] > PIECE_TOKENS:
-            pieces = [one.part(keys) for one in in_token_order(blocks) for keys in one.tokens.split(PIECE_TOKENS)]
+            pieces = [block.part(keys) for block in in_token_order(blocks) for keys in block.tokens.split(PIECE_TOKENS)]
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         bias, mask = (a if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
         seen = [on_device(layer, self._bounds) for layer in live_bounds(attention.mask, rows, blocks)]
-        # With numbers, the kernel is told how to scale products.
-        scale = 1.0 if numbers is not None or not isinstance(attention.score, DotProduct) else attention.score.scale
+        scale = 1.0  # with numbers, the kernel's hook scales the products
+        if numbers is None and isinstance(attention.score, DotProduct):
+            scale = attention.score.scale
         launches = list(product(seen, range(0, len(pieces), MAX_PIECES)))
-        others = state and state.acc, state and state.m, finish and finish.out, finish and finish.lse
+        other_arrays = [bias, mask]
+        if state is not None:
+            other_arrays += [state.acc, state.m]
+        if finish is not None:
+            other_arrays += [finish.out, finish.lse]
+        if numbers is not None:
+            other_arrays.append(numbers.heads)
         calls = [
             pack_call(
-                queries, query_start, pieces[first : first + MAX_PIECES], state,
-                finish if number == len(launches) else None, seen=keys, scale=scale, span_keys=self.variant.span_keys,
-                fresh=fresh and number == 1, numbers=numbers, pairs=bias, mask=mask, mask_start=mask_start, share=share,
+                queries,
+                query_start,
+                pieces[first_piece : first_piece + MAX_PIECES],
+                state,
+                finish if number == len(launches) else None,
+                seen=layer,
+                scale=scale,
+                span_keys=self.variant.span_keys,
+                fresh=fresh and number == 1,
+                numbers=numbers,
+                pairs=bias,
+                mask=mask,
+                mask_start=mask_start,
+                share=share,
             )
-            for share in shares_of(queries, pieces, (*others, numbers and numbers.heads, bias, mask))
-            for number, (keys, first) in enumerate(launches, 1)
-        ]  # fmt: skip
+            for share in shares_of(queries, pieces, other_arrays)
+            for number, (layer, first_piece) in enumerate(launches, 1)
+        ]
         return calls, (seen, copied)
 
     def finish(self, state: BlockStatistics, to: Finish, *, fresh: bool) -> None:
-        """Write ``acc / l`` and the log-sum-exp of ``state``; ``fresh``: it was never written. For any thread.
+        """Write ``acc / l`` and the log-sum-exp of ``state``. With ``fresh``, the state was never written.
 
-        This is a launch without keys, in which only the last step of the kernel has work to do.
+        This is a launch without keys, in which only the last step of the kernel has work to do. Any thread may call it.
         """
-        spans = self.variant.span_keys
-        call = pack_call(None, 0, (), state, to, seen=Diagonals(0, 0), scale=1.0, span_keys=spans, fresh=fresh)
+        span_keys = self.variant.span_keys
+        call = pack_call(None, 0, (), state, to, seen=Diagonals(0, 0), scale=1.0, span_keys=span_keys, fresh=fresh)
         for launch in self._slices(self.variant, call):
             launch.start()
 
     def launches(self, call: np.ndarray) -> list[Launch]:
         """Return the launches for ``call``: one, unless its keys are divided or its values are long."""
-        variant, entry = self.variant, fields_of(call)
+        variant = self.variant
+        entry = fields_of(call)
         is_usable = entry.aligned and not (variant.uses_maps and tensor_maps(entry, variant) is None)
         if variant.needs_alignment and not is_usable:
             variant = self._unaligned_variant
             entry.span_keys = variant.span_keys  # its tiles have another length
-        keys, part = key_count(call), self._part_keys
-        divided = part is not None and keys > part and is_one_run(call)
-        # Of several slices that change a state, the second would find that m and l are changed already.
-        merged = divided or (0 < variant.value_dim < entry.value_dim and not entry.out)
-        self._check(variant, bool(merged))
-        if not merged:
+        keys = key_count(call)
+        part_keys = self._part_keys
+        is_divided = part_keys is not None and keys > part_keys and is_one_run(call)
+        # Slices of long values must not update a state in place: the second would find m and l already changed.
+        is_merged = is_divided or (0 < variant.value_dim < entry.value_dim and not entry.out)
+        self._check(variant, bool(is_merged))
+        if not is_merged:
             return self._slices(variant, call)
         partial = self._partial[cupy.cuda.get_current_stream().ptr]
-        first, second = in_parts(call, part if divided and part else keys, partial.data.ptr, partial.itemsize)
-        return [*self._slices(variant, first), Launch.of(merge_variant(variant.element), self._device, second)]
+        keys_per_block = part_keys if is_divided and part_keys else keys
+        computing, merging = in_parts(call, keys_per_block, partial.data.ptr, partial.itemsize)
+        return [*self._slices(variant, computing), Launch.of(merge_variant(variant.element), self._device, merging)]
 
     @functools.cached_property
     def _unaligned_variant(self) -> Variant:
-        """The kernel for arrays that ``variant`` cannot read. No plan has tested it, for only a launch knows them."""
+        """The kernel for arrays that ``variant`` cannot read. It is tested here: plans do not know the arrays."""
         variant = self._variant_for(aligned=False)
         try:
             self._check(variant, False)
@@ -250,18 +293,28 @@ class CudaKernel:
 
     def _slices(self, variant: Variant, call: np.ndarray) -> list[Launch]:
         """Return a launch for each slice of the values that ``variant`` can compute at once."""
-        if not 0 < variant.value_dim < (entry := fields_of(call)).value_dim:
+        entry = fields_of(call)
+        if not 0 < variant.value_dim < entry.value_dim:
             return [Launch.of(variant, self._device, call)]
-        real, element = (8, 8) if variant.element == "float64" else (4, 4 if variant.element == "float32" else 2)
-        sizes = {"values": element, "acc": real, "out": (2, 2, 4, 8)[entry.out_kind]}
+        sizes = {
+            "values": _KIND_BYTES[ELEMENT_KINDS[variant.element]],
+            "acc": 8 if variant.element == "float64" else 4,
+            "out": _KIND_BYTES[entry.out_kind],
+        }
         if self._scores is None or variant.source != FORWARD or not entry.piece_count:
-            return [Launch.of(variant, self._device, each) for each in sliced(call, variant.value_dim, sizes)]
-        whole, room = Launch.of(variant, self._device, call), self._scores[cupy.cuda.get_current_stream().ptr]
-        launches, keys, tiles = [], variant.block_keys, room.size // (variant.block_rows * variant.block_keys)
-        for some in in_waves(call, whole.blocks, resident_blocks(variant), keys, room.data.ptr, tiles):
-            for number, each in enumerate(sliced(call, variant.value_dim, sizes)):
-                fields_of(each).loads_scores = number > 0
-                launches.append(replace(whole, call=each, blocks=len(some)))
+            return [
+                Launch.of(variant, self._device, slice_call) for slice_call in sliced(call, variant.value_dim, sizes)
+            ]
+        # The first slice stores its scores and the others load them, for as many thread blocks at a time as fit.
+        unsliced = Launch.of(variant, self._device, call)
+        scores = self._scores[cupy.cuda.get_current_stream().ptr]
+        score_tiles = scores.size // (variant.block_rows * variant.block_keys)
+        wave = resident_blocks(variant)
+        launches = []
+        for blocks in in_waves(call, unsliced.blocks, wave, variant.block_keys, scores.data.ptr, score_tiles):
+            for number, slice_call in enumerate(sliced(call, variant.value_dim, sizes)):
+                fields_of(slice_call).loads_scores = number > 0
+                launches.append(replace(unsliced, call=slice_call, blocks=len(blocks)))
         return launches
 
 
@@ -272,7 +325,7 @@ def resident_blocks(variant: Variant) -> int:
 
 
 def on_device(seen: Diagonals | Bounds, slots: deque[Any]) -> Diagonals | Bounds:
-    """Return the argument ``seen`` of ``pack_call``. Bounds must live until they have arrived in their slot."""
+    """Return the argument ``seen`` of ``pack_call``. Keep ``Bounds`` alive until their copy to the slot is done."""
     if isinstance(seen, Diagonals):
         return seen
     return replace(seen, address=copy_to_next(slots, seen.array).data.ptr)
@@ -287,21 +340,29 @@ def score_numbers(
     """
     if not variant.hook:
         return None, None
-    score, bias = attention.score, attention.bias
-    layout, real = layout_of(attention, shape[1], shape[3]), "f8" if variant.element == "float64" else "f4"
+    score = attention.score
+    bias = attention.bias
+    layout = layout_of(attention, shape[1], shape[3])
+    real = "f8" if variant.element == "float64" else "f4"
     copied = numbers_of(attention, layout, shape[3]).astype(real)
     slot = copy_to_next(slots, copied[None])[0] if copied.size else cupy.empty(0, real)
-    of_heads, factors, tables = (slot[a:b] for a, b in pairwise((0, *layout.ends)))
-    return ScoreNumbers(
-        cupy.broadcast_to(of_heads.reshape(layout.heads, 1, layout.of_head), (*shape[:2], 1, layout.of_head)),
-        factors, tables.reshape(layout.tables, layout.table_length), np.array(code_of(score).constants, real),
-        bias_first=bias.first if bias else 0, bias_last=bias.last if bias else 0,
-    ), copied  # fmt: skip
+    of_heads, factors, tables = (slot[start:stop] for start, stop in pairwise((0, *layout.ends)))
+    numbers = ScoreNumbers(
+        heads=cupy.broadcast_to(of_heads.reshape(layout.heads, 1, layout.of_head), (*shape[:2], 1, layout.of_head)),
+        factors=factors,
+        tables=tables.reshape(layout.tables, layout.table_length),
+        constants=np.array(code_of(score).constants, real),
+        bias_first=bias.first if bias else 0,
+        bias_last=bias.last if bias else 0,
+    )
+    return numbers, copied
 
 
 def copy_to_next(slots: deque[Any], source: np.ndarray) -> Any:
-    """Start to copy a contiguous host array into the first of ``slots``, which becomes the last. Return it."""
-    slot, runtime, stream = slots[0], cupy.cuda.runtime, cupy.cuda.get_current_stream()
+    """Start copying a contiguous host array into the first of ``slots``. Move that slot to the end, and return it."""
+    slot = slots[0]
+    runtime = cupy.cuda.runtime
+    stream = cupy.cuda.get_current_stream()
     assert source.nbytes <= slot.nbytes, "the plan has not counted this array"
     slots.rotate(-1)
     runtime.memcpyAsync(slot.data.ptr, source.ctypes.data, source.nbytes, runtime.memcpyHostToDevice, stream.ptr)
@@ -309,9 +370,12 @@ def copy_to_next(slots: deque[Any], source: np.ndarray) -> Any:
 
 
 def download(tile: Any) -> np.ndarray:
-    """Return the booleans ``tile`` (rows, keys) on the host. ``get`` would first copy them on the device."""
-    host, runtime, stream = np.empty(tile.shape, bool), cupy.cuda.runtime, cupy.cuda.get_current_stream()
-    (rows, keys), pitch = tile.shape, tile.strides[0]
+    """Copy the booleans ``tile`` (rows, keys) to the host. CuPy's ``get`` would first make a copy on the device."""
+    host = np.empty(tile.shape, bool)
+    runtime = cupy.cuda.runtime
+    stream = cupy.cuda.get_current_stream()
+    rows, keys = tile.shape
+    pitch = tile.strides[0]
     for part in Range(0, rows).split(rows if pitch >= keys else 1):  # a pitch cannot be less than a row
         runtime.memcpy2DAsync(
             host[part.slice].ctypes.data, keys, tile.data.ptr + part.start * pitch, max(pitch, keys), keys, len(part),

@@ -1,5 +1,7 @@
-"""Parts of the keys for launches with few rows: each block has a part, and a second launch merges their states. And
-slices of long values, each of which has a launch.
+"""Divides a launch: its keys into parts, or its long values into slices.
+
+With few rows, each thread block takes a part of the keys, and a second launch merges their states. With long values,
+each slice of the columns has its own launch.
 
 Source: Dao et al., "Flash-Decoding for long-context inference" (2023).
 """
@@ -18,23 +20,25 @@ from .capabilities import MAX_MULTIPROCESSORS
 # Blocks that keep a GPU busy: four for each of 132 multiprocessors. A constant, so that results do not depend on the
 # model of the GPU.
 ENOUGH_BLOCKS = 528
-# More blocks than this are not worth a second launch.
+# With more blocks than this, dividing the keys is not worth a second launch.
 FEW_BLOCKS = 66
 # Rows of a block, roughly; the kernels have 16 to 256.
 _BLOCK_ROWS = 128
 
 
 def part_keys(heads: int, rows: int, keys: int) -> int | None:
-    """Return how many keys a block takes where ``heads`` key heads have ``rows`` rows each, or None for all ``keys``.
+    """Return the keys for each thread block, given ``rows`` rows in each of ``heads`` key heads; None for all keys.
 
-    That depends on nothing else, so that the same call gives the same bits.
+    The result depends on nothing else, so that the same call gives the same bits.
 
     >>> part_keys(heads=8, rows=1, keys=1 << 20), part_keys(heads=8, rows=4096, keys=4096)
     (16128, None)
     """
     blocks = heads * -(-rows // _BLOCK_ROWS)
     parts = min(ENOUGH_BLOCKS // blocks, keys // PART_UNIT) if blocks <= FEW_BLOCKS else 1
-    return None if parts < 2 else -(-keys // parts // PART_UNIT) * PART_UNIT
+    if parts < 2:
+        return None
+    return -(-keys // parts // PART_UNIT) * PART_UNIT  # rounded up
 
 
 def value_slice(dtype: str, head_dim: int) -> int:
@@ -43,13 +47,16 @@ def value_slice(dtype: str, head_dim: int) -> int:
 
 
 def kept_scores(dtype: str, head_dim: int, value_dim: int, heads: int, rows: int, keys: int) -> int:
-    """Return how many scores the first slice of long values keeps for the others, where every GPU takes forward.cu."""
+    """Return how many scores the first slice of long values stores for the other slices.
+
+    This is 0 unless the vectors are so long that every GPU uses forward.cu.
+    """
     is_long = value_dim > 256 and head_dim > {"float32": 512, "float64": 256}.get(dtype, 1024)
     return resident_pairs(heads, rows, keys) if is_long else 0
 
 
 def resident_pairs(heads: int, rows: int, keys: int) -> int:
-    """Return the pairs of the rows that a GPU computes at once, in whole tiles."""
+    """Return the number of pairs in the rows that a GPU computes at once, rounded up to whole tiles."""
     row_blocks, key_blocks = (-(-count // _BLOCK_ROWS) for count in (rows, keys))
     return min(heads * row_blocks, MAX_MULTIPROCESSORS) * key_blocks * _BLOCK_ROWS**2
 
@@ -57,17 +64,24 @@ def resident_pairs(heads: int, rows: int, keys: int) -> int:
 def in_waves(
     call: np.ndarray, blocks: int, wave: int, tile_keys: int, room: int, room_tiles: int, heads: int = 1
 ) -> Iterator[Range]:
-    """Yield the ``blocks`` of each slice in ranges whose scores fit ``room_tiles`` tiles at the address ``room``.
+    """Divide the thread ``blocks`` of a slice into ranges whose stored scores fit, and yield these ranges.
 
-    A range has a multiple of ``wave`` blocks, or all that are left; ``call`` is told where their scores are. Each block
-    walks the keys of ``call`` for so many ``heads``. Kept scores change no bit.
+    The memory for scores has ``room_tiles`` tiles at the address ``room``. A range has a multiple of ``wave`` blocks,
+    or all that are left. Before each range is yielded, ``call`` is updated to say where its scores are. Each block goes
+    through the keys of ``call`` once for each of ``heads`` heads. Storing scores changes no bit.
     """
-    entry, wave = fields_of(call), min(wave, blocks)
+    entry = fields_of(call)
+    wave = min(wave, blocks)
     lengths = [entry.part_keys] if entry.parts > 1 else [piece.tokens for piece in entry.pieces[: entry.piece_count]]
+    # The tiles that one block stores: all of them, if a wave of blocks then fits.
     tiles = min(heads * sum(-(-length // tile_keys) for length in lengths), room_tiles // wave)
-    for some in Range(0, blocks).split(room_tiles // tiles // wave * wave if tiles else blocks):
-        entry.kept_scores, entry.kept_blocks, entry.kept_tiles, entry.first_block = room, len(some), tiles, some.start
-        yield some
+    blocks_at_once = room_tiles // tiles // wave * wave if tiles else blocks
+    for block_range in Range(0, blocks).split(blocks_at_once):
+        entry.kept_scores = room
+        entry.kept_blocks = len(block_range)
+        entry.kept_tiles = tiles
+        entry.first_block = block_range.start
+        yield block_range
 
 
 def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[np.ndarray]:
@@ -86,7 +100,8 @@ def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[n
         for piece in entry.pieces[: entry.piece_count]:
             piece.values += first * sizes["values"]
         for name in ("acc", "out"):
-            if address := getattr(entry, name):
+            address = getattr(entry, name)
+            if address:
                 setattr(entry, name, address + first * sizes[name])
         yield part
 
@@ -94,26 +109,38 @@ def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[n
 def in_parts(call: np.ndarray, part: int, room: int, itemsize: int) -> tuple[np.ndarray, np.ndarray]:
     """Divide ``call`` into two launches: the kernel with ``part`` keys for each block, and the one that merges.
 
-    ``room`` is the address of memory for the states of all parts, whose numbers have ``itemsize`` bytes.
+    ``room`` is the address of the memory for the states of all parts, whose numbers have ``itemsize`` bytes. ``call``
+    itself is changed into the second launch.
     """
-    first, second = copy_call(call), call
-    entry, merging, parts = fields_of(first), fields_of(second), -(-key_count(call) // part)
-    batches, heads, rows, dim = entry.batches, entry.heads, entry.query_tokens, entry.value_dim
+    first = copy_call(call)
+    entry = fields_of(first)
+    merging = fields_of(call)
+    parts = -(-key_count(call) // part)
+    batches = entry.batches
+    heads = entry.heads
+    rows = entry.query_tokens
+    dim = entry.value_dim
     states = parts * batches * heads * rows
-    entry.parts, entry.part_keys, entry.fresh = parts, part, 1
-    entry.acc, entry.m = room, room + states * dim * itemsize
+    entry.parts = parts
+    entry.part_keys = part
+    entry.fresh = 1
+    entry.acc = room
+    entry.m = room + states * dim * itemsize
     entry.l = room + states * (dim + 1) * itemsize
     entry.acc_strides = heads * rows * dim, rows * dim, dim
     entry.stat_strides = heads * rows, rows, 1
     entry.out = entry.lse = 0
-    merging.partial, merging.merged, merging.piece_count = room, parts, 0
-    return first, second
+    merging.partial = room
+    merging.merged = parts
+    merging.piece_count = 0
+    return first, call
 
 
 def is_one_run(call: np.ndarray) -> bool:
-    """Return whether the keys of ``call`` can be divided: without gaps, and with pieces that end where a part may end.
+    """Return whether the keys of ``call`` can be divided: no gaps, and each piece ends where a part may end.
 
-    Tiles begin at the start of their piece. A part that ended within a tile would leave all of it to both neighbours.
+    Tiles begin at the start of their piece. If a part ended inside a tile, both neighbours would compute all of that
+    tile.
     """
     entry = fields_of(call)
     neighbours = pairwise(entry.pieces[: entry.piece_count])

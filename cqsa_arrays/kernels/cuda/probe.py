@@ -31,14 +31,16 @@ from .variant import FEW, FEW_PLAIN, ONE_FACTOR, Variant
 HEADS = 2
 # Spans are cut to this many tiles, so that a probe runs the code that adds up the spans of long rows.
 SPAN_TILES = 3
-# Error of a sound kernel at most, relative to the weighted mean of the values' magnitudes. 16-bit kernels round weights
-# and result, which explains half of theirs. A false alarm would lock users out, and wrong code misses by far more.
+# The largest error of a correct kernel, relative to the weighted mean of the values' magnitudes. 16-bit kernels round
+# their weights and results, which explains half of their tolerance. A false alarm would lock users out, and wrong code
+# misses by far more.
 TOLERANCES = {"float16": 2.0**-9, "bfloat16": 2.0**-6, "float32": 1e-5, "float64": 1e-12}
-# Rows whose scores are less certain than this say nothing about the kernel.
+# A row whose scores have a larger uncertainty than this says nothing about the kernel.
 MAX_UNCERTAINTY = 0.01
 _ROWS_AT_ONCE = 32
 # Longer vectors run the same code as those of about this length: more than 1024 coordinates, and a second slice.
-_LONG_HEAD_DIM, _LONG_VALUE_DIM = 1024 + 128, 256 + 128
+_LONG_HEAD_DIM = 1024 + 128
+_LONG_VALUE_DIM = 256 + 128
 _APPROXIMATED = ("exp", "log", "tanh")  # the other operations of a formula round as NumPy does
 
 
@@ -63,7 +65,8 @@ class Probe:
         """Return booleans (..., rows, keys): whether the masks show the key to the row."""
         parts = []
         for keys, mask in self.launches:
-            (low, high), key = mask.bounds(rows)[..., None], np.arange(keys.start, keys.stop)
+            low, high = mask.bounds(rows)[..., None]
+            key = np.arange(keys.start, keys.stop)
             parts.append((low <= key) & (key < high))
         return np.hstack(parts) & (True if self.shown is None else self.shown[0, :, rows.slice])
 
@@ -85,7 +88,8 @@ class Expected:
     def mismatch(self, *results: np.ndarray) -> str:
         """Describe what is wrong with ``results`` (1, heads, rows, ...), such as out and lse; "" if nothing is."""
         actual = np.dstack([result[0].astype("f8") for result in results])
-        wrong = ~((np.abs(actual - self.values) <= self.allowed) | (actual == self.values) | np.isnan(self.allowed))
+        is_close = np.abs(actual - self.values) <= self.allowed
+        wrong = ~(is_close | (actual == self.values) | np.isnan(self.allowed))
         if not wrong.any():
             return ""
         example = f"{actual[wrong][0]:.9g} instead of {self.values[wrong][0]:.9g}"
@@ -103,10 +107,11 @@ def make_probe(
     head_dim = min(head_dim, _LONG_HEAD_DIM + head_dim % 128)
     value_dim = min(value_dim, _LONG_VALUE_DIM + value_dim % 128)
     tile = max(32, variant.block_keys * (variant.warps if variant.source in (FEW, FEW_PLAIN) else 1))
-    rows, border = variant.block_rows + 7, tile + 5
+    rows = variant.block_rows + 7
+    border = tile + 5  # between the keys of the two launches
     keys = border + (PART_UNIT if divided else 2 * SPAN_TILES * tile) + 13
     low, high = border + rng.integers(0, 9, rows), keys - rng.integers(0, 21, rows)
-    high[1] = low[1]
+    high[1] = low[1]  # the second row sees no key
     launches = (
         (Range(0, border), Window(rows // 2, 0, offset=-2)),
         (Range(border, keys), piecewise(table_of(np.arange(rows), low, high))),
@@ -116,31 +121,34 @@ def make_probe(
     v = rng.standard_normal((1, 1, keys, value_dim)).astype(variant.element)
     bias = None if pairs is None else _bias(rng, (1, 1, rows, keys), pairs)
     shown = _shown(rng, rows, keys, tile) if "SELECTS" in variant.hook else None
-    # A formula may need another scale of its variable, or positive products.
+    # Try several scales and signs of the data: a formula may need another range of its variable, or positive products.
     fallback = None
     for factor, signs in product((1, 2.0**-3, 2.0**-7, 2.0**3), (np.positive, np.abs)):
         spread = factor * _spread(attention.score, head_dim)
         queries, points = (signs(spread * vectors).astype(variant.element) for vectors in (q, k))
         probe = Probe(queries, points, v, bias, attention, launches, shown)
-        if (expected := _expected(probe)).is_conclusive:
-            if not expected.is_peaked:
-                return probe, expected
-            fallback = fallback or (probe, expected)
+        expected = _expected(probe)
+        if expected.is_conclusive and not expected.is_peaked:
+            return probe, expected
+        if expected.is_conclusive and fallback is None:
+            fallback = probe, expected
     return fallback or (probe, expected)
 
 
 def _like(attention: Attention, head_dim: int, *, has_one_factor: bool) -> Attention:
-    """Return an attention that compiles to the same code, with numbers that suit the probe where those are known.
+    """Return an attention that compiles to the same code, with numbers that suit the probe if such are known.
 
-    The verdict holds for all numbers, so it must not rest on a scale that makes all weights equal, or all but one 0.
+    The verdict must hold for all numbers. So it must not rest on a scale that makes all weights equal, or all but one
+    of them 0.
     """
-    score, bias = attention.score, attention.bias
+    score = attention.score
+    bias = attention.bias
     if score.formula is None and isinstance(score, Distance):
         score = Distance(score.kind, tuple(np.linspace(0.7, 1.4, 1 if has_one_factor else head_dim).tolist()))
     elif isinstance(score, Distance):
         score = replace(score, bandwidth=score.bandwidth[:head_dim])
     elif score.formula is None and isinstance(score, DotProduct):
-        score = DotProduct(head_dim**-0.5, score.softcap and 3.0)
+        score = DotProduct(head_dim**-0.5, 3.0 if score.softcap else score.softcap)
     if bias is not None:
         table = np.random.default_rng(2).standard_normal((HEADS, 9))
         bias = DistanceBias(np.hstack([[[-0.02, -0.01], [-0.03, -0.005]], table]), first=-4)
@@ -152,7 +160,9 @@ def _like(attention: Attention, head_dim: int, *, has_one_factor: bool) -> Atten
 def _shown(rng: np.random.Generator, rows: int, keys: int, tile: int) -> np.ndarray:
     """Return a mask for each head. The second hides the first, the last and an inner tile, which kernels then skip."""
     shown = rng.random((1, HEADS, rows, keys), "f4") < 0.8
-    shown[..., ::3, : keys // 2] = shown[0, 1, :, : 2 * tile + 9] = shown[0, 1, :, -tile:] = False
+    shown[..., ::3, : keys // 2] = False
+    shown[0, 1, :, : 2 * tile + 9] = False
+    shown[0, 1, :, -tile:] = False
     shown[0, 1, :, 3 * tile : 4 * tile] = False
     return shown
 
@@ -164,17 +174,25 @@ def _spread(score: Score, head_dim: int) -> float:
 
 
 def _bias(rng: np.random.Generator, shape: tuple[int, ...], dtype: str) -> np.ndarray:
-    """Return a bias that hides some pairs by -inf and the usual additive mask."""
+    """Return a random bias that hides some pairs with -inf, and others with the usual large negative number."""
     draw = rng.random(shape, "f4")
     draw[..., ::3, : shape[-1] // 2] = 0.15  # padding: whole tiles are hidden before the first visible key
     bias = rng.standard_normal(shape, "f4").astype(dtype)
-    bias[draw < 0.2], bias[draw < 0.1] = max(-1e9, float(ml_dtypes.finfo(dtype).min)), -np.inf
+    bias[draw < 0.2] = max(-1e9, float(ml_dtypes.finfo(dtype).min))
+    bias[draw < 0.1] = -np.inf
     return bias
 
 
 @np.errstate(all="ignore")
 def _expected(probe: Probe) -> Expected:
-    values, allowed, peaks, v = [], [], [], probe.v[0].astype("f8")
+    """Return the float64 result of ``probe``, and the error allowed in each number.
+
+    The allowed error is the tolerance of the dtype plus the effect of the uncertainty of the scores.
+    """
+    values = []
+    allowed = []
+    peaks = []
+    v = probe.v[0].astype("f8")
     for rows in Range(0, probe.q.shape[2]).split(_ROWS_AT_ONCE):
         scores, errors = probe_scores(probe, rows)
         lse = np.logaddexp.reduce(scores, axis=2, keepdims=True)
@@ -183,21 +201,26 @@ def _expected(probe: Probe) -> Expected:
         uncertainty = (np.exp(exponents + errors) - weights).sum(2, keepdims=True)
         uncertainty[~(uncertainty < MAX_UNCERTAINTY)] = np.nan
         tolerance = TOLERANCES[probe.q.dtype.name]
-        of_output = tolerance * (weights @ np.abs(v)).max(2, keepdims=True, initial=0)
-        of_output += 2 * uncertainty * np.abs(v).max(initial=0)
+        output_error = tolerance * (weights @ np.abs(v)).max(2, keepdims=True, initial=0)
+        output_error += 2 * uncertainty * np.abs(v).max(initial=0)
         peaks.append(weights.max(2) > 0.9)
         values.append(np.dstack([weights @ v, lse]))
-        allowed.append(np.dstack([np.repeat(of_output, v.shape[2], 2), tolerance + uncertainty]))
+        allowed.append(np.dstack([np.repeat(output_error, v.shape[2], 2), tolerance + uncertainty]))
     return Expected(np.hstack(values), np.hstack(allowed), bool(np.hstack(peaks).mean() > 0.5))
 
 
 def probe_scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ."""
-    q, k, score = probe.q[0, :, rows.slice].astype("f8"), probe.k[0].astype("f8"), probe.attention.score
+    q = probe.q[0, :, rows.slice].astype("f8")
+    k = probe.k[0].astype("f8")
+    score = probe.attention.score
     query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(k.shape[1])
-    rounding, scores = 8 * float(np.finfo(probe.real).eps), base_of(score, q, k[0])
+    rounding = 8 * float(np.finfo(probe.real).eps)
+    scores = base_of(score, q, k[0])
     if isinstance(score, Distance):
-        sizes = scores = scores / 2 if score.kind == "gaussian" else scores  # its variable includes the half
+        if score.kind == "gaussian":
+            scores = scores / 2  # its variable includes the half
+        sizes = scores
     else:
         sizes = np.abs(base_of(score, np.abs(q), np.abs(k[0])))
     errors = rounding * (1 + q.shape[2] / 128) * sizes
@@ -205,7 +228,8 @@ def probe_scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     if not score.is_product:
         scores, errors = _formula_scores(score, scores, errors, tokens, probe.real)
     errors += rounding * _finite_size(scores)
-    if (by_distance := probe.attention.bias) is not None:
+    by_distance = probe.attention.bias
+    if by_distance is not None:
         added = by_distance.at(key - query)
         scores, errors = scores + added, errors + rounding * np.abs(added)
     if probe.bias is not None:
@@ -228,7 +252,8 @@ def _formula_scores(
     The formula is also evaluated in the kernel's arithmetic, at both ends of that range. That finds what derivatives
     miss: comparisons near a tie, overflow and underflow.
     """
-    rng, info = np.random.default_rng(1), np.finfo(real)
+    rng = np.random.default_rng(1)
+    info = np.finfo(real)
 
     def as_kernel(value: np.ndarray, operation: str) -> np.ndarray:
         if operation in _APPROXIMATED:
@@ -246,7 +271,7 @@ def _formula_scores(
 def _evaluated(
     node: Node, variables: Mapping[str, np.ndarray], rounded: Callable[[np.ndarray, str], np.ndarray]
 ) -> np.ndarray:
-    """Return the value of ``node``; that of each of its parts passes through ``rounded`` with the operation's name."""
+    """Evaluate ``node``. Each intermediate result passes through ``rounded``, with the name of its operation."""
     if not isinstance(node, tuple) or node[0] == "table" or of_tokens(node) is not None:
         return rounded(evaluate(node, variables, {})[0], "")
     arguments = (_evaluated(argument, variables, rounded) for argument in node[1:])

@@ -18,7 +18,7 @@ from ...scoring.masking.condition import Condition
 from ...scoring.scores.score import Distance, DotProduct, Score
 from .call import CONSTANTS, ELEMENT_KINDS
 
-# Operations that can make a score -inf, which hides the key; so can constants beyond float32.
+# Operations that can make a score -inf, which hides the key. Constants beyond the range of float32 can do so too.
 _HIDING = ("divide(", "log_of(", "exp_of(")
 _LARGEST = float(np.finfo("f4").max)
 _NAMES = {"sqrt": "root", "tanh": "tanh_of", "exp": "exp_of", "log": "log_of", "multiply": "multiply_by"}
@@ -27,7 +27,7 @@ _NAMES |= {"and": "multiply_by", "or": "maximum", "not": "is_zero"}
 
 @dataclass(slots=True)
 class ScoreCode:
-    """An expression of ``x`` and ``at``, see score.cuh; and what it reads: constants, numbers of heads, tables."""
+    """A C++ expression of ``x`` and ``at`` (see score.cuh), and the constants, head numbers and tables it reads."""
 
     text: str = ""
     constants: list[float] = field(default_factory=list)
@@ -44,11 +44,12 @@ def code_of(score: Score) -> ScoreCode:
 
 
 def slope_of(score: Score) -> str:
-    """Return the expression of the derivative by ``x``, which reads the numbers of ``code_of(score)``."""
-    code, node = code_of(score), _node_of(score)
+    """Return the expression of the derivative with respect to ``x``. It reads the numbers of ``code_of(score)``."""
+    code = code_of(score)
+    node = _node_of(score)
     if score.formula is None:  # one kernel serves all scales and caps
         node = substituted(node, {number: _text(number, code) for number in code.constants})
-    # No place is free for further constants, so they become part of the code.
+    # Fill all slots for constants, so that the derivative's further constants become literals in the code.
     taken = code.constants if score.formula is not None else []
     return _text(derivative(node, "x"), replace(code, constants=taken + [math.nan] * CONSTANTS))
 
@@ -65,35 +66,37 @@ def _node_of(score: Score) -> Node:
 
 
 def _text(node: Node, code: ScoreCode) -> str:
-    """Return the C++ expression of ``node``."""
-    if (tokens := of_tokens(node)) is not None:
+    """Return the C++ expression of ``node``, and add the numbers and tables that it reads to ``code``."""
+    tokens = of_tokens(node)
+    if tokens is not None:
         return "at.tokens({},{},{})".format(*tokens)
     match node:
         case "head" | ("table", "head", _):
-            return f"at.of_head({_place(code.by_head, node)})"
+            return f"at.of_head({_index_of(code.by_head, node)})"
         case str():
             return node
         case ("table", index, table):
-            return "at.entry({},{},{},{})".format(_place(code.by_token, table), *of_tokens(index) or ())
+            return "at.entry({},{},{},{})".format(_index_of(code.by_token, table), *of_tokens(index) or ())
         case (str() as name, *arguments):
-            return f"{_NAMES.get(name, name)}({','.join(_text(one, code) for one in arguments)})"
-        case float() if node in code.constants or len(code.constants) < CONSTANTS:  # others are a part of the code
-            return f"at.constant({_place(code.constants, node)})"
+            return f"{_NAMES.get(name, name)}({','.join(_text(argument, code) for argument in arguments)})"
+        case float() if node in code.constants or len(code.constants) < CONSTANTS:  # further ones become literals
+            return f"at.constant({_index_of(code.constants, node)})"
     return f"REAL({float(node)!r})"  # type: ignore[arg-type]
 
 
 def hook_of(attention: Attention, pairs: str | None) -> tuple[str, ...]:
-    """Return the macros of score.cuh for ``attention`` and an array of ``pairs`` of that type, or None.
+    """Return the macros of score.cuh for ``attention`` and a bias array of dtype ``pairs``, or None if there is none.
 
-    There are none for scaled products and nothing else, which kernels compute by themselves.
+    Plain scaled products need no macros, because the kernels compute them without a hook.
     """
-    score, bias = attention.score, attention.bias
+    score = attention.score
+    bias = attention.bias
     selects = isinstance(attention.mask, Condition)
     if score.is_product and bias is None and pairs is None and not selects:
         return ()
     code = code_of(score)
-    large = any(abs(constant) > _LARGEST for constant in code.constants)
-    hides = selects or pairs is not None or large or any(name in code.text for name in _HIDING)
+    has_huge_constant = any(abs(constant) > _LARGEST for constant in code.constants)
+    hides = selects or pairs is not None or has_huge_constant or any(name in code.text for name in _HIDING)
     macros = {
         f"SCORE={code.text}": True,
         "SQUARES": isinstance(score, Distance),
@@ -107,7 +110,7 @@ def hook_of(attention: Attention, pairs: str | None) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class NumberLayout:
-    """How the numbers that a launch reads lie in one array: those of ``heads`` heads, factors, then tables."""
+    """The layout of the array that a launch reads: ``of_head`` numbers for each head, then factors, then tables."""
 
     heads: int
     of_head: int
@@ -124,18 +127,20 @@ class NumberLayout:
 
 def layout_of(attention: Attention, heads: int, head_dim: int) -> NumberLayout:
     """Return the layout for a launch with up to ``heads`` heads."""
-    code, bias = code_of(attention.score), attention.bias
-    own = heads if code.by_head or (bias is not None and bias.heads > 1) else 1
-    width = len(code.by_head) + (0 if bias is None else bias.numbers.shape[1])
+    code = code_of(attention.score)
+    bias = attention.bias
+    stored_heads = heads if code.by_head or (bias is not None and bias.heads > 1) else 1
+    per_head = len(code.by_head) + (0 if bias is None else bias.numbers.shape[1])
     # Kernels pad vectors up to that length with zeros.
     factors = max(head_dim, 256) if isinstance(attention.score, Distance) else 0
-    length = max(map(len, code.by_token), default=0)
-    return NumberLayout(own, width, factors, len(code.by_token), length)
+    table_length = max(map(len, code.by_token), default=0)
+    return NumberLayout(stored_heads, per_head, factors, len(code.by_token), table_length)
 
 
 def numbers_of(attention: Attention, layout: NumberLayout, head_dim: int) -> NDArray[np.float64]:
     """Return the numbers of the heads, factors and tables of ``attention``, as ``layout`` says."""
-    score, bias = attention.score, attention.bias
+    score = attention.score
+    bias = attention.bias
     code = code_of(score)
     heads = np.arange(layout.heads) + score.first_head
     columns = [heads if node == "head" else node[2].at(heads) for node in code.by_head]
@@ -148,8 +153,8 @@ def numbers_of(attention: Attention, layout: NumberLayout, head_dim: int) -> NDA
     return np.concatenate([np.transpose(columns).ravel(), factors, *tables])
 
 
-def _place(known: list[Any], one: Node) -> int:
-    """Return the place of ``one`` in ``known``, to which it is added if it is not there."""
-    if one not in known:
-        known.append(one)
-    return known.index(one)
+def _index_of(items: list[Any], item: Node) -> int:
+    """Return the index of ``item`` in ``items``. It is appended if it is missing."""
+    if item not in items:
+        items.append(item)
+    return items.index(item)

@@ -29,8 +29,12 @@ def _lines(path: Path, included: set[str]) -> list[str]:
         include = _INCLUDE.fullmatch(line)
         if include and include[1] not in included:
             included.add(include[1])
-            header = beside if (beside := path.parent / include[1]).exists() else HERE / include[1]
+            header = path.parent / include[1]
+            if not header.exists():
+                header = HERE / include[1]
             lines += [*_lines(header, included), f'#line {number + 1} "{path.name}"']
+        elif include or _ONCE.fullmatch(line):
+            lines.append("")  # keeps the line numbers
         else:
-            lines.append("" if include or _ONCE.fullmatch(line) else line)
+            lines.append(line)
     return lines

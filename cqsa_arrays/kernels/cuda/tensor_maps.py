@@ -13,10 +13,16 @@ from ...system.cupy_internals import driver_error
 from ...system.platforms import host
 from .variant import Variant
 
-_ATOM, _ELEMENT_BYTES, _MAP_BYTES = 64, 2, 192
-# The driver's limits, and its numbers for UINT16, SWIZZLE_128B and L2_PROMOTION_L2_128B.
-_MAX_STRIDE_BYTES, _MAX_RUNS = 1 << 39, 1 << 31
-_UINT16, _SWIZZLE_128, _PROMOTE_128 = 1, 3, 2
+_ATOM = 64  # the columns of one copy
+_ELEMENT_BYTES = 2
+_MAP_BYTES = 192  # sizeof(TensorMap)
+# The driver's limits.
+_MAX_STRIDE_BYTES = 1 << 39
+_MAX_RUNS = 1 << 31
+# The driver's codes for UINT16, SWIZZLE_128B and L2_PROMOTION_L2_128B.
+_UINT16 = 1
+_SWIZZLE_128 = 3
+_PROMOTE_128 = 2
 _NO_MAP = bytes(_MAP_BYTES)
 _ARGUMENT = np.dtype((np.void, 3 * _MAP_BYTES))
 
@@ -27,14 +33,16 @@ def tensor_maps(entry: Any, variant: Variant) -> np.ndarray | None:
     Return None if a map cannot describe an operand: its tokens do not ascend in memory, or its heads lie over 32 GiB
     apart in steps of only 16 bytes.
     """
-    if not (pieces := entry.pieces[: entry.piece_count]):
+    pieces = entry.pieces[: entry.piece_count]
+    if not pieces:
         return np.zeros(1, _ARGUMENT)
 
-    def map_of(runs: tuple[tuple[int, int], ...], step: Any, columns: int, tile_tokens: int) -> bytes | None:
-        outer = (entry.batches, step.batch), (entry.heads, step.head)
-        return _map(runs, step.token, outer, columns, tile_tokens) if columns else _NO_MAP
+    def map_of(runs: tuple[tuple[int, int], ...], strides: Any, columns: int, tile_tokens: int) -> bytes | None:
+        outer = (entry.batches, strides.batch), (entry.heads, strides.head)
+        return _map(runs, strides.token, outer, columns, tile_tokens) if columns else _NO_MAP
 
-    keys, values = tuple((one.keys, one.tokens) for one in pieces), tuple((one.values, one.tokens) for one in pieces)
+    keys = tuple((piece.keys, piece.tokens) for piece in pieces)
+    values = tuple((piece.values, piece.tokens) for piece in pieces)
     maps = (
         map_of(((entry.queries, entry.query_tokens),), entry.query_strides, entry.head_dim, variant.block_rows),
         map_of(keys, entry.key_strides, entry.head_dim, variant.block_keys),
@@ -47,18 +55,28 @@ def tensor_maps(entry: Any, variant: Variant) -> np.ndarray | None:
 def _map(
     pieces: tuple[tuple[int, int], ...], stride: int, outer: tuple[tuple[int, int], ...], columns: int, tile_tokens: int
 ) -> bytes | None:
-    """``pieces`` are (address, tokens), and ``outer`` (length, stride) of batch and heads. Strides are in elements."""
-    stride_bytes, longest = stride * _ELEMENT_BYTES, max(1, *(tokens for _, tokens in pieces))
+    """Return one ``struct TensorMap``, or None if the operand exceeds the driver's limits.
+
+    ``pieces`` are (address, tokens), and ``outer`` is (length, stride) of the batch and head axes. Strides are in
+    elements.
+    """
+    stride_bytes = stride * _ELEMENT_BYTES
+    longest = max(1, *(tokens for _, tokens in pieces))
     ends = [address + tokens * stride_bytes for address, tokens in pieces]
-    lowest, highest, bits = min(ends), max(ends), _MAX_STRIDE_BYTES
+    # The third axis must reach the end of every run. Its step is the largest power of 2 that divides their distances.
+    lowest, highest = min(ends), max(ends)
+    distance_bits = _MAX_STRIDE_BYTES
     for end in ends:
-        bits |= end - lowest
+        distance_bits |= end - lowest
     for length, step in outer:
         if length > 1:
             reach = (length - 1) * step * _ELEMENT_BYTES
-            lowest, highest, bits = lowest + min(reach, 0), highest + max(reach, 0), bits | step * _ELEMENT_BYTES
-    unit = bits & -bits
-    runs, pitch = (highest - lowest) // unit + 1, stride_bytes if longest > 1 else 16
+            lowest += min(reach, 0)
+            highest += max(reach, 0)
+            distance_bits |= step * _ELEMENT_BYTES
+    unit = distance_bits & -distance_bits  # the lowest set bit
+    runs = (highest - lowest) // unit + 1
+    pitch = stride_bytes if longest > 1 else 16
     if runs > _MAX_RUNS or not 0 < pitch <= _MAX_STRIDE_BYTES:
         return None
     descriptor = encode(lowest - longest * stride_bytes, (columns, longest, runs), (pitch, unit), tile_tokens)
@@ -67,11 +85,13 @@ def _map(
 
 def encode(address: int, shape: tuple[int, int, int], strides: tuple[int, int], tile_tokens: int) -> bytes:
     """Return the driver's descriptor of a tensor whose first axis is contiguous; ``strides`` are in bytes."""
-    memory, wide, narrow = ctypes.create_string_buffer(_MAP_BYTES), ctypes.c_uint64 * 3, ctypes.c_uint32 * 3
-    start = -ctypes.addressof(memory) % 64
+    memory = ctypes.create_string_buffer(_MAP_BYTES)
+    uint64x3 = ctypes.c_uint64 * 3
+    uint32x3 = ctypes.c_uint32 * 3
+    start = -ctypes.addressof(memory) % 64  # the descriptor must be aligned to 64 bytes
     status = _driver().cuTensorMapEncodeTiled(
-        ctypes.byref(memory, start), _UINT16, 3, ctypes.c_void_p(address), wide(*shape), wide(*strides),
-        narrow(_ATOM, tile_tokens, 1), narrow(1, 1, 1), 0, _SWIZZLE_128, _PROMOTE_128, 0,
+        ctypes.byref(memory, start), _UINT16, 3, ctypes.c_void_p(address), uint64x3(*shape), uint64x3(*strides),
+        uint32x3(_ATOM, tile_tokens, 1), uint32x3(1, 1, 1), 0, _SWIZZLE_128, _PROMOTE_128, 0,
     )  # fmt: skip
     if status:
         raise driver_error()(status)

@@ -8,9 +8,11 @@ from pathlib import Path
 
 from .call import ELEMENT_KINDS
 
-# The kernel for any problem, the one with a row for each thread, those for few rows, and the second launch where keys
-# are divided.
-FORWARD, ROWS, FEW, FEW_PLAIN, MERGE = "forward.cu", "rows.cu", "few.cu", "few_plain.cu", "merge.cu"
+FORWARD = "forward.cu"  # the general kernel, for any problem
+ROWS = "rows.cu"  # a row for each thread
+FEW = "few.cu"  # few rows, on tensor cores
+FEW_PLAIN = "few_plain.cu"  # few rows, without tensor cores
+MERGE = "merge.cu"  # the second launch, if keys are divided
 # The macro of a kernel for distances with the same bandwidth for all coordinates.
 ONE_FACTOR = "ONE_FACTOR=1"
 # Vectors are padded with zeros, in shared memory, to the next of these lengths.
@@ -84,7 +86,7 @@ class Variant:
 
     @property
     def shares_registers(self) -> bool:
-        """Whether warps hand registers to each other, so that a block must start with all of a multiprocessor."""
+        """Whether warps hand registers to each other, so a block needs all registers of a multiprocessor."""
         return self.source == "hopper.cu"
 
     @property
@@ -110,8 +112,10 @@ class Variant:
             defines |= {"HEAD_DIM": self.head_dim, "VALUE_DIM": self.value_dim}
             defines |= {"BLOCK_ROWS": self.block_rows, "BLOCK_KEYS": self.block_keys}
             defines |= {"WARPS": self.warps, "SHARED_BYTES": self.shared_bytes}
-            defines |= {"BLOCKS": self.blocks} if self.blocks else {}
-            defines |= {"STAGES": self.stages} if self.stages else {}
+            if self.blocks:
+                defines["BLOCKS"] = self.blocks
+            if self.stages:
+                defines["STAGES"] = self.stages
         return (
             "-std=c++17",
             "-default-device",  # before 13.2, NVRTC takes a lambda with an ``auto`` parameter for a host function

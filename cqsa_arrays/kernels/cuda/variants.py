@@ -1,7 +1,7 @@
 """Choose the kernel and tile sizes for a problem; compile options and launch parameters come from the same numbers.
 
 To add a kernel, add an entry to ``FAMILIES``: its source, the shared memory that it needs, and its tiles.
-forward.cu computes whatever these leave.
+forward.cu takes every problem that no family fits.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from .parts import value_slice
 from .score import hook_of
 from .variant import ONE_FACTOR, PADDED, ROWS, Variant
 
-# Queries and keys may also be padded to these lengths. Of longer values, a launch computes a slice.
+# Queries and keys may also be padded to these lengths. Longer values are sliced, with a launch for each slice.
 LONG = (384, 512, 768, 1024)
-# The longest vectors of the kernel ``ROWS``, which registers hold.
+# The longest vectors of the kernel ``ROWS``, which holds them in registers.
 LONGEST_ROW = {"float16": 32, "bfloat16": 32, "float32": 32, "float64": 16}
-# The fast kernels hide a key by a product of -inf, which a scale that is negative or flushed to 0 would not keep.
+# The fast kernels hide a key by setting its product to -inf. A scale that is negative or flushed to 0 would break that.
 MIN_SCALE = 2.0**-120
-# Static shared memory that a kernel uses besides, at most: for a block with its map of a mask, and for each warp.
-_STATIC_BYTES, _WARP_BYTES = 352, 40
+# The most static shared memory that a kernel uses: for the block, including its map of a mask, and for each warp.
+_STATIC_BYTES = 352
+_WARP_BYTES = 40
 _ROWS_WARPS = 8
 
 
@@ -82,8 +83,8 @@ def _split_wide_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
 def _double_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
     """Shared memory for two key and two value tiles, a table of powers, and the queries that registers do not hold."""
     parts = max(1, 16 * tile.warps // tile.rows)
-    kept = min(head_dim, (144 - value_dim // parts) // 16 * 16)
-    return 8 * (20 + tile.rows * (head_dim - kept + 1) + 2 * tile.keys * (head_dim + value_dim + 10))
+    in_registers = min(head_dim, (144 - value_dim // parts) // 16 * 16)
+    return 8 * (20 + tile.rows * (head_dim - in_registers + 1) + 2 * tile.keys * (head_dim + value_dim + 10))
 
 
 _HOPPER_TILES = {
@@ -167,26 +168,27 @@ def variant_for(
     ``pairs``: the type of an array that is added to the scores, beside what ``attention`` adds.
     ``aligned``: every vector starts at a multiple of 16 bytes and is a multiple of 16 bytes long. That is certain only
     at the launch.
-    ``general``: take forward.cu, because the specialised kernel does not work on this GPU.
+    ``general``: use forward.cu, because the specialised kernel does not work on this GPU.
     """
-    score, hook = attention.score, hook_of(attention, pairs)
+    score = attention.score
+    hook = hook_of(attention, pairs)
     can_multiply = dtype in ("float32", "float64") or has_products(dtype, capability)
     if isinstance(score, Distance) and max(head_dim, value_dim) <= LONGEST_ROW[dtype] and not general:
         variant = rows_variant(dtype, head_dim, value_dim, capability)
-    elif isinstance(score, Distance):  # which tensor cores cannot compute
+    elif isinstance(score, Distance):  # tensor cores cannot compute distances
         variant = forward_variant(dtype, head_dim, value_dim, capability, distances=True)
-        hook += (ONE_FACTOR,) * has_one_factor(score)
+        if has_one_factor(score):
+            hook += (ONE_FACTOR,)
     elif general or (not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE):
         variant = forward_variant(dtype, head_dim, value_dim, capability)
-    elif aligned and can_multiply and (few := few_variant(dtype, head_dim, value_dim, rows)) is not None:
-        variant = few
     else:
-        variant = choose_variant(dtype, head_dim, value_dim, capability, aligned=aligned, scored=bool(hook))
+        few = few_variant(dtype, head_dim, value_dim, rows) if aligned and can_multiply else None
+        variant = few or choose_variant(dtype, head_dim, value_dim, capability, aligned=aligned, scored=bool(hook))
     return replace(variant, hook=hook) if hook else variant
 
 
 def rows_variant(dtype: str, head_dim: int, value_dim: int, capability: tuple[int, int] = HOPPER) -> Variant:
-    """Return the kernel for vectors of up to ``LONGEST_ROW`` numbers, which are compiled for these dimensions."""
+    """Return the kernel for vectors of up to ``LONGEST_ROW`` numbers. It is compiled for these exact dimensions."""
     itemsize = 8 if dtype == "float64" else 4
     numbers = head_dim + value_dim
     # Shared memory holds two tiles, in which each vector is padded to 16 bytes.
@@ -202,7 +204,7 @@ def rows_variant(dtype: str, head_dim: int, value_dim: int, capability: tuple[in
 
 
 def _fits(dynamic_bytes: int, warps: int, capability: tuple[int, int]) -> bool:
-    """Whether a thread block may have this much dynamic shared memory beside its static one."""
+    """Whether a thread block may have this much dynamic shared memory in addition to its static memory."""
     return dynamic_bytes + _STATIC_BYTES + _WARP_BYTES * warps <= shared_limit_bytes(capability)
 
 
@@ -228,16 +230,23 @@ def choose_variant(
         asked = ".".join(map(str, capability))
         raise ArgumentError("device", f"compute capability {asked}", "7.5 or newer", "Compute on the CPU instead.")
     sliced_dim = min(value_dim, value_slice(dtype, head_dim))
-    dim, warp_groups = max(head_dim, sliced_dim), aligned and capability == HOPPER and not (head_dim | sliced_dim) % 8
+    dim = max(head_dim, sliced_dim)
+    warp_groups = aligned and capability == HOPPER and head_dim % 8 == 0 and sliced_dim % 8 == 0
     name = _family(dtype, dim, warp_groups)
     family = FAMILIES["scored hopper" if scored and name == "hopper" else name]
     if dim <= max(family.tiles) and capability >= AMPERE:
-        head, value = (16, 16) if name == "hopper" and dim <= 16 else (_padded(head_dim), _padded(sliced_dim))
-        for tile in next(tiles for limit, tiles in family.tiles.items() if dim <= limit):
-            used = family.shared_bytes(tile, head, value)
-            if _fits(used, tile.warps, capability) and capability[0] not in tile.not_on:
+        if name == "hopper" and dim <= 16:
+            padded_head = padded_value = 16
+        else:
+            padded_head, padded_value = _padded(head_dim), _padded(sliced_dim)
+        candidates = next(tiles for limit, tiles in family.tiles.items() if dim <= limit)
+        for tile in candidates:
+            shared_bytes = family.shared_bytes(tile, padded_head, padded_value)
+            if _fits(shared_bytes, tile.warps, capability) and capability[0] not in tile.not_on:
                 shape = tile.rows, tile.keys, tile.warps
-                return Variant(family.source, dtype, head, value, *shape, used, stages=tile.stages)
+                return Variant(
+                    family.source, dtype, padded_head, padded_value, *shape, shared_bytes, stages=tile.stages
+                )
     return forward_variant(dtype, head_dim, value_dim, capability)
 
 

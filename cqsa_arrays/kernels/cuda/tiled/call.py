@@ -7,10 +7,12 @@ from typing import Any
 
 import numpy as np
 
-# Blocks of columns in one launch: both arguments together may have 4 KiB.
+# The most blocks of columns in one launch: the kernel's two arguments together are limited to 4 KiB.
 TILED_PIECES = 32
-# A part of the columns has at least so many, and so many for each entry of a row's state, which it fills anew.
-_PART_COLUMNS, _COLUMNS_PER_ENTRY = 384, 8
+# A part has at least _PART_COLUMNS columns. Each part fills a row's state anew, so it also has at least
+# _COLUMNS_PER_ENTRY columns for each entry of that state.
+_PART_COLUMNS = 384
+_COLUMNS_PER_ENTRY = 8
 _ARRAY = np.dtype([("data", "u8"), ("strides", "i8", 3)])
 _SCALARS = np.dtype([("pieces", "u8", TILED_PIECES), ("strides", "i8", 3)])
 ARRAYS = np.dtype(
@@ -27,20 +29,24 @@ def pack_arrays(
     """Return an array of one ``ARRAYS``. ``queries`` has the named arrays of each block, with equal strides."""
     arrays = np.zeros(1, ARRAYS)
     entry = arrays[0]
-    for to, array in zip((entry["values"], entry["acc"], *entry["state"]), (values, acc, *state), strict=False):
+    for field, array in zip((entry["values"], entry["acc"], *entry["state"]), (values, acc, *state), strict=False):
         if array is not None:
-            to["data"], to["strides"] = array.data.ptr, _strides(array)
-    for to, name in zip(entry["scalars"], ("m", "l", "delta"), strict=True):
+            field["data"] = array.data.ptr
+            field["strides"] = _strides(array)
+    for field, name in zip(entry["scalars"], ("m", "l", "delta"), strict=True):
         if name in queries[0]:
-            to["pieces"][: len(queries)] = [block[name].data.ptr for block in queries]
-            [to["strides"]] = {_strides(block[name]) for block in queries}
-    entry["width"], heads = state[0].shape[-1], state[0].shape[1]
-    entry["heads_per_key"], entry["heads_per_row"] = max(1, heads // column_heads), max(1, column_heads // heads)
+            field["pieces"][: len(queries)] = [block[name].data.ptr for block in queries]
+            (strides,) = {_strides(block[name]) for block in queries}  # raises if they differ
+            field["strides"] = strides
+    entry["width"] = state[0].shape[-1]
+    heads = state[0].shape[1]
+    entry["heads_per_key"] = max(1, heads // column_heads)
+    entry["heads_per_row"] = max(1, column_heads // heads)
     return arrays
 
 
 def max_parts(columns: int, width: int) -> int:
-    """Return into how many parts ``columns`` are worth dividing, if the state of a row has ``width`` entries."""
+    """Return the largest useful number of parts for ``columns``, if the state of a row has ``width`` entries."""
     return columns // max(_PART_COLUMNS, _COLUMNS_PER_ENTRY * width)
 
 

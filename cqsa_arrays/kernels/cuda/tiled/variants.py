@@ -18,7 +18,8 @@ from ..variant import PADDED, Variant
 
 # Registers of a thread for sums and pairs together. More would spill.
 _TILE_REGISTERS = 160
-_STATIC_BYTES, _MAX_ROWS = 1024, 128
+_STATIC_BYTES = 1024
+_MAX_ROWS = 128
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -35,11 +36,11 @@ class TiledProbe:
 class TiledVariant(Variant):
     """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source."""
 
-    # The file of the kernel, its tiles of pairs in registers, and the length and stages of chunks, best first.
-    file: ClassVar[str]
-    pair_tiles: ClassVar[int] = 1
+    file: ClassVar[str]  # the kernel's source file
+    pair_tiles: ClassVar[int] = 1  # how many tiles of pairs it holds in registers
+    # The length and the stages of chunks, best first.
     chunk_shapes: ClassVar[tuple[tuple[int, int], ...]] = (64, 2), (64, 1)
-    # Whether thread blocks can share the columns of a row, each with a state of its own that a second launch merges.
+    # Whether thread blocks can share the columns of a row, each with its own state; a second launch merges these.
     divides_columns: ClassVar[bool] = False
     # The longest vectors that the kernel multiplies by groups of warps (groups.cuh), where the GPU can.
     max_group_dim: ClassVar[int] = 0
@@ -69,12 +70,12 @@ class TiledVariant(Variant):
 
     @property
     def kept_tile_bytes(self) -> int:
-        """The bytes that the first slice keeps of a tile for the others."""
+        """The bytes of each tile that the first slice stores for the other slices."""
         raise NotImplementedError
 
     @staticmethod
     def kept_bytes(element: str, dims: tuple[int, int], pairs: int, *, transposed: bool) -> int:
-        """Return the most bytes that it keeps of so many ``pairs``, with any tiles; 0 if that gains little."""
+        """Return the most bytes that the first slice stores for ``pairs``, with any tiles; 0 if that gains little."""
         return 0
 
     def slices(self, *dims: int) -> int:
@@ -90,11 +91,11 @@ class TiledVariant(Variant):
 
     @property
     def similar(self) -> str:
-        """The measured kernel of attention from which plans estimate this one's time."""
+        """The attention kernel whose measured speed the planner uses to estimate this kernel's time."""
         return "half.cu" if self.tensor else "fma.cuh"
 
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
-        """Return this kernel, which has no tiles yet, or one that computes the same faster."""
+        """Return this kernel, whose tiles are not chosen yet, or a faster one that computes the same."""
         return self
 
     @staticmethod
@@ -105,7 +106,9 @@ class TiledVariant(Variant):
     def vector_bytes(self, dim: int) -> int:
         """Return the size of block.cuh's ``Vectors<dim>``."""
         vectors = self.block_rows + (1 if self.chunked else 2) * self.block_keys
-        return vectors * (-(-dim // 64) * 128 if self.warp_groups else dim * np.dtype(self.element).itemsize + 16)
+        if self.warp_groups:
+            return vectors * -(-dim // 64) * 128
+        return vectors * (dim * np.dtype(self.element).itemsize + 16)
 
     def struct_bytes(self) -> int:
         """Return the size of the kernel's ``struct Shared``."""
@@ -113,7 +116,13 @@ class TiledVariant(Variant):
 
     def candidates(self) -> Iterator[tuple[TiledVariant, int]]:
         """Yield the tiles that fit the registers, best first, each with the warps that a multiprocessor must hold."""
-        warp_rows = (32, 16) if self.tensor else (8,) if self.element == "float64" else (16,)
+        warp_rows: tuple[int, ...]
+        if self.tensor:
+            warp_rows = (32, 16)
+        elif self.element == "float64":
+            warp_rows = (8,)
+        else:
+            warp_rows = (16,)
         for padded, resident, rows, keys, warps in product(_padded(self), (8, 4), warp_rows, (64, 32), (4, 8)):
             variant = replace(padded, block_rows=warps * rows, block_keys=keys, warps=warps)
             if variant.block_rows <= _MAX_ROWS and _fits_registers(variant):
@@ -121,8 +130,14 @@ class TiledVariant(Variant):
 
     def probe_inputs(self, probe: Probe) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
         """Return the inputs along the queries and the keys. The queries of ``probe`` become the rows."""
-        own = np.random.default_rng(3).standard_normal((*probe.q.shape[:3], probe.v.shape[3])).astype(probe.q.dtype)
-        (q, gradient), (k, v) = [(probe.q, own), (probe.k, probe.v)][:: -1 if self.transposed else 1]
+        row_shape = (*probe.q.shape[:3], probe.v.shape[3])
+        row_values = np.random.default_rng(3).standard_normal(row_shape).astype(probe.q.dtype)
+        if self.transposed:
+            q, gradient = probe.k, probe.v
+            k, v = probe.q, row_values
+        else:
+            q, gradient = probe.q, row_values
+            k, v = probe.k, probe.v
         pairs = {name: array for name, array in (("bias", probe.bias), ("mask1", probe.shown)) if array is not None}
         pairs = {name: array.swapaxes(2, 3) if self.transposed else array for name, array in pairs.items()}
         return {"q": q, "grad_output": gradient, **pairs}, {"k": k, "v": v}
@@ -168,23 +183,31 @@ def _for_warp_groups(kind: TiledVariant) -> TiledVariant:
 def with_tiles(kind: TiledVariant, limit_bytes: int) -> TiledVariant:
     """Return the first of the ``candidates`` of ``kind`` that fits shared memory."""
     for variant, resident in kind.candidates():
-        if -(-resident // variant.warps) * (variant.struct_bytes() + _STATIC_BYTES) <= limit_bytes:
+        resident_blocks = -(-resident // variant.warps)
+        if resident_blocks * (variant.struct_bytes() + _STATIC_BYTES) <= limit_bytes:
             return replace(variant, shared_bytes=variant.struct_bytes())
     raise AssertionError("the shortest chunks fit every GPU")
 
 
 def _padded(kind: TiledVariant) -> Iterator[TiledVariant]:
     """Yield ``kind`` with whole vectors, then with chunks."""
-    widths, dims = PADDED if kind.tensor else (8, 16, *PADDED), (kind.head_dim, kind.value_dim)
+    widths = PADDED if kind.tensor else (8, 16, *PADDED)
+    dims = (kind.head_dim, kind.value_dim)
     for chunk, stages in ((None, 1), *kind.chunk_shapes):
-        if (limit := chunk or max(dims)) <= widths[-1]:
+        limit = chunk or max(dims)
+        if limit <= widths[-1]:
             head_dim, value_dim = (min(width for width in widths if width >= min(dim, limit)) for dim in dims)
             yield replace(kind, head_dim=head_dim, value_dim=value_dim, chunked=chunk is not None, stages=stages)
 
 
 def _fits_registers(variant: TiledVariant) -> bool:
+    """Return whether a thread's sums and tiles of pairs fit its registers."""
     tiles = variant.pair_tiles
+    # The smallest tiles are accepted even if a hook or chunks make them spill.
     if variant.block_keys > 32 or variant.block_rows > 16 * variant.warps:
-        tiles += bool(variant.hook) + variant.chunked  # the smallest tiles are taken even if they spill
+        if variant.hook:
+            tiles += 1
+        if variant.chunked:
+            tiles += 1
     numbers = variant.block_rows * (sum(variant.slice_dims) + tiles * variant.block_keys) // variant.threads
     return numbers * variant.real.itemsize // 4 <= _TILE_REGISTERS
