@@ -78,7 +78,7 @@ class Cover(Protocol):
         """Return task ``index``, or raise IndexError."""
 
     def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
-        """Yield the tasks of ``among`` (None: of all) that have a step or complete rows, in order.
+        """Yield, in order, the tasks that have a step or that complete rows. ``among`` restricts their indices.
 
         The others have nothing to do, and skipping them takes no time.
         """

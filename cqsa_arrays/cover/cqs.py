@@ -30,7 +30,7 @@ PAIRS_AT_ONCE = 1 << 15
 
 
 def owned_pairs(marks: NDArray[np.int64], c: int) -> NDArray[np.bool_]:
-    """Return, (l, l), whether a task pairs the query chunk at ``marks[x]`` with the key chunk at ``marks[y]``.
+    """Return booleans (l, l): whether a task pairs the query chunk at ``marks[x]`` with the key chunk at ``marks[y]``.
 
     Each residue modulo c is the difference marks[y] - marks[x] of exactly one owned pair, so that a task has c pairs
     and its c shifts hold all c^2. A residue r <= c/2 belongs to the first pair with that difference, and -r to the same
@@ -54,7 +54,7 @@ def owned_pairs(marks: NDArray[np.int64], c: int) -> NDArray[np.bool_]:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class QuorumTask:
-    """One task: those of its chunk pairs that the mask shows.
+    """One task: those of its chunk pairs that have a visible (query, key) pair.
 
     Pair i is query chunk ``chunks[x[i]]`` and key chunk ``chunks[y[i]]``; pairs with the same query chunk are adjacent.
     """
@@ -70,12 +70,14 @@ class QuorumTask:
         if len(self.queries) == len(self.x) == 1:
             yield Step(self.queries[0], (self.keys[0],))
             return
+        # Each run of pairs with the same query chunk is a step.
         ends = np.flatnonzero(self.x != np.append(self.x[1:], -1)) + 1
         keys = np.fromiter(_ranges(self.keys, self.chunks), object)
         queries = keys if self.queries == self.keys else np.fromiter(_ranges(self.queries, self.chunks), object)
-        seen = tuple(keys[self.y].tolist())
-        for rows, (first, end) in zip(queries[self.x[ends - 1]].tolist(), pairwise([0, *ends.tolist()]), strict=True):
-            yield Step(rows, seen[first:end])
+        pair_keys = tuple(keys[self.y].tolist())
+        step_queries = queries[self.x[ends - 1]].tolist()
+        for rows, (first, end) in zip(step_queries, pairwise([0, *ends.tolist()]), strict=True):
+            yield Step(rows, pair_keys[first:end])
 
     def query_ranges(self) -> tuple[Range, ...]:
         return tuple(_ranges(self.queries, self.chunks[np.unique(self.x)]))
@@ -123,24 +125,27 @@ class CqsCover(CoverBase):
 
     @lazy_attribute
     def pattern(self) -> tuple[NDArray[np.int32], NDArray[np.intp], NDArray[np.intp]]:
-        """The pattern of all tasks: the marks of their chunks, and the indices x and y of each owned pair among them.
+        """The pattern that all tasks share: the marks in use, and the indices x and y of each owned pair among them.
 
-        A pair is left out if no query chunk sees its residue (key chunk minus query chunk): it is dead in every task.
+        A pair's residue is its key chunk minus its query chunk, modulo c. If no query chunk sees a key chunk at that
+        residue, the pair is hidden in every task, and is left out.
         """
         c = self.task_count
-        change = np.zeros(2 * c + 1, np.int32)  # how many more query chunks see a residue r than r - 1, at r and c + r
+        # Count the query chunks that see each residue, as a running sum of changes. A difference of chunks lies between
+        # -c and c and is stored c higher, so the residue r has two entries: r and c + r.
+        change = np.zeros(2 * c + 1, np.int32)
         for first, stop in self.seen - np.arange(c, dtype=np.int32) + c:
             np.add.at(change, first, 1)
             np.subtract.at(change, stop, 1)
         np.cumsum(change, out=change)
-        live = change[:c] + change[c:-1] > 0
+        is_live_residue = change[:c] + change[c:-1] > 0
         x, y = np.nonzero(self.owned)
-        kept = live[(self.marks[y] - self.marks[x]) % c]
+        kept = is_live_residue[(self.marks[y] - self.marks[x]) % c]
         x, y = x[kept], y[kept]
         used = np.zeros(len(self.marks), bool)
         used[x] = used[y] = True
-        place = np.cumsum(used) - 1
-        return self.marks[used].astype(np.int32), place[x], place[y]
+        index_among_used = np.cumsum(used) - 1
+        return self.marks[used].astype(np.int32), index_among_used[x], index_among_used[y]
 
     def task(self, index: int) -> QuorumTask:
         self._check_index(index)
@@ -149,19 +154,20 @@ class CqsCover(CoverBase):
 
     def tasks(self, among: Sequence[int] | None = None) -> Iterator[QuorumTask]:
         among = range(self.task_count) if among is None else among
-        if self.task_count == len(among) == 1:  # the tables would take longer than a small problem
-            pairs = np.zeros(int(len(self.queries[0]) > 0 and self.mask.live(self.queries[0], self.keys[0])), np.intp)
+        if self.task_count == len(among) == 1:  # building the tables would take longer than a small problem
+            is_live = len(self.queries[0]) > 0 and self.mask.live(self.queries[0], self.keys[0])
+            pairs = np.zeros(1 if is_live else 0, np.intp)
             yield QuorumTask(0, self.queries, self.keys, np.zeros(len(pairs), np.int32), pairs, pairs)
             return
         _, x, _ = self.pattern
-        at_once = max(1, PAIRS_AT_ONCE // max(1, len(x)))
-        for first in range(0, len(among), at_once):
-            some = among[first : first + at_once]
-            chunks, live = self._live(some)
+        tasks_at_once = max(1, PAIRS_AT_ONCE // max(1, len(x)))
+        for first in range(0, len(among), tasks_at_once):
+            batch = among[first : first + tasks_at_once]
+            chunks, live = self._live(batch)
             for number in np.flatnonzero(live.any(axis=1)).tolist():
-                yield self._task(some[number], chunks[number], live[number])
-            if some[-1] == self.task_count - 1 and not live[-1].any():  # the last task completes all rows
-                yield self._task(some[-1], chunks[-1], live[-1])
+                yield self._task(batch[number], chunks[number], live[number])
+            if batch[-1] == self.task_count - 1 and not live[-1].any():  # the last task completes all rows
+                yield self._task(batch[-1], chunks[-1], live[-1])
 
     def _live(self, tasks: Sequence[int]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
         """Return the chunks of ``tasks``, (tasks, chunks), and which pairs of the pattern are live, (tasks, pairs)."""

@@ -86,19 +86,21 @@ def _singer_set(p: int, k: int) -> NDArray[np.int64]:
     c = p ** (2 * k) + p**k + 1
     side = isqrt(c) + 1
     x = primitive_matrix(p, 3 * k)
-    giant, scalar = power(x, side, p), power(x, c, p)
-    one, functional = np.eye(3 * k)[0], np.eye(3 * k)[-1]
+    giant = power(x, side, p)
+    scalar = power(x, c, p)
+    one = np.eye(3 * k)[0]
+    functional = np.eye(3 * k)[-1]
     columns = orbit(x, one, side, p)
     rows = []
     for _ in range(k):
         rows.append(orbit(giant.T, functional, side, p).T)
         functional = reduce(functional @ scalar, p)
     height = max(1, BLOCK_VALUES // side)
-    found = []
-    for top in range(0, side, height):
-        on_line = np.logical_and.reduce([_divisible(row[top : top + height] @ columns, p) for row in rows])
-        found.append(np.flatnonzero(on_line) + top * side)
-    logarithms = np.concatenate(found)
+    blocks = []
+    for first_row in range(0, side, height):
+        on_line = np.logical_and.reduce([_divisible(row[first_row : first_row + height] @ columns, p) for row in rows])
+        blocks.append(np.flatnonzero(on_line) + first_row * side)
+    logarithms = np.concatenate(blocks)
     return logarithms[logarithms < c] - logarithms[0]
 
 

@@ -1,7 +1,7 @@
 """Finite-field arithmetic for Singer's difference sets: small exact matrices over GF(p) held in float64.
 
 An element of GF(p^n) is a vector of n coefficients in 0..p-1 and multiplication by a fixed element is an (n, n) matrix.
-Float64 sends every product to BLAS and stays exact while ``n * p**2 < 2**52``: p up to a million is far inside.
+Float64 sends every product to BLAS and stays exact while ``n * p**2 < 2**52``: p up to a million is well within that.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ def prime_factors(number: int) -> list[int]:
     >>> prime_factors(360), prime_factors(1009), prime_factors(1)
     ([2, 3, 5], [1009], [])
     """
-    primes, divisor = [], 2
+    primes = []
+    divisor = 2
     while divisor * divisor <= number:
         if number % divisor == 0:
             primes.append(divisor)
@@ -43,7 +44,7 @@ def prime_power(number: int) -> tuple[int, int] | None:
 
 
 def reduce(values: Matrix, p: int) -> Matrix:
-    """``values`` modulo p; exact for whole numbers 0 <= value < 2**52, and much faster than ``np.fmod``."""
+    """``values`` modulo p; exact for integers 0 <= value < 2**52, and much faster than ``np.fmod``."""
     return values - p * np.floor(values / p)
 
 

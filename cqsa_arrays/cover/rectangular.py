@@ -38,7 +38,8 @@ class TileTask:
         return tuple(self._live_blocks())
 
     def _live_blocks(self) -> Iterator[Range]:
-        return self.keys.overlapping(self.mask.runs(self.queries) if len(self.queries) else ())
+        runs = self.mask.runs(self.queries) if len(self.queries) else ()
+        return self.keys.overlapping(runs)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,9 +24,9 @@ class KeyBlock(NamedTuple):
         return Range(self.start, self.start + self.keys.shape[2])
 
     def part(self, tokens: Range) -> KeyBlock:
-        """Return the block of some of its ``tokens``."""
-        at = tokens.within(self.tokens)
-        return KeyBlock(tokens.start, self.keys[:, :, at], self.values[:, :, at])
+        """Return the part of this block that has ``tokens``."""
+        rows = tokens.within(self.tokens)
+        return KeyBlock(tokens.start, self.keys[:, :, rows], self.values[:, :, rows])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -34,7 +34,7 @@ class StoredBlock:
     """Runs of elements that compiled code can read: at ``positions`` in a file, or in memory if ``descriptor`` is -1.
 
     ``descriptor`` is a ``host.native_file``. ``widen`` is the address of a loop of ``storage.half_loops``, or 0. Call
-    ``count_read`` once they were read.
+    ``count_read`` after the runs have been read.
     """
 
     descriptor: int
@@ -45,7 +45,7 @@ class StoredBlock:
 
     @property
     def fields(self) -> tuple[int, ...]:
-        """Those of ``cpu.reader.Source``."""
+        """The fields of ``cpu.reader.Source``."""
         return self.descriptor, self.itemsize, self.widen, self.positions.ctypes.data
 
 

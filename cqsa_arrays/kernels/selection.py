@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -13,8 +14,10 @@ from ..scoring.masking.condition import Condition
 from ..scoring.ranges import Range
 from .base import KeyBlock
 
-# A computed tile has whole spans of keys, and whole panels or thread blocks of rows.
-TILE_KEYS, HOST_TILE_ROWS, DEVICE_TILE_ROWS = 3072, 192, 1536
+# A computed tile is a whole number of spans of keys, and of panels or thread blocks of rows.
+TILE_KEYS = 3072
+HOST_TILE_ROWS = 192
+DEVICE_TILE_ROWS = 1536
 # Plans with the smallest query chunks have tiles of at most this area, so that a mask does not raise the least budget.
 _LEAN_ROWS, _LEAN_KEYS = 96, 384
 LEAN_TILE_BYTES = _LEAN_ROWS * _LEAN_KEYS
@@ -22,17 +25,21 @@ LEAN_TILE_BYTES = _LEAN_ROWS * _LEAN_KEYS
 
 def tile_keys(chunk_rows: int) -> int:
     """Return the keys of a computed tile, for query chunks of ``chunk_rows`` rows."""
-    return TILE_KEYS if chunk_rows > _LEAN_ROWS else min(TILE_KEYS, _LEAN_ROWS // chunk_rows * _LEAN_KEYS)
+    if chunk_rows > _LEAN_ROWS:
+        return TILE_KEYS
+    return min(TILE_KEYS, _LEAN_ROWS // chunk_rows * _LEAN_KEYS)
 
 
 def temporary_bytes(tile_bytes: int) -> int:
-    """Return the memory for NumPy's temporary arrays, which limits how much of a tile is computed at once."""
+    """Return the memory allowed for NumPy's temporary arrays. It limits how much of a tile is computed at once."""
     return min(2 * max(tile_bytes, LEAN_TILE_BYTES), 1 << 20)
 
 
 def part_of(array: Any, rows: slice, keys: slice = slice(None)) -> Any:
-    """Return some rows and keys of an array (..., rows, keys). An axis of length 1 is broadcast, and stays."""
-    return array[..., rows if array.shape[-2] > 1 else slice(None), keys if array.shape[-1] > 1 else slice(None)]
+    """Return a slice of the rows and keys of an array (..., rows, keys). A broadcast axis keeps its length of 1."""
+    row_index = rows if array.shape[-2] > 1 else slice(None)
+    key_index = keys if array.shape[-1] > 1 else slice(None)
+    return array[..., row_index, key_index]
 
 
 def computed_tiles(
@@ -44,33 +51,45 @@ def computed_tiles(
     chunk_rows: int = DEVICE_TILE_ROWS,
     first_key: int = 0,
 ) -> Iterator[tuple[KeyBlock, np.ndarray]]:
-    """Yield the keys and the booleans (rows, keys) of each tile that is not empty. The next tile overwrites them.
+    """Yield the keys and the booleans (rows, keys) of each tile with a visible pair. The next tile overwrites them.
 
-    ``arrays`` (rows, keys from ``first_key`` on) are those of the mask. Tiles begin at fixed keys of a block, so the
-    sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the query chunk of the plan.
+    ``arrays`` are the boolean arrays that the mask refers to, (rows, keys from ``first_key`` on). Tiles begin at fixed
+    keys of a block, so the sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the length of
+    the plan's query chunks.
     """
     width = tile_keys(chunk_rows)
     memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
-    runs, pairs_at_once = mask.runs(rows), temporary_bytes(len(memory)) // (1 + pair_bytes(mask.node)[1])
+    runs = mask.runs(rows)
+    _, peak_pair_bytes = pair_bytes(mask.node)
+    pairs_at_once = temporary_bytes(len(memory)) // (1 + peak_pair_bytes)
     for block in blocks:
         for keys, live in live_tiles(block.tokens, runs, width):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))
             columns = slice(live.start - first_key, live.stop - first_key)
-            shown[:], given = False, [to_host(part_of(array, slice(None), columns)) for array in arrays]
-            for some in rows.split(max(1, pairs_at_once // len(live))):
-                at = some.within(rows)
-                shown[at, live.within(keys)] = values(mask.node, some, live, [part_of(array, at) for array in given])
+            on_host = [to_host(part_of(array, slice(None), columns)) for array in arrays]
+            shown[:] = False
+            for strip in rows.split(max(1, pairs_at_once // len(live))):
+                index = strip.within(rows)
+                shown[index, live.within(keys)] = values(mask.node, strip, live, [part_of(a, index) for a in on_host])
             if shown.any():
                 yield block.part(keys), shown
 
 
 def live_tiles(tokens: Range, runs: Sequence[Range], width: int) -> Iterator[tuple[Range, Range]]:
-    """Yield the tiles of ``tokens`` that meet ``runs``, each with the range from its first such key to its last."""
-    parts = (
-        (tile := Range(start, start + width) & tokens, tile & run)
-        for run in filter(len, (run & tokens for run in runs))
-        for start in range(run.start - (run.start - tokens.start) % width, run.stop, width)
-    )
-    for keys, group in groupby(parts, key=lambda part: part[0]):
-        live = [part for _, part in group]
-        yield keys, Range(live[0].start, live[-1].stop)
+    """Divide ``tokens`` into tiles of ``width`` keys, and yield (tile, live range) for those that overlap ``runs``.
+
+    The live range reaches from the tile's first key in a run to its last.
+    """
+
+    def overlaps() -> Iterator[tuple[Range, Range]]:
+        for run in runs:
+            inside = run & tokens
+            if len(inside):
+                first_tile = inside.start - (inside.start - tokens.start) % width
+                for start in range(first_tile, inside.stop, width):
+                    tile = Range(start, start + width) & tokens
+                    yield tile, tile & inside
+
+    for tile, group in groupby(overlaps(), key=itemgetter(0)):
+        live = [overlap for _, overlap in group]
+        yield tile, Range(live[0].start, live[-1].stop)

@@ -24,10 +24,11 @@ from ...system.compiled import cached_on_disk, compile_by_calling
 SPAN = 256
 # Vectors of this length fill the processor's vector instructions. Shorter ones are computed along the keys.
 LONG_DIM = 32
-# The squares of so many coordinates are summed from zero: the rounding error of a longer sum would grow.
+# The squares of this many coordinates are summed from zero: the rounding error of a longer sum would grow.
 SEGMENT_DIM = 1024
 # The compiler may fuse a product with a sum, or also reorder a sum. It must keep NaN and infinities.
-FUSED, REORDERED = {"contract"}, {"contract", "reassoc"}
+FUSED = {"contract"}
+REORDERED = {"contract", "reassoc"}
 # log(2) in two parts; multiples of the first are exact.
 LOG2_HIGH = round(math.log(2) * 2**32) / 2**32
 LOG2_LOW = float(Decimal(2).ln() - Decimal(LOG2_HIGH))
@@ -73,7 +74,8 @@ def squared_distances(queries: np.ndarray, keys: np.ndarray, factors: np.ndarray
             row = out[i, start : start + SPAN]
             row[:] = 0.0
             for d in range(len(span)):
-                query, factor = queries[i, d], factors[d]
+                query = queries[i, d]
+                factor = factors[d]
                 for j in range(len(row)):
                     difference = (query - span[d, j]) * factor
                     row[j] += difference * difference
@@ -94,7 +96,8 @@ def transposed(keys: np.ndarray) -> np.ndarray:
 def exponentials(scores: np.ndarray, m: np.ndarray, weights: np.ndarray, l: np.ndarray) -> None:  # noqa: E741
     """Write ``exp(score - m)`` to ``weights`` (R, n), and add them to ``l`` (R,)."""
     for i in range(len(scores)):
-        row, base = weights[i], m[i]
+        row = weights[i]
+        base = m[i]
         for j in range(len(row)):
             row[j] = exp(scores[i, j] - base)
         for start in range(0, len(row), SPAN):
@@ -121,9 +124,10 @@ def weighted_sums(weights: np.ndarray, visible: np.ndarray, values: np.ndarray, 
 
 @njit(nogil=True, fastmath=FUSED)
 def exp(x: float) -> float:
-    """Return ``math.exp(x)`` for x <= 0, as 2^-n exp(x + n log 2). That call would take a third of the time."""
+    """Return ``math.exp(x)`` for x <= 0, as 2^-n exp(x + n log 2). Calling it would take a third of the time."""
     n = int(0.5 - x * (1 / LOG2_HIGH)) if x > -750 else 0
-    rest, series = x + n * LOG2_HIGH + n * LOG2_LOW, 0.0
+    rest = x + n * LOG2_HIGH + n * LOG2_LOW
+    series = 0.0
     for power in range(13, -1, -1):
         series = series * rest + TAYLOR[power]
     return 0.0 if x <= -750 else series * HALVES[n]
@@ -163,7 +167,8 @@ def load() -> None:
 
 
 def _call_all() -> None:
-    matrix, vector = np.zeros((1, 1)), np.zeros(1)
+    matrix = np.zeros((1, 1))
+    vector = np.zeros(1)
     products(matrix, matrix, matrix)
     squared_distances(matrix, matrix, vector, matrix)
     exponentials(matrix, vector, matrix, vector)

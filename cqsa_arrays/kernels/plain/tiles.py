@@ -7,11 +7,15 @@ from ...scoring.expressions.integers import pair_bytes
 from ...scoring.expressions.tree import depth_of
 from ...scoring.masking.condition import Condition
 
-# Each side of a tile has at most so many elements, unless that leaves too few tokens to repay its merging.
+# Each side of a tile has at most this many elements, unless that leaves too few tokens to be worth merging.
 MAX_TILE_ELEMENTS = 1 << 17
-MIN_TILE_ROWS, MAX_TILE_ROWS, MIN_TILE_KEYS, MAX_TILE_KEYS = 8, 32, 32, 1024
-# Scores, weights and booleans of a pair, with the temporaries of a bias array; and those of a bias by distance.
-_PAIR_BYTES, _DISTANCE_BIAS_BYTES = 36, 56
+MIN_TILE_ROWS = 8
+MAX_TILE_ROWS = 32
+MIN_TILE_KEYS = 32
+MAX_TILE_KEYS = 1024
+# Bytes for each pair: its score, weight and boolean with the temporaries of a bias array; and those of a distance bias.
+_PAIR_BYTES = 36
+_DISTANCE_BIAS_BYTES = 56
 
 
 def tile_shape(head_dim: int, value_dim: int) -> tuple[int, int]:
@@ -21,11 +25,19 @@ def tile_shape(head_dim: int, value_dim: int) -> tuple[int, int]:
 
 
 def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int) -> int:
-    """Return a bound on the memory that a thread allocates for query chunks of so many ``rows``."""
-    (tile_rows, keys), mask = tile_shape(head_dim, value_dim), attention.mask
+    """Return a bound on the memory that a thread allocates for query chunks of ``rows`` rows."""
+    tile_rows, keys = tile_shape(head_dim, value_dim)
+    mask = attention.mask
     rows = min(rows, tile_rows)
-    of_pair = _PAIR_BYTES + 16 * depth_of(attention.score.node) + _DISTANCE_BIAS_BYTES * (attention.bias is not None)
-    of_pair += pair_bytes(mask.node)[1] if isinstance(mask, Condition) else 0
-    # Keys and then values, each also transposed; queries; means and their temporaries, and the sums of the spans.
-    vectors = 2 * keys * max(head_dim, value_dim) + rows * (2 * head_dim + (6 + -(-keys // 256)) * value_dim)
-    return rows * keys * of_pair + 8 * vectors + 64 * rows * len(mask.layers)
+    per_pair = _PAIR_BYTES + 16 * depth_of(attention.score.node)
+    if attention.bias is not None:
+        per_pair += _DISTANCE_BIAS_BYTES
+    if isinstance(mask, Condition):
+        _, peak_bytes = pair_bytes(mask.node)
+        per_pair += peak_bytes
+    # Keys and then values, each also transposed.
+    key_elements = 2 * keys * max(head_dim, value_dim)
+    # Queries; means and their temporaries, and the sums of the spans.
+    spans = -(-keys // 256)
+    row_elements = rows * (2 * head_dim + (6 + spans) * value_dim)
+    return rows * keys * per_pair + 8 * (key_elements + row_elements) + 64 * rows * len(mask.layers)
