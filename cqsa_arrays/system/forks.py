@@ -60,4 +60,6 @@ class LazyModule:
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("__"):  # doctest and inspect probe all globals of a module
             raise AttributeError(attribute)
-        return getattr(preload(self._name), attribute)
+        preload(self._name)
+        module = import_module(self._name)  # as a statement would, it notices a changed ``sys.modules``
+        return getattr(module, attribute)
