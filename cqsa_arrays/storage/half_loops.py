@@ -18,53 +18,88 @@ from ..system.llvm_target import target
 from ..system.machine_code import code_file, load_function
 
 LANES = 8
-# Where one or two instructions convert, the loop itself takes longer. So long rows take several vectors at once.
+# If a conversion takes only one or two instructions, the loop's overhead dominates. Long rows then take several vectors
+# in each iteration.
 LONG_LANES = 32
-I16, FLOAT16, BFLOAT16 = ir.IntType(16), np.dtype("f2"), np.dtype(ml_dtypes.bfloat16)
+I16 = ir.IntType(16)
+FLOAT16 = np.dtype("f2")
+BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 _WIDENINGS = [(half, np.dtype(wide)) for half in (FLOAT16, BFLOAT16) for wide in ("f4", "f8")]
 _PAIRS = [*_WIDENINGS, *(pair[::-1] for pair in _WIDENINGS)]
 _REALS = {32: F32, 64: F64}
-# Takes bits and the width of the result. Returns its bits, and which lanes NumPy must convert again.
+# A conversion takes a vector of floats as integers, and the number of bits of a result. It returns the results as
+# integers, and flags for the lanes that NumPy must convert again (None if that is never needed).
 Conversion = Callable[[Value, int], tuple[Value, Value | None]]
 
 
 def _from_float16(x: Value, width: int) -> tuple[Value, None]:
-    """All is done in the upper 32 bits of the result: the others are 0."""
-    where, x = x.builder.where, x.astype(I32)
-    shift, rebias = (13, 127 - 15 << 23) if width == 32 else (10, 1023 - 15 << 20)
-    size = x & 0x7FFF
-    normal = (size << shift) + rebias + where(size >= 0x7C00, x.builder.value(rebias, x.type), 0)
-    subnormal = (size.astype(F32) * 2.0**-24).view(I32)
+    """Widen with integer arithmetic. Only the upper 32 bits of a float64 are computed: the others are 0."""
+    where = x.builder.where
+    x = x.astype(I32)
+    # ``shift`` aligns the fraction with that of the result, and ``rebias`` corrects the bias of the exponent.
+    if width == 32:
+        shift = 13
+        rebias = (127 - 15) << 23
+    else:
+        shift = 10
+        rebias = (1023 - 15) << 20
+    magnitude = x & 0x7FFF
+    normal = (magnitude << shift) + rebias
+    # For infinity and NaN, adding it again sets all bits of the exponent.
+    normal = normal + where(magnitude >= 0x7C00, x.builder.value(rebias, x.type), 0)
+    subnormal = (magnitude.astype(F32) * 2.0**-24).view(I32)
     if width == 64:
-        subnormal = where(size == 0, 0, (subnormal >> 3) + (1023 - 127 << 20))
-    upper = where(size >= 0x400, normal, subnormal) | x & -(1 << 31)
-    return upper if width == 32 else upper.astype(I64) << 32, None
+        subnormal = where(magnitude == 0, 0, (subnormal >> 3) + ((1023 - 127) << 20))
+    unsigned = where(magnitude >= 0x400, normal, subnormal)
+    sign = x & -(1 << 31)
+    upper = unsigned | sign
+    if width == 32:
+        return upper, None
+    return upper.astype(I64) << 32, None
 
 
 def _to_float16(x: Value, _width: int) -> tuple[Value, Value]:
-    """Round to nearest, ties to even. A subnormal result is rounded by adding a number whose last bit is 2^-24."""
-    e, width = x.builder, x.type.element.width
-    fraction, bias = (23, 127) if width == 32 else (52, 1023)
-    size, dropped, infinity = x & (1 << width - 1) - 1, fraction - 10, 2 * bias + 1 << fraction
-    kept = size >> dropped
-    rounded = size + (kept & 1) + ((1 << dropped - 1) - 1 - (bias - 15 << fraction)) >> dropped
-    subnormal = (size.view(_REALS[width]) + 2.0 ** (fraction - 24)).view(x.type.element) & 0x7FF
-    number = e.where(size < bias - 14 << fraction, subnormal, e.minimum(rounded, 0x7C00))
-    unsigned = e.where(size > infinity, e.maximum(kept & 0x7FFF, 0x7C01), number)
-    return (unsigned | x >> width - 16 & 0x8000).astype(I16), (size < infinity) & (unsigned == 0x7C00)
+    """Narrow with integer arithmetic: round to nearest, ties to even. Flags finite numbers that become infinite."""
+    e = x.builder
+    width = x.type.element.width
+    fraction_bits = 23 if width == 32 else 52
+    bias = 127 if width == 32 else 1023
+    dropped_bits = fraction_bits - 10
+    infinity = (2 * bias + 1) << fraction_bits
+    min_normal = (bias - 14) << fraction_bits  # the smallest normal float16, in the type of x
+    rebias = (bias - 15) << fraction_bits
+    below_half = (1 << (dropped_bits - 1)) - 1
+
+    magnitude = x & ((1 << (width - 1)) - 1)
+    truncated = magnitude >> dropped_bits
+    rounded = (magnitude + (truncated & 1) + (below_half - rebias)) >> dropped_bits
+    # To round a subnormal result, add a float whose last bit is worth 2^-24.
+    subnormal = (magnitude.view(_REALS[width]) + 2.0 ** (fraction_bits - 24)).view(x.type.element) & 0x7FF
+    number = e.where(magnitude < min_normal, subnormal, e.minimum(rounded, 0x7C00))
+    # A NaN keeps the upper bits of its fraction, and stays a NaN if these are all 0.
+    unsigned = e.where(magnitude > infinity, e.maximum(truncated & 0x7FFF, 0x7C01), number)
+    sign = (x >> (width - 16)) & 0x8000
+    result = (unsigned | sign).astype(I16)
+    overflowed = (magnitude < infinity) & (unsigned == 0x7C00)
+    return result, overflowed
 
 
 def _from_f16c(x: Value, width: int) -> tuple[Value, Value]:
-    """Unlike NumPy, the instruction makes a signalling NaN quiet."""
+    """Widen with the F16C instruction. Flags signalling NaN, which the instruction makes quiet and NumPy does not."""
     e = x.builder
     wide = Value(e, e.build.fpext(x.view(ir.HalfType()), ir.VectorType(_REALS[width], x.type.count)))
-    return wide.view(ir.IntType(width)), (x & 0x7FFF) + 0x200 > 0x7E00
+    result = wide.view(ir.IntType(width))
+    is_signalling = (x & 0x7FFF) + 0x200 > 0x7E00  # the sum is negative for a quiet NaN
+    return result, is_signalling
 
 
 def _to_f16c(x: Value, _width: int) -> tuple[Value, Value]:
-    """The sum wraps around for a quiet NaN, so one comparison finds overflows and signalling NaN."""
-    size = x & 0x7FFFFFFF
-    return x.view(F32).astype(ir.HalfType()).view(I16), (size + 0x400000 >= 0x47BFF000) & (size != 0x7F800000)
+    """Narrow float32 with the F16C instruction. Flags overflows and signalling NaN."""
+    magnitude = x & 0x7FFFFFFF
+    result = x.view(F32).astype(ir.HalfType()).view(I16)
+    # The sum wraps around for a quiet NaN, so one comparison finds both cases. The second excludes infinity.
+    flagged = (magnitude + 0x400000 >= 0x47BFF000) & (magnitude != 0x7F800000)
+    return result, flagged
 
 
 def _from_bfloat16(x: Value, width: int) -> tuple[Value, None]:
@@ -72,13 +107,16 @@ def _from_bfloat16(x: Value, width: int) -> tuple[Value, None]:
 
 
 def _to_bfloat16(x: Value, _width: int) -> tuple[Value, Value]:
-    """ml_dtypes, too, rounds float64 to float32 first."""
+    """Round to nearest, ties to even, and flag overflows. Like ml_dtypes, this rounds float64 to float32 first."""
     width = x.type.element.width
     bits = x.view(_REALS[width]).astype(F32).view(I32)
-    rounded = bits + (bits >> 16 & 1) + 0x7FFF >> 16
-    y = x.builder.where(bits & 0x7FFFFFFF > 0x7F800000, bits >> 16 & 0x8000 | 0x7FC0, rounded)
-    was_finite = x & (1 << width - 1) - 1 < (0x7F8 << 20 if width == 32 else 0x7FF << 52)
-    return y.astype(I16), was_finite & (y & 0x7FFF == 0x7F80)
+    rounded = (bits + ((bits >> 16) & 1) + 0x7FFF) >> 16
+    is_nan = (bits & 0x7FFFFFFF) > 0x7F800000
+    quiet_nan = ((bits >> 16) & 0x8000) | 0x7FC0
+    result = x.builder.where(is_nan, quiet_nan, rounded)
+    infinity = 0x7F8 << 20 if width == 32 else 0x7FF << 52
+    was_finite = (x & ((1 << (width - 1)) - 1)) < infinity
+    return result.astype(I16), was_finite & ((result & 0x7FFF) == 0x7F80)
 
 
 def _conversion(source: np.dtype, out: np.dtype) -> Conversion:
@@ -94,17 +132,19 @@ def _write_loop(
     types: tuple[np.dtype, np.dtype], e: Builder, source: Value, out: Value, rows: Value, length: Value,
     source_stride: Value, out_stride: Value,
 ) -> Value:  # fmt: skip
-    convert, (source_bytes, out_bytes) = _conversion(*types), (dtype.itemsize for dtype in types)
+    """Emit the loop that converts between these two ``types``. ``load_loops`` describes its arguments and result."""
+    convert = _conversion(*types)
+    source_bytes, out_bytes = (dtype.itemsize for dtype in types)
 
     def convert_rows(lanes: int) -> Value:
         flags = e.variable(0, ir.VectorType(I1, lanes))
         with e.loop(rows) as row:
             source_row, out_row = source + row * source_stride, out + row * out_stride
             with e.loop(length, lanes) as start:
-                at = e.minimum(start, length - lanes)  # the last vector overlaps the one before it
-                x = (source_row + at * source_bytes).load(ir.VectorType(ir.IntType(8 * source_bytes), lanes))
+                column = e.minimum(start, length - lanes)  # the last vector overlaps the one before it
+                x = (source_row + column * source_bytes).load(ir.VectorType(ir.IntType(8 * source_bytes), lanes))
                 y, flagged = convert(x, 8 * out_bytes)
-                (out_row + at * out_bytes).store(y)
+                (out_row + column * out_bytes).store(y)
                 if flagged is not None:
                     flags.value = flags.value | flagged
         return e.reduce("or", flags.value).astype(I8)
@@ -123,17 +163,21 @@ def _module() -> ir.Module:
             loop = e.define(f"loop_{index}", partial(_write_loop, types), [POINTER, POINTER, *[I64] * 4], I8)
             (to + 8 * index).store(Value(e, loop))
 
-    (e := Builder()).define("addresses", addresses, [POINTER])
+    e = Builder()
+    e.define("addresses", addresses, [POINTER])
     return e.module
 
 
 def load_loops() -> dict[tuple[np.dtype, np.dtype], Callable[..., int]]:
-    """Return the loops by the types from and to which they convert. They release the GIL.
+    """Return the loops by (source type, result type). They release the GIL.
 
-    A loop takes two addresses, rows, their length (at least ``LANES``), and two strides of rows in bytes. It returns
-    nonzero if a finite number has become infinite, or a signalling NaN quiet.
+    A loop takes the addresses of source and result, the number of rows, their length (at least ``LANES``), and the row
+    strides of source and result in bytes. It returns nonzero if a finite number became infinite, or a signalling NaN
+    became quiet.
     """
-    file, addresses = code_file(load_loops, None), np.zeros(len(_PAIRS), "u8")
-    ctypes.CFUNCTYPE(None, ctypes.c_void_p)(load_function(_module, "addresses", file))(addresses.ctypes.data)
-    loop = ctypes.CFUNCTYPE(ctypes.c_uint8, *[ctypes.c_int64] * 6)
-    return dict(zip(_PAIRS, map(loop, addresses.tolist()), strict=True))
+    file = code_file(load_loops, None)
+    addresses = np.zeros(len(_PAIRS), "u8")
+    write_addresses = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(load_function(_module, "addresses", file))
+    write_addresses(addresses.ctypes.data)
+    loop_type = ctypes.CFUNCTYPE(ctypes.c_uint8, *[ctypes.c_int64] * 6)
+    return dict(zip(_PAIRS, map(loop_type, addresses.tolist()), strict=True))

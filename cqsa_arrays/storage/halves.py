@@ -12,7 +12,7 @@ from ..system.forks import once
 from ..system.limits import has_room_for_compiler
 
 MIN_ELEMENTS = 1 << 13
-"""NumPy converts fewer elements in the time that a loop takes to start."""
+"""Smaller arrays are left to NumPy, which converts them in the time that a loop takes to start."""
 
 # NumPy converts this many elements in the time that it takes to import LLVM.
 IMPORTING_ELEMENTS = 1 << 25
@@ -23,10 +23,10 @@ _requested_elements = 0
 
 
 def convert(out: np.ndarray, block: np.ndarray) -> bool:
-    """Convert ``block`` to ``out``, of which one has 16 bits. Return False if NumPy has to do it.
+    """Convert ``block`` to ``out``; one of them has 16-bit floats. Return False if NumPy must do it instead.
 
-    That is so until LLVM is imported or would repay its import, for elements that lie apart, and after an
-    overflow, which NumPy reports as ``np.errstate`` says.
+    LLVM is imported only once enough elements were requested to repay that. NumPy also converts rows that are short or
+    not contiguous, and repeats a conversion that overflowed, so that ``np.errstate`` decides how that is reported.
     """
     global _requested_elements
     _requested_elements += out.size
@@ -34,22 +34,32 @@ def convert(out: np.ndarray, block: np.ndarray) -> bool:
         return False
     if out.shape != block.shape or not out.flags.writeable or np.may_share_memory(out, block):
         return False
-    if (loop := load_conversions().get((block.dtype, out.dtype))) is None:
+    loop = load_conversions().get((block.dtype, out.dtype))
+    if loop is None:
         return False
     if out.flags.c_contiguous and block.flags.c_contiguous:
         return not loop(block.ctypes.data, out.ctypes.data, 1, out.size, 0, 0)
-    # These views have their axes in the order of memory, and joined where possible.
+    return _convert_strided(loop, out, block)
+
+
+def _convert_strided(loop: Callable[..., int], out: np.ndarray, block: np.ndarray) -> bool:
+    """Like ``convert``, for arrays that are not contiguous. Each call of ``loop`` converts a matrix of rows."""
+    # nditer sorts the axes by stride, and merges them where possible. The added axis ensures that there are two.
     block, out = (view[None] for view in np.nditer([block, out]).itviews)
     *outer, length = out.shape
     if (block.strides[-1], out.strides[-1]) != (block.itemsize, out.itemsize):
         return False
-    if length < _MIN_ROW_ELEMENTS or max(outer) * length < MIN_ELEMENTS // 4:
+    rows = max(outer)
+    if length < _MIN_ROW_ELEMENTS or rows * length < MIN_ELEMENTS // 4:
         return False
-    block, out = (array.swapaxes(outer.index(max(outer)), -2) for array in (block, out))
-    return not any(
-        loop(block[i].ctypes.data, out[i].ctypes.data, *out.shape[-2:], block.strides[-2], out.strides[-2])
-        for i in product(*map(range, out.shape[:-2]))
-    )
+    # The compiled loop runs along the longest outer axis, and Python along the others.
+    row_axis = outer.index(rows)
+    block = block.swapaxes(row_axis, -2)
+    out = out.swapaxes(row_axis, -2)
+    for index in product(*map(range, out.shape[:-2])):
+        if loop(block[index].ctypes.data, out[index].ctypes.data, rows, length, block.strides[-2], out.strides[-2]):
+            return False
+    return True
 
 
 @once
