@@ -45,8 +45,9 @@ class Coordinate:
             labels = np.asarray(self.variable[part])
         if labels.dtype.kind not in "iufMm":
             return np.array([_text(label) for label in labels], object)
-        # Each file counts its times from an origin of its own.
-        if units := _TIME_UNITS.fullmatch(_text(self.attributes.get("units"))):
+        # Convert times to dates, because each file counts from its own origin.
+        units = _TIME_UNITS.fullmatch(_text(self.attributes.get("units")))
+        if units:
             unit, year, month, day, hour, minute, second = units.groups("0")
             with suppress(KeyError, ValueError), np.errstate(invalid="ignore"):
                 origin = np.datetime64(f"{year:0>4}-{month:0>2}-{day:0>2}T{hour:0>2}:{minute:0>2}", "us")
@@ -65,7 +66,8 @@ def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> 
     if isinstance(array, DiskArray) and array.stored.kind not in zarr_store.KINDS:
         from .h5.links import encoded
 
-        array = stack.enter_context(opened(array.stored.path, array.locking))[encoded(array.stored.name)]
+        hdf5_file = stack.enter_context(opened(array.stored.path, array.locking))
+        array = hdf5_file[encoded(array.stored.name)]
     if isinstance(array, DiskArray):
         coordinates = [_in_zarr(array.stored.path, array.stored.name, name) for name in names]
     elif library_of(array) == "zarr" and hasattr(array.store, "root"):
@@ -83,20 +85,22 @@ def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> 
 def _of_scale(scale: Any) -> Coordinate | None:
     from .h5.create import DIMENSION_MARK
 
-    # Other files are not opened unasked.
+    # External and virtual scales would open other files, and a scale with DIMENSION_MARK has no labels.
     if scale.external or scale.is_virtual or _text(scale.attrs.get("NAME")).startswith(DIMENSION_MARK):
         return None
     return Coordinate(f"{scale.file.filename}:{scale.name}", scale, scale.attrs)
 
 
 def _in_netcdf(group: Any, name: str) -> Coordinate | None:
-    if (variable := group.variables.get(name)) is None:
+    variable = group.variables.get(name)
+    if variable is None:
         return None
     return Coordinate(f"{group.filepath()}:{posixpath.join(group.path, name)}", variable, variable.__dict__)
 
 
 def _in_zarr(file: str, array_name: str, name: str) -> Coordinate | None:
-    if (place := zarr_store.sibling(file, array_name, name)) is None:
+    place = zarr_store.sibling(file, array_name, name)
+    if place is None:
         return None
     with suppress(StorageError):  # zarr does not read every type of labels, such as pickled objects
         variable = zarr_store.open_array(*place, name)

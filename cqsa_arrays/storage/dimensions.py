@@ -17,8 +17,8 @@ from .zarr import store as zarr_store
 
 # Names of data sets: no slashes, which separate groups, no surrogates, and not "." and "..".
 _NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
-# What else is in outputs, and what is looked for in every file.
-_TAKEN = ("out", "lse", "q", "k", "v")
+# Names that a dimension cannot have: the data sets of an output, and the inputs that are looked up in every file.
+_RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 
 
 def dimension_names(array: Any) -> tuple[Any, ...] | None:
@@ -27,7 +27,8 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
         return array.stored.dimensions
     if is_frame(array) or not hasattr(array, "shape"):
         return None
-    if (dataset := viewed_dataset(array)) is not None and not array.dtype.shape:
+    dataset = viewed_dataset(array)
+    if dataset is not None and not array.dtype.shape:
         array = dataset
     if is_dataset(array):
         from .h5.stored import dimensions
@@ -35,31 +36,32 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
         return dimensions(array)
     if library_of(array) == "zarr":
         return zarr_store.dimensions(array)
-    found = getattr(array, "dims", None) or getattr(array, "dimensions", None)  # of xarray, of netCDF4 and h5netcdf
-    return found if isinstance(found, tuple) and len(found) == len(array.shape) else None
+    names = getattr(array, "dims", None) or getattr(array, "dimensions", None)  # of xarray, of netCDF4 and h5netcdf
+    return names if isinstance(names, tuple) and len(names) == len(array.shape) else None
 
 
 def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:
-    """Return the names that an HDF5 file keeps for a result: those of ``result_dimensions``, or none at all.
+    """Return the names of dimensions that an HDF5 file stores for a result: those of ``result_dimensions``.
 
-    There are none if one of them cannot be the name of a data set of its own beside /out and /lse.
+    HDF5 stores each name as a data set beside /out and /lse. If any name is unfit for that, no names are returned.
     """
-    found = result_dimensions(q, v, q_source, v_source) or ()
-    usable = all(isinstance(name, str) and _NAME.fullmatch(name) and name not in _TAKEN for name in found)
-    return found if usable and len(set(found)) == len(found) else ()
+    names = result_dimensions(q, v, q_source, v_source) or ()
+    usable = all(isinstance(name, str) and _NAME.fullmatch(name) and name not in _RESERVED_NAMES for name in names)
+    return names if usable and len(set(names)) == len(names) else ()
 
 
 def result_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[Any, ...] | None:
-    """Return the names for a result of ``q`` and ``v``, which these sources read: None if ``q`` has none.
+    """Return the names of the dimensions of a result of ``q`` and ``v``; None if ``q`` has no names.
 
-    They are those of ``q``, and along the last axis that of ``v``.
+    The last axis takes its name from ``v``, and the others from ``q``.
     """
-    if not (of_q := _name_by_axis(q, q_source)):
+    q_names = _name_by_axis(q, q_source)
+    if not q_names:
         return None
-    outer = [of_q.get(axis, f"axis_{axis}") for axis in q_source.layout.of_result.name[:-1]]
+    outer = [q_names.get(axis, f"axis_{axis}") for axis in q_source.layout.of_result.name[:-1]]
     last = _name_by_axis(v, v_source).get("d")
     if last is None or last in outer:
-        last = of_q.get("d") if q_source.shape[3] == v_source.shape[3] else None
+        last = q_names.get("d") if q_source.shape[3] == v_source.shape[3] else None
     return (*outer, "value_dim" if last is None else last)
 
 
@@ -73,10 +75,10 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
         return array
     names = result_dimensions(q, v, q_source, v_source)
     assert names is not None
-    coords = {key: one for key, one in q.coords.items() if set(one.dims) <= set(names[:-1])}
-    last = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
-    if isinstance(last, xarray.DataArray):
-        coords |= {key: one for key, one in last.coords.items() if one.dims == names[-1:]}
+    coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= set(names[:-1])}
+    last_axis_owner = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
+    if isinstance(last_axis_owner, xarray.DataArray):
+        coords |= {key: coord for key, coord in last_axis_owner.coords.items() if coord.dims == names[-1:]}
     return xarray.DataArray(array, coords=coords, dims=names)
 
 
@@ -87,11 +89,14 @@ def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, n
         return array
     kept = {axis: name for axis, name in _name_by_axis(q, q_source).items() if axis not in new_axes}
     names = {axis: name for axis, name in new_axes.items() if name not in kept.values()} | kept
-    lengths = dict(zip(layout.name, array.shape, strict=True))  # heads may have been repeated
-    same = {name for axis, name in kept.items() if q.sizes[name] == lengths[axis]}
-    coords = {key: one for key, one in q.coords.items() if set(one.dims) <= same}
+    # Coordinates are kept only along axes of unchanged length: heads may have been repeated.
+    lengths = dict(zip(layout.name, array.shape, strict=True))
+    unchanged = {name for axis, name in kept.items() if q.sizes[name] == lengths[axis]}
+    coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= unchanged}
     dims = [names.get(axis, f"axis_{axis}") for axis in layout.name]
-    return xarray.DataArray(array, {key: one for key, one in coords.items() if one.dims or key not in dims}, dims)
+    # Drop scalar coordinates that have the name of a dimension.
+    coords = {key: coord for key, coord in coords.items() if coord.dims or key not in dims}
+    return xarray.DataArray(array, coords, dims)
 
 
 def _name_by_axis(array: Any, source: TokenSource) -> dict[str, Any]:

@@ -19,7 +19,10 @@ WINDOW = 1 << 14
 
 
 def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
-    """Return the index of each ``wanted`` label in ``labels``, if both are in memory and have the same labels once."""
+    """Return the index of each ``wanted`` label in ``labels``.
+
+    Returns None unless both are pandas indexes with the same labels, each of which occurs once.
+    """
     if not all(hasattr(index, "get_indexer") for index in (labels, wanted)) or len(labels) != len(wanted):
         return None
     labels, wanted = _in_one_precision(labels.to_flat_index(), wanted.to_flat_index())
@@ -31,13 +34,17 @@ def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
 
 def first_difference(labels: Any, wanted: Any) -> Range | None:
     """Return the first window in which the labels differ; None if they are equal."""
-    in_files = [index.place for index in (labels, wanted) if isinstance(index, Coordinate)]
-    if (len(in_files) == 2 and in_files[0] == in_files[1]) or (not in_files and labels.equals(wanted)):
+    places = [index.place for index in (labels, wanted) if isinstance(index, Coordinate)]
+    if len(places) == 2 and places[0] == places[1]:  # the same variable of the same file
+        return None
+    if not places and labels.equals(wanted):
         return None
     for window in Range(0, len(labels)).split(WINDOW):
-        own, other = _read(labels, wanted, [window])
+        actual, expected = _read(labels, wanted, [window])
         with suppress(TypeError):  # pandas.NA is neither equal nor unequal
-            if ((own == other) | ((own != own) & (other != other))).all():
+            is_equal = actual == expected
+            both_nan = (actual != actual) & (expected != expected)
+            if (is_equal | both_nan).all():
                 continue
         return window
     return None
@@ -46,18 +53,23 @@ def first_difference(labels: Any, wanted: Any) -> Range | None:
 def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
     """Check axes that are paired by position. Warn if their labels differ; raise ArgumentError if they contradict it.
 
-    A constant lag is no contradiction, except in the names of features: keys x[:-1] with values x[1:] are a forecast.
+    Labels contradict the positions if the axes have the same label in different places. A constant lag is allowed,
+    because keys x[:-1] with values x[1:] are a forecast, but not in the names ``of_features``.
     """
-    if (window := first_difference(labels, wanted)) is None:
+    window = first_difference(labels, wanted)
+    if window is None:
         return
-    last = Range(max(window.stop, len(labels) - WINDOW), len(labels))  # has the first labels of a reversed axis
-    own, other = _read(labels, wanted, [window, last] if len(last) else [window])
-    position = {label: i for i, label in enumerate(own.tolist())}
-    shifts = {position[label] - i for i, label in enumerate(other.tolist()) if label in position}
-    found, expected = (f"[{', '.join(map(str, index[:5]))}{', ...' * (len(index) > 5)}]" for index in (own, other))
-    if shifts <= {0}:
+    # Also read the end: if one axis is reversed, the first labels of the other are there.
+    last = Range(max(window.stop, len(labels) - WINDOW), len(labels))
+    sample, wanted_sample = _read(labels, wanted, [window, last] if len(last) else [window])
+    position = {label: i for i, label in enumerate(sample.tolist())}
+    shifts = {position[label] - i for i, label in enumerate(wanted_sample.tolist()) if label in position}
+    found = _preview(sample)
+    expected = _preview(wanted_sample)
+    are_feature_names = of_features and sample.dtype == object
+    if shifts <= {0}:  # no label has moved
         logger.warning("%s has the labels %s, but %s has %s: paired by position", argument, found, partner, expected)
-    elif (len(shifts) == 1 and not (of_features and own.dtype == object)) or _has_constant_lag(own, other):
+    elif (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
         logger.warning("the labels of %s are those of %s, shifted: paired by position", argument, partner)
     else:
         remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
@@ -66,17 +78,24 @@ def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of
         raise ArgumentError(argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy)
 
 
+def _preview(labels: np.ndarray) -> str:
+    """Format the first five labels for a message."""
+    more = ", ..." if len(labels) > 5 else ""
+    return f"[{', '.join(map(str, labels[:5]))}{more}]"
+
+
 def has_same_labels(labels: Any, wanted: Any) -> bool:
     """Whether two short axes have the same labels, in any order."""
-    own, other = _read(labels, wanted, [Range(0, len(labels))])
-    return set(own.tolist()) == set(other.tolist())
+    actual, expected = _read(labels, wanted, [Range(0, len(labels))])
+    return set(actual.tolist()) == set(expected.tolist())
 
 
 def warn_of_moved_labels(labels: Any, wanted: Any, argument: str, partner: str) -> None:
     """Warn if two short axes that are paired by position have a label in different places."""
-    own, other = (index.tolist() for index in _read(labels, wanted, [Range(0, len(labels))]))
-    position = {label: i for i, label in enumerate(own)}
-    if moved := [label for i, label in enumerate(other) if position.get(label, i) != i]:
+    actual, expected = (index.tolist() for index in _read(labels, wanted, [Range(0, len(labels))]))
+    position = {label: i for i, label in enumerate(actual)}
+    moved = [label for i, label in enumerate(expected) if position.get(label, i) != i]
+    if moved:
         logger.warning("%s has the label %r in another place than %s: paired by position", argument, moved[0], partner)
 
 
@@ -88,15 +107,17 @@ def _has_constant_lag(labels: np.ndarray, wanted: np.ndarray) -> bool:
 
 
 def _read(labels: Any, wanted: Any, windows: list[Range]) -> tuple[np.ndarray, np.ndarray]:
-    own, other = (np.concatenate([np.asarray(index[part.slice]) for part in windows]) for index in (labels, wanted))
-    if own.dtype.kind == other.dtype.kind == "M":
-        unit = np.result_type(own, other)
-        return own.astype(unit), other.astype(unit)
-    return _in_one_precision(own, other)
+    """Read these ``windows`` of both axes, in types that can be compared."""
+    actual = np.concatenate([np.asarray(labels[window.slice]) for window in windows])
+    expected = np.concatenate([np.asarray(wanted[window.slice]) for window in windows])
+    if actual.dtype.kind == expected.dtype.kind == "M":
+        unit = np.result_type(actual, expected)
+        return actual.astype(unit), expected.astype(unit)
+    return _in_one_precision(actual, expected)
 
 
 def _in_one_precision(labels: Any, wanted: Any) -> tuple[Any, Any]:
-    """The same latitudes are often float32 in one file and float64 in another."""
+    """Round both to float32 if one is float32 and the other float64, as the same latitudes often are in two files."""
     if {labels.dtype.name, wanted.dtype.name} == {"float32", "float64"}:
         return labels.astype(np.float32), wanted.astype(np.float32)
     return labels, wanted
