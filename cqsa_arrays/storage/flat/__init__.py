@@ -28,21 +28,24 @@ def flat_file(path: str) -> FlatFile | None:
     Raises StorageError if the header is damaged, or if an array does not lie within the file.
     """
     start = first_bytes(path)
-    for form in (npz, npy, safetensors):
-        if start is not None and form.is_format(path, start):
+    if start is None:
+        return None
+    for file_format in (npz, npy, safetensors):
+        if file_format.is_format(path, start):
             try:
-                return form.read(path)
+                return file_format.read(path)
             except StorageError:
-                if form is not npz:  # the others are also recognized by their extension
+                # The extension alone selects .npy and safetensors, so the file may really have another format.
+                if file_format is not npz:
                     refuse_other_format(path)
                 raise
     return None
 
 
 def only_name(path: str) -> str | None:
-    """Return the name of the array that an .npy file is taken for: its first. None for other files."""
-    found = flat_file(path)
-    return next(iter(found.arrays)) if found is not None and found.kind == npy.KIND else None
+    """Return the name of the first array of an .npy file, which is used if none is named; None for other files."""
+    header = flat_file(path)
+    return next(iter(header.arrays)) if header is not None and header.kind == npy.KIND else None
 
 
 def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | None:
@@ -50,20 +53,24 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
 
     Raises ArgumentError, naming ``argument``, if there is no such array, and StorageError if the file is damaged.
     """
-    found, described = flat_file(path), raw.described(name)
-    if found is not None and found.kind == npy.KIND and described is not None and described.offset:
-        found = None  # a part of the array, as a cluster names a slice of a memory map
-    if found is None:
-        if described is None or (first_bytes(path) or _HDF5_SIGNATURE).startswith(_HDF5_SIGNATURE):
+    header = flat_file(path)
+    raw_array = raw.described(name)
+    if header is not None and header.kind == npy.KIND and raw_array is not None and raw_array.offset:
+        header = None  # read it as a raw file: this is how a cluster names a slice of a memory-mapped .npy file
+    if header is None:
+        if raw_array is None:
             return None
-        return raw.KIND, raw.checked(described, path, argument)
+        start = first_bytes(path)
+        if not start or start.startswith(_HDF5_SIGNATURE):
+            return None
+        return raw.KIND, raw.checked(raw_array, path, argument)
     name = name if name == WHOLE_FILE else name.removeprefix("/")
-    if name in found.arrays:
-        return found.kind, found.arrays[name]
-    if WHOLE_FILE in found.arrays:
+    if name in header.arrays:
+        return header.kind, header.arrays[name]
+    if WHOLE_FILE in header.arrays:
         remedy = f"Name the file alone, as q, k or v: {path}."
         raise ArgumentError(argument, f"{name} in {path}", "no name, because the file holds a single array", remedy)
-    raise missing_array(path, name, found.arrays, argument)
+    raise missing_array(path, name, header.arrays, argument)
 
 
 def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
@@ -72,8 +79,11 @@ def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> 
     Raises as ``flat_array`` does, and ArgumentError for elements that are not numbers, and for a layout that does not
     fit.
     """
-    found = flat_array(path, name, argument)
-    return None if found is None else stored_from(path, name, *found, argument=argument, layout=layout)
+    match = flat_array(path, name, argument)
+    if match is None:
+        return None
+    kind, array = match
+    return stored_from(path, name, kind, array, argument=argument, layout=layout)
 
 
 def stored_from(
@@ -85,7 +95,8 @@ def stored_from(
     element_dtype(array.dtype, argument)
     if array.nbytes == 0:
         raise ArgumentError(argument, f"{path} without any elements", "an array", "Write data to it.")
-    status, axes = os.stat(path), stored_layout(layout or array.layout, len(array.shape), argument)
+    status = os.stat(path)
+    axes = stored_layout(layout or array.layout, len(array.shape), argument)
     return StoredArray(
         path=os.path.abspath(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
         layout=axes, dtype=array.dtype, kind=kind, chunks=None, filters=(),
@@ -97,10 +108,10 @@ def stored_from(
 def elements(path: str, name: str, argument: str) -> np.ndarray | None:
     """Read all elements of an array, of any type; None if the file may be an HDF5 file. Raises as ``flat_array``."""
     path = shard_of(path, name, argument)
-    found = flat_array(path, name, argument)
-    if found is None:
+    match = flat_array(path, name, argument)
+    if match is None:
         return None
-    array = found[1]
+    _, array = match
     if array.unusable is not None:
         raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it with NumPy.")
     with open_data(path, array.compressed_member) as file:

@@ -1,4 +1,4 @@
-"""What a header says about the arrays of a file, and what is to be written as one."""
+"""Descriptions of the arrays in a flat file, and of the header of a new one."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
 
-# Where the elements of new arrays begin: at multiples of this many bytes.
+# The elements of new arrays begin at multiples of this many bytes.
 ALIGNMENT = 4096
-# Limits for what a file says of its arrays: that of NumPy, and that of safetensors, which other JSON metadata share.
-MAX_AXES, MAX_HEADER_BYTES = 64, 100_000_000
+# NumPy's limit.
+MAX_AXES = 64
+# The limit of safetensors. It is also applied to other JSON metadata.
+MAX_HEADER_BYTES = 100_000_000
 _SHOWN_NAMES = 20
 
 
@@ -22,7 +24,7 @@ _SHOWN_NAMES = 20
 class FlatArray:
     """An array whose elements lie in C or ``fortran`` order from byte ``offset`` of a file.
 
-    ``unusable`` says what it is if it cannot be an input at all, such as "elements of type F4". ``opaque``: the
+    If the array cannot be an input, ``unusable`` says why, such as "elements of type F4". ``opaque`` is set if the
     elements are taken for bfloat16 only because of their size. ``layout`` is the order of the axes, if known.
     """
 
@@ -34,7 +36,7 @@ class FlatArray:
     layout: str | None = None
     fortran: bool = False
     compressed_member: str | None = None
-    """The member of a zip archive in which ``offset`` counts, once it is unpacked."""
+    """The compressed member of a zip archive that holds the array. ``offset`` then counts in the unpacked member."""
 
     @property
     def nbytes(self) -> int:
@@ -52,14 +54,14 @@ class FlatFile:
 
 @dataclass(frozen=True, slots=True)
 class NewFile:
-    """A file to be written: the ``offsets`` of its arrays, and the rest of its content by position."""
+    """A file to be written: the byte ``offsets`` of its arrays, and all other content as (position, bytes)."""
 
     offsets: list[int]
     pieces: list[tuple[int, bytes]]
 
 
 def damaged(path: str, reason: object) -> StorageError:
-    """The error for a header that cannot be true."""
+    """Return the error for an invalid header."""
     return StorageError(f"{path} is damaged: {reason}. Copy or write it again.")
 
 
@@ -80,13 +82,15 @@ def check_end(array: FlatArray, path: str, size_bytes: int) -> None:
         )
 
 
-# ---- what outputs say about themselves: their attributes, and the layout of each array, as one JSON text
+# ---- the record of an output: its attributes and the layout of each array, as one JSON text
 
 
 def record_text(attributes: Mapping[str, object], arrays: Mapping[str, FlatArray]) -> str:
     """Return the record of an output, for ``read_record``. Nested attributes become JSON texts, as in HDF5 files."""
-    plain = {key: one if isinstance(one, (str, int, float)) else json.dumps(one) for key, one in attributes.items()}
-    return json.dumps({"attributes": plain, "layouts": {name: one.layout for name, one in arrays.items()}})
+    plain = {
+        key: value if isinstance(value, (str, int, float)) else json.dumps(value) for key, value in attributes.items()
+    }
+    return json.dumps({"attributes": plain, "layouts": {name: array.layout for name, array in arrays.items()}})
 
 
 def read_record(text: str | bytes) -> tuple[dict[str, object], dict[str, str]]:

@@ -1,10 +1,10 @@
 """.npy files, NumPy's format for one array: https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html.
 
-NumPy's own reader evaluates the header as Python. That fails in many ways on a damaged one, so its three facts are read
-here.
+NumPy's own reader evaluates the header as Python, which fails in many ways on a damaged one. So its three fields are
+parsed here.
 
-``numpy.save`` appends to an open file, and ``numpy.load`` reads the arrays of such a file one by one. Outputs are
-written so: "out", which ``numpy.load(path)`` gives, "lse" behind it, and the text of their record as an array of bytes.
+``numpy.save`` appends to an open file, and ``numpy.load`` reads the arrays of such a file one by one. Outputs use this:
+first comes "out", which ``numpy.load(path)`` returns, then "lse", then the text of their record as an array of bytes.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ _MAGIC = b"\x93NUMPY"
 # The number of bytes of the header's length, for each version of the format.
 _LENGTH_BYTES = {1: 2, 2: 4, 3: 4}
 _MAX_HEADER_BYTES = 1 << 16
-# Arrays of an output. Others that follow the first array of a file are ignored.
-_MOST_ARRAYS, _MOST_RECORD_BYTES = 16, 1 << 26
+# Limits for the arrays and the record of an output. In any other file, only the first array is used.
+_MAX_ARRAYS = 16
+_MAX_RECORD_BYTES = 1 << 26
 # As every library writes them: {'descr': '<f4', 'fortran_order': False, 'shape': (3, 4), }
 _DTYPE = re.compile(r"""['"]descr['"]\s*:\s*(?:['"]([<>|=]?[a-zA-Z?]\d{0,4})['"])?""")
 _ORDER = re.compile(r"""['"]fortran_order['"]\s*:\s*(True|False)""")
@@ -49,19 +50,25 @@ def read(path: str) -> FlatFile:
         first = read_header(file, path)
         if first.unusable is None:
             check_end(first, path, size)
+        # Look for further arrays that end with the record of an output, which names them.
         arrays = [first]
         with suppress(StorageError):  # no further array follows
-            while arrays[-1].unusable is None and len(arrays) <= _MOST_ARRAYS:
+            while arrays[-1].unusable is None and len(arrays) <= _MAX_ARRAYS:
                 file.seek(arrays[-1].offset + arrays[-1].nbytes)
-                check_end(array := read_header(file, path), path, size)
-                if array.dtype == np.uint8 and array.nbytes <= _MOST_RECORD_BYTES:
-                    with suppress(ValueError, RecursionError):  # bytes of another kind
-                        attributes, layouts = read_record(file.read(array.nbytes))
-                        pairs = zip(layouts, arrays, strict=True)
-                        named = {name: replace(one, layout=layouts[name]) for name, one in pairs}
-                        return FlatFile(KIND, named, attributes)
+                array = read_header(file, path)
+                check_end(array, path, size)
+                if array.dtype == np.uint8 and array.nbytes <= _MAX_RECORD_BYTES:
+                    with suppress(ValueError, RecursionError):  # these bytes are not a record
+                        return _output_file(arrays, file.read(array.nbytes))
                 arrays.append(array)
     return FlatFile(KIND, {WHOLE_FILE: first})
+
+
+def _output_file(arrays: list[FlatArray], record: bytes) -> FlatFile:
+    """Give ``arrays`` the names and layouts in ``record``. Raises ValueError if it is not their record."""
+    attributes, layouts = read_record(record)
+    named = {name: replace(array, layout=layouts[name]) for name, array in zip(layouts, arrays, strict=True)}
+    return FlatFile(KIND, named, attributes)
 
 
 def read_header(file: IO[bytes], path: str) -> FlatArray:
@@ -70,36 +77,42 @@ def read_header(file: IO[bytes], path: str) -> FlatArray:
     length_bytes = _LENGTH_BYTES.get(start[-2]) if len(start) > len(_MAGIC) + 1 else None
     if not start.startswith(_MAGIC) or length_bytes is None:
         raise damaged(path, "it does not begin as an .npy file")
-    length = int.from_bytes(file.read(length_bytes), "little")
-    header = file.read(min(length, _MAX_HEADER_BYTES)).decode("latin1")
-    text = header[: header.rfind("}") + 1] or header  # the padding may fill a page
-    facts = [pattern.findall(text) for pattern in (_DTYPE, _ORDER, _SHAPE)]
-    lengths = [_LENGTH.fullmatch(one) for one in "".join(facts[2]).strip().removesuffix(",").split(",") if one]
-    if len(header) != length or any(len(found) != 1 for found in facts) or None in lengths:
+    header_bytes = int.from_bytes(file.read(length_bytes), "little")
+    header = file.read(min(header_bytes, _MAX_HEADER_BYTES)).decode("latin1")
+    text = header[: header.rfind("}") + 1] or header  # do not search the padding, which may fill a page
+    dtypes = _DTYPE.findall(text)
+    orders = _ORDER.findall(text)
+    shapes = _SHAPE.findall(text)
+    length_texts = "".join(shapes).strip().removesuffix(",").split(",")
+    length_matches = [_LENGTH.fullmatch(length_text) for length_text in length_texts if length_text]
+    has_each_field_once = len(dtypes) == len(orders) == len(shapes) == 1
+    if len(header) != header_bytes or not has_each_field_once or None in length_matches:
         raise damaged(path, f"its header is {header.strip()!a:.80}")
-    if len(lengths) > MAX_AXES:
+    if len(length_matches) > MAX_AXES:
         raise damaged(path, f"its array has more than {MAX_AXES} axes")
-    [dtype], [order], _ = facts
-    shape = tuple(int(one[1]) for one in lengths if one)
-    return _array(dtype, shape, file.tell(), fortran=order == "True")
+    shape = tuple(int(match[1]) for match in length_matches if match)
+    return _array(dtypes[0], shape, file.tell(), fortran=orders[0] == "True")
 
 
-def _array(dtype: str, shape: tuple[int, ...], offset: int, *, fortran: bool) -> FlatArray:
-    """Return the array that a header describes; ``dtype`` is empty if it is not that of a single number."""
+def _array(descr: str, shape: tuple[int, ...], offset: int, *, fortran: bool) -> FlatArray:
+    """Return the array that a header describes. ``descr`` is empty if the type is not that of a single number."""
     try:
-        known = np.dtype(dtype or "O")
+        dtype = np.dtype(descr or "O")
     except TypeError:
-        known = np.dtype("O")
-    if known.hasobject:  # pickled: such elements are never loaded
-        return FlatArray(shape, known, offset, "elements that are not plain numbers")
-    fortran = fortran and sum(length > 1 for length in shape) > 1
-    opaque = known == np.dtype("V2")  # as NumPy stores the bfloat16 of ml_dtypes
-    return FlatArray(shape, BFLOAT16 if opaque else known, offset, opaque=opaque, fortran=fortran)
+        dtype = np.dtype("O")
+    if dtype.hasobject:  # pickled: such elements are never loaded
+        return FlatArray(shape, dtype, offset, "elements that are not plain numbers")
+    long_axes = [length for length in shape if length > 1]
+    fortran = fortran and len(long_axes) > 1  # otherwise both orders are the same
+    opaque = dtype == np.dtype("V2")  # as NumPy stores the bfloat16 of ml_dtypes
+    return FlatArray(shape, BFLOAT16 if opaque else dtype, offset, opaque=opaque, fortran=fortran)
 
 
 def new_file(arrays: Mapping[str, FlatArray], attributes: Mapping[str, object]) -> NewFile:
-    """Place ``arrays`` one behind the other, and their record behind them."""
-    offsets, pieces, end = [], [], 0
+    """Place ``arrays`` one after the other, followed by their record."""
+    offsets = []
+    pieces = []
+    end = 0
     for array in arrays.values():
         header = _header(array.shape, array.dtype, end)
         pieces.append((end, header))

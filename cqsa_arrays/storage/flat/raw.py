@@ -22,10 +22,10 @@ _NAME = re.compile(r"/?(\d{1,18}(?:x\d{1,18}){0,7}):([a-z]+\d*)(?::(\d{1,18}))?"
 
 def described(name: str) -> FlatArray | None:
     """Return the array that ``name`` describes; None if it describes none."""
-    found = _NAME.fullmatch(name)
-    if found is None:
+    match = _NAME.fullmatch(name)
+    if match is None:
         return None
-    shape, dtype, offset = found.groups()
+    shape, dtype, offset = match.groups()
     if dtype not in (*SUPPORTED, *INTEGERS, "bool"):
         return None
     return FlatArray(tuple(map(int, shape.split("x"))), np.dtype(dtype), int(offset or 0))
@@ -48,7 +48,8 @@ def checked(array: FlatArray, path: str, argument: str) -> FlatArray:
     size = os.path.getsize(path)
     check_end(array, path, size)
     if array.offset == 0 and array.nbytes != size:
-        found, expected = f"{path} of {size} bytes", f"{array.nbytes} bytes, as shape and type give"
+        found = f"{path} of {size} bytes"
+        expected = f"{array.nbytes} bytes, as shape and type give"
         remedy = f"If the elements follow a header of 128 bytes, say so: {EXAMPLE}:128."
         raise ArgumentError(argument, found, expected, remedy)
     return array

@@ -30,9 +30,12 @@ def read_index(path: str) -> dict[str, str] | None:
 
 def shard_of(path: str, name: str, argument: str) -> str:
     """Return the file with the array ``name``: its shard if ``path`` is an index, else ``path``."""
-    if (shards := read_index(path)) is None:
+    shards = read_index(path)
+    if shards is None:
         return path
-    if (shard := shards.get(name := name.removeprefix("/"))) is None:
+    name = name.removeprefix("/")
+    shard = shards.get(name)
+    if shard is None:
         raise missing_array(path, name, shards, argument)
     if not os.path.isfile(shard):
         raise StorageError(f"{shard}, the shard with {name}, is missing. Copy it to the folder of {path}.")

@@ -25,7 +25,7 @@ from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, open_for_read
 
 # Resident memory of HDF5's metadata cache and free lists for one open file, and of our chunk map.
 LIBRARY_BYTES = 1 << 20
-# In chunks: the stored chunk, and the decompressed one while its buffer is copied to one of twice the size.
+# Memory that filters need, in chunks: the stored chunk, and the decompressed one while its buffer doubles in size.
 FILTER_COPIES = 4
 # Chunks that are handed to the decoding threads together.
 CHUNKS_PER_BATCH = 512
@@ -35,18 +35,26 @@ class ChunkedSource(TokenSource):
     """A TokenSource over an open h5py ``dataset``, described by ``stored``. Closes its file if ``owns_file``."""
 
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
-        self._dataset, self._stored, self._owns_file = dataset, stored, owns_file
-        self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
+        self._dataset = dataset
+        self._stored = stored
+        self._owns_file = owns_file
+        self.shape = stored.logical_shape
+        self.dtype = stored.dtype
+        self.layout = stored.layout
         chunk = stored.layout.logical_shape(stored.chunks) if stored.chunks else None
         self._grid = ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
         self._file = RawFile(stored.path, stored.label) if stored.on_disk else None
         self._map: ChunkMap | None = None
-        self._inflater, self._threads = chunk_inflater(dataset, stored.dtype), 1
+        self._inflater = chunk_inflater(dataset, stored.dtype)
+        self._threads = 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
-        self.cell, self.is_writable = self._grid.cell, not owns_file and dataset.file.mode != "r"
-        self.identity, self.content_key = stored.identity, stored.content_key
-        self.held_bytes, self.touched_bytes = LIBRARY_BYTES, CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
+        self.cell = self._grid.cell
+        self.is_writable = not owns_file and dataset.file.mode != "r"
+        self.identity = stored.identity
+        self.content_key = stored.content_key
+        self.held_bytes = LIBRARY_BYTES
+        self.touched_bytes = CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
             chunk_cache_bytes = dataset.id.get_access_plist().get_chunk_cache()[1]
             self.held_bytes += chunk_cache_bytes + INDEX_ENTRY_BYTES * chunk_count(dataset)
@@ -70,18 +78,22 @@ class ChunkedSource(TokenSource):
         check_widening(self.dtype, out.dtype, self._stored.label)
         if self._inflater is not None and self._inflate(self._inflater, (batch, heads, tokens), out):
             return
-        most = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
-        stage = allocate(most // self.dtype.itemsize, self.dtype)
+        stage_bytes = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
+        stage = allocate(stage_bytes // self.dtype.itemsize, self.dtype)
         for box, target in self._grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._read_box(*box, stage))
 
     def _inflate(self, inflater: ChunkInflater, block: tuple[Range, Range, Range], out: np.ndarray) -> bool:
-        """Decode the chunks of ``block`` into ``out``. Return False if one needs HDF5: to fill it, or for its error."""
-        wanted, stored = self.layout.order((*block, Range(0, self.shape[3]))), self.layout.physical(out)
+        """Decode the chunks of ``block`` into ``out``, without HDF5's filters.
+
+        Returns False if HDF5 must read the block instead, for example to fill an unwritten chunk or report an error.
+        """
+        wanted = self.layout.order((*block, Range(0, self.shape[3])))
+        physical_out = self.layout.physical(out)
         failed: list[tuple[int, ...]] = []
 
         def copy_chunk(index: tuple[int, ...]) -> None:
-            if failed or not inflater.copy(index, wanted, stored):
+            if failed or not inflater.copy(index, wanted, physical_out):
                 failed.append(index)
 
         indices = self._chunk_indices(*block)
@@ -92,8 +104,10 @@ class ChunkedSource(TokenSource):
             else:
                 with reusable_workers(self._threads, "inflate") as workers:
                     workers.run(chunks, copy_chunk)
-        self.bytes_read += 0 if failed else out.size * self.dtype.itemsize
-        return not failed
+        if failed:
+            return False
+        self.bytes_read += out.size * self.dtype.itemsize
+        return True
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""
@@ -127,13 +141,13 @@ class ChunkedSource(TokenSource):
         if self._map is None:
             with storage_errors(self._stored.label):
                 self._map = chunk_map(self._dataset)
-        chunks, requested = self._map, set[int]()
-        if chunks is None:
+        if self._map is None:  # read-ahead would not help, or would take too long to prepare
             return
+        requested: set[int] = set()
         for box in self._grid.boxes(batch, heads, tokens):
-            new = chunks.extents(self._chunk_indices(*box)) - requested
-            requested |= new
-            yield from coalesce(map(chunks.span, new))
+            new_extents = self._map.extents(self._chunk_indices(*box)) - requested
+            requested |= new_extents
+            yield from coalesce(map(self._map.span, new_extents))
 
     def _chunk_indices(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, ...]]:
         """Yield the indices, on the axes of the data set, of the chunks that hold these tokens."""

@@ -35,18 +35,22 @@ class ChunkMap:
         self._grid = tuple(-(-n // size) for n, size in zip(dataset.shape, self._chunks, strict=True))
         self._chunks_per_extent = -(-math.prod(self._grid) // MAX_EXTENTS)
         count = -(-math.prod(self._grid) // self._chunks_per_extent)
-        start, stop, held = np.full(count, np.iinfo(np.int64).max), np.zeros(count, np.int64), np.zeros(count, np.int64)
+        # For each extent: its first and past-the-last byte, and the bytes of its chunks, which may have gaps between.
+        start = np.full(count, np.iinfo(np.int64).max)
+        stop = np.zeros(count, np.int64)
+        stored_bytes = np.zeros(count, np.int64)
 
-        def note(chunk: h5py.h5d.StoreInfo) -> None:
+        def add_chunk(chunk: h5py.h5d.StoreInfo) -> None:
             extent = self._extent([n // size for n, size in zip(chunk.chunk_offset, self._chunks, strict=True)])
             if extent >= count:  # the file is damaged: reading it will raise the error
                 return
             start[extent] = min(start[extent], chunk.byte_offset)
             stop[extent] = max(stop[extent], chunk.byte_offset + chunk.size)
-            held[extent] += chunk.size
+            stored_bytes[extent] += chunk.size
 
-        dataset.id.chunk_iter(note)
-        self._start, self._stop = start, np.where(stop - start <= MAX_SPARSITY * held, stop, start)
+        dataset.id.chunk_iter(add_chunk)
+        self._start = start
+        self._stop = np.where(stop - start <= MAX_SPARSITY * stored_bytes, stop, start)  # sparse extents become empty
 
     def extents(self, chunks: Iterable[Iterable[int]]) -> set[int]:
         """Numbers of the extents that hold ``chunks``, given by their indices on every axis. Omits unwritten chunks."""

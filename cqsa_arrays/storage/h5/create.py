@@ -18,7 +18,7 @@ from .links import H5PY_ERRORS
 from .stored import stored_dtype
 
 DATA_ALIGNMENT = 4096
-# Name of a scale that has no numbers.
+# netCDF-4 gives this name to a dimension scale that has no coordinates.
 DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
 
 
@@ -27,9 +27,9 @@ def write_structure(
 ) -> list[int]:
     """Give the empty file ``path`` a contiguous data set for each output, and return their byte offsets."""
     with _open_empty(path) as file:
-        offsets = [_create_dataset(file, one) for one in outputs]
-        for one in outputs:
-            _name_dimensions(file, one)
+        offsets = [_create_dataset(file, output) for output in outputs]
+        for output in outputs:
+            _name_dimensions(file, output)
         for name, target in links.items():
             file[name] = file[target]
         write_attributes(file, attributes)
@@ -41,9 +41,11 @@ def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterab
     errors = as_storage_error(f"{path}: the unfinished output cannot be read", kinds=H5PY_ERRORS)
     with errors, h5py.File(path, "r", locking=False) as file:  # the job has its own lock
         arrays = {}
-        for one in outputs:
-            if (offset := (dataset := file[one.name]).id.get_offset()) is not None:
-                arrays[one.name] = FlatArray(dataset.shape, stored_dtype(dataset, "out"), offset)
+        for output in outputs:
+            dataset = file[output.name]
+            offset = dataset.id.get_offset()
+            if offset is not None:
+                arrays[output.name] = FlatArray(dataset.shape, stored_dtype(dataset, "out"), offset)
         return FlatFile("HDF5", arrays, {name: file.attrs.get(name) for name in attribute_names})
 
 
@@ -65,40 +67,45 @@ def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
 
 
 def _open_empty(path: str) -> h5py.File:
-    """Truncate the file ``path`` and open it. Unlike those of h5py before 3.15, its root group has no times."""
-    creation, access = h5p.create(h5p.FILE_CREATE), h5p.create(h5p.FILE_ACCESS)
+    """Truncate the file ``path`` and open it. Its root group stores no times, which h5py before 3.15 would add."""
+    creation = h5p.create(h5p.FILE_CREATE)
+    access = h5p.create(h5p.FILE_ACCESS)
     creation.set_obj_track_times(False)  # so that the same job gives the same bytes
-    access.set_libver_bounds(h5f.LIBVER_V18, h5f.LIBVER_V110)  # plans, attributes over 64 KiB, need HDF5 1.8
+    access.set_libver_bounds(h5f.LIBVER_V18, h5f.LIBVER_V110)  # attributes over 64 KiB, such as plans, need HDF5 1.8
     access.set_alignment(DATA_ALIGNMENT, DATA_ALIGNMENT)
     access.set_fclose_degree(h5f.CLOSE_STRONG)
     access.set_file_locking(False, True)  # no other process uses the file yet, and some disks have no locks
     return h5py.File(h5f.create(os.fsencode(path), h5f.ACC_TRUNC, fcpl=creation, fapl=access))
 
 
-def _create_dataset(file: h5py.File, new: Output) -> int:
+def _create_dataset(file: h5py.File, output: Output) -> int:
     """Create a contiguous data set without writing elements; return its byte offset in the file."""
-    stored, attributes = stored_form(new)
+    dtype, attributes = stored_form(output)
     properties = h5p.create(h5p.DATASET_CREATE)
     properties.set_layout(h5d.CONTIGUOUS)
     properties.set_alloc_time(h5d.ALLOC_TIME_EARLY)
     properties.set_fill_time(h5d.FILL_TIME_NEVER)
     properties.set_obj_track_times(False)
-    space = h5s.create_simple(new.physical_shape)
-    made = h5d.create(file.id, f"/{new.name}".encode(), h5t.py_create(stored, logical=True), space, properties)
-    write_attributes(h5py.Dataset(made), attributes)
-    return made.get_offset()
+    space = h5s.create_simple(output.physical_shape)
+    path = f"/{output.name}".encode()
+    dataset_id = h5d.create(file.id, path, h5t.py_create(dtype, logical=True), space, properties)
+    write_attributes(h5py.Dataset(dataset_id), attributes)
+    return dataset_id.get_offset()
 
 
-def _name_dimensions(file: h5py.File, new: Output) -> None:
+def _name_dimensions(file: h5py.File, output: Output) -> None:
     """Name the dimensions of a data set as netCDF-4 does, so that xarray and netCDF's library show them.
 
     A dimension is a data set without elements, marked as a scale: Appendix C of the NetCDF users' guide.
     """
-    made = file[new.name]
-    for axis, (name, length) in enumerate(zip(new.dimensions, new.physical_shape, strict=bool(new.dimensions))):
-        if (place := f"/{name}") not in file:
+    dataset = file[output.name]
+    if not output.dimensions:
+        return
+    for axis, (name, length) in enumerate(zip(output.dimensions, output.physical_shape, strict=True)):
+        scale_name = f"/{name}"
+        if scale_name not in file:
             properties = h5p.create(h5p.DATASET_CREATE)
             properties.set_obj_track_times(False)
-            h5d.create(file.id, place.encode(), h5t.IEEE_F32BE, h5s.create_simple((length,)), properties)
-            file[place].make_scale(f"{DIMENSION_MARK} {length:10d}")
-        made.dims[axis].attach_scale(file[place])
+            h5d.create(file.id, scale_name.encode(), h5t.IEEE_F32BE, h5s.create_simple((length,)), properties)
+            file[scale_name].make_scale(f"{DIMENSION_MARK} {length:10d}")
+        dataset.dims[axis].attach_scale(file[scale_name])

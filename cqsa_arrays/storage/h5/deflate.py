@@ -14,7 +14,9 @@ from ...scoring.ranges import Range
 from ..dtypes import copy_elements
 from ..strides import compact_slices
 
-_DEFLATE, _SHUFFLE = 1, 2
+# HDF5's numbers of these filters.
+_DEFLATE = 1
+_SHUFFLE = 2
 # For smaller chunks, Python's work per chunk outweighs what threads gain.
 MIN_CHUNK_BYTES = 16 << 10
 # The stack and heap of a thread, with libdeflate's tables.
@@ -27,10 +29,14 @@ class ChunkInflater:
     """Decodes single chunks of ``dataset``, whose elements are ``dtype``. Any number of threads may use it."""
 
     def __init__(self, dataset: h5py.Dataset, dtype: np.dtype, *, shuffled: bool) -> None:
-        self._id, self._shape, self._dtype, self._shuffled = dataset.id, dataset.chunks, dtype, shuffled
+        self._id = dataset.id
+        self._shape = dataset.chunks
+        self._dtype = dtype
+        self._shuffled = shuffled
         self._chunk_bytes: int = math.prod(self._shape) * dtype.itemsize
         self.thread_bytes = 2 * self._chunk_bytes + _THREAD_BYTES  # a chunk as stored, and inflated
-        self.thread_bytes += min(self._chunk_bytes, _UNSHUFFLE_BYTES) if shuffled else 0
+        if shuffled:
+            self.thread_bytes += min(self._chunk_bytes, _UNSHUFFLE_BYTES)
 
     def copy(self, index: tuple[int, ...], wanted: tuple[Range, ...], block: np.ndarray) -> bool:
         """Copy the chunk ``index`` to its place in ``block``, which holds the ``wanted`` range of each axis.
@@ -38,21 +44,26 @@ class ChunkInflater:
         Return False if the chunk is unwritten, damaged, or has skipped a filter.
         """
         extent = [Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True)]
-        common = [own & axis for own, axis in zip(extent, wanted, strict=True)]
-        where, out = tuple(map(Range.within, common, extent)), block[tuple(map(Range.within, common, wanted))]
+        overlap = [chunk_range & wanted_range for chunk_range, wanted_range in zip(extent, wanted, strict=True)]
+        in_chunk = tuple(map(Range.within, overlap, extent))
+        in_block = tuple(map(Range.within, overlap, wanted))
+        out = block[in_block]
         try:
             with h5py_lock:  # older releases of h5py do not take it here, and HDF5 is not thread-safe
                 skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in extent))
-            data = b"" if skipped_filters else deflate.zlib_decompress(data, self._chunk_bytes)
+            if skipped_filters:
+                return False
+            data = deflate.zlib_decompress(data, self._chunk_bytes)
         except (OSError, RuntimeError, ValueError, MemoryError, deflate.DeflateError):
             return False
         if len(data) != self._chunk_bytes:
             return False
-        chunk = np.frombuffer(data, self._dtype).reshape(self._shape)[where]
+        chunk = np.frombuffer(data, self._dtype).reshape(self._shape)[in_chunk]
         if not self._shuffled:
             _copy_rows(out, chunk)
             return True
-        planes = np.frombuffer(data, np.uint8).reshape(chunk.itemsize, *self._shape)[:, *where]
+        # The shuffle filter stores the first bytes of all elements, then the second bytes, and so on.
+        planes = np.frombuffer(data, np.uint8).reshape(chunk.itemsize, *self._shape)[:, *in_chunk]
         for part in compact_slices(chunk.shape, chunk.strides, chunk.itemsize, max_bytes=_UNSHUFFLE_BYTES):
             _copy_rows(out[part], _unshuffle(planes[:, *part]).view(self._dtype))
         return True
@@ -65,8 +76,13 @@ def chunk_inflater(dataset: h5py.Dataset, dtype: np.dtype) -> ChunkInflater | No
     properties = dataset.id.get_create_plist()
     filters = [properties.get_filter(index) for index in range(properties.get_nfilters())]
     codes = [code for code, *_ in filters]
-    shuffled = codes == [_SHUFFLE, _DEFLATE] and filters[0][2] == (dtype.itemsize,)
-    return ChunkInflater(dataset, dtype, shuffled=shuffled) if shuffled or codes == [_DEFLATE] else None
+    if codes == [_DEFLATE]:
+        return ChunkInflater(dataset, dtype, shuffled=False)
+    if codes == [_SHUFFLE, _DEFLATE]:
+        _, _, shuffle_parameters, _ = filters[0]
+        if shuffle_parameters == (dtype.itemsize,):
+            return ChunkInflater(dataset, dtype, shuffled=True)
+    return None
 
 
 def _copy_rows(out: np.ndarray, block: np.ndarray) -> None:
@@ -79,7 +95,7 @@ def _copy_rows(out: np.ndarray, block: np.ndarray) -> None:
 
 
 def _unshuffle(planes: np.ndarray) -> np.ndarray:
-    """Join the first bytes of all elements, the second bytes and so on. Shifts are vectorized; a transpose is not."""
+    """Build elements from ``planes``, in which plane i has byte i of each. Shifts are vectorized; a transpose isn't."""
     highest, *others = planes[::-1] if sys.byteorder == "little" else planes
     elements = highest.astype(f"u{len(planes)}")
     for plane in others:

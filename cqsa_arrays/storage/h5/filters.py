@@ -29,9 +29,9 @@ def missing_filters(dataset: h5py.Dataset) -> str | None:
     properties = dataset.id.get_create_plist()
     missing: dict[int, str] = {}
     for index in range(properties.get_nfilters()):
-        code, flags, _, said = properties.get_filter(index)
+        code, flags, _, stored_name = properties.get_filter(index)
         if not _available(code) and not (flags & h5z.FLAG_OPTIONAL and _skipped_by_all_chunks(dataset, index)):
-            missing[code] = _NAMES.get(code) or said.decode("utf-8", "backslashreplace") or "of an unknown name"
+            missing[code] = _NAMES.get(code) or stored_name.decode("utf-8", "backslashreplace") or "of an unknown name"
     import_error = _import_hdf5plugin() if missing else None
     missing = {code: name for code, name in missing.items() if not _available(code)}
     if not missing:
@@ -53,7 +53,12 @@ def _skipped_by_all_chunks(dataset: h5py.Dataset, index: int) -> bool:
     """Whether no chunk was written with the filter at ``index``: HDF5 skips an optional filter that fails."""
     if not hasattr(dataset.id, "chunk_iter"):  # before HDF5 1.12.3
         return False
-    return dataset.id.chunk_iter(lambda chunk: None if chunk.filter_mask >> index & 1 else True) is None
+
+    def stop_if_filtered(chunk: h5py.h5d.StoreInfo) -> bool | None:
+        was_skipped = (chunk.filter_mask >> index) & 1
+        return None if was_skipped else True  # any result but None ends the iteration, and is returned
+
+    return dataset.id.chunk_iter(stop_if_filtered) is None
 
 
 def _import_hdf5plugin() -> str | None:

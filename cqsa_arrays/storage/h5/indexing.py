@@ -25,16 +25,21 @@ def read_selection(dataset: h5py.Dataset, key: Any, dtype: np.dtype) -> np.ndarr
     selected = np.broadcast_to(np.uint8(0), shape)[key]  # NumPy checks the key; takes a byte per selected element
     if selected.size == 0:
         return np.empty(selected.shape, dtype)
+    # Split the key in two: the indices to read on each axis, and a key that selects the result from what was read.
     wanted: list[range | np.ndarray] = []
-    parts = _expanded(key, len(shape))
-    for place, part in enumerate(parts):
-        if not _consumes_no_axis(part):
-            indices, parts[place] = _axis(part, shape[len(wanted)])
-            wanted.append(indices)
-    return _read(dataset, wanted, dtype)[tuple(parts)]
+    key_in_memory = []
+    for part in _expand_key(key, len(shape)):
+        if _consumes_no_axis(part):
+            key_in_memory.append(part)
+            continue
+        axis = len(wanted)
+        indices, part_in_memory = _split_index(part, shape[axis])
+        wanted.append(indices)
+        key_in_memory.append(part_in_memory)
+    return _read(dataset, wanted, dtype)[tuple(key_in_memory)]
 
 
-def _expanded(key: Any, rank: int) -> list[Any]:
+def _expand_key(key: Any, rank: int) -> list[Any]:
     """Expand ``key`` to one part per axis: masks become indices, an ellipsis and missing parts become full slices."""
     parts: list[Any] = []
     for part in key if isinstance(key, tuple) else (key,):
@@ -46,9 +51,10 @@ def _expanded(key: Any, rank: int) -> list[Any]:
             parts += array.nonzero() if array.ndim else [array[()]]
         else:
             parts.append(array.astype(np.intp) if array.ndim else operator.index(array[()]))
-    rest = [slice(None)] * (rank - sum(not _consumes_no_axis(part) for part in parts))
-    at = next((i for i, part in enumerate(parts) if part is Ellipsis), len(parts))
-    return parts[:at] + rest + parts[at:]
+    indexed_axes = len([part for part in parts if not _consumes_no_axis(part)])
+    rest = [slice(None)] * (rank - indexed_axes)
+    ellipsis_index = next((i for i, part in enumerate(parts) if part is Ellipsis), len(parts))
+    return parts[:ellipsis_index] + rest + parts[ellipsis_index:]
 
 
 def _consumes_no_axis(part: _Index) -> bool:
@@ -59,7 +65,7 @@ def _consumes_no_axis(part: _Index) -> bool:
     return part is None or part is Ellipsis or isinstance(part, (bool, np.bool_))
 
 
-def _axis(part: _Index, length: int) -> tuple[range | np.ndarray, _Index]:
+def _split_index(part: _Index, length: int) -> tuple[range | np.ndarray, _Index]:
     """Return the ascending indices to read on an axis of ``length``, and the key that selects ``part`` from them."""
     if isinstance(part, slice):
         wanted = range(length)[part]
@@ -73,13 +79,13 @@ def _axis(part: _Index, length: int) -> tuple[range | np.ndarray, _Index]:
 
 def _read(dataset: h5py.Dataset, wanted: list[range | np.ndarray], dtype: np.dtype) -> np.ndarray:
     """The elements of ``dataset`` at the ``wanted`` indices of every axis."""
-    found = np.empty([len(indices) for indices in wanted], dtype)
+    elements = np.empty([len(indices) for indices in wanted], dtype)
     gaps = dataset.chunks or (1,) * len(wanted)
     runs = [_runs(indices, gap) for indices, gap in zip(wanted, gaps, strict=True)]
     for box in itertools.product(*runs):
         parts = [indices[run] for indices, run in zip(wanted, box, strict=True)]
-        found[box] = _read_box(dataset, parts, dtype)
-    return found
+        elements[box] = _read_box(dataset, parts, dtype)
+    return elements
 
 
 def _runs(indices: range | np.ndarray, gap: int) -> list[slice]:
@@ -99,4 +105,8 @@ def _read_box(dataset: h5py.Dataset, parts: list[range | np.ndarray], dtype: np.
     read_slab(dataset, start, box, step=steps)
     if all(isinstance(part, range) for part in parts):
         return box
-    return box[np.ix_(*(np.arange(n) if isinstance(p, range) else p - p[0] for p, n in zip(parts, count, strict=True)))]
+    in_box = [
+        np.arange(length) if isinstance(part, range) else part - part[0]
+        for part, length in zip(parts, count, strict=True)
+    ]
+    return box[np.ix_(*in_box)]

@@ -55,34 +55,39 @@ def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
 
     Raises ArgumentError, listing the data sets present, if there is none of that name; StorageError for a damaged file.
     """
-    location, parts, followed = f"{file.filename}:{name}", _parts(encoded(name)), 0
+    location = f"{file.filename}:{name}"
+    parts = _parts(encoded(name))
+    soft_links = 0
     with storage_errors(location):
-        here = file["/"]
+        node = file["/"]
     while parts:
         part = parts.pop(0)
         with storage_errors(location):
-            if not isinstance(here, h5py.Group) or not here.id.links.exists(part):
+            if not isinstance(node, h5py.Group) or not node.id.links.exists(part):
                 raise _missing(file, name, argument)
-            kind = here.id.links.get_info(part).type
+            kind = node.id.links.get_info(part).type
             if kind == h5l.TYPE_HARD:
-                here = here[part]
+                node = node[part]
                 continue
-            target = here.id.links.get_val(part)
+            target = node.id.links.get_val(part)
         if kind == h5l.TYPE_EXTERNAL:
-            return External(os.fsdecode(target[0]), "/" + decoded(b"/".join([*_parts(target[1]), *parts])))
-        followed += 1
+            target_file, target_path = target
+            rest = b"/".join([*_parts(target_path), *parts])
+            return External(os.fsdecode(target_file), "/" + decoded(rest))
+        soft_links += 1
         if kind != h5l.TYPE_SOFT:
             raise StorageError(f"{location} leads through a link of an unknown type. Name the data set directly.")
-        if followed > MAX_LINKS:
+        if soft_links > MAX_LINKS:
             raise StorageError(f"{location} leads through more than {MAX_LINKS} soft links, probably in a cycle.")
         parts = _parts(target) + parts
-        here = file["/"] if target.startswith(b"/") else here
-    if isinstance(here, h5py.Group):
+        if target.startswith(b"/"):
+            node = file["/"]
+    if isinstance(node, h5py.Group):
         with storage_errors(location):
-            refuse_group(here, location, argument)
-    if not isinstance(here, h5py.Dataset):
-        raise _missing(file, name, argument, "a group" if isinstance(here, h5py.Group) else "a data type")
-    return here
+            refuse_group(node, location, argument)
+    if not isinstance(node, h5py.Dataset):
+        raise _missing(file, name, argument, "a group" if isinstance(node, h5py.Group) else "a data type")
+    return node
 
 
 def _parts(path: bytes) -> list[bytes]:
@@ -115,17 +120,20 @@ def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | StorageError
 
     Each group is visited once, however many names it has. Raises StorageError if the root itself is damaged.
     """
-    waiting, visited = [b"/"], set()
-    while waiting:
-        name = waiting.pop()
+    pending = [b"/"]
+    visited = set()
+    while pending:
+        name = pending.pop()
         try:
             with storage_errors(f"{file.filename}:{decoded(name)}"):
-                found = file[name]
-                if isinstance(found, h5py.Dataset):
-                    yield decoded(name), found
-                elif isinstance(found, h5py.Group) and (address := h5o.get_info(found.id).addr) not in visited:
-                    visited.add(address)
-                    waiting += reversed(_children(found, name))
+                node = file[name]
+                if isinstance(node, h5py.Dataset):
+                    yield decoded(name), node
+                elif isinstance(node, h5py.Group):
+                    address = h5o.get_info(node.id).addr
+                    if address not in visited:
+                        visited.add(address)
+                        pending += reversed(_children(node, name))
         except StorageError as error:
             if name == b"/":
                 raise
@@ -136,12 +144,14 @@ def _children(group: h5py.Group, name: bytes) -> list[bytes]:
     """Full names of the objects to which ``group`` has hard links."""
     names: list[bytes] = []
     group.id.links.iterate(names.append)
-    hard = [one for one in names if group.id.links.get_info(one).type == h5l.TYPE_HARD]
-    return [name.rstrip(b"/") + b"/" + one for one in hard]
+    hard = [child for child in names if group.id.links.get_info(child).type == h5l.TYPE_HARD]
+    return [name.rstrip(b"/") + b"/" + child for child in hard]
 
 
 def _missing(file: h5py.File, name: str, argument: str, what: str = "missing") -> ArgumentError:
-    names = [one for one, found in datasets(file) if isinstance(found, h5py.Dataset)]
-    present = ", ".join(names[:MAX_NAMES]) + (", ..." if len(names) > MAX_NAMES else "") if names else "none"
+    names = [path for path, dataset in datasets(file) if isinstance(dataset, h5py.Dataset)]
+    present = ", ".join(names[:MAX_NAMES]) if names else "none"
+    if len(names) > MAX_NAMES:
+        present += ", ..."
     found = f"{name} in {file.filename} is {what} (data sets present: {present})"
     return ArgumentError(argument, found, f"a data set {name}", "Name one that is present: file.h5:/path.")

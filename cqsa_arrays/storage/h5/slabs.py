@@ -50,27 +50,27 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     return file
 
 
-def _why_not_opened(path: str, said: str) -> str | Phrase:
-    """Explain why HDF5 could not open a file, from its message ``said``, and what to do."""
-    if "truncated file" in said:
-        return f"{path} is truncated: copy or write it again ({said})"
-    if "signature not found" in said:
+def _why_not_opened(path: str, message: str) -> str | Phrase:
+    """Explain from HDF5's error ``message`` why it could not open a file, and say what to do."""
+    if "truncated file" in message:
+        return f"{path} is truncated: copy or write it again ({message})"
+    if "signature not found" in message:
         return (
-            f"{path} is not an HDF5 file; expected one with the data sets /q, /k and /v ({said}). If it has nothing but"
-            f" elements, say which: {raw.EXAMPLE}"
+            f"{path} is not an HDF5 file; expected one with the data sets /q, /k and /v ({message}). If it has nothing"
+            f" but elements, say which: {raw.EXAMPLE}"
         )
-    if "unable to lock" in said or "file locking" in said:
+    if "unable to lock" in message or "file locking" in message:
         return Phrase.of(
-            f"{path} cannot be locked ({said}). Another program may be writing it: wait until it has finished. If no"
+            f"{path} cannot be locked ({message}). Another program may be writing it: wait until it has finished. If no"
             " program is, or the disk has no locks, open the file without locking: ",
             Choice("locking", False, rare=True), ", or the variable HDF5_USE_FILE_LOCKING=FALSE",
         )  # fmt: skip
-    if "already open for write" in said:
+    if "already open for write" in message:
         return (
             f"{path} is marked as being written. Wait for the program that writes it. If that program was killed,"
-            f" clear the mark with HDF5's own tool: h5clear -s {path} ({said})"
+            f" clear the mark with HDF5's own tool: h5clear -s {path} ({message})"
         )
-    return f"{path} cannot be opened: {said}"
+    return f"{path} cannot be opened: {message}"
 
 
 def read_slab(
@@ -81,13 +81,16 @@ def read_slab(
     The stored bits are copied without conversion. ``out`` has as many axes as ``dataset``. Raises OSError as HDF5 does.
     """
     step = (1,) * len(start) if step is None else tuple(step)
-    stored, memory, memory_type = dataset.id.get_space(), h5s.create_simple(out.shape), dataset.id.get_type()
+    file_space = dataset.id.get_space()
+    memory_space = h5s.create_simple(out.shape)
+    memory_type = dataset.id.get_type()
     for box in itertools.product(*_split_axes(dataset.chunks, start, out.shape, step)):
-        count = tuple(len(one) for one in box)
-        first = tuple(s + one.start * by for s, one, by in zip(start, box, step, strict=True))
-        stored.select_hyperslab(first, count, step)
-        memory.select_hyperslab(tuple(one.start for one in box), count)
-        dataset.id.read(memory, stored, out, memory_type)
+        count = tuple(len(indices) for indices in box)
+        in_memory = tuple(indices.start for indices in box)
+        in_file = tuple(first + index * stride for first, index, stride in zip(start, in_memory, step, strict=True))
+        file_space.select_hyperslab(in_file, count, step)
+        memory_space.select_hyperslab(in_memory, count)
+        dataset.id.read(memory_space, file_space, out, memory_type)
 
 
 def _split_axes(
@@ -100,13 +103,16 @@ def _split_axes(
     """
     if chunks is None or 0 in count:
         return [[range(0, n)] for n in count]
-    found, left = [], CHUNKS_AT_ONCE
-    for size, first, n, by in reversed(list(zip(chunks, start, count, step, strict=True))):
-        cell = max(size, by)  # holds one of the chunks that are read, or one element
-        cells = min((first + (n - 1) * by) // cell - first // cell + 1, left)
-        wide = cells * cell
-        borders = range(first // wide * wide, first + (n - 1) * by + 1, wide)
-        cuts = [max(0, -((first - border) // by)) for border in borders] + [n]
-        found.append([range(a, b) for a, b in itertools.pairwise(cuts) if a < b])
-        left //= cells
-    return found[::-1]
+    ranges_by_axis = []
+    max_chunks = CHUNKS_AT_ONCE  # the last axes take their share first
+    for chunk_length, first, length, stride in reversed(list(zip(chunks, start, count, step, strict=True))):
+        last = first + (length - 1) * stride
+        cell = max(chunk_length, stride)  # holds one of the chunks that are read, or one element
+        cells_per_range = min(last // cell - first // cell + 1, max_chunks)
+        width = cells_per_range * cell
+        borders = range(first // width * width, last + 1, width)  # indices in the data set
+        # Cut before the first element that is read at or after each border.
+        cuts = [max(0, -((first - border) // stride)) for border in borders] + [length]
+        ranges_by_axis.append([range(a, b) for a, b in itertools.pairwise(cuts) if a < b])
+        max_chunks //= cells_per_range
+    return ranges_by_axis[::-1]

@@ -49,48 +49,53 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     meaning of values or axes (an explicit ``layout`` names the stored axes). Raises StorageError for external storage,
     virtual data sets and truncated files. ``undecoded`` takes the values as they are stored, whatever attributes say.
     """
-    with storage_errors(location := _location(dataset)):
+    location = _location(dataset)
+    with storage_errors(location):
         properties = dataset.id.get_create_plist()
         kind = storage_kind(dataset)
         _refuse_foreign_data(location, kind, properties.get_external_count())
-        if not (ignored := describe_encoding(dataset) if undecoded else ""):
+        ignored_encoding = describe_encoding(dataset) if undecoded else ""
+        if not ignored_encoding:
             refuse_decoded_values(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)
         if layout is None:
             refuse_reversed_axes(dataset, location, argument)
-        shape, chunks = dataset.shape, dataset.chunks
+        shape = dataset.shape
+        chunks = dataset.chunks
         filters = tuple(properties.get_filter(i)[3].decode() for i in range(properties.get_nfilters()))
-        said_layout = dataset.attrs.get("layout") if layout is None else None
-        unreadable, named, fill = missing_filters(dataset), dimensions(dataset), netcdf_fill(dataset)
+        layout_attribute = dataset.attrs.get("layout") if layout is None else None
+        unreadable = missing_filters(dataset)
+        dimension_names = dimensions(dataset)
+        fill = netcdf_fill(dataset)
     if shape is None:
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
-    found = _file_on_disk(dataset.file)
+    status = _file_on_disk(dataset.file)
     size = math.prod(shape) * dtype.itemsize
-    reason = _why_not_mapped(dataset, kind, size, found is not None)
-    offset = dataset.id.get_offset() if reason is None else None
-    if found and offset is not None and found.st_size < (stop := offset + size):
+    not_mapped = _why_not_mapped(dataset, kind, size, status is not None)
+    offset = dataset.id.get_offset() if not_mapped is None else None
+    if status and offset is not None and status.st_size < offset + size:
         raise StorageError(
-            f"{location}: its data end at byte {stop}, but the file ends at byte {found.st_size}. It is truncated:"
-            " copy or write it again."
+            f"{location}: its data end at byte {offset + size}, but the file ends at byte {status.st_size}. It is"
+            " truncated: copy or write it again."
         )
     return StoredArray(
         path=os.path.abspath(dataset.file.filename),
         name=decoded(dataset.name),
         shape=shape,
-        layout=_layout(said_layout, layout, len(shape), argument, location),
+        layout=_layout(layout_attribute, layout, len(shape), argument, location),
         dtype=dtype,
         kind=kind,
         chunks=chunks,
         filters=filters,
         offset=offset,
-        not_mapped=reason,
-        file_size=found.st_size if found else 0,
-        file_mtime_ns=found.st_mtime_ns if found else 0,
+        not_mapped=not_mapped,
+        file_size=status.st_size if status else 0,
+        file_mtime_ns=status.st_mtime_ns if status else 0,
         opaque=_is_unmarked_opaque(dataset),
         unreadable=unreadable,
-        dimensions=named,
-        netcdf_fill=None if ignored else fill,
-        ignored_encoding=ignored,
+        dimensions=dimension_names,
+        netcdf_fill=None if ignored_encoding else fill,
+        ignored_encoding=ignored_encoding,
     )
 
 
@@ -99,10 +104,10 @@ def dimensions(dataset: h5py.Dataset) -> tuple[str, ...] | None:
     if "DIMENSION_LIST" not in dataset.attrs:
         return None
     try:
-        found = [one[0].name for one in dataset.dims if len(one)]
+        paths = [scales[0].name for scales in dataset.dims if len(scales)]
     except H5PY_ERRORS:  # a copied data set refers to scales that are in another file
         return None
-    names = [decoded(name).rpartition("/")[2] for name in found if name is not None]
+    names = [decoded(name).rpartition("/")[2] for name in paths if name is not None]
     return tuple(names) if len(names) == len(dataset.dims) else None
 
 
@@ -111,17 +116,18 @@ def _file_on_disk(file: h5py.File) -> os.stat_result | None:
     if file.driver not in _ON_DISK:
         return None
     try:
-        named = os.stat(file.filename)
+        status = os.stat(file.filename)
     except OSError:  # removed, or relative to another directory
         return None
     # h5py gives the descriptor only for the default driver.
-    same = file.driver not in _DEFAULT_DRIVERS or os.path.samestat(named, os.fstat(file.id.get_vfd_handle()))
-    return named if same else None
+    same = file.driver not in _DEFAULT_DRIVERS or os.path.samestat(status, os.fstat(file.id.get_vfd_handle()))
+    return status if same else None
 
 
 def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
     """Raise ArgumentError if attributes change the meaning of ``dataset``; StorageError if it cannot be read."""
-    with storage_errors(location := _location(dataset)):
+    location = _location(dataset)
+    with storage_errors(location):
         refuse_decoded_values(dataset, location, argument)
         refuse_reversed_axes(dataset, location, argument)
         reason = missing_filters(dataset)
@@ -131,7 +137,8 @@ def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
 
 def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | Layout | None) -> Layout:
     """Return the layout of a view of ``dataset`` that has ``rank`` axes. Raises as ``inspect`` does for attributes."""
-    with storage_errors(location := _location(dataset)):
+    location = _location(dataset)
+    with storage_errors(location):
         refuse_decoded_values(dataset, location, argument)
         if layout is None:
             refuse_reversed_axes(dataset, location, argument)
@@ -161,24 +168,27 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     stored = dataset.id.get_type()
     if stored == h5t.py_create(np.dtype(bool)) and argument not in VECTOR_INPUTS:
         return np.dtype(bool)
-    kind, size = stored.get_class(), stored.get_size()
-    said = dataset.attrs.get("dtype") if size == 2 and kind in (h5t.INTEGER, h5t.OPAQUE) else None
-    tagged = kind == h5t.INTEGER and _is_text(said, "bfloat16")
-    own_float = (
+    kind = stored.get_class()
+    size = stored.get_size()
+    dtype_attribute = dataset.attrs.get("dtype") if size == 2 and kind in (h5t.INTEGER, h5t.OPAQUE) else None
+    is_bfloat16_bits = kind == h5t.INTEGER and _is_text(dtype_attribute, "bfloat16")
+    is_hdf5_bfloat16 = (
         kind == h5t.FLOAT and size == 2 and stored.get_fields() == _BFLOAT16_FIELDS and stored.get_ebias() == 127
     )
     if kind == h5t.OPAQUE:
-        _check_opaque(stored, said, dataset.name, argument)
+        _check_opaque(stored, dtype_attribute, dataset.name, argument)
         return BFLOAT16
-    for dtype in () if tagged else _NUMBERS:
-        if stored == h5t.py_create(dtype):
-            return element_dtype(dtype, argument)
-    if tagged or own_float:
+    if not is_bfloat16_bits:
+        for dtype in _NUMBERS:
+            if stored == h5t.py_create(dtype):
+                return element_dtype(dtype, argument)
+    if is_bfloat16_bits or is_hdf5_bfloat16:
         if stored.get_order() == h5t.NATIVE_FLOAT.get_order():
             return BFLOAT16
     elif kind != h5t.FLOAT:
         remedy = _conversion_advice(dataset, kind, argument)
         raise ArgumentError(argument, f"{_CLASSES.get(kind, 'other values')} in {dataset.name}", NAMES, remedy)
+    # Only floats of an unusual format remain, and bfloat16 in the other byte order.
     order = "big-endian" if stored.get_order() == h5t.ORDER_BE else "little-endian"
     found = f"a {order} float of {size} bytes in {dataset.name}"
     raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
@@ -195,13 +205,15 @@ def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
     return f"{advice} One field is read block by block: {argument}.fields(name)." if dataset.dtype.names else advice
 
 
-def _check_opaque(stored: h5t.TypeOpaqueID, said: object, name: str, argument: str) -> None:
-    """Raise ArgumentError unless opaque values of this type, whose attribute dtype is ``said``, are bfloat16."""
-    tag, size = stored.get_tag(), stored.get_size()
-    if size == 2 and (_is_text(said, "bfloat16") or (said is None and tag.lower() in (b"", b"bfloat16"))):
+def _check_opaque(stored: h5t.TypeOpaqueID, attribute: object, name: str, argument: str) -> None:
+    """Raise ArgumentError unless these opaque values are bfloat16. ``attribute`` is the data set's attribute dtype."""
+    tag = stored.get_tag()
+    size = stored.get_size()
+    if size == 2 and (_is_text(attribute, "bfloat16") or (attribute is None and tag.lower() in (b"", b"bfloat16"))):
         return
     found = f"opaque values of {size} bytes in {name}, tagged {shown(tag)}"
-    found += "" if said is None else f", with the attribute dtype = {shown(said)}"
+    if attribute is not None:
+        found += f", with the attribute dtype = {shown(attribute)}"
     remedy = "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'."
     raise ArgumentError(argument, found, NAMES, remedy)
 
@@ -217,15 +229,15 @@ def _is_text(value: object, text: str) -> bool:
     return isinstance(value, (str, bytes)) and value in (text, text.encode())
 
 
-def _layout(said: object, asked: str | Layout | None, rank: int, argument: str, location: str) -> Layout:
+def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: str, location: str) -> Layout:
     """The layout that the caller asked for, else that of the data set's attribute, else the default for its rank."""
-    if asked is not None or said is None:
+    if asked is not None or attribute is None:
         return parse_layout(asked, rank, argument)
-    name = said.reshape(())[()] if isinstance(said, np.ndarray) and said.size == 1 else said
+    name = attribute.reshape(())[()] if isinstance(attribute, np.ndarray) and attribute.size == 1 else attribute
     name = decoded(name) if isinstance(name, bytes) else name
     if isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == rank:
         return Layout(name)
-    found = f"the attribute layout = {shown(said)} of {location}, which has {rank} dimensions"
+    found = f"the attribute layout = {shown(attribute)} of {location}, which has {rank} dimensions"
     remedy = Phrase.of("Pass ", Choice("layout", ...), ", which takes precedence, or correct the attribute.")
     raise ArgumentError(argument, found, f"one of {', '.join(LAYOUTS)}", remedy)
 
@@ -250,7 +262,7 @@ def _why_not_mapped(dataset: h5py.Dataset, kind: str, size: int, on_disk: bool) 
         return "its file was renamed or removed"
     if dataset.file.mode != "r":
         return "its file is open for writing"
-    stored_bytes = dataset.id.get_storage_size()  # not earlier: HDF5 adds up chunks one by one
+    stored_bytes = dataset.id.get_storage_size()  # asked last: for chunked data, HDF5 would visit every chunk
     if size == 0 or stored_bytes == 0:
         # get_offset() is not enough: in a file with a user block it is a number even if nothing is allocated.
         return "no space allocated yet"

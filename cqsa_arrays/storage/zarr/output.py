@@ -31,10 +31,11 @@ from ..flat import FlatArray, npy
 from ..rawfile import CHECKSUM_BYTES, RawFile
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
-NEW_STORE, REPLACED_STORE = "store", "replaced"
-# The attribute of the .npy file that lists the names of the dimensions of each array, if it has any.
+NEW_STORE = "store"
+REPLACED_STORE = "replaced"
+# The attribute of the .npy file that lists the dimension names of each array: an empty list if it has none.
 DIMENSIONS = "dimensions"
-# Dask can join chunks, but not split their reads; and a job that reads the store needs memory for several.
+# Dask can merge chunks, but cannot read part of one. Also, a job that reads the store needs memory for several chunks.
 MAX_CHUNK_BYTES = 8 << 20
 # The attribute of the store that lists its arrays.
 ARRAYS = "cqsa_arrays"
@@ -66,16 +67,21 @@ def check_writable(path: str, dtype: np.dtype) -> None:
 def check_replaceable(path: str, inputs: Sequence[str]) -> None:
     """Raise ArgumentError if something is at ``path`` that a Zarr output must not replace, even to overwrite."""
     store = Path(path).resolve()
-    for one in inputs:
-        if any(place.resolve().is_relative_to(store) for place in (Path(one), *Path(os.path.abspath(one)).parents)):
+    for input_path in inputs:
+        places = (Path(input_path), *Path(os.path.abspath(input_path)).parents)
+        if any(place.resolve().is_relative_to(store) for place in places):
             raise ArgumentError("out", f"{path}, which holds an input", "another name", "Inputs are never overwritten.")
-    if (reason := _why_kept(path)) is not None:
+    reason = _reason_to_keep(path)
+    if reason is not None:
         remedy = "Remove it yourself, or choose another name."
         raise ArgumentError("out", f"{path}, which {reason}", "a new name, or an earlier output", remedy)
 
 
-def _why_kept(path: str) -> str | None:
-    """Say why ``path`` must not be replaced. Other arrays may be inputs, since lazy arrays do not name their store."""
+def _reason_to_keep(path: str) -> str | None:
+    """Return why ``path`` must not be replaced; None if it is missing, or holds only an earlier output.
+
+    Any other array in a store could be an input: a lazy array does not tell which store it reads.
+    """
     try:
         names = set(os.listdir(path))
     except FileNotFoundError:
@@ -84,10 +90,13 @@ def _why_kept(path: str) -> str | None:
         return f"cannot be read as a Zarr store ({error.strerror})"
     if not names & _GROUP_FILES:
         return "is not a Zarr group"
-    return f"holds more than an output: {min(others)}" if (others := names - _OUTPUT_FILES - _written(path)) else None
+    others = names - _OUTPUT_FILES - _listed_arrays(path)
+    if others:
+        return f"holds more than an output: {min(others)}"
+    return None
 
 
-def _written(path: str) -> set[str]:
+def _listed_arrays(path: str) -> set[str]:
     """Return the names of the arrays that a job has written to the store."""
     try:
         return set(json.loads(Path(path, METADATA).read_bytes())["attributes"][ARRAYS].split())
@@ -120,24 +129,24 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     Chunks that exist are kept. ``check`` may raise to stop after a chunk. The folder must exist: if it were created
     here, a late process could leave an incomplete store in the place of one that was published.
     """
-    header, store = npy.read(part), os.path.join(staging, NEW_STORE)
-    attributes = {
-        **header.attributes,
-        **({ARRAYS: " ".join(header.arrays)} if header.arrays.keys() - _OUTPUT_FILES else {}),
-    }
+    header = npy.read(part)
+    store = os.path.join(staging, NEW_STORE)
+    attributes = dict(header.attributes)
+    if header.arrays.keys() - _OUTPUT_FILES:  # list unusual arrays, so that a later job may overwrite them
+        attributes[ARRAYS] = " ".join(header.arrays)
     dimensions = _dimensions(header.arrays, json.loads(str(attributes.pop(DIMENSIONS))))
-    lengths: dict[str, int] = {}  # xarray wants a dimension to have the same chunks in all arrays
-    for name, array in header.arrays.items():
-        for dimension, length in zip(dimensions[name], chunk_shape(array.shape, array.dtype.itemsize), strict=True):
-            lengths[dimension] = min(length, lengths.get(dimension, length))
+    chunk_lengths = _chunk_lengths(header.arrays, dimensions)
     members = {}
     with closing(RawFile(part, part)) as source:
         for name, array in header.arrays.items():
-            folder, chunk = os.path.join(store, name), [lengths[axis] for axis in dimensions[name]]
+            folder = os.path.join(store, name)
+            chunk = [chunk_lengths[dimension] for dimension in dimensions[name]]
             with suppress(FileExistsError):
                 os.mkdir(folder)
-            for index in product(*(range(math.ceil(n / step)) for n, step in zip(array.shape, chunk, strict=True))):
-                if not os.path.exists(path := os.path.join(folder, ".".join(["c", *map(str, index)]))):
+            chunk_counts = [math.ceil(length / step) for length, step in zip(array.shape, chunk, strict=True)]
+            for index in product(*map(range, chunk_counts)):
+                path = os.path.join(folder, ".".join(["c", *map(str, index)]))
+                if not os.path.exists(path):
                     with _new_file(path, staging) as target:
                         _copy_chunk(source, array, chunk, index, target)
                     check()
@@ -148,29 +157,51 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     _write_metadata(store, group, staging)
 
 
-def _dimensions(arrays: Mapping[str, FlatArray], named: list[list[str]]) -> dict[str, list[str]]:
-    """Return the dimensions of each array: those ``named``, or default ones, which differ where their lengths do."""
+def _chunk_lengths(arrays: Mapping[str, FlatArray], dimensions: Mapping[str, list[str]]) -> dict[str, int]:
+    """Return the chunk length of each dimension. xarray expects it to be the same in all arrays."""
     lengths: dict[str, int] = {}
+    for name, array in arrays.items():
+        for dimension, length in zip(dimensions[name], chunk_shape(array.shape, array.dtype.itemsize), strict=True):
+            lengths[dimension] = min(length, lengths.get(dimension, length))
+    return lengths
+
+
+def _dimensions(arrays: Mapping[str, FlatArray], named: list[list[str]]) -> dict[str, list[str]]:
+    """Return the dimension names of each array: those in ``named``, or default ones if its list there is empty.
+
+    If an earlier array has used a default name for another length, the length is appended to the name.
+    """
+    first_lengths: dict[str, int] = {}
     dimensions = {}
-    for (name, array), own in zip(arrays.items(), named, strict=True):
-        defaults = zip((_DEFAULT_DIMENSIONS[axis] for axis in str(array.layout)), array.shape, strict=True)
-        dimensions[name] = own or [one if lengths.setdefault(one, n) == n else f"{one}_{n}" for one, n in defaults]
+    for (name, array), given in zip(arrays.items(), named, strict=True):
+        if given:
+            dimensions[name] = given
+            continue
+        dimensions[name] = []
+        for axis, length in zip(str(array.layout), array.shape, strict=True):
+            default = _DEFAULT_DIMENSIONS[axis]
+            first_length = first_lengths.setdefault(default, length)
+            dimensions[name].append(default if length == first_length else f"{default}_{length}")
     return dimensions
 
 
 def _copy_chunk(source: RawFile, array: FlatArray, chunk: list[int], index: tuple[int, ...], target: RawFile) -> None:
     """Copy one chunk, in runs that are contiguous in both files. Zeros pad it beyond the end of the array."""
-    buffer, itemsize = np.zeros(CHECKSUM_BYTES, "u1"), array.dtype.itemsize
-    target.write_from(buffer[:1], math.prod(chunk) * itemsize - 1)
+    buffer = np.zeros(CHECKSUM_BYTES, "u1")
+    itemsize = array.dtype.itemsize
+    target.write_from(buffer[:1], math.prod(chunk) * itemsize - 1)  # the last byte gives the file its full size
     corner = np.multiply(index, chunk)
-    extent = np.minimum(chunk, array.shape - corner).tolist()
+    extent = np.minimum(chunk, array.shape - corner).tolist()  # the part of the chunk that is inside the array
+    # A run spans the last axis on which the chunk is shorter than the array, and all later axes.
     split_axis = max((axis for axis, length in enumerate(chunk) if length < array.shape[axis]), default=0)
     run_bytes = math.prod(extent[split_axis:]) * itemsize
-    for first in product(*(range(length if axis < split_axis else 1) for axis, length in enumerate(extent))):
-        read_at = array.offset + int(np.ravel_multi_index(tuple(corner + first), array.shape)) * itemsize
-        write_at = int(np.ravel_multi_index(first, chunk)) * itemsize
+    run_counts = [length if axis < split_axis else 1 for axis, length in enumerate(extent)]
+    for run_start in product(*map(range, run_counts)):
+        read_at = array.offset + int(np.ravel_multi_index(tuple(corner + run_start), array.shape)) * itemsize
+        write_at = int(np.ravel_multi_index(run_start, chunk)) * itemsize
         for done in range(0, run_bytes, len(buffer)):
-            source.read_into(block := buffer[: run_bytes - done], read_at + done)
+            block = buffer[: run_bytes - done]
+            source.read_into(block, read_at + done)
             target.write_from(block, write_at + done)
 
 
@@ -182,7 +213,7 @@ def _array_metadata(array: FlatArray, chunk: list[int], dimensions: list[str]) -
         "data_type": array.dtype.name,
         "chunk_grid": {"name": "regular", "configuration": {"chunk_shape": chunk}},
         "chunk_key_encoding": {"name": "default", "configuration": {"separator": "."}},
-        # A chunk that a copy of the store has lost must not pass for zeros.
+        # If a copy of the store loses a chunk, its elements must not look like valid zeros.
         "fill_value": {"i": -1, "u": 0, "b": False}.get(array.dtype.kind, "NaN"),
         "codecs": [{"name": "bytes", "configuration": {"endian": "big" if array.dtype.str[0] == ">" else "little"}}],
         "dimension_names": dimensions,
@@ -191,7 +222,7 @@ def _array_metadata(array: FlatArray, chunk: list[int], dimensions: list[str]) -
 
 
 def _write_metadata(folder: str, metadata: Mapping[str, object], staging: str) -> None:
-    """Write the last file of ``folder``, and sync all its names."""
+    """Write the metadata, which must be the last file of ``folder``, and sync the folder."""
     with _new_file(os.path.join(folder, METADATA), staging) as file:
         file.write_from(np.frombuffer(json.dumps(metadata, indent=2).encode(), "u1"), 0)
     sync_directory(folder)
@@ -209,7 +240,7 @@ def _new_file(path: str, staging: str) -> Iterator[RawFile]:
         try:
             host.replace(temporary, path)
         except FileNotFoundError:  # on a network file system, the rename may have succeeded
-            os.utime(os.path.dirname(path))  # forget that the name was missing
+            os.utime(os.path.dirname(path))  # makes the client forget that the name was missing
             os.stat(path)
     finally:
         with suppress(OSError):
@@ -222,17 +253,17 @@ def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
     Raises FileNotFoundError if the store is gone, as after another process has published it.
     """
     replaced = os.path.join(staging, REPLACED_STORE)
-    if overwrite and _why_kept(out) is None:
+    if overwrite and _reason_to_keep(out) is None:
         with suppress(FileNotFoundError):
-            _rename_once(out, replaced)
-    # From here on that name is taken, so no late process can move the new store away in place of an old one.
+            _rename_unless_taken(out, replaced)
+    # Make sure that ``replaced`` exists. A late process then cannot mistake the new store for an old one, and move it.
     with suppress(FileExistsError):
         os.close(host.open_file(replaced, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
     sync_directory(staging)
-    return _rename_once(os.path.join(staging, NEW_STORE), out)
+    return _rename_unless_taken(os.path.join(staging, NEW_STORE), out)
 
 
-def _rename_once(folder: str, target: str) -> bool:
+def _rename_unless_taken(folder: str, target: str) -> bool:
     try:
         host.rename(folder, target)
     except OSError as error:

@@ -32,9 +32,11 @@ from ..stored_array import WHOLE_FILE, StoredArray
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
 # Memory for the entry of one chunk in the directory of an open archive.
 _ZIP_ENTRY_BYTES = 700
-# Rough costs on a network disk: of reading a small chunk, in calls of stat, and of one such call, in bytes decoded.
-_STATS_PER_READ, _BYTES_PER_STAT = 16, 64 << 10
-# Of version 3 and 2 of the format.
+# Rough costs on a network disk: reading a small chunk takes as long as 16 calls of stat, and one such call takes as
+# long as decoding 64 KiB.
+_STATS_PER_READ = 16
+_BYTES_PER_STAT = 64 << 10
+# The names of the metadata files of an array and of a group, in versions 3 and 2 of the format.
 _METADATA = ("zarr.json", ".zarray")
 _GROUP_METADATA = ("zarr.json", ".zgroup")
 
@@ -45,12 +47,16 @@ def metadata_file(path: str, name: str = WHOLE_FILE) -> str | None:
     ``path`` may also be that file.
     """
     folder = os.path.dirname(path) if os.path.basename(path) in _METADATA else os.path.join(path, name.strip("/"))
-    return next((file for one in _METADATA if _is_of_array(file := os.path.join(folder, one))), None)
+    for file_name in _METADATA:
+        file = os.path.join(folder, file_name)
+        if _is_array_metadata(file):
+            return file
+    return None
 
 
 def is_group(path: str) -> bool:
     """Whether the folder ``path`` is a Zarr group."""
-    return metadata_file(path) is None and any(os.path.isfile(os.path.join(path, one)) for one in _GROUP_METADATA)
+    return metadata_file(path) is None and any(os.path.isfile(os.path.join(path, name)) for name in _GROUP_METADATA)
 
 
 def is_store(path: str) -> bool:
@@ -60,16 +66,20 @@ def is_store(path: str) -> bool:
 
 def root_attributes(path: str) -> dict[str, object]:
     """Return the attributes of the Zarr 3 store in the folder ``path``; none if it has no readable ones."""
-    if is_store(path) and os.path.isfile(file := os.path.join(path, "zarr.json")):  # is_store limits its size
+    file = os.path.join(path, "zarr.json")
+    if is_store(path) and os.path.isfile(file):  # is_store has checked the size of the file
         with suppress(OSError, ValueError, RecursionError, LookupError, TypeError), open(file, "rb") as opened:
             return dict(json.load(opened, parse_constant=str)["attributes"])
     return {}
 
 
 def enclosing_store(folder: str) -> str | None:
-    """Return the outermost Zarr array or group that has ``folder`` in it or is it; None if there is none."""
+    """Return the outermost Zarr array or group that is ``folder`` or contains it; None if there is none."""
     inner = Path(os.path.abspath(folder))
-    return next(filter(is_store, map(str, (*reversed(inner.parents), inner))), None)
+    for candidate in (*reversed(inner.parents), inner):
+        if is_store(str(candidate)):
+            return str(candidate)
+    return None
 
 
 def elements(path: str, name: str, argument: str) -> np.ndarray | None:
@@ -82,16 +92,22 @@ def names(path: str) -> list[str] | None:
     """Return the names of all arrays of a store, ``WHOLE_FILE`` if it is itself one; None if ``path`` is no store."""
     if metadata_file(path) is not None:
         return [WHOLE_FILE]
-    return list(_names_in_folder(path)) if is_group(path) else sorted(_zipped_arrays(path)) or None
+    if is_group(path):
+        return list(_names_in_folder(path))
+    return sorted(_zipped_arrays(path)) or None
 
 
 def _zipped_arrays(path: str) -> dict[str, str]:
-    """Return the folder of each array in a zip archive by name. Names start at the store, which may be in a folder."""
+    """Return the folder of each array in a zip archive, by name; nothing for other files.
+
+    Names are relative to the root of the store, which may be a folder inside the archive.
+    """
     if not (first_bytes(path) or b"").startswith(ZIP_SIGNATURE):
         return {}
     with open_archive(path) as archive:
         nodes = [name for name in archive.namelist() if posixpath.basename(name) in _METADATA + _GROUP_METADATA]
-        root, arrays = posixpath.commonpath([posixpath.dirname(node) for node in nodes] or [""]), {}
+        root = posixpath.commonpath([posixpath.dirname(node) for node in nodes] or [""])
+        arrays = {}
         for node in nodes:
             with archive.open(node) as file:
                 if node.endswith(_METADATA) and _describes_array(file, archive.getinfo(node).file_size, path):
@@ -101,12 +117,12 @@ def _zipped_arrays(path: str) -> dict[str, str]:
 
 
 def _names_in_folder(path: str) -> Iterator[str]:
-    for folder, inner, _ in os.walk(path):
+    for folder, subfolders, _ in os.walk(path):
         if metadata_file(folder) is None:
-            inner.sort()
+            subfolders.sort()
         else:
             yield os.path.relpath(folder, path).replace(os.sep, "/")
-            inner.clear()  # these hold chunks
+            subfolders.clear()  # these hold chunks
 
 
 def part_statuses(path: str) -> Iterator[os.stat_result]:
@@ -130,7 +146,7 @@ def is_cheaper_to_sample(source: TokenSource) -> bool:
     return chunks > BLOCKS * (_STATS_PER_READ + sample_bytes // _BYTES_PER_STAT)
 
 
-def _is_of_array(file: str) -> bool:
+def _is_array_metadata(file: str) -> bool:
     if first_bytes(file) is None:
         return False
     with open(file, "rb") as opened:
@@ -147,18 +163,22 @@ def _describes_array(file: IO[bytes], size_bytes: int, path: str) -> bool:
         return False
     if not isinstance(metadata, dict):
         return False
-    if isinstance(shape := metadata.get("shape"), list) and len(shape) > MAX_AXES:
+    shape = metadata.get("shape")
+    if isinstance(shape, list) and len(shape) > MAX_AXES:
         raise damaged(path, f"its array has more than {MAX_AXES} axes")
     return metadata.get("node_type", "array") == "array"
 
 
 def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
-    """Return the file and the name by which records know an array; None if ``path`` is no store."""
-    if (file := metadata_file(path, name)) is not None:
+    """Return the file and the name that identify an array in records; None if ``path`` is no store."""
+    file = metadata_file(path, name)
+    if file is not None:
         return file, WHOLE_FILE
-    if (present := names(path)) is None:
+    present = names(path)
+    if present is None:
         return None
-    if (name := name.strip("/") or WHOLE_FILE) not in present:
+    name = name.strip("/") or WHOLE_FILE
+    if name not in present:
         found = f"{name.strip('/') or 'a group'} in {path} (arrays: {', '.join(present) or 'none'})"
         raise ArgumentError(argument, found, "an array", f"Name one that is present: {path}:name.")
     return path, name
@@ -182,36 +202,42 @@ def stored(
     Raises ArgumentError if it has no array ``name``, or one without numbers, and StorageError if it cannot be opened.
     ``undecoded`` takes the values as they are stored, whatever attributes say.
     """
-    if (place := _locate(path, name, argument)) is None:
+    place = _locate(path, name, argument)
+    if place is None:
         return None
     file, name = place
-    array, kind = open_array(file, name, argument), KIND if os.path.basename(file) in _METADATA else ZIPPED_KIND
-    status, ignored = os.stat(file), describe_encoding(array) if undecoded else ""
-    dtype = np.dtype(array.dtype.name) if ignored else element_type(array, argument)
+    array = open_array(file, name, argument)
+    kind = KIND if os.path.basename(file) in _METADATA else ZIPPED_KIND
+    status = os.stat(file)
+    ignored_encoding = describe_encoding(array) if undecoded else ""
+    dtype = np.dtype(array.dtype.name) if ignored_encoding else element_type(array, argument)
     return StoredArray(
         path=os.path.abspath(file), name=name, shape=tuple(array.shape),
         layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        dimensions=dimensions(array), ignored_encoding=ignored,
+        dimensions=dimensions(array), ignored_encoding=ignored_encoding,
     )  # fmt: skip
 
 
 def dimensions(array: Any) -> tuple[str, ...] | None:
     """Return the names of the dimensions; None unless each axis has one. Version 2 has them as xarray stores them."""
     names = getattr(array.metadata, "dimension_names", None) or array.attrs.get("_ARRAY_DIMENSIONS")
-    named = isinstance(names, (list, tuple)) and all(isinstance(one, str) for one in names)
-    return tuple(names) if named and len(names) == array.ndim else None
+    are_strings = isinstance(names, (list, tuple)) and all(isinstance(name, str) for name in names)
+    return tuple(names) if are_strings and len(names) == array.ndim else None
 
 
-def source(found: StoredArray) -> TokenSource:
-    """Return a token source for the array ``found``, which ``stored`` has described."""
-    array = open_array(found.path, found.name, found.label)
-    sliced = SlicedSource(array, found.dtype, found.layout, found.label, found.identity)
-    if found.kind == ZIPPED_KIND:
-        with open_archive(found.path) as archive:
+def source(stored_array: StoredArray) -> TokenSource:
+    """Return a token source for an array that ``stored`` has described."""
+    label = stored_array.label
+    array = open_array(stored_array.path, stored_array.name, label)
+    sliced = SlicedSource(array, stored_array.dtype, stored_array.layout, label, stored_array.identity)
+    if stored_array.kind == ZIPPED_KIND:
+        with open_archive(stored_array.path) as archive:
             sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
-    return sliced if found.ignored_encoding else with_missing(sliced, missing_marks(array, found.label), found.label)
+    if stored_array.ignored_encoding:
+        return sliced
+    return with_missing(sliced, missing_marks(array, label), label)
 
 
 class _Bfloat16Array:
