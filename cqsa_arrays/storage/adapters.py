@@ -35,7 +35,11 @@ EXPECTED = (
 
 @dataclass(frozen=True, slots=True)
 class MatchedArray:
-    """An array with the ``layout`` that its names give, and the ``positions`` on its axes that its labels give."""
+    """An array whose axes were matched to those of other inputs.
+
+    ``layout`` follows from the names of its dimensions. ``positions`` has the indices to read along each axis that its
+    labels reorder, by the letter of the axis.
+    """
 
     array: Any
     layout: Layout
@@ -53,7 +57,9 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     """
     positions = None
     if isinstance(array, MatchedArray):
-        array, layout, positions = array.array, array.layout, array.positions
+        layout = array.layout
+        positions = array.positions
+        array = array.array
     if is_plain(array):
         return memory_source(as_array(array, argument), argument, layout)
     check_open(array, argument)
@@ -73,12 +79,13 @@ def _sliced_source(
     array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None
 ) -> TokenSource:
     rank = len(array.shape if is_sparse(array) else sliceable(array, argument).shape)
-    if (dataset := viewed_dataset(array)) is not None:  # the attributes of a data set hold for its views
+    dataset = viewed_dataset(array)
+    if dataset is not None:  # the attributes of a data set also apply to its views
         from .h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
-    elements = element_dtype(element_type(array, argument), argument)
-    source = SlicedSource(array, elements, parse_layout(layout, rank, argument), argument, positions=positions)
+    dtype = element_dtype(element_type(array, argument), argument)
+    source = SlicedSource(array, dtype, parse_layout(layout, rank, argument), argument, positions=positions)
     return with_missing(source, missing_marks(array, argument), argument)
 
 
@@ -93,7 +100,7 @@ def memory_source(array: Any, argument: str, layout: str | Layout | None) -> Tok
 
 
 def is_plain(array: Any) -> bool:
-    """Whether ``array`` is only elements in memory: without a file, names, labels or missing values."""
+    """Whether ``array`` is a plain array in memory: it has no file, dimension names, labels or missing values."""
     return type(array) is np.ndarray or _is_plain_class(array.__class__)
 
 
@@ -149,7 +156,8 @@ def as_array(array: object, argument: str) -> Any:
     """Return ``array``, of any library, as a NumPy or CuPy array over the same memory. Raises as ``as_source`` does."""
     if type(array) is np.ndarray or is_cupy(array):
         return array
-    if (tensor := import_tensor(array)) is not None:
+    tensor = import_tensor(array)
+    if tensor is not None:
         return tensor
     return as_cupy(array, argument) if is_on_gpu(array) else _host_array(array, argument)
 
@@ -164,14 +172,15 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
         refuse_negated(array, argument)
         try:
-            found = import_dlpack(array, np.from_dlpack) if array.__dlpack_device__()[0] in HOST_DEVICES else None
+            is_on_host = array.__dlpack_device__()[0] in HOST_DEVICES
+            imported = import_dlpack(array, np.from_dlpack) if is_on_host else None
         except DLPACK_ERRORS as error:
             reason = f"{type_name(array)} that NumPy cannot convert ({error})"
             raise ArgumentError(argument, reason, EXPECTED, "Convert it explicitly.") from error
-        if found is None:
+        if imported is None:
             elsewhere = f"{type_name(array)} on a device that is not an NVIDIA GPU"
             raise ArgumentError(argument, elsewhere, EXPECTED, "Copy it to the host first.")
-        return found
+        return imported
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
     raise ArgumentError(argument, type_name(array), EXPECTED, conversion_advice(array, argument))

@@ -19,7 +19,7 @@ DURATIONS = "Choose a unit: durations / np.timedelta64(1, 's')."
 
 
 def conversion_advice(value: Any, argument: str) -> str:
-    """Return how to make an array of ``value``, which is none."""
+    """Return advice on how to convert ``value``, which is not an array, to one."""
     kind = type(value)
     if value is None:
         return "For the sums of the weights alone, call log_sum_exp." if argument == "v" else "Pass an array."
@@ -53,7 +53,7 @@ def _holds_arrays(value: Any) -> bool:
 
 
 def dtype_advice(dtype: np.dtype, argument: str) -> str:
-    """Return how to make real numbers of an array of ``dtype``."""
+    """Return advice on how to convert an array of ``dtype`` to real numbers."""
     if dtype.names:
         numeric = [name for name in dtype.names if dtype[name].base.kind in "biuf"]
         return (
@@ -77,7 +77,7 @@ def dtype_advice(dtype: np.dtype, argument: str) -> str:
 
 
 def column_advice(dtype: Any, column: str) -> str:
-    """Return how to make numbers of a column of pandas, which the expression ``column`` gives."""
+    """Return advice on how to convert a pandas column to numbers. ``column`` is the expression that selects it."""
     if str(dtype) == "category":
         return f"Use {column}.cat.codes for labels, or {column}.astype(float) if its categories are numbers."
     if dtype.kind == "M":
@@ -93,7 +93,7 @@ def column_advice(dtype: Any, column: str) -> str:
 
 
 def number_advice(value: Any, argument: str, kind: type[int] | type[float]) -> str:
-    """Return how to convert ``value`` if it holds one number of that ``kind`` in another type; otherwise ""."""
+    """Return advice on how to convert ``value`` to ``kind``, if it holds such a number in another type; else ""."""
     if isinstance(value, (bool, np.bool_, np.timedelta64)) or type(value) is kind:
         return ""
     if isinstance(value, Real):

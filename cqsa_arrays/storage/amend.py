@@ -1,6 +1,6 @@
-"""Work out the writes that set attributes of an unfinished output, without making them.
+"""Compute the writes that set attributes of an unfinished output, without making them.
 
-HDF5 is not safe against a crash while it changes a file. A caller can record these writes first, and repeat them.
+A crash while HDF5 changes a file can damage it. A caller can record these writes first, and repeat them after a crash.
 This module imports h5py, so it is imported only when it is used.
 """
 
@@ -24,7 +24,8 @@ Patch = list[tuple[int, bytes]]
 
 def attribute_patch(path: str, attributes: Mapping[str, object]) -> Patch:
     """Return the writes that give the output at ``path`` these ``attributes``. No array moves. Raises OSError."""
-    if (flat := flat_file(path)) is not None:
+    flat = flat_file(path)
+    if flat is not None:
         return _flat_patch(flat, {**flat.attributes, **attributes})
     with open(path, "rb") as file, _Overlay(file) as overlay:
         with h5py.File(overlay, "r+", libver=("v108", "v110")) as root:
@@ -34,8 +35,9 @@ def attribute_patch(path: str, attributes: Mapping[str, object]) -> Patch:
 
 def _flat_patch(flat: FlatFile, attributes: dict[str, object]) -> Patch:
     if flat.kind == npy.KIND:
-        return npy.new_file(flat.arrays, attributes).pieces[-1:]
-    # This header lies before the arrays and cannot grow. The spaces in the plan, several hundred, make room.
+        return npy.new_file(flat.arrays, attributes).pieces[-1:]  # only the record at the end changes
+    # The header of safetensors lies before the arrays and cannot grow. Make room by removing the several hundred spaces
+    # in the JSON text of the plan. If the arrays would still move, write nothing.
     attributes["plan"] = json.dumps(json.loads(str(attributes["plan"])), separators=(",", ":"))
     offsets = [array.offset for array in flat.arrays.values()]
     amended = safetensors.new_file(flat.arrays, attributes, offsets[0])
@@ -43,10 +45,12 @@ def _flat_patch(flat: FlatFile, attributes: dict[str, object]) -> Patch:
 
 
 class _Overlay(io.RawIOBase):
-    """A view of ``file`` that keeps all writes in ``patch``."""
+    """A view of ``file`` that collects writes in ``patch`` instead of making them. Reads see these writes."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self._file, self._position, self._size = file, 0, file.seek(0, os.SEEK_END)
+        self._file = file
+        self._position = 0
+        self._size = file.seek(0, os.SEEK_END)
         self.patch: Patch = []
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
@@ -54,7 +58,8 @@ class _Overlay(io.RawIOBase):
         return self._position
 
     def readinto(self, buffer: Any) -> int:
-        view, start = memoryview(buffer).cast("B"), self._position
+        view = memoryview(buffer).cast("B")
+        start = self._position
         self._file.seek(start)
         view[:] = self._file.read(len(view)).ljust(len(view), b"\0")
         for position, data in self.patch:
@@ -66,8 +71,9 @@ class _Overlay(io.RawIOBase):
 
     def write(self, buffer: Any) -> int:
         data = bytes(buffer)
-        # HDF5 writes its superblock several times. Only the last version may reach the file, which others read.
-        self.patch = [(at, old) for at, old in self.patch if at != self._position or len(old) > len(data)]
+        # Drop earlier writes at this position that this one covers. HDF5 writes its superblock several times, and only
+        # the last version may reach the file, because other processes read it.
+        self.patch = [(start, old) for start, old in self.patch if start != self._position or len(old) > len(data)]
         self.patch.append((self._position, data))
         self._position += len(data)
         self._size = max(self._size, self._position)

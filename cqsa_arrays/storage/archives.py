@@ -37,12 +37,14 @@ def data_offset(path: str, member: zipfile.ZipInfo) -> int:
     """Return the position of the data of ``member`` in its archive."""
     with open(path, "rb") as file:
         file.seek(member.header_offset)
-        return member.header_offset + _LOCAL_HEADER.size + sum(_LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size)))
+        name_bytes, extra_bytes = _LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size))
+    return member.header_offset + _LOCAL_HEADER.size + name_bytes + extra_bytes
 
 
 def _unpack(path: str, member: str, target: IO[bytes]) -> None:
     with open_archive(path) as archive, archive.open(member) as packed:
-        size_bytes, folder = archive.getinfo(member).file_size, tempfile.gettempdir()
+        size_bytes = archive.getinfo(member).file_size
+        folder = tempfile.gettempdir()
         if size_bytes > shutil.disk_usage(folder).free:
             raise StorageError(
                 f"{path}: {folder} has no room to unpack {member}, {size_bytes} bytes. Set TMPDIR to a folder that has."
@@ -61,19 +63,21 @@ def open_data(path: str, member: str | None) -> Iterator[IO[bytes]]:
 
 
 class UnpackedFile(RawFile):
-    """A compressed ``member``, unpacked to a nameless temporary file by the first read: deflate cannot seek."""
+    """A compressed ``member`` of an archive. Deflate cannot seek, so the first read unpacks it to a temporary file."""
 
     def __init__(self, path: str, member: str, label: str) -> None:
         with tempfile.TemporaryFile() as file:
             self._attach(os.dup(file.fileno()), label)
-        self._path, self._member = path, member
-        self._unpacked, self._unpacking = False, threading.Lock()
+        self._path = path
+        self._member = member
+        self._is_unpacked = False
+        self._unpack_lock = threading.Lock()
 
     def read_into(self, array: np.ndarray, position: int) -> None:
-        with self._unpacking:
-            if not self._unpacked:
+        with self._unpack_lock:
+            if not self._is_unpacked:
                 with open(self.descriptor, "wb", closefd=False) as file:
                     file.seek(0)  # an earlier attempt may have failed half-way
                     _unpack(self._path, self._member, file)
-                self._unpacked = True
+                self._is_unpacked = True
         super().read_into(array, position)

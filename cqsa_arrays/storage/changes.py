@@ -1,16 +1,16 @@
-"""Notice input files that change during a call that is not durable: its result would mix old and new data.
+"""Detect input files that change during a call that is not durable: its result would mix old and new data.
 
-Sizes and times tell, which unlike samples cover every byte. Files that the caller has open for writing get new times
-without new data, so they are sampled.
+Changes are detected by size and times, which unlike samples cover every byte. A file that the caller has open for
+writing can get new times without new data, so its elements are sampled instead.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..system.disks import is_local
 from ..system.errors import StorageError
@@ -23,8 +23,16 @@ from .libraries.views import viewed_dataset
 from .source import TokenSource
 
 ZARR_METADATA = ("zarr.json", ".zarray")
-# Their members are opened by the first read.
+# Members of these archives are opened by name, and only at the first read.
 ARCHIVES = (".npz", ".zip")
+
+
+class _Check(NamedTuple):
+    """Tells whether the file ``path`` of the input ``name`` is unchanged."""
+
+    name: str
+    path: str
+    is_unchanged: Callable[[], bool]
 
 
 class ChangeWatch:
@@ -34,15 +42,17 @@ class ChangeWatch:
         self._stack = stack
         self._statuses: dict[str, os.stat_result] = {}
         self._samples: dict[str, str] = {}
-        self._checks: dict[object, tuple[str, str, Callable[[], bool]]] = {}
+        # Checks of files have a string as their key; checks of samples have (name, path).
+        self._checks: dict[str | tuple[str, str], _Check] = {}
 
     def add(self, inputs: Inputs) -> None:
-        """Watch the files of ``inputs``, which are just opened. Raises StorageError if one is not the file it was."""
-        # Samples are read from open sources, and those of an earlier pass are closed.
+        """Watch the files of ``inputs``, which were just opened. Raises StorageError if one has already changed."""
+        # Drop the checks of samples: they read from the sources of an earlier pass, which are closed.
         self._checks = {key: check for key, check in self._checks.items() if isinstance(key, str)}
         for name, converted in inputs.named.items():
             source = unconverted(converted)
-            path, array = source.identity.get("path"), getattr(source, "array", None)
+            path = source.identity.get("path")
+            array = getattr(source, "array", None)
             try:
                 # A variable of netCDF4 does not tell whether its file is open for writing.
                 if getattr(source, "is_writable", False) or library_of(array) == "netCDF4":
@@ -66,31 +76,37 @@ class ChangeWatch:
                 raise _changed_error(name, path)
 
     def _watch_open_file(self, name: str, path: str, source: TokenSource) -> None:
-        """The source keeps reading the old file after a rename or removal, so that alone does no harm."""
+        """Watch a file that ``source`` holds open. Renaming or removing it is harmless: the source still reads it."""
         if path not in self._statuses:
             descriptor = host.open_for_status(path)
             self._stack.callback(os.close, descriptor)
-            self._statuses[path] = before = os.fstat(descriptor)
+            status = os.fstat(descriptor)
+            self._statuses[path] = status
             changed_ns = host.change_time_ns(descriptor)
-            self._checks[path] = name, path, partial(_is_unwritten, descriptor, path, before, changed_ns)
-        before, opened = self._statuses[path], (source.identity["size"], source.identity["mtime_ns"])
-        if opened != (before.st_size, before.st_mtime_ns) or not os.path.samestat(before, os.stat(path)):
+            self._checks[path] = _Check(name, path, partial(_is_unwritten, descriptor, path, status, changed_ns))
+        before = self._statuses[path]
+        when_opened = source.identity["size"], source.identity["mtime_ns"]
+        if when_opened != (before.st_size, before.st_mtime_ns) or not os.path.samestat(before, os.stat(path)):
             raise _changed_error(name, path)
 
     def _watch_name(self, name: str, path: str) -> None:
-        """For libraries that open files by name while they read."""
-        if (key := f"by name: {path}") not in self._checks:
-            before = _state(path)
-            self._checks[key] = name, path, lambda: _state(path) == before
+        """Watch whatever file or folder is at ``path``, for libraries that open files by name while they read."""
+        key = f"by name: {path}"
+        if key not in self._checks:
+            before = _fingerprint(path)
+            self._checks[key] = _Check(name, path, lambda: _fingerprint(path) == before)
 
     def _watch_samples(self, name: str, path: str, source: TokenSource) -> None:
-        before = self._samples.setdefault(name, now := sampled_hash(source))
+        """Watch the sampled hash of ``source``. It must also equal that of the same input in earlier passes."""
+        now = sampled_hash(source)
+        before = self._samples.setdefault(name, now)
         if now != before:
             raise _changed_error(name, path)
-        self._checks[name, path] = name, path, lambda: sampled_hash(source) == before
+        self._checks[name, path] = _Check(name, path, lambda: sampled_hash(source) == before)
 
 
 def _is_unwritten(descriptor: int, path: str, before: os.stat_result, changed_ns: int) -> bool:
+    """Whether nothing was written to an open file since it had the status ``before`` and change time ``changed_ns``."""
     try:
         has_changed = host.change_time_ns(descriptor) != changed_ns
         now = os.fstat(descriptor)
@@ -98,19 +114,23 @@ def _is_unwritten(descriptor: int, path: str, before: os.stat_result, changed_ns
         return False
     if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         return False
-    # A writer can set the time of modification back, but not that of the last change, which these also renew.
-    facts = [(one.st_nlink, one.st_mode, one.st_uid, one.st_gid) for one in (before, now)]
+    # A writer can set the modification time back, but not the change time. However, renaming, linking, chmod and chown
+    # also update the change time, so it proves a write only if none of these happened.
+    old_metadata = before.st_nlink, before.st_mode, before.st_uid, before.st_gid
+    new_metadata = now.st_nlink, now.st_mode, now.st_uid, now.st_gid
     with suppress(OSError):
-        if facts[0] == facts[1] and os.path.samestat(now, os.stat(path)):
+        if old_metadata == new_metadata and os.path.samestat(now, os.stat(path)):
             return not has_changed or not is_local(path)
     return True
 
 
-def _state(path: str) -> int:
+def _fingerprint(path: str) -> int:
     """Return a number that changes if the file, or any file in the folder, is written, replaced, added or removed."""
-    files = (os.path.join(folder, name) for folder, _, names in os.walk(path, followlinks=True) for name in names)
+    files: Iterable[str] = (path,)
+    if os.path.isdir(path):
+        files = (os.path.join(folder, name) for folder, _, names in os.walk(path, followlinks=True) for name in names)
     total = 0
-    for file in files if os.path.isdir(path) else (path,):
+    for file in files:
         with suppress(OSError):
             status = os.stat(file)
             total += hash((file, status.st_size, status.st_mtime_ns))

@@ -20,13 +20,17 @@ class ChunkGrid:
     """
 
     def __init__(self, shape: Shape4, chunk: Shape4 | None, itemsize: int, *, token_major: bool) -> None:
-        _, h, n, d = shape
-        self.chunk, self.row_bytes = chunk or (1, h if token_major else 1, 1, d), d * itemsize
+        _, heads, tokens, dim = shape
+        heads_per_row = heads if token_major else 1
+        self.chunk = chunk or (1, heads_per_row, 1, dim)
+        self.row_bytes = dim * itemsize
         batch_step, head_step, token_step, width = map(min, self.chunk, shape)
         self.cell = batch_step, head_step, token_step, width  # a chunk, cut to the shape of the array
-        box_tokens = max(1, min(n, token_step * block_rows(batch_step * head_step * token_step * self.row_bytes)))
-        self.box = batch_step, head_step, box_tokens, d
-        self.box_bytes = batch_step * head_step * box_tokens * self.row_bytes
+        token_bytes = batch_step * head_step * self.row_bytes  # of one token in a box
+        chunks_per_box = block_rows(token_step * token_bytes)
+        box_tokens = max(1, min(tokens, token_step * chunks_per_box))
+        self.box = batch_step, head_step, box_tokens, dim
+        self.box_bytes = box_tokens * token_bytes
 
     def boxes(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[Range, Range, Range]]:
         """Yield the boxes that hold these tokens, clipped to the requested ranges."""

@@ -21,15 +21,19 @@ from .dtypes import block_rows
 from .layout import Shape4
 from .source import TokenSource
 
-BLOCKS, BLOCK_TOKENS = 64, 16
-"""Number of sampled blocks, and of consecutive tokens in each."""
+BLOCKS = 64
+"""Number of sampled blocks."""
+
+BLOCK_TOKENS = 16
+"""Number of consecutive tokens in each."""
 
 BLOCK_ELEMENTS = 1 << 14
 """Largest number of elements in a block, unless a single token has more, as in the row of a bias."""
 
-BORDER_PAIRS, BORDER_BATCHES = 4, 3
-"""Number of (batch, head) pairs whose first and last tokens are sampled, and number of batch entries whose first and
-last heads are among them."""
+BORDER_PAIRS = 4
+BORDER_BATCHES = 3
+"""The first and last tokens are sampled in BORDER_PAIRS evenly spaced (batch, head) pairs, and in the first and last
+heads of BORDER_BATCHES batch entries."""
 
 GOLDEN_RATIO = 0.618
 """The golden ratio less 1. Its multiples, modulo 1, are spread evenly, however many there are."""
@@ -63,19 +67,24 @@ def sample_blocks(shape: Shape4) -> list[Block]:
     [7, 64, 64]
     """
     batch, heads, tokens, dim = shape
-    pairs, most = batch * heads, min(BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
-    if pairs * tokens <= BLOCKS * most:
-        found = {(part, pair) for part in Range(0, tokens).split(most) for pair in range(pairs)}
+    pairs = batch * heads
+    max_tokens = min(BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
+    # Each sample is a range of tokens, and the flat index of a (batch, head) pair.
+    if pairs * tokens <= BLOCKS * max_tokens:
+        samples = {(part, pair) for part in Range(0, tokens).split(max_tokens) for pair in range(pairs)}
     else:
-        length = min(tokens, most)
+        length = min(tokens, max_tokens)
         ends = (Range(0, length), Range(tokens - length, tokens))
-        found = {(part, pair) for part in ends for pair in _border_pairs(batch, heads)}
-        strata, step = BLOCKS - len(found), _stride(pairs)
-        for i in range(strata):
-            low, high = (tokens * j // strata for j in (i, i + 1))
-            start = min(low + _random(i) % max(1, high - low - length + 1), tokens - length)
-            found.add((Range(start, start + length), i * step % pairs))
-    return [Block(*divmod(pair, heads), part) for part, pair in sorted(found)]
+        samples = {(part, pair) for part in ends for pair in _border_pairs(batch, heads)}
+        sections = BLOCKS - len(samples)
+        step = _stride(pairs)
+        for section in range(sections):
+            low = tokens * section // sections
+            high = tokens * (section + 1) // sections
+            possible_starts = max(1, high - low - length + 1)
+            start = min(low + _random(section) % possible_starts, tokens - length)
+            samples.add((Range(start, start + length), section * step % pairs))
+    return [Block(*divmod(pair, heads), part) for part, pair in sorted(samples)]
 
 
 def _border_pairs(batch: int, heads: int) -> set[int]:
@@ -106,24 +115,35 @@ def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
 
     Blocks in the same cells of the source, such as one compressed chunk, are read together.
     """
-    blocks, digest = sample_blocks(source.shape), sha256()
-    batch_step, head_step, token_step, _ = source.cell
-    together: dict[tuple[int, ...], list[Block]] = {}
-    for block in blocks:
-        first, last = block.tokens.start // token_step, (block.tokens.stop - 1) // token_step
-        together.setdefault((block.batch // batch_step, block.head // head_step, first, last), []).append(block)
-    waiting, found = blocks[::-1], dict[Block, bytes]()
-    for group in together.values():
+    blocks = sample_blocks(source.shape)
+    digest = sha256()
+    # Blocks are read group by group, but hashed in their own order. So the bytes of a block wait for all earlier ones.
+    unhashed = blocks[::-1]  # a stack, with the next block on top
+    bytes_by_block: dict[Block, bytes] = {}
+    for group in _group_by_cells(blocks, source.cell):
         check()
-        batch, heads = _covering_range([b.batch for b in group]), _covering_range([b.head for b in group])
-        tokens = Range(min(b.tokens.start for b in group), max(b.tokens.stop for b in group))
-        read = _elements(source, batch, heads, tokens)
+        batch = _covering_range([block.batch for block in group])
+        heads = _covering_range([block.head for block in group])
+        tokens = Range(min(block.tokens.start for block in group), max(block.tokens.stop for block in group))
+        elements = _elements(source, batch, heads, tokens)
         for block in group:
-            part = slice(block.tokens.start - tokens.start, block.tokens.stop - tokens.start)
-            found[block] = read[block.batch - batch.start, block.head - heads.start, part].tobytes()
-        while waiting and waiting[-1] in found:
-            digest.update(found.pop(waiting.pop()))
+            index = block.batch - batch.start, block.head - heads.start, block.tokens.within(tokens)
+            bytes_by_block[block] = elements[index].tobytes()
+        while unhashed and unhashed[-1] in bytes_by_block:
+            digest.update(bytes_by_block.pop(unhashed.pop()))
     return digest.hexdigest()
+
+
+def _group_by_cells(blocks: list[Block], cell: Shape4) -> list[list[Block]]:
+    """Group the blocks that lie in the same cells of a source."""
+    batch_step, head_step, token_step, _ = cell
+    groups: dict[tuple[int, ...], list[Block]] = {}
+    for block in blocks:
+        first_cell = block.tokens.start // token_step
+        last_cell = (block.tokens.stop - 1) // token_step
+        key = block.batch // batch_step, block.head // head_step, first_cell, last_cell
+        groups.setdefault(key, []).append(block)
+    return list(groups.values())
 
 
 def _covering_range(numbers: list[int]) -> Range:
@@ -134,19 +154,21 @@ def full_hash(source: TokenSource, check: Check = never_stop) -> str:
     """SHA-256 of the SHA-256 of each head's elements. Calls ``check`` about once for every MiB."""
     batch, heads, tokens, dim = source.shape
     batch_step, head_step, token_step, _ = source.cell
-    at_once = token_step * block_rows(batch_step * head_step * token_step * dim * source.dtype.itemsize)
+    # Whole cells are read, so that each chunk is decoded once. All heads of a cell are therefore hashed side by side.
+    cell_bytes = batch_step * head_step * token_step * dim * source.dtype.itemsize
+    tokens_per_read = token_step * block_rows(cell_bytes)
     digests = [b""] * (batch * heads)
     for b in Range(0, batch).split(batch_step):
         for h in Range(0, heads).split(head_step):
-            found = [[sha256() for _ in range(len(h))] for _ in range(len(b))]
-            for t in Range(0, tokens).split(at_once):
+            hashes_by_entry = [[sha256() for _ in range(len(h))] for _ in range(len(b))]
+            for t in Range(0, tokens).split(tokens_per_read):
                 check()
-                for hashes, read in zip(found, _elements(source, b, h, t), strict=True):
-                    for one_hash, elements in zip(hashes, read, strict=True):
-                        one_hash.update(elements)
-            for i, hashes in enumerate(found):
+                for hashes, entry_elements in zip(hashes_by_entry, _elements(source, b, h, t), strict=True):
+                    for head_hash, elements in zip(hashes, entry_elements, strict=True):
+                        head_hash.update(elements)
+            for i, hashes in enumerate(hashes_by_entry):
                 first = (b.start + i) * heads + h.start
-                digests[first : first + len(h)] = [one_hash.digest() for one_hash in hashes]
+                digests[first : first + len(h)] = [head_hash.digest() for head_hash in hashes]
     return sha256(b"".join(digests)).hexdigest()
 
 
@@ -154,7 +176,7 @@ def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) ->
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
     source = unconverted(source)
     shape = len(batch), len(heads), len(tokens), source.shape[3]
-    # A new map would cost more than reading a sampled block.
+    # For a sampled block, ``allocate`` would take longer to map memory than the read takes.
     block = np.empty(shape, source.dtype) if math.prod(shape) <= BLOCK_ELEMENTS else allocate(shape, source.dtype)
     source.read(batch, heads, tokens, block)
     return block.view(np.uint8)

@@ -23,7 +23,7 @@ from .strides import compact_slices
 
 # Reading this many unwanted bytes takes about as long as another call.
 MAX_GAP_BYTES = 32 << 10
-# Tokens whose vectors are filled together, column by column, so that they stay in the processor's cache.
+# A transposed read fills the vectors of this many tokens at a time, column by column, so that they stay in the cache.
 TRANSPOSED_TOKENS = 8192
 # Size of the buffer through which rows are converted.
 STAGE_BYTES = SLICE_BYTES // 2
@@ -46,11 +46,14 @@ class ContiguousSource(TokenSource):
         assert stored.offset is not None
         member = stored.compressed_member
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
-        self._window_bytes = 0  # of a map; 0 for positioned reads
-        self.shape, self.dtype, self.layout = stored.logical_shape, stored.dtype, stored.layout
+        self._window_bytes = 0  # how much of the file is mapped at a time; 0 for positioned reads
+        self.shape = stored.logical_shape
+        self.dtype = stored.dtype
+        self.layout = stored.layout
         self._rows = Rows(self.shape, self.dtype, stored.offset, self.token_major)
         self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
-        self.identity, self.content_key = stored.identity, stored.content_key
+        self.identity = stored.identity
+        self.content_key = stored.content_key
         form = "unpacked to a temporary file" if member else "contiguous"
         self.description = f"{stored.description}, {form}"
 
@@ -59,18 +62,25 @@ class ContiguousSource(TokenSource):
         return self._file.bytes_read
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        """A buffer, for any compute type: a block's memory order may differ from the file's. The rest is a window."""
+        """A buffer, which any compute type may need: a block's memory order may differ from the file's.
+
+        Mapped reads use the bytes that the buffer leaves for their window.
+        """
         return self._rows.slice_tokens * self._rows.row_bytes
 
     def mapping(self) -> tuple[int, str]:
-        """Return the bytes of a window of the file's map, 0 if it cannot be mapped, and what speaks against a map."""
+        """Return the window size for mapped reads in bytes, and a reason not to map the file.
+
+        The size is 0 if the file cannot be mapped. The reason is "" if there is none.
+        """
         if type(self._file) is not RawFile:
             return 0, "unpacked while it is read"
         if not host.can_copy_from_map():
             return 0, "this system cannot copy from a map without the risk of SIGBUS"
         stage_bytes = max(STAGE_BYTES, self._rows.row_bytes)
         window_bytes = max(MIN_WINDOW_BYTES, self.staging_bytes(self.dtype) - stage_bytes)
-        return window_bytes, "" if host.suits_maps(self._file.descriptor) else "on a network or unknown file system"
+        obstacle = "" if host.suits_maps(self._file.descriptor) else "on a network or unknown file system"
+        return window_bytes, obstacle
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)
@@ -99,11 +109,12 @@ class ContiguousSource(TokenSource):
             self._file.read_into(array, position)
 
     def _stage(self, tokens: int) -> np.ndarray:
-        """Return a buffer of rows."""
+        """Return a buffer for at most ``tokens`` rows. It has at most STAGE_BYTES, but at least one row."""
         tokens = max(1, min(tokens, STAGE_BYTES // max(1, self._rows.row_bytes)))
         return np.ndarray((tokens, *self._rows.row_shape), self.dtype, heap_bytes(tokens * self._rows.row_bytes))
 
     def _read_through(self, run: Run, stage: np.ndarray, target: np.ndarray) -> None:
+        """Read whole rows of ``run`` into the buffer ``stage``, and copy the wanted heads to ``target``."""
         for tokens in Range(0, len(target)).split(len(stage)):
             rows = stage[: len(tokens)]
             self._read_into(rows, run.position + tokens.start * self._rows.row_bytes)
@@ -117,13 +128,16 @@ class ContiguousSource(TokenSource):
 
 
 class TransposedSource(ContiguousSource):
-    """A ContiguousSource for axes in any order, such as Fortran's, in which the elements of a vector lie apart."""
+    """A ContiguousSource for axes in any order, such as Fortran's, in which vectors are not contiguous."""
 
     def __init__(self, stored: StoredArray) -> None:
         super().__init__(stored)
         shape = stored.shape
-        inner = (shape[:axis] if stored.fortran else shape[axis + 1 :] for axis in range(len(shape)))
-        self._strides = self.layout.logical_shape(tuple(math.prod(lengths) * self.dtype.itemsize for lengths in inner))
+        strides = []
+        for axis in range(len(shape)):
+            faster_axes = shape[:axis] if stored.fortran else shape[axis + 1 :]
+            strides.append(math.prod(faster_axes) * self.dtype.itemsize)
+        self._strides = self.layout.logical_shape(tuple(strides))
         self.description += ", transposed block by block"
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
@@ -137,7 +151,7 @@ class TransposedSource(ContiguousSource):
         check_widening(self.dtype, out.dtype, self._file.label)
         stage = allocate(self.staging_bytes(out.dtype), np.uint8)
         for part in tokens.split(TRANSPOSED_TOKENS):
-            block = out[:, :, part.start - tokens.start : part.stop - tokens.start]
+            block = out[:, :, part.within(tokens)]
             for where, (start, stop) in self._spans(batch, heads, part):
                 self._file.read_into(stage[: stop - start], start)
                 copy_elements(block[where], np.ndarray(block[where].shape, self.dtype, stage, strides=self._strides))
@@ -148,12 +162,13 @@ class TransposedSource(ContiguousSource):
     def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], tuple[int, int]]]:
         """Yield the slices of a block that are read at once, each with its first and past-the-last byte."""
         shape = len(batch), len(heads), len(tokens), self.shape[3]
-        origin = self._rows.offset + self._distance((batch.start, heads.start, tokens.start, 0))
+        origin = self._rows.offset + self._byte_offset((batch.start, heads.start, tokens.start, 0))
         for where in compact_slices(shape, self._strides, self.dtype.itemsize, MAX_GAP_BYTES):
-            first, last = self._distance(axis.start for axis in where), self._distance(axis.stop - 1 for axis in where)
+            first = self._byte_offset(axis.start for axis in where)
+            last = self._byte_offset(axis.stop - 1 for axis in where)
             yield where, (origin + first, origin + last + self.dtype.itemsize)
 
-    def _distance(self, index: Iterable[int]) -> int:
+    def _byte_offset(self, index: Iterable[int]) -> int:
         return sum(i * stride for i, stride in zip(index, self._strides, strict=True))
 
 
@@ -165,11 +180,12 @@ def mapping_of(source: TokenSource) -> tuple[int, str]:
 
 def mapped(source: TokenSource) -> TokenSource:
     """Return a copy of ``source`` that reads the same open file through a map, if it can."""
-    if not (window_bytes := mapping_of(source)[0]):
+    window_bytes, _ = mapping_of(source)
+    if not window_bytes:
         return source
-    twin = copy(source)
-    if isinstance(twin, ConvertedSource):
-        twin.original = mapped(twin.original)
-    elif isinstance(twin, ContiguousSource):
-        twin._window_bytes = window_bytes
-    return twin
+    clone = copy(source)
+    if isinstance(clone, ConvertedSource):
+        clone.original = mapped(clone.original)
+    elif isinstance(clone, ContiguousSource):
+        clone._window_bytes = window_bytes
+    return clone

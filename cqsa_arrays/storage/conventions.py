@@ -32,7 +32,7 @@ _VALUE_ATTRIBUTES = {
 underscores."""
 
 _FILLS = ("fillvalue", "missingvalue")
-_MARKS_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
+_FIND_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
     **dict.fromkeys(_FILLS, np.isin),
     "validmin": lambda block, limits: block < limits[0],
     "validmax": lambda block, limits: block > limits[-1],
@@ -40,7 +40,8 @@ _MARKS_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
 }
 """The attributes that only mark elements as missing, each with a function that finds these elements."""
 
-_CF_SCALING, _CF_MISSING = ("scale_factor", "add_offset", "_Unsigned"), ("_FillValue", "missing_value")
+_CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
+_CF_MISSING = ("_FillValue", "missing_value")
 
 # What netCDF writes for missing elements of a variable without a _FillValue. Bytes have no such value.
 _NETCDF_FILLS = {
@@ -68,25 +69,30 @@ def missing_marks(array: Any, argument: str) -> dict[str, Any]:
     Raises ArgumentError for attributes that change its other values.
     """
     marks = _value_attributes(array)
-    _refuse({name: value for name, value in marks.items() if not _is_mark(name, value)}, "an array", argument)
+    others = {name: value for name, value in marks.items() if not _is_mark(name, value)}
+    _refuse(others, "an array", argument)
     return marks
 
 
 def describe_encoding(array: Any) -> str:
     """Return the attributes that change or mark the stored values of ``array`` as text; "" if it has none."""
-    return _listed(_value_attributes(array))
+    return _format_attributes(_value_attributes(array))
 
 
 def _value_attributes(array: Any) -> dict[str, Any]:
-    if (dataset := viewed_dataset(array)) is not None:
+    """Return ``_unapplied_attributes``, with netCDF's default fill value if an HDF5 data set has it."""
+    dataset = viewed_dataset(array)
+    if dataset is not None:
         array = dataset
     attributes = _unapplied_attributes(array)
-    if library_of(array) == "h5py" and hasattr(array, "attrs") and (fill := netcdf_fill(array)) is not None:
-        attributes["_FillValue"] = fill
+    if library_of(array) == "h5py" and hasattr(array, "attrs"):
+        fill = netcdf_fill(array)
+        if fill is not None:
+            attributes["_FillValue"] = fill
     return attributes
 
 
-def _listed(attributes: Mapping[str, Any]) -> str:
+def _format_attributes(attributes: Mapping[str, Any]) -> str:
     return " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
 
 
@@ -102,19 +108,25 @@ def decode_missing(block: np.ndarray, stored: np.dtype, marks: Mapping[str, Any]
     Raises ArgumentError for missing integers, and for numbers outside a valid range, which is often in other units.
     """
     is_integer = stored.kind in "iu"
-    for name in sorted(marks, key=lambda name: _plain(name) not in _FILLS):  # fill values lie outside valid ranges
-        with np.errstate(over="ignore", invalid="ignore"):  # a float64 attribute stands for the nearest stored number
-            numbers = np.asarray(marks[name], np.float64).astype(np.float64 if is_integer else stored).reshape(-1)
-            missing = _MARKS_MISSING[_plain(name)](block, numbers)
+    # If floats are stored, a float64 attribute stands for the nearest number of their type.
+    compared_dtype = np.float64 if is_integer else stored
+    # Fill values come first: they lie outside the valid range, and must be NaN before that is checked.
+    fills = [name for name in marks if _normalize(name) in _FILLS]
+    ranges = [name for name in marks if name not in fills]
+    for name in fills + ranges:
+        with np.errstate(over="ignore", invalid="ignore"):
+            numbers = np.asarray(marks[name], np.float64).astype(compared_dtype).reshape(-1)
+            missing = _FIND_MISSING[_normalize(name)](block, numbers)
         if missing.any():
-            if is_integer or _plain(name) not in _FILLS:
+            if is_integer or name in ranges:
                 _refuse({name: marks[name]}, "an array", argument)
             block[missing] = np.nan
 
 
 def _is_mark(name: str, value: Any) -> bool:
+    """Whether this attribute only marks elements as missing, and holds numbers."""
     try:
-        return _plain(name) in _MARKS_MISSING and np.asarray(value, np.float64).size > 0
+        return _normalize(name) in _FIND_MISSING and np.asarray(value, np.float64).size > 0
     except (TypeError, ValueError):
         return False
 
@@ -122,7 +134,7 @@ def _is_mark(name: str, value: Any) -> bool:
 def check_zero_fill(array: Any, argument: str) -> None:
     """Report a Zarr 2 array whose zeros xarray takes for missing, though 0 is also Zarr's default fill value.
 
-    Raises ArgumentError for integers, where 0 often means "no data". Floats, which releases accepted, get a warning.
+    Raises ArgumentError for integers, where 0 often means "no data". Floats only get a warning: releases accepted them.
     """
     if library_of(array) != "zarr" or "_ARRAY_DIMENSIONS" not in array.attrs or array.fill_value != 0:
         return
@@ -134,15 +146,16 @@ def check_zero_fill(array: Any, argument: str) -> None:
 
 
 def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    """Raise ArgumentError if there are any ``attributes``."""
     if attributes:
         remedy = (
             "Pass the variable that xarray or netCDF4 opens: these decode the values. If no value is missing, or they"
             " are decoded already, delete the attribute."
         )
         has_default_fill = shown(attributes.get("_FillValue")) in map(repr, _NETCDF_FILLS.values())
-        if has_default_fill or any(_plain(name).startswith("valid") for name in attributes):
+        if has_default_fill or any(_normalize(name).startswith("valid") for name in attributes):
             remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
-        found = f"{location} with the attribute {_listed(attributes)}, which is not applied here"
+        found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
         raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
 
 
@@ -153,18 +166,26 @@ def _unapplied_attributes(array: Any) -> dict[str, Any]:
     if library == "xarray":  # it removes those that it has applied, and leaves valid ranges in the stored units
         attributes = {name: array.attrs[name] for name in _CF_SCALING + _CF_MISSING if name in array.attrs}
     elif library == "netCDF4":
-        unapplied = (() if array.scale else _CF_SCALING) + (() if array.mask else _CF_MISSING)
+        unapplied: list[str] = []
+        if not array.scale:
+            unapplied += _CF_SCALING
+        if not array.mask:
+            unapplied += _CF_MISSING
         attributes = {name: getattr(array, name) for name in unapplied if hasattr(array, name)}
     if not isinstance(attributes, Mapping):
         return {}
-    names = (name for name in attributes if _plain(name) in _VALUE_ATTRIBUTES)
-    return {name: attributes[name] for name in names if not _has_no_effect(_plain(name), attributes[name], array)}
+    return {
+        name: attributes[name]
+        for name in attributes
+        if _normalize(name) in _VALUE_ATTRIBUTES and not _has_no_effect(_normalize(name), attributes[name], array)
+    }
 
 
 def _zarr_attributes(array: Any) -> dict[str, Any]:
     """Return the attributes of a Zarr array, with the _FillValue that xarray would find."""
     attributes = dict(array.attrs)
-    if isinstance(encoded := attributes.get("_FillValue"), str):  # version 3: the bytes of a float64
+    encoded = attributes.get("_FillValue")
+    if isinstance(encoded, str):  # version 3: the bytes of a float64
         with suppress(ValueError, struct.error):
             [attributes["_FillValue"]] = struct.unpack("<d", base64.b64decode(encoded))
     if "_ARRAY_DIMENSIONS" in attributes and array.fill_value:  # version 2; 0 is only Zarr's default
@@ -177,7 +198,7 @@ def library_of(array: object) -> str:
     return type(array).__module__.partition(".")[0]
 
 
-def _plain(name: object) -> str:
+def _normalize(name: object) -> str:
     return str(name).lower().replace("_", "")
 
 
@@ -187,14 +208,19 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
     Call this only if the caller has not given the layout of the stored axes.
     """
     if "MATLAB_class" in dataset.attrs:
-        program, attribute = "MATLAB", "MATLAB_class"
+        program = "MATLAB"
+        attribute = "MATLAB_class"
     elif dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
-        program, attribute = "Octave", "OCTAVE_NEW_FORMAT"
+        program = "Octave"
+        attribute = "OCTAVE_NEW_FORMAT"
     else:
         return
-    if (usual := DEFAULT_LAYOUTS.get(len(shape := dataset.shape or ()))) is None:  # ``parse_layout`` reports that
+    shape = dataset.shape or ()
+    usual = DEFAULT_LAYOUTS.get(len(shape))
+    if usual is None:  # ``parse_layout`` reports that
         return
-    stored, seen = (" x ".join(map(str, axes)) for axes in (shape, shape[::-1]))
+    stored = " x ".join(map(str, shape))
+    seen = " x ".join(map(str, shape[::-1]))
     found = f"{location} with the attribute {attribute}: stored as {stored}, shown by {program} as {seen}"
     expected = "a layout that names the axes in their stored order"
     remedy = Phrase.of(
@@ -241,8 +267,13 @@ def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
         return bool((numbers == (1 if name == "scalefactor" else 0)).all())
     if name in _FILLS:
         return dataset.dtype == np.bool_ or bool(np.isnan(numbers).all())
-    low, high = (numbers[0], numbers[-1]) if name == "validrange" and numbers.size else (-np.inf, np.inf)
-    low = numbers.max(initial=-np.inf) if name == "validmin" else low
-    high = numbers.min(initial=np.inf) if name == "validmax" else high
+    # A valid range has no effect if it includes every finite number of the type.
+    low, high = -np.inf, np.inf
+    if name == "validrange" and numbers.size:
+        low, high = numbers[0], numbers[-1]
+    elif name == "validmin":
+        low = numbers.max(initial=-np.inf)
+    elif name == "validmax":
+        high = numbers.min(initial=np.inf)
     largest = float(np.finfo(dataset.dtype).max) if dataset.dtype.kind == "f" else np.inf
     return not (low > -largest or high < largest)

@@ -23,13 +23,18 @@ logger = logging.getLogger("cqsa_arrays")
 
 
 class ConvertedSource(TokenSource):
-    """A TokenSource with the elements of ``original`` as ``dtype``. Finite numbers stay finite if that is narrower."""
+    """A TokenSource with the elements of ``original`` as ``dtype``. Narrowing clips finite numbers to its range."""
 
     def __init__(self, original: TokenSource, dtype: np.dtype) -> None:
-        self.original, self.dtype = original, dtype
-        self.shape, self.layout, self.cell = original.shape, original.layout, original.cell
-        self.token_major, self.identity = original.token_major, original.identity
-        self.held_bytes, self.touched_bytes = original.held_bytes, original.touched_bytes
+        self.original = original
+        self.dtype = dtype
+        self.shape = original.shape
+        self.layout = original.layout
+        self.cell = original.cell
+        self.token_major = original.token_major
+        self.identity = original.identity
+        self.held_bytes = original.held_bytes
+        self.touched_bytes = original.touched_bytes
         order = "" if original.dtype.isnative else "byte-swapped "
         how = original.description.replace("used in place", "copied block by block")
         self.description = f"{how}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
@@ -47,18 +52,22 @@ class ConvertedSource(TokenSource):
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """That of the original. Rounding also needs a box of float64, and a flag for each of its elements."""
-        rounds = not np.can_cast(self.original.dtype, compute_dtype, "safe")
-        return self.original.staging_bytes(compute_dtype) + (self._grid.box_bytes * 9 // 8 if rounds else 0)
+        is_exact = np.can_cast(self.original.dtype, compute_dtype, "safe")
+        rounding_bytes = 0 if is_exact else self._grid.box_bytes * 9 // 8
+        return self.original.staging_bytes(compute_dtype) + rounding_bytes
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         if np.can_cast(self.original.dtype, out.dtype, "safe"):
             self.original.read(batch, heads, tokens, out)
             return
-        stage = (np.empty if self._grid.box_bytes < SLICE_BYTES // 8 else allocate)(self._grid.box, np.float64)
+        if self._grid.box_bytes < SLICE_BYTES // 8:
+            stage = np.empty(self._grid.box, np.float64)
+        else:
+            stage = allocate(self._grid.box, np.float64)
         for box, target in self._grid.targets(batch, heads, tokens, out):
             wide = stage[tuple(map(slice, target.shape))]
             self.original.read(*box, wide)
-            copy_elements(target, _narrowed(wide, out.dtype))
+            copy_elements(target, _narrow(wide, out.dtype))
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self.original.prefetch(batch, heads, tokens)
@@ -76,13 +85,17 @@ class RepeatedHeads(ConvertedSource):
     def __init__(self, original: TokenSource, times: int) -> None:
         super().__init__(original, original.dtype)
         batch, heads, tokens, dim = original.shape
-        self.shape, self.token_major, self._times = (batch, heads * times, tokens, dim), False, times
-        self.layout = original.layout if "h" in original.layout.name else Layout("hnd" if batch == 1 else "bhnd")
+        self.shape = (batch, heads * times, tokens, dim)
+        self.token_major = False
+        self._times = times
+        self.layout = original.layout
+        if "h" not in self.layout.name:
+            self.layout = Layout("hnd" if batch == 1 else "bhnd")
         self.description = f"{self.description.rpartition(',')[0]}, each head {times} times"
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        for at, head in enumerate(heads.split(1)):
-            self.original.read(batch, self._stored(head), tokens, out[:, at : at + 1])
+        for index, head in enumerate(heads.split(1)):
+            self.original.read(batch, self._original_heads(head), tokens, out[:, index : index + 1])
 
     @property
     def is_on_gpu(self) -> bool:
@@ -91,17 +104,17 @@ class RepeatedHeads(ConvertedSource):
 
     @property
     def array(self) -> Any:
-        """A copy with all heads, of an original on the current GPU."""
+        """A copy with all repeated heads. The original must be on the current GPU."""
         return cast("DeviceSource", self.original).array.repeat(self._times, axis=1)
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         assert len(heads) == 1, "no stride leads through repeated heads"
-        return self.original.view(batch, self._stored(heads), tokens)
+        return self.original.view(batch, self._original_heads(heads), tokens)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        return self.original.prefetch(batch, self._stored(heads), tokens)
+        return self.original.prefetch(batch, self._original_heads(heads), tokens)
 
-    def _stored(self, heads: Range) -> Range:
+    def _original_heads(self, heads: Range) -> Range:
         return Range(heads.start // self._times, -(-heads.stop // self._times))
 
 
@@ -110,7 +123,9 @@ class MissingAsNan(ConvertedSource):
 
     def __init__(self, original: TokenSource, marks: Mapping[str, Any], label: str) -> None:
         super().__init__(original, original.dtype)
-        self._marks, self._label, self.description = marks, label, original.description
+        self._marks = marks
+        self._label = label
+        self.description = original.description
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """That of the original: the flags of a box are smaller, and are made after its buffer is freed."""
@@ -127,10 +142,12 @@ def with_missing(source: TokenSource, marks: Mapping[str, Any], label: str) -> T
     return MissingAsNan(source, marks, label) if marks else source
 
 
-def _narrowed(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
+def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    """Prepare float64 values for a copy to ``dtype``: clip finite ones in place, or turn 0 and 1 into booleans."""
     if dtype != np.bool_:
         return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
-    if (least := wide.min()) < 0 or wide.max() > 1:
+    least = wide.min()
+    if least < 0 or wide.max() > 1:
         remedy = (
             "Pass booleans, such as mask != 0. Numbers to add to the scores are a bias; ids need cqsa.segments, and"
             " indices of keys np.isin(np.arange(Nk), mask)."
@@ -150,5 +167,5 @@ def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSourc
 
 
 def unconverted(source: TokenSource) -> TokenSource:
-    """Return the source of the stored elements. Records describe these, whatever the other inputs of a call are."""
+    """Return the source of the stored elements. Records describe these, because conversions depend on other inputs."""
     return unconverted(source.original) if isinstance(source, ConvertedSource) else source

@@ -51,21 +51,24 @@ def create_contiguous(
                     offsets = _write_headers(descriptor, extension, outputs, attributes)
                 else:
                     offsets = hdf5.write_structure(part, outputs, attributes, links)
-                for one, offset in zip(outputs, offsets, strict=True):
-                    reserve(descriptor, offset, offset + one.size_bytes)
+                for output, offset in zip(outputs, offsets, strict=True):
+                    reserve(descriptor, offset, offset + output.size_bytes)
                 if sync:
                     host.sync_file(descriptor)
                     sync_directory(os.path.dirname(part))
             undo.pop_all()
     except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
-        raise no_room(part, sum(one.size_bytes for one in outputs), error) from error
+        raise no_room(part, sum(output.size_bytes for output in outputs), error) from error
     return offsets
 
 
 def _write_headers(
     descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object]
 ) -> list[int]:
-    arrays = {one.name: FlatArray(one.physical_shape, one.dtype, 0, layout=one.layout_name) for one in outputs}
+    """Write all of a flat file except the elements of its arrays, and return the byte offsets of these."""
+    arrays = {
+        output.name: FlatArray(output.physical_shape, output.dtype, 0, layout=output.layout_name) for output in outputs
+    }
     content = FLAT_FORMATS[extension].new_file(arrays, attributes)
     for position, piece in content.pieces:
         os.lseek(descriptor, position, os.SEEK_SET)
@@ -86,15 +89,15 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
         for name, value in marks.items():
             if header.attributes.get(name) != value:
                 raise StorageError(f"{part}: found {name} = {header.attributes.get(name)}, expected {value}.")
-        for one in outputs:
-            array = header.arrays.get(one.name)
-            if array is None or (array.shape, array.dtype) != (one.physical_shape, one.dtype):
-                raise StorageError(f"{part} has no {one.name} of {one.dtype} {one.physical_shape}.")
+        for output in outputs:
+            array = header.arrays.get(output.name)
+            if array is None or (array.shape, array.dtype) != (output.physical_shape, output.dtype):
+                raise StorageError(f"{part} has no {output.name} of {output.dtype} {output.physical_shape}.")
             check_end(array, part, os.path.getsize(part))
     except CqsaError as error:
         cause = str(error).removesuffix(" Copy or write it again.")  # only the job can write it
         raise StorageError(f"{cause} It is not the file of this job. ", START_OVER) from error
-    return [header.arrays[one.name].offset for one in outputs]
+    return [header.arrays[output.name].offset for output in outputs]
 
 
 def no_room(path: str, needed_bytes: int, error: Exception) -> StorageError:

@@ -52,7 +52,7 @@ class DiskArray:
 
     def __init__(self, stored: StoredArray, locking: Locking = None) -> None:
         self.stored = stored
-        self.locking = locking  # with which the file is opened
+        self.locking = locking  # passed to h5py whenever the file is opened
         self._map: np.memmap | None = None
 
     @property
@@ -99,8 +99,12 @@ class DiskArray:
         return np.array(self[...], dtype=dtype, copy=copy)
 
     def __repr__(self) -> str:
-        how = "memory-mapped" if self.stored.offset is not None else f"read by blocks: {self.stored.not_mapped}"
-        how = how if self.stored.unreadable is None else f"not readable: {self.stored.unreadable}"
+        if self.stored.unreadable is not None:
+            how = f"not readable: {self.stored.unreadable}"
+        elif self.stored.offset is not None:
+            how = "memory-mapped"
+        else:
+            how = f"read by blocks: {self.stored.not_mapped}"
         return f"<DiskArray {one_line(self.stored.label)} {self.layout}{self.shape} {self.dtype.name}, {one_line(how)}>"
 
     def _repr_html_(self) -> str:
@@ -149,7 +153,8 @@ class DiskArray:
             self._check_readable()
             assert self.stored.offset is not None
             order: Literal["C", "F"] = "F" if self.stored.fortran else "C"
-            path, member = self.stored.path, self.stored.compressed_member
+            path = self.stored.path
+            member = self.stored.compressed_member
             with as_storage_error(f"{self.stored.label}: cannot be mapped"), open_data(path, member) as file:
                 self._map = np.memmap(file, self.dtype, "r", self.stored.offset, self.shape, order)
         return self._map
@@ -189,8 +194,11 @@ def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
     if not os.path.exists(path):
         remedy = "Check the path, and name a data set after its file, such as file.h5:/q."
         raise ArgumentError(argument, f"{reference!r}, which does not exist", "an existing file", remedy)
-    if (names := array_names(path)) is not None:
-        return path, names[0] if len(names) == 1 else flat.only_name(path) or ""  # the error for "" lists the names
+    names = array_names(path)
+    if names is not None:
+        if len(names) == 1:
+            return path, names[0]
+        return path, flat.only_name(path) or ""  # opening "" raises an error that lists the names
     refuse_other_format(path)
     remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
     raise ArgumentError(argument, repr(reference), "an existing file and a data set in it", remedy)
@@ -198,13 +206,17 @@ def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
 
 def array_names(path: str) -> list[str] | None:
     """Return the names of all arrays of a file; None if it may be an HDF5 file."""
-    if (shards := flat.read_index(path)) is not None:
+    shards = flat.read_index(path)
+    if shards is not None:
         return list(shards)
-    return zarr_store.names(path) if (header := flat.flat_file(path)) is None else list(header.arrays)
+    header = flat.flat_file(path)
+    if header is not None:
+        return list(header.arrays)
+    return zarr_store.names(path)
 
 
 def input_names(path: str, locking: Locking) -> dict[str, str]:
-    """Return the names that q, k and v have in the root of a file, as far as it has them."""
+    """Map each of "q", "k" and "v" that a file has in its root to its name there. See ``SPELLINGS``."""
     candidates = set("qkv").union(*SPELLINGS)
     if zarr_store.is_group(path):  # its arrays may be symbolic links, which are not listed
         names = [name for name in candidates if zarr_store.metadata_file(path, name) is not None]
@@ -216,7 +228,9 @@ def input_names(path: str, locking: Locking) -> dict[str, str]:
             names = [name for name in candidates if root.id.links.exists(name.encode())]
     usual = {name: name for name in "qkv" if name in names}
     complete = [spelling for spelling in SPELLINGS if set(spelling) <= set(names)]
-    return usual if usual or len(complete) != 1 else dict(zip("qkv", complete[0], strict=True))
+    if not usual and len(complete) == 1:
+        return dict(zip("qkv", complete[0], strict=True))
+    return usual
 
 
 def dataset_in(
@@ -235,18 +249,25 @@ def dataset_in(
     """
 
     def inspect_array(path: str, name: str) -> StoredArray:
+        """Find the array through an index of shards or external links, and return its properties."""
         visited: list[str] = []
-        if (shard := flat.shard_of(path, name, argument)) != path:
-            path, visited = shard, [os.path.abspath(path)]
-        stored = flat.stored(path, name, argument, layout) or zarr_store.stored(path, name, argument, layout, undecoded)
-        while stored is None:
+        shard = flat.shard_of(path, name, argument)
+        if shard != path:
+            visited.append(os.path.abspath(path))
+            path = shard
+        stored = flat.stored(path, name, argument, layout)
+        if stored is None:
+            stored = zarr_store.stored(path, name, argument, layout, undecoded)
+        while stored is None:  # HDF5: each iteration opens one file
             with opened(path, locking) as file:
                 from .h5.links import External, find, follow
                 from .h5.stored import inspect
 
-                if isinstance(target := find(file, name, argument), External):
+                target = find(file, name, argument)
+                if isinstance(target, External):
                     visited.append(os.path.abspath(path))
-                    path, name = follow(target, path, visited, anywhere=follow_links), target.name
+                    path = follow(target, path, visited, anywhere=follow_links)
+                    name = target.name
                 else:
                     stored = inspect(target, argument, layout, undecoded)
         return replace(stored, linked_from=tuple(visited))
@@ -254,8 +275,12 @@ def dataset_in(
     try:
         return DiskArray(inspect_array(path, name), locking)
     except ArgumentError:
+        # The file may spell q, k and v differently, such as "query".
         usual = name.lstrip("/")
-        if usual not in ("q", "k", "v") or (spelled := input_names(path, locking).get(usual, usual)) == usual:
+        if usual not in ("q", "k", "v"):
+            raise
+        spelled = input_names(path, locking).get(usual, usual)
+        if spelled == usual:
             raise
     return DiskArray(inspect_array(path, f"/{spelled}"), locking)
 
@@ -273,7 +298,8 @@ def split_reference(reference: str) -> tuple[str, str | None]:
     colons = [i for i, letter in enumerate(reference) if letter == ":"]
     for i in reversed(colons):
         if _is_store(reference[:i]):
-            return reference[:i], reference[i + 1 :].replace(os.sep, "/")  # a Path of Windows turns the slashes
+            # On Windows, a Path turns the slashes of the data set's name into backslashes.
+            return reference[:i], reference[i + 1 :].replace(os.sep, "/")
     drive, rest = os.path.splitdrive(reference)  # on Windows, the colon of "C:" names no data set
     path, colon, name = rest.rpartition(":")
     return (drive + path, name) if colon else (reference, None)

@@ -16,7 +16,8 @@ from .advice import dtype_advice
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SUPPORTED = {dtype.name: dtype for dtype in (np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8"))}
 NAMES = ", ".join(SUPPORTED)
-_HALF_CONVERSIONS = {pair for pair in permutations(SUPPORTED.values(), 2) if sum(t.itemsize == 2 for t in pair) == 1}
+# Pairs of types of which exactly one has 16 bits.
+_HALF_CONVERSIONS = {(a, b) for a, b in permutations(SUPPORTED.values(), 2) if (a.itemsize == 2) != (b.itemsize == 2)}
 
 INTEGERS = tuple(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
 

@@ -10,22 +10,24 @@ from contextlib import suppress
 
 from ..system.platforms import host
 
-# A flush in the background begins when this much was written since the last one began, and that has ended.
+# A background flush starts once this many bytes were written since the last one started, unless that is still running.
 FLUSH_BYTES = 16 << 20
 
 
 class Flusher:
-    """Makes all flushes of an open file. Any thread may use it."""
+    """Performs all flushes of an open file, in the background or on request. Any thread may use it."""
 
     def __init__(self, descriptor: int) -> None:
-        self._descriptor, self._unflushed_bytes = descriptor, 0
-        self._flushing, self._starting = threading.Lock(), threading.Lock()
+        self._descriptor = descriptor
+        self._unflushed_bytes = 0
+        self._flush_lock = threading.Lock()
+        self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._error: OSError | None = None
 
     def written(self, size_bytes: int) -> None:
         """Count a write, and start a flush if one is due."""
-        with self._starting:
+        with self._start_lock:
             self._unflushed_bytes += size_bytes
             if self._unflushed_bytes >= FLUSH_BYTES and not (self._thread and self._thread.is_alive()):
                 self._unflushed_bytes = 0
@@ -34,7 +36,7 @@ class Flusher:
                     self._thread.start()
 
     def _flush_early(self) -> None:
-        with self._flushing:
+        with self._flush_lock:
             try:
                 host.sync_file(self._descriptor)
             except OSError as error:  # the system reports lost pages only once
@@ -42,7 +44,7 @@ class Flusher:
 
     def flush(self) -> None:
         """Return once everything written is on the disk. Raises OSError, also if a flush in the background failed."""
-        with self._flushing:
+        with self._flush_lock:
             if self._error is not None:
                 raise self._error
             host.sync_file(self._descriptor)

@@ -56,12 +56,12 @@ class FileInfo:
 
     def __str__(self) -> str:
         rows = [("data set", "shape", "layout", "dtype", "storage", "offset", "size", "memory-mapped")]
-        for one in self.datasets:
-            shape = " x ".join(map(str, one.shape))
-            offset = "-" if one.offset is None else str(one.offset)
-            mapped = "yes" if one.note is None else f"no: {one_line(one.note)}"
-            size = format_bytes(one.stored_bytes)
-            rows.append((one_line(one.name), shape, one.layout, one.dtype, one.kind, offset, size, mapped))
+        for info in self.datasets:
+            shape = " x ".join(map(str, info.shape))
+            offset = "-" if info.offset is None else str(info.offset)
+            mapped = "yes" if info.note is None else f"no: {one_line(info.note)}"
+            size = format_bytes(info.stored_bytes)
+            rows.append((one_line(info.name), shape, info.layout, info.dtype, info.kind, offset, size, mapped))
         widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
         lines = [f"{one_line(self.path)}, {format_bytes(self.size_bytes)}"]
         lines += ["  ".join(text.ljust(w) for text, w in zip(row, widths, strict=True)).rstrip() for row in rows]
@@ -87,19 +87,24 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None) -> FileIn
     >>> print(describe("qkv.h5"))                                     # doctest: +SKIP
     """
     path = os.fspath(path)
-    if (known := _describe_shards(path) or _describe_flat(path) or _describe_zarr(path)) is not None:
-        return known
+    for describe_format in (_describe_shards, _describe_flat, _describe_zarr):
+        info = describe_format(path)
+        if info is not None:
+            return info
     with opened(path, locking) as file:
         from .h5.links import datasets, decoded
 
-        found = tuple(_describe(name, one) for name, one in datasets(file) if not _names_dimension(one))
+        rows = tuple(
+            _describe_dataset(name, dataset) for name, dataset in datasets(file) if not _is_dimension_only(dataset)
+        )
         attributes = {decoded(name): _attribute(file, name) for name in file.attrs}
-    return FileInfo(path, os.stat(path).st_size, found, attributes)
+    return FileInfo(path, os.stat(path).st_size, rows, attributes)
 
 
 def _describe_shards(path: str) -> FileInfo | None:
     """Describe the arrays that an index of shards names; None for other files."""
-    if (shards := flat.read_index(path)) is None:
+    shards = flat.read_index(path)
+    if shards is None:
         return None
     files = [_describe_flat(shard) for shard in set(shards.values())]
     present = {(file.path, row.name): row for file in files if file is not None for row in file.datasets}
@@ -111,75 +116,84 @@ def _describe_shards(path: str) -> FileInfo | None:
 
 
 def _describe_flat(path: str) -> FileInfo | None:
-    """Describe a file that is not HDF5; None if it is."""
-    path, described = split_reference(path)
-    found = flat.flat_file(path)
-    if found is None and described is not None and (raw := flat.flat_array(path, described, "path")) is not None:
-        found = flat.FlatFile(raw[0], {described: raw[1]})
-    if found is None:
+    """Describe an .npy, .npz, safetensors or raw file; None for other files."""
+    path, raw_name = split_reference(path)
+    header = flat.flat_file(path)
+    if header is None and raw_name is not None:
+        raw = flat.flat_array(path, raw_name, "path")
+        if raw is not None:
+            kind, array = raw
+            header = flat.FlatFile(kind, {raw_name: array})
+    if header is None:
         return None
-    rows = tuple(_describe_array(path, name, found.kind, one) for name, one in found.arrays.items())
-    return FileInfo(path, os.stat(path).st_size, rows, dict(found.attributes))
+    rows = tuple(_describe_array(path, name, header.kind, array) for name, array in header.arrays.items())
+    return FileInfo(path, os.stat(path).st_size, rows, dict(header.attributes))
 
 
 def _describe_zarr(path: str) -> FileInfo | None:
     """Describe a Zarr array or group; None if ``path`` is neither. Sizes are those of the elements, uncompressed."""
-    if (names := zarr_store.names(path)) is None:
+    names = zarr_store.names(path)
+    if names is None:
         return None
     rows = []
     for name in names:
         try:
-            found = zarr_store.stored(path, name, name, None)
-            assert found is not None
+            stored = zarr_store.stored(path, name, name, None)
+            assert stored is not None
         except CqsaError as error:
             rows.append(DatasetInfo(name, (), "-", "-", zarr_store.KIND, None, 0, str(error)))
             continue
-        size = math.prod(found.shape) * found.dtype.itemsize
+        size = math.prod(stored.shape) * stored.dtype.itemsize
         rows.append(
-            DatasetInfo(name, found.shape, found.layout.name, found.dtype.name, found.kind, None, size, "in chunks")
+            DatasetInfo(name, stored.shape, stored.layout.name, stored.dtype.name, stored.kind, None, size, "in chunks")
         )
     return FileInfo(path, sum(row.stored_bytes for row in rows), tuple(rows), zarr_store.root_attributes(path))
 
 
 def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> DatasetInfo:
-    dtype, size = array.dtype.name, array.nbytes
+    dtype = array.dtype.name
+    size = array.nbytes
     try:
         argument = "array" if name == WHOLE_FILE else name
         stored = flat.stored_from(path, name, kind, array, argument=argument, layout=None)
     except CqsaError as error:
         return DatasetInfo(name, array.shape, "-", dtype, kind, array.offset, size, str(error))
-    offset, note = (None, "compressed") if array.compressed_member else (array.offset, None)
-    return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, offset, size, note)
+    if array.compressed_member:
+        return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, None, size, "compressed")
+    return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, array.offset, size, None)
 
 
-def _names_dimension(found: Any) -> bool:
+def _is_dimension_only(dataset: Any) -> bool:
     """Whether an h5py data set only names a dimension of others, and has no elements."""
     from .h5.create import DIMENSION_MARK
     from .h5.links import H5PY_ERRORS
 
-    if isinstance(found, CqsaError):
+    if isinstance(dataset, CqsaError):
         return False
     with suppress(*H5PY_ERRORS):  # damaged: the description says so
-        return str(_plain(found.attrs.get("NAME"))).startswith(DIMENSION_MARK)
+        return str(_json_value(dataset.attrs.get("NAME"))).startswith(DIMENSION_MARK)
     return False
 
 
-def _describe(name: str, found: Any) -> DatasetInfo:
+def _describe_dataset(name: str, dataset: Any) -> DatasetInfo:
     """Describe an h5py data set, or the error that was raised when it was opened."""
     from .h5.links import storage_errors
     from .h5.stored import inspect, storage_kind
 
     shape: tuple[int, ...] = ()
-    kind, stored_bytes = "-", 0
+    kind = "-"
+    stored_bytes = 0
     try:
-        if isinstance(found, CqsaError):
-            raise found
+        if isinstance(dataset, CqsaError):
+            raise dataset
         with storage_errors(name):
-            shape, kind, stored_bytes = tuple(found.shape or ()), storage_kind(found), found.id.get_storage_size()
-        stored = inspect(found, name, None)
+            # One assignment, so that an error leaves all three at their defaults.
+            shape, kind, stored_bytes = tuple(dataset.shape or ()), storage_kind(dataset), dataset.id.get_storage_size()
+        stored = inspect(dataset, name, None)
     except CqsaError as error:
         return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, str(error))
-    layout, dtype = stored.layout.name, stored.dtype.name
+    layout = stored.layout.name
+    dtype = stored.dtype.name
     note = stored.unreadable or stored.not_mapped
     return DatasetInfo(name, shape, layout, dtype, kind, stored.offset, stored_bytes, note)
 
@@ -193,16 +207,16 @@ def _attribute(file: Any, name: str | bytes) -> object:
     try:
         with storage_errors(f"attribute {decoded(name)}"):
             value = file.attrs[name]
-            return "" if isinstance(value, Empty) else _plain(value)
+            return "" if isinstance(value, Empty) else _json_value(value)
     except CqsaError as error:
         return str(error)
 
 
-def _plain(value: object) -> object:
+def _json_value(value: object) -> object:
     if isinstance(value, (np.generic, np.ndarray)):
-        return _plain(value.tolist())
+        return _json_value(value.tolist())
     if isinstance(value, (list, tuple)):
-        return [_plain(one) for one in value]
+        return [_json_value(item) for item in value]
     if isinstance(value, bytes):
         return value.decode("utf-8", "backslashreplace")
     if isinstance(value, float) and not math.isfinite(value):

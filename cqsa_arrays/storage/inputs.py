@@ -24,8 +24,10 @@ class Inputs:
         return Inputs(**{**self.named, **sources})
 
     def with_masks(self, masks: tuple[TokenSource, ...]) -> Inputs:
-        """Return the inputs with these arrays of the mask."""
-        return self.updated(**dict.fromkeys(MASKS) | dict(zip(MASKS, masks, strict=False)))
+        """Return the inputs with ``masks`` in place of all their mask arrays."""
+        sources: dict[str, TokenSource | None] = dict.fromkeys(MASKS)
+        sources.update(zip(MASKS, masks, strict=False))
+        return self.updated(**sources)
 
     @property
     def q(self) -> TokenSource:
@@ -55,4 +57,5 @@ class Inputs:
     @property
     def bytes_read(self) -> int:
         """Bytes read from all sources so far, by all runs that share them."""
-        return sum(source.bytes_read for source in {id(one): one for one in self.named.values()}.values())
+        distinct = {id(source): source for source in self.named.values()}
+        return sum(source.bytes_read for source in distinct.values())

@@ -14,7 +14,8 @@ from ..system.errors import ArgumentError
 LOGICAL_AXES = "bhnd"
 LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
 LSE_LAYOUTS = ("bhn", "hn", "n")
-# Arguments whose one-dimensional arrays have a number for each key of all queries. Others have one for each token.
+# A one-dimensional array of these arguments has a number for each key, which all queries share. For other arguments,
+# it has a number for each token.
 PAIR_INPUTS = ("mask", "bias")
 _AXIS_NAMES = {"b": "batch", "h": "heads", "n": "tokens", "d": "head_dim"}
 
@@ -44,14 +45,16 @@ class Layout:
     @property
     def lse_name(self) -> str:
         """Layout of the log-sum-exp for an output in this layout: bhn, hn or n, with tokens always last."""
-        return "b" * ("b" in self.name) + "h" * ("h" in self.name) + "n" * ("n" in self.name)
+        return "".join([axis for axis in "bhn" if axis in self.name])
 
     @property
     def of_result(self) -> Layout:
         """Layout of the output for queries in this layout."""
         if self.name in LAYOUTS:
             return self
-        return Layout("bhnd" if "b" in self.name else "hnd" if "h" in self.name else "nd")
+        if "b" in self.name:
+            return Layout("bhnd")
+        return Layout("hnd" if "h" in self.name else "nd")
 
     @property
     def has_rows(self) -> bool:
@@ -66,8 +69,8 @@ class Layout:
         """
         if self.name == LOGICAL_AXES:
             return array
-        order, lengths = _to_logical(self.name)
-        return array.transpose(order).reshape(lengths((*array.shape, 1)))
+        order, pick_lengths = _to_logical(self.name)
+        return array.transpose(order).reshape(pick_lengths((*array.shape, 1)))
 
     def physical(self, block: np.ndarray) -> np.ndarray:
         """View of ``block``, (batch, heads, tokens, head_dim), in this layout: the inverse of ``logical``."""
@@ -77,7 +80,8 @@ class Layout:
 
     def logical_shape(self, shape: tuple[int, ...]) -> Shape4:
         """(batch, heads, tokens, head_dim) of an array of ``shape`` in this layout."""
-        return _to_logical(self.name)[1]((*shape, 1))
+        _, pick_lengths = _to_logical(self.name)
+        return pick_lengths((*shape, 1))
 
     def physical_shape(self, logical_shape: Shape4) -> tuple[int, ...]:
         """Shape, in this layout, of an array with the given ``logical_shape``.
@@ -96,7 +100,7 @@ class Layout:
         return self.order(logical_shape)
 
     def lse_shape(self, logical_shape: Shape4) -> tuple[int, ...]:
-        """Shape of the log-sum-exp for an output with the given ``logical_shape``. Releases offer it."""
+        """Shape of the log-sum-exp for an output with the given ``logical_shape``. Part of the released interface."""
         return tuple(logical_shape[LOGICAL_AXES.index(axis)] for axis in self.lse_name)
 
     def order(self, values: tuple[T, T, T, T]) -> tuple[T, ...]:
@@ -116,7 +120,10 @@ DEFAULT_LAYOUTS = {4: Layout("bhnd"), 3: Layout("hnd"), 2: Layout("nd")}
 
 @cache
 def _to_logical(name: str) -> tuple[tuple[int, ...], Any]:
-    """The transposition that orders the axes of a layout, and what picks the logical shape from ``(*shape, 1)``."""
+    """Return the transposition from the layout ``name`` to logical order, and a function that gives the logical shape.
+
+    That function takes ``(*shape, 1)``. An axis that the layout leaves out has the index -1, and so gets the length 1.
+    """
     places = [name.find(axis) for axis in LOGICAL_AXES]
     return tuple(place for place in places if place >= 0), itemgetter(*places)
 
@@ -138,16 +145,16 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     vector = "d" if argument in PAIR_INPUTS else "n"
     if rank == 1 and text in (None, "nd", vector):
         return Layout(vector)
-    if (name := text) is None:
+    if text is None:
         remedy = "Give it 2 (tokens, head_dim), 3 (heads, tokens, head_dim) or 4 axes."
         raise ArgumentError(argument, f"{rank} dimensions", "1 to 4 dimensions", remedy)
-    if name not in LAYOUTS:
+    if text not in LAYOUTS:
         remedy = "b = batch, h = heads, n = tokens, d = head dim."
-        raise ArgumentError(argument, f"unknown layout {name!r}", f"one of {', '.join(LAYOUTS)}", remedy)
-    if len(name) != rank:
-        remedy = f"Name the layout that it has, or reshape it to {len(name)} dimensions."
-        raise ArgumentError(argument, f"{rank} dimensions", f"{len(name)}, for layout {name!r}", remedy)
-    return Layout(name)
+        raise ArgumentError(argument, f"unknown layout {text!r}", f"one of {', '.join(LAYOUTS)}", remedy)
+    if len(text) != rank:
+        remedy = f"Name the layout that it has, or reshape it to {len(text)} dimensions."
+        raise ArgumentError(argument, f"{rank} dimensions", f"{len(text)}, for layout {text!r}", remedy)
+    return Layout(text)
 
 
 def stored_layout(name: str | Layout | None, rank: int, argument: str) -> Layout:

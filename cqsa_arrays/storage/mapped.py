@@ -22,15 +22,19 @@ def read_mapped(file: RawFile, array: np.ndarray, position: int, window_bytes: i
 
     In a map of the whole file, one fault could make 2 MiB resident, and page tables would grow with the file.
     """
-    address, end = array.ctypes.data, position + array.nbytes
-    pages = Range(position - position % mmap.PAGESIZE, end).split(max(1, window_bytes // mmap.PAGESIZE) * mmap.PAGESIZE)
-    windows = (part & Range(position, end) for part in pages)
+    address = array.ctypes.data
+    end = position + array.nbytes
+    page_start = position - position % mmap.PAGESIZE
+    step_bytes = max(1, window_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
+    windows = (pages & Range(position, end) for pages in Range(page_start, end).split(step_bytes))
     is_copied = all(
         host.copy_from_map(file.descriptor, window.start, len(window), address + window.start - position)
         for window in windows
     )
     with suppress(OSError):
-        # The rest of the last page of a file reads as zeros. Its size changes before its pages do.
+        # A copy from a truncated file can succeed, because the rest of its last page reads as zeros. So check the size,
+        # which changes before the pages do.
         if is_copied and os.fstat(file.descriptor).st_size >= end:
-            return file.count_read(array.nbytes)
-    file.read_into(array, position)  # it names the error
+            file.count_read(array.nbytes)
+            return
+    file.read_into(array, position)  # an ordinary read raises an error that names the cause

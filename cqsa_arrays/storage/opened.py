@@ -28,8 +28,11 @@ class OpenedFile:
     def __init__(
         self, path: str, arrays: Mapping[str, DiskArray], layout: str | None, locking: Locking, follow_links: bool
     ) -> None:
-        self.path, self._arrays = path, dict(arrays)
-        self._layout, self._locking, self._follow_links = layout, locking, follow_links
+        self.path = path
+        self._arrays = dict(arrays)
+        self._layout = layout
+        self._locking = locking
+        self._follow_links = follow_links
 
     def __getattr__(self, name: str) -> DiskArray:
         if name.startswith("_"):  # Python and notebooks look for such names
@@ -49,7 +52,7 @@ class OpenedFile:
         return self._arrays[name]
 
     def __iter__(self) -> Iterator[str]:
-        """The names of q, k and v, as far as the file has them, and of arrays that were used."""
+        """Yield those of "q", "k" and "v" that the file has, and the names of other arrays that were accessed."""
         return iter(self._arrays)
 
     def __dir__(self) -> list[str]:
@@ -57,13 +60,13 @@ class OpenedFile:
 
     def _repr_html_(self) -> str:
         rows = [
-            (name, one.layout, " x ".join(map(str, one.shape)), one.dtype.name, format_bytes(one.nbytes))
-            for name, one in self._arrays.items()
+            (name, array.layout, " x ".join(map(str, array.shape)), array.dtype.name, format_bytes(array.nbytes))
+            for name, array in self._arrays.items()
         ]
         return html_table(self.path, rows, ("name", "layout", "shape", "type", "size"))
 
     def __repr__(self) -> str:
-        shown = [f"{name} {one.layout}{one.shape} {one.dtype.name}" for name, one in self._arrays.items()]
+        shown = [f"{name} {array.layout}{array.shape} {array.dtype.name}" for name, array in self._arrays.items()]
         return f"<OpenedFile {one_line(self.path)}: {', '.join(shown) or 'no q, k or v in its root'}>"
 
 
@@ -87,7 +90,9 @@ def open_file(
         name: dataset_in(path, f"/{spelled}", layout=layout, locking=locking, argument=name, follow_links=follow_links)
         for name, spelled in input_names(path, locking).items()
     }
-    for reason, label in {one.stored.unreadable: one.stored.label for one in reversed(arrays.values())}.items():
+    # Warn once for each reason, and name the first array that has it.
+    label_by_reason = {array.stored.unreadable: array.stored.label for array in reversed(arrays.values())}
+    for reason, label in label_by_reason.items():
         if reason is not None:
             warnings.warn(one_line(f"{label} cannot be read: {reason}."), stacklevel=3)
     return OpenedFile(path, arrays, layout, locking, follow_links)

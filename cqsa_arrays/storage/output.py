@@ -68,12 +68,15 @@ class OutputFile:
     def __init__(
         self, path: str, part: str, outputs: Sequence[Output], offsets: list[int], *, overwrite: bool, write: bool
     ) -> None:
-        self.path, self.part, self._overwrite = path, part, overwrite
+        self.path = path
+        self.part = part
+        self._overwrite = overwrite
         self.file = RawFile(part, os.path.basename(path), write=write)
         self.file.flushes_early = True
         self.offsets = offsets
-        self._rows = {one.name: one.rows(offset) for one, offset in zip(outputs, offsets, strict=True)}
-        self.data_sets = tuple(self._rows[one.name] for one in outputs if one.source is None)  # the computed rows
+        self._rows = {output.name: output.rows(offset) for output, offset in zip(outputs, offsets, strict=True)}
+        # The rows of the outputs that are computed, not copied.
+        self.data_sets = tuple(self._rows[output.name] for output in outputs if output.source is None)
         self._writer: Writer = self.file
 
     @classmethod
@@ -97,28 +100,31 @@ class OutputFile:
         ``sync`` the file is never flushed. Raises ArgumentError for a path that cannot be an output, or that has an
         unfinished job if ``part`` is not given; StorageError if the disk is full, leaving no file.
         """
-        check_target(path := os.fspath(path), inputs, overwrite=overwrite, of_job=part is not None)
-        for one in outputs:
-            if one.dtype not in SUPPORTED.values() and not (one.dtype.kind in "biu" and one.dtype.isnative):
-                raise ArgumentError("dtype", one.dtype, NAMES, "Leave it out for that of the inputs.")
-        is_of_job, part = part is not None, part or path + PART_SUFFIX
+        path = os.fspath(path)
+        is_of_job = part is not None
+        check_target(path, inputs, overwrite=overwrite, of_job=is_of_job)
+        for output in outputs:
+            if output.dtype not in SUPPORTED.values() and not (output.dtype.kind in "biu" and output.dtype.isnative):
+                raise ArgumentError("dtype", output.dtype, NAMES, "Leave it out for that of the inputs.")
+        part = part or path + PART_SUFFIX
         remove_leftover(part)
         if zarr_output.is_zarr_name(path):
-            zarr_output.require_space(part, sum(one.size_bytes for one in outputs))
-            attributes = {**attributes, zarr_output.DIMENSIONS: [one.dimensions for one in outputs]}
+            zarr_output.require_space(part, sum(output.size_bytes for output in outputs))
+            attributes = {**attributes, zarr_output.DIMENSIONS: [output.dimensions for output in outputs]}
         offsets = create_contiguous(part, extension_of(path), outputs, attributes, links, sync=sync)
-        made = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
+        output_file = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
         with ExitStack() as undo:
-            undo.enter_context(made)
-            made.file.is_temporary = not sync
+            undo.enter_context(output_file)
+            output_file.file.is_temporary = not sync
             if not is_of_job:
-                mark_in_use(made.file.descriptor, part)
-            if copied := [one for one in outputs if one.source is not None]:
-                for one in copied:
-                    copy_output(one, made)
-                made.sync()
+                mark_in_use(output_file.file.descriptor, part)
+            copied = [output for output in outputs if output.source is not None]
+            if copied:
+                for output in copied:
+                    copy_output(output, output_file)
+                output_file.sync()
             undo.pop_all()
-        return made
+        return output_file
 
     @classmethod
     def reopen(
@@ -134,9 +140,9 @@ class OutputFile:
 
     def through(self, writer: Writer) -> Self:
         """The same file, written through ``writer``."""
-        twin = copy(self)
-        twin._writer = writer
-        return twin
+        clone = copy(self)
+        clone._writer = writer
+        return clone
 
     @property
     def place(self) -> Range:
@@ -176,7 +182,7 @@ class OutputFile:
             refusal = f"{self.part} cannot be renamed to {self.path}: {error.strerror}."
             if not host.is_held_open(error):
                 raise StorageError(refusal) from error
-            self.file.close()  # so that it stays
+            self.file.close()  # so that ``abandon`` does not remove it
             raise StorageError(f"{refusal} It is the complete result: close the other file, and rename it.") from error
         self.file.close()
         if not self.file.is_temporary:
@@ -208,11 +214,11 @@ class OutputFile:
     def abandon(self) -> None:
         """Close and remove the unfinished file. Does nothing if it is finished or abandoned already."""
         if not self.file.closed:
-            mine = self.file.is_at(self.part)
+            is_own_part = self.file.is_at(self.part)
             try:
                 self.file.close()
             finally:  # the wait for a flush may be interrupted
-                if mine:
+                if is_own_part:
                     host.remove(self.part)
 
     def __enter__(self) -> Self:
@@ -238,19 +244,21 @@ def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], bloc
     Contiguous elements of the stored type are written without a copy. If ``block`` has only some heads of a token-major
     row, each token is written separately, because the bytes between belong to other heads.
     """
-    for run in rows.runs(*where):
+    batch, heads, tokens = where
+    for run in rows.runs(batch, heads, tokens):
         source = run.of(block)
         contiguous = rows.is_whole_row(run)
         if contiguous and source.dtype == rows.dtype and source.flags.c_contiguous:
             file.write_from(source, run.position)
             continue
-        for tokens in paged_pieces(where[2], rows.slice_tokens):
-            piece = tokens.within(where[2])
+        for piece_tokens in paged_pieces(tokens, rows.slice_tokens):
+            piece = piece_tokens.within(tokens)
             stored = np.empty(source[piece].shape, rows.dtype)
             copy_elements(stored, source[piece])
             position = run.position + piece.start * rows.row_bytes
             if contiguous:
                 file.write_from(stored, position)
             else:
-                file.write_strided(stored, position + run.pick.start * stored[0, 0].nbytes, rows.row_bytes)
+                vector_bytes = stored[0, 0].nbytes
+                file.write_strided(stored, position + run.pick.start * vector_bytes, rows.row_bytes)
             del stored  # before the next slice is allocated: the plan counts one

@@ -23,8 +23,8 @@ from .zarr import store as zarr_store
 
 def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:
     """Return ``value`` as an int. Raises ArgumentError unless it is a whole number in ``allowed``."""
-    is_whole = isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64))
-    if is_whole and allowed.start <= int(value) < allowed.stop:
+    is_integer = isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64))
+    if is_integer and allowed.start <= int(value) < allowed.stop:
         return int(value)
     power = f"2**{(allowed.stop - 1).bit_length() - 1}"
     least = f"-{power}" if allowed.start < 0 else str(allowed.start)
@@ -41,12 +41,12 @@ def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     >>> as_integers([0, 0, 1], "query_ids", "")
     array([0, 0, 1])
     """
-    found = read_whole(values, argument)
-    if found.dtype.kind not in "iu":
-        raise ArgumentError(argument, f"{found.dtype} of shape {found.shape}", "integers", remedy)
-    if found.dtype.kind == "u" and found.size and int(found.max()) > np.iinfo(np.int64).max:
-        raise ArgumentError(argument, f"integers up to {found.max()}", "integers that int64 can hold", remedy)
-    return found.astype(np.int64)
+    array = read_whole(values, argument)
+    if array.dtype.kind not in "iu":
+        raise ArgumentError(argument, f"{array.dtype} of shape {array.shape}", "integers", remedy)
+    if array.dtype.kind == "u" and array.size and int(array.max()) > np.iinfo(np.int64).max:
+        raise ArgumentError(argument, f"integers up to {array.max()}", "integers that int64 can hold", remedy)
+    return array.astype(np.int64)
 
 
 def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]:
@@ -57,11 +57,11 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
     >>> as_floats([1, 0.5], "slopes", 10.0)
     array([1. , 0.5])
     """
-    found = _real_number(values) if isinstance(values, (Real, Decimal)) else read_whole(values, argument)
-    if found.dtype.kind not in "iuf" and found.dtype.name != "bfloat16":
-        remedy = dtype_advice(found.dtype, argument) if found.dtype != bool else "Pass numbers."
-        raise ArgumentError(argument, f"{found.dtype} of shape {found.shape}", "real numbers", remedy)
-    floats = found.astype(np.float64)
+    array = _real_number(values) if isinstance(values, (Real, Decimal)) else read_whole(values, argument)
+    if array.dtype.kind not in "iuf" and array.dtype.name != "bfloat16":
+        remedy = dtype_advice(array.dtype, argument) if array.dtype != bool else "Pass numbers."
+        raise ArgumentError(argument, f"{array.dtype} of shape {array.shape}", "real numbers", remedy)
+    floats = array.astype(np.float64)
     if not (np.abs(floats) <= largest).all():  # NaN, too
         worst = floats[~(np.abs(floats) <= largest)][0]
         if np.isnan(worst):
@@ -87,16 +87,17 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
     if isinstance(values, (str, os.PathLike)):
         path, name = resolve_reference(os.fspath(values), argument)
-        for elements in (flat.elements, zarr_store.elements):
-            if (loaded := elements(path, name, argument)) is not None:
-                return loaded
+        for read_elements in (flat.elements, zarr_store.elements):
+            array = read_elements(path, name, argument)
+            if array is not None:
+                return array
         with opened(path, None) as file:
             from .h5.links import External, find
 
-            found = find(file, name, argument)
-            if isinstance(found, External):
-                raise ArgumentError(argument, f"{values}, an external link", "a data set", f"Name it in {found.file}.")
-            return read_slice(found, (), argument)
+            target = find(file, name, argument)
+            if isinstance(target, External):
+                raise ArgumentError(argument, f"{values}, an external link", "a data set", f"Name it in {target.file}.")
+            return read_slice(target, (), argument)
     check_open(values, argument)
     if is_dataset(values) or is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)

@@ -1,4 +1,4 @@
-"""The names of an output and of its unfinished files, and the checks of a place where one is to be written."""
+"""The names of an output and of its unfinished files, and the checks before an output is created."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ def target_of(path: str) -> str:
     path = path.rstrip(SEPARATORS) if is_zarr_name(path) else path
     if not os.path.islink(path):
         return path
-    found = os.path.realpath(path)
-    if os.path.islink(found):
+    target = os.path.realpath(path)
+    if os.path.islink(target):
         raise ArgumentError("out", f"{path}, a link in a cycle of links", "a new file", "Choose another name.")
-    return found
+    return target
 
 
 def check_name(path: str) -> None:
@@ -68,7 +68,8 @@ def check_name(path: str) -> None:
         unusable = True
     if unusable:
         raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
-    if (extension := extension_of(path)) in (PART_SUFFIX, JOB_SUFFIX):
+    extension = extension_of(path)
+    if extension in (PART_SUFFIX, JOB_SUFFIX):
         found = f"{path}, which has the extension of unfinished outputs"
         raise ArgumentError("out", found, expected, "Choose another extension.")
     if extension in _OTHER_FORMATS:
@@ -85,36 +86,59 @@ def check_name(path: str) -> None:
 
 
 def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: bool = False) -> None:
-    """Raise ArgumentError unless a new file can be created at ``path``. It must not be one of ``inputs``."""
+    """Raise ArgumentError unless a new file can be created at ``path``. It must not be one of ``inputs``.
+
+    An unfinished job at ``path`` is an error, unless ``of_job`` says that the new file belongs to a job.
+    """
     check_name(path)
     if path.endswith(tuple(SEPARATORS)):
         raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
+    _check_folder(path)
+    if _has_unfinished_job(path) and not of_job:
+        restart = Choice("restart", True, rare=True)
+        remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
+        raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy)
+    if is_zarr_name(path):
+        zarr_output.check_replaceable(path, inputs)
+    else:
+        _check_replaceable_file(path, inputs)
+    _check_replaceable_file(path + PART_SUFFIX, inputs)
+    if os.path.lexists(path) and not overwrite:
+        remedy = Phrase.of("Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
+        raise ArgumentError("out", f"{path}, which exists", "a new file", remedy)
+
+
+def _check_folder(path: str) -> None:
+    """Raise ArgumentError unless the folder of ``path`` exists, is writable, and is outside any Zarr store."""
     folder = os.path.dirname(os.path.abspath(path))
     if not os.path.isdir(folder):
         found = "not a directory" if os.path.exists(folder) else "missing"
         raise ArgumentError("out", f"{path}, whose folder is {found}", "an existing folder", f"Create {folder} first.")
     if not os.access(folder, os.W_OK | os.X_OK):
         raise ArgumentError("out", f"{path}, whose folder is not writable", "a writable folder", "Choose another one.")
-    if (store := enclosing_store(folder)) is not None:
+    store = enclosing_store(folder)
+    if store is not None:
         found = f"{path}, a file in the Zarr store {store}"
         raise ArgumentError("out", found, "a place outside of it", "Choose another folder.")
-    records = (os.path.join(path + JOB_SUFFIX, name) for name in ("job", "ledger.sqlite"))
-    if any(map(os.path.exists, (*records, os.path.join(path + PASSES_SUFFIX, "call")))) and not of_job:
-        restart = Choice("restart", True, rare=True)
-        remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
-        raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy)
-    if is_zarr_name(path):
-        zarr_output.check_replaceable(path, inputs)
-    for name in (path + PART_SUFFIX,) if is_zarr_name(path) else (path, path + PART_SUFFIX):
-        if os.path.isdir(name):
-            raise ArgumentError("out", f"{name}, a directory", "the name of a file", "Name a file in it.")
-        if os.path.exists(name) and any(os.path.exists(one) and os.path.samefile(name, one) for one in inputs):
-            raise ArgumentError("out", f"{name}, which is an input", "another file", "Inputs are never overwritten.")
-        if os.path.exists(name) and not os.path.isfile(name):  # --overwrite would put a file in place of /dev/null
-            raise ArgumentError("out", f"{name}, which is not a regular file", "a new file", "Choose another name.")
-    if os.path.lexists(path) and not overwrite:
-        remedy = Phrase.of("Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
-        raise ArgumentError("out", f"{path}, which exists", "a new file", remedy)
+
+
+def _has_unfinished_job(path: str) -> bool:
+    records = (
+        os.path.join(path + JOB_SUFFIX, "job"),
+        os.path.join(path + JOB_SUFFIX, "ledger.sqlite"),
+        os.path.join(path + PASSES_SUFFIX, "call"),
+    )
+    return any(map(os.path.exists, records))
+
+
+def _check_replaceable_file(path: str, inputs: Sequence[str]) -> None:
+    """Raise ArgumentError if something is at ``path`` that must not be replaced, even with ``overwrite``."""
+    if os.path.isdir(path):
+        raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
+    if os.path.exists(path) and any(os.path.exists(file) and os.path.samefile(path, file) for file in inputs):
+        raise ArgumentError("out", f"{path}, which is an input", "another file", "Inputs are never overwritten.")
+    if os.path.exists(path) and not os.path.isfile(path):  # --overwrite would put a file in place of /dev/null
+        raise ArgumentError("out", f"{path}, which is not a regular file", "a new file", "Choose another name.")
 
 
 def remove_leftover(part: str) -> None:

@@ -20,6 +20,8 @@ READ_AHEAD_BYTES = 4 << 20
 """Bytes read ahead by one call."""
 
 WRITE_BACK_BYTES = 256 << 10
+"""A write of at least this many bytes starts its writeback to disk at once."""
+
 CHECKSUM_BYTES = 64 << 10
 """Bytes that a checksum reads at a time. They fit in the memory that plans count for each thread."""
 
@@ -27,8 +29,8 @@ CHECKSUM_BYTES = 64 << 10
 class RawFile:
     """An open file, accessed without HDF5. Any thread may use it.
 
-    ``label`` names the file and data set in errors. One that ``is_temporary`` is never flushed; another that
-    ``flushes_early`` is flushed while it is being written, too.
+    ``label`` names the file and data set in errors. If ``is_temporary`` is set, the file is never flushed. Otherwise,
+    if ``flushes_early`` is set, it is also flushed in the background while it is being written.
     """
 
     is_temporary = flushes_early = False
@@ -42,12 +44,14 @@ class RawFile:
     @classmethod
     def of_descriptor(cls, descriptor: int, label: str) -> Self:
         """Wrap a file that is already open. ``close`` closes the descriptor."""
-        made = cls.__new__(cls)
-        made._attach(descriptor, label)
-        return made
+        file = cls.__new__(cls)
+        file._attach(descriptor, label)
+        return file
 
     def _attach(self, descriptor: int, label: str) -> None:
-        self.descriptor, self.closed, self.label = descriptor, False, label
+        self.descriptor = descriptor
+        self.closed = False
+        self.label = label
         self._flusher = Flusher(descriptor)
         # One counter per thread, without a lock: one held by another thread would stay locked in a forked child.
         self._bytes_by_thread: dict[int, int] = {}
@@ -85,7 +89,8 @@ class RawFile:
 
     def checksum(self, position: int, size_bytes: int, piece_bytes: int = CHECKSUM_BYTES) -> int:
         """CRC-32 of ``size_bytes`` bytes at ``position``. Any thread may call this."""
-        buffer, checksum = heap_bytes(min(size_bytes, piece_bytes)), 0
+        buffer = heap_bytes(min(size_bytes, piece_bytes))
+        checksum = 0
         for offset in range(0, size_bytes, piece_bytes):
             part = buffer[: min(piece_bytes, size_bytes - offset)]
             self.read_into(part, position + offset)
@@ -113,8 +118,8 @@ class RawFile:
     def read_ahead(self, spans: Iterable[tuple[int, int]]) -> Iterator[None]:
         """Read the bytes ``start <= p < stop`` of each span into the page cache, at most 4 MiB per iteration.
 
-        The bytes are discarded, not mapped. Advice (POSIX_FADV_WILLNEED) would return at once, but queue hundreds of
-        megabytes before the next reads and writes of others, in an order that the disk chooses.
+        The bytes are discarded, not mapped. POSIX_FADV_WILLNEED would return at once, but it would queue hundreds of
+        megabytes ahead of other reads and writes, in an order that the disk chooses.
         """
         with suppress(OSError):  # reading the data will raise any error
             for start, stop in spans:
@@ -173,7 +178,8 @@ def coalesce(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     joined: list[tuple[int, int]] = []
     for start, stop in sorted(spans):
         if joined and start <= joined[-1][1]:
-            joined[-1] = joined[-1][0], max(stop, joined[-1][1])
+            last_start, last_stop = joined[-1]
+            joined[-1] = last_start, max(stop, last_stop)
         else:
             joined.append((start, stop))
     return joined

@@ -13,7 +13,8 @@ from ..scoring.ranges import Range
 from .dtypes import block_rows
 from .layout import Shape4
 
-# So many rows of 4 bytes, or a multiple, fill whole pages of a file. A job journals the bytes of other pages.
+# This many rows fill whole pages of a file if the size of a row is a multiple of 4 bytes. A job must journal the bytes
+# of pages that it writes only in part.
 PAGE_ROWS = 1024
 
 
@@ -109,4 +110,6 @@ def paged_pieces(tokens: Range, max_rows: int) -> list[Range]:
     """
     if len(tokens) <= max_rows:
         return [tokens] if len(tokens) else []
-    return tokens.split_at_multiples(max_rows - max_rows % PAGE_ROWS or max_rows)
+    if max_rows >= PAGE_ROWS:
+        max_rows -= max_rows % PAGE_ROWS
+    return tokens.split_at_multiples(max_rows)

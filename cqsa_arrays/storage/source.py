@@ -25,7 +25,7 @@ class TokenSource(ABC):
     cell: Shape4
     description: str  # the name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"
     identity: dict[str, object]  # what distinguishes this input from others, ready for JSON
-    content_key: Hashable | None = None  # what only sources with the same elements have in common, if it is known
+    content_key: Hashable | None = None  # sources with equal keys have the same elements; None if unknown
     in_place = False  # whether ``view`` works: native float32, float64 or booleans in memory, with contiguous vectors
     device_index: int | None = None  # the GPU on which it can be used in place
     bytes_read = 0  # from the file or array so far, including gaps between the wanted elements
@@ -66,7 +66,7 @@ class TokenSource(ABC):
 
 
 class MemorySource(TokenSource):
-    """A source over a NumPy or CuPy ``array`` of logical shape. What only plans and records need is computed late."""
+    """A source over a NumPy or CuPy ``array`` of logical shape. Attributes that only plans and records use are lazy."""
 
     array: Any
 
@@ -85,10 +85,11 @@ class MemorySource(TokenSource):
 
 
 class PlainRuns(NamedTuple):
-    """Where the elements of a block lie, for compiled code that reads them. Some sources have ``plain_runs``.
+    """Where the elements of a block are stored, for compiled code that reads them. Returned by ``plain_runs``.
 
-    Each run is a position in the file ``descriptor``, or an address if that is -1, and the part of the block whose
-    elements follow each other there. ``count_read`` is told the bytes that were read.
+    Each run is a pair of a position and a part of the block, whose elements are stored contiguously from that position.
+    The position is a byte offset in the file ``descriptor``, or a memory address if ``descriptor`` is -1. The reader
+    calls ``count_read`` with the number of bytes that it has read.
     """
 
     descriptor: int

@@ -1,4 +1,4 @@
-"""The place and the form of one array in a file: as found when the file was opened, or to be created."""
+"""Descriptions of one array in a file: an input as it was when the file was opened, or an output to be created."""
 
 from __future__ import annotations
 
@@ -62,11 +62,11 @@ class StoredArray:
     fortran: bool = False
     """Whether the first axis varies fastest in the file."""
     compressed_member: str | None = None
-    """The member of a zip archive in which ``offset`` counts, once it is unpacked."""
+    """The compressed member of a zip archive that holds the array. ``offset`` then counts in the unpacked member."""
     netcdf_fill: float | None = None
     """The default fill value of netCDF, if that marks missing elements."""
     ignored_encoding: str = ""
-    """Attributes that are left unapplied, as by the version that began a job."""
+    """Attributes such as scales that are not applied, because the release that began the job ignored them."""
 
     @property
     def missing_marks(self) -> dict[str, float]:
@@ -113,8 +113,11 @@ class StoredArray:
 
     @property
     def content_key(self) -> StoredArray | None:
-        """What is equal for arrays with the same elements, also if contiguous ones have several names."""
-        return replace(self, name=self.name if self.offset is None else "") if self.on_disk else None
+        """A key that is equal only for arrays with the same elements; None if the data are not in a file on disk."""
+        if not self.on_disk:
+            return None
+        # The offset identifies a contiguous array, which may have several names.
+        return replace(self, name=self.name if self.offset is None else "")
 
     @property
     def identity(self) -> dict[str, object]:
@@ -123,14 +126,15 @@ class StoredArray:
         If the data cannot be found again by ``path``, ``opened_as`` takes its place: the name under which the file was
         opened.
         """
-        facts = {
+        facts: dict[str, object] = {
             "dataset": self.name,
             "offset": self.offset,
             "shape": list(self.shape),
             "dtype": self.dtype.name,
             "linked_from": list(self.linked_from),
-            **({"undecoded": True} if self.ignored_encoding else {}),
         }
+        if self.ignored_encoding:
+            facts["undecoded"] = True
         if not self.on_disk:
             return {"opened_as": self.path, **facts}
         return {"path": self.path, "size": self.file_size, "mtime_ns": self.file_mtime_ns, **facts}
@@ -161,7 +165,7 @@ class Output:
 
     @property
     def layout_name(self) -> str:
-        """The layout that files record. For "bnd" it is "hnd", which users name, and which computes alike."""
+        """The layout that files record. "bnd" is recorded as "hnd": users can name that, and it computes the same."""
         return self.layout.name.replace("bnd", "hnd")
 
     @property

@@ -39,11 +39,13 @@ MAX_DIM = 1 << 16
 # All generated numbers are within this many standard deviations of 0.
 MAX_DEVIATIONS = 16
 # HDF5's limits for the bytes in a file and in one chunk.
-MAX_BYTES, MAX_CHUNK_BYTES = (1 << 63) - 1, (1 << 32) - 1
+MAX_BYTES = (1 << 63) - 1
+MAX_CHUNK_BYTES = (1 << 32) - 1
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes written so far and the total."""
 _Report = Callable[[int], None]
+_Where = tuple[Range, Range, Range]  # the batch entries, heads and tokens of a block
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +74,10 @@ class InputSpec:
     def __post_init__(self) -> None:
         numbers = ("tokens", "heads", "head_dim", "batch", "key_tokens", "key_heads", "value_dim", "chunk_tokens")
         for name in numbers:
-            if (value := getattr(self, name)) is not None and value < 1:
+            value = getattr(self, name)
+            if value is not None and value < 1:
                 raise ArgumentError(name, value, "at least 1", "Leave optional lengths out for their defaults.")
-            if name.endswith("_dim") and (value or 1) > MAX_DIM:
+            if name.endswith("_dim") and value is not None and value > MAX_DIM:
                 raise ArgumentError(name, value, f"at most {MAX_DIM}", "Split the vectors into heads.")
         if self.key_heads is not None and self.heads % self.key_heads:
             expected = f"a number that divides the {self.heads} query heads"
@@ -101,8 +104,13 @@ class InputSpec:
         if self.size_bytes > MAX_BYTES:
             found = f"{self.tokens}, which makes {format_bytes(self.size_bytes)} of inputs"
             raise ArgumentError("tokens", found, f"less than {format_bytes(MAX_BYTES)}", "Make fewer or shorter ones.")
-        for array in self._arrays if self.chunk_tokens is not None else ():
-            if (chunk_bytes := math.prod(_chunk_of(array, self)) * array.dtype.itemsize) > MAX_CHUNK_BYTES:
+        if self.chunk_tokens is not None:
+            self._check_chunk_bytes()
+
+    def _check_chunk_bytes(self) -> None:
+        for array in self._arrays:
+            chunk_bytes = math.prod(_chunk_of(array, self)) * array.dtype.itemsize
+            if chunk_bytes > MAX_CHUNK_BYTES:
                 found = f"{self.chunk_tokens}, which makes chunks of {format_bytes(chunk_bytes)}"
                 raise ArgumentError("chunk_tokens", found, "less than 4 GiB a chunk", "Make chunks of fewer tokens.")
 
@@ -119,7 +127,8 @@ class InputSpec:
     @property
     def shapes(self) -> dict[str, Shape4]:
         """Logical shape of each data set."""
-        key_heads, key_tokens = self.key_heads or self.heads, self.key_tokens or self.tokens
+        key_heads = self.key_heads or self.heads
+        key_tokens = self.key_tokens or self.tokens
         value_dim = self.value_dim or self.head_dim
         return {
             "q": (self.batch, self.heads, self.tokens, self.head_dim),
@@ -138,12 +147,14 @@ def make_inputs(
 
     >>> make_inputs("qkv.h5", InputSpec(tokens=1 << 20, heads=8, dtype="float16"))    # doctest: +SKIP
     """
-    if extension_of(path := target_of(os.fspath(path))) in FLAT_FORMATS:
+    path = target_of(os.fspath(path))
+    if extension_of(path) in FLAT_FORMATS:
         found = f"{path}, which has the extension of another format"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
     links = {"/k": "/q", "/v": "/q"} if spec.shared else {}
     create = partial(OutputFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
-    written_bytes, total_bytes = 0, spec.size_bytes
+    written_bytes = 0
+    total_bytes = spec.size_bytes
 
     def report(size_bytes: int) -> None:
         nonlocal written_bytes
@@ -151,7 +162,9 @@ def make_inputs(
         if progress is not None:
             progress(written_bytes, total_bytes)
 
-    with create([]) if spec.chunk_tokens else create(spec._arrays, links=links) as file:
+    # Chunked data sets are added to an empty file; contiguous ones are allocated with it.
+    file = create([]) if spec.chunk_tokens else create(spec._arrays, links=links)
+    with file:
         if spec.chunk_tokens:
             _write_chunked(file.part, links, spec, report)
         else:
@@ -164,20 +177,22 @@ def normal_block(spec: InputSpec, name: str, batch: int, heads: Range, tokens: R
     """Generate a block of data set ``name``: (1, heads, tokens, dim), float32, or float64 if stored so."""
     _, all_heads, _, dim = spec.shapes[name]
     wide = np.dtype("f8") if spec.dtype == "float64" else np.dtype("f4")
-    first, past = tokens.start // BLOCK_TOKENS, -(-tokens.stop // BLOCK_TOKENS)
-    block = np.empty((len(heads), past - first, BLOCK_TOKENS * dim), wide)
-    for h, of_head in enumerate(block, heads.start):
-        _fill(of_head, spec.seed, (first, batch * all_heads + h, "qkv".index(name)))
+    first_block = tokens.start // BLOCK_TOKENS
+    stop_block = -(-tokens.stop // BLOCK_TOKENS)
+    block = np.empty((len(heads), stop_block - first_block, BLOCK_TOKENS * dim), wide)
+    for head, head_blocks in enumerate(block, heads.start):
+        _fill(head_blocks, spec.seed, (first_block, batch * all_heads + head, "qkv".index(name)))
     if spec.scale != 1:
         block *= spec.scale
-    skipped = tokens.start - first * BLOCK_TOKENS
+    skipped = tokens.start - first_block * BLOCK_TOKENS
     return block.reshape(1, len(heads), -1, dim)[:, :, skipped : skipped + len(tokens)]
 
 
 def _fill(out: np.ndarray, seed: int, counter: tuple[int, int, int]) -> None:
     """Fill row i of ``out`` from the counter ``(0, counter[0] + i, *counter[1:])``."""
     bits = np.random.Philox(key=seed, counter=[0, *counter])
-    generator, state = np.random.Generator(bits), bits.state
+    generator = np.random.Generator(bits)
+    state = bits.state
     for number, row in enumerate(out, counter[0]):
         state["state"]["counter"][1] = number
         bits.state = state  # ten times as fast as a new generator
@@ -196,39 +211,54 @@ def _threads(rows: Rows, tokens_at_once: int) -> int:
 
 
 def _write_contiguous(file: OutputFile, array: Output, spec: InputSpec, report: _Report) -> None:
-    def write(where: tuple[Range, Range, Range]) -> None:
-        file.write(array.name, *where, normal_block(spec, array.name, where[0].start, *where[1:]))
-
+    """Fill a contiguous data set. Each thread generates a block and writes it."""
     rows = array.rows(0)
-    at_once = max(1, block_rows(rows.row_bytes) // BLOCK_TOKENS) * BLOCK_TOKENS
-    threads = _threads(rows, at_once)
-    in_order(rows.blocks(at_once), write, lambda where, _: report(len(where[2]) * rows.row_bytes), threads)
+
+    def write(where: _Where) -> None:
+        batch, heads, tokens = where
+        file.write(array.name, batch, heads, tokens, normal_block(spec, array.name, batch.start, heads, tokens))
+
+    def report_block(where: _Where, _: None) -> None:
+        _batch, _heads, tokens = where
+        report(len(tokens) * rows.row_bytes)
+
+    tokens_at_once = max(1, block_rows(rows.row_bytes) // BLOCK_TOKENS) * BLOCK_TOKENS
+    threads = _threads(rows, tokens_at_once)
+    in_order(rows.blocks(tokens_at_once), write, report_block, threads)
 
 
 def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report) -> None:
     """Fill an h5py data set. The threads also compress gzip chunks, which HDF5 would do on one core."""
-    layout, rows, level = array.layout, array.rows(0), dataset.compression_opts
-    _, heads, chunk_tokens, dim = _chunk_of(array, spec)
+    layout = array.layout
+    rows = array.rows(0)
+    level = dataset.compression_opts
+    _, chunk_heads, chunk_tokens, dim = _chunk_of(array, spec)
 
-    def encode(where: tuple[Range, Range, Range]) -> tuple[np.ndarray, list[bytes]]:
-        b, h, t = where
-        count = -(-len(t) // chunk_tokens)
-        padded = np.zeros((1, heads, count * chunk_tokens, dim), array.dtype)
-        copy_elements(block := padded[:, :, : len(t)], normal_block(spec, array.name, b.start, h, t))
-        chunks = np.split(padded, count, axis=2) if spec.compression == "gzip" else []
+    def encode(where: _Where) -> tuple[np.ndarray, list[bytes]]:
+        """Generate a block. Return it and its gzip chunks; there are none if HDF5 is to encode it."""
+        batch, heads, tokens = where
+        chunk_count = -(-len(tokens) // chunk_tokens)
+        padded = np.zeros((1, chunk_heads, chunk_count * chunk_tokens, dim), array.dtype)
+        block = padded[:, :, : len(tokens)]
+        copy_elements(block, normal_block(spec, array.name, batch.start, heads, tokens))
+        chunks = np.split(padded, chunk_count, axis=2) if spec.compression == "gzip" else []
         return block, [zlib.compress(layout.physical(chunk).tobytes(), level) for chunk in chunks]
 
-    def write(where: tuple[Range, Range, Range], encoded: tuple[np.ndarray, list[bytes]]) -> None:
-        (b, h, t), (block, chunks) = where, encoded
-        for i, chunk in enumerate(chunks):
-            dataset.id.write_direct_chunk(layout.order((b.start, h.start, t.start + i * chunk_tokens, 0)), chunk)
-        if not chunks:
-            dataset[layout.order((b.slice, h.slice, t.slice, slice(None)))] = layout.physical(block).view(dataset.dtype)
+    def write(where: _Where, encoded: tuple[np.ndarray, list[bytes]]) -> None:
+        batch, heads, tokens = where
+        block, chunks = encoded
+        if chunks:
+            for i, chunk in enumerate(chunks):
+                corner = layout.order((batch.start, heads.start, tokens.start + i * chunk_tokens, 0))
+                dataset.id.write_direct_chunk(corner, chunk)
+        else:
+            key = layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+            dataset[key] = layout.physical(block).view(dataset.dtype)
         report(block.nbytes)
 
-    # HDF5 allocates kilobytes for each chunk of a write.
-    at_once = chunk_tokens * min(256, block_rows(4 * chunk_tokens * rows.row_bytes))
-    in_order(rows.blocks(at_once), encode, write, _threads(rows, at_once))
+    # Limit the number of chunks in a write, because HDF5 allocates kilobytes for each.
+    tokens_at_once = chunk_tokens * min(256, block_rows(4 * chunk_tokens * rows.row_bytes))
+    in_order(rows.blocks(tokens_at_once), encode, write, _threads(rows, tokens_at_once))
 
 
 def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _Report) -> None:
@@ -239,10 +269,13 @@ def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _R
 
     errors = as_storage_error(f"{path}: cannot be written", kinds=(OSError, RuntimeError))
     with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet
-        for one in spec._arrays:
-            (stored, attributes), chunk = stored_form(one), one.layout.order(_chunk_of(one, spec))
-            made = file.create_dataset(one.name, one.physical_shape, stored, chunks=chunk, compression=spec.compression)
-            write_attributes(made, attributes)
-            _write_chunks(made, one, spec, report)
+        for array in spec._arrays:
+            dtype, attributes = stored_form(array)
+            chunk = array.layout.order(_chunk_of(array, spec))
+            dataset = file.create_dataset(
+                array.name, array.physical_shape, dtype, chunks=chunk, compression=spec.compression
+            )
+            write_attributes(dataset, attributes)
+            _write_chunks(dataset, array, spec, report)
         for name, target in links.items():
             file[name] = file[target]

@@ -23,8 +23,12 @@ class DeviceSource(MemorySource):
     device_index: int
 
     def __init__(self, array: Any, layout: Layout, label: str) -> None:
-        self.array = view = with_usual_strides(layout.logical(array))
-        self.layout, self.shape, self.dtype, self.device_index = layout, view.shape, view.dtype, array.data.device_id
+        view = with_usual_strides(layout.logical(array))
+        self.array = view
+        self.layout = layout
+        self.shape = view.shape
+        self.dtype = view.dtype
+        self.device_index = array.data.device_id
         if self.shape[3] > 1 and view.strides[3] != view.itemsize:
             found = "a GPU array whose vectors are not contiguous"
             remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
@@ -64,7 +68,7 @@ def with_usual_strides(array: Any) -> Any:
     Libraries give these any stride; PyTorch's DLPack gives one element. The fast kernels need multiples of 16 bytes.
     """
     strides = list(array.strides)
-    if not (strides[0] | strides[1] | strides[2]) % 16:
+    if (strides[0] | strides[1] | strides[2]) % 16 == 0:  # all three are multiples of 16
         return array
     for axis in (2, 1, 0):
         if array.shape[axis] == 1 and strides[axis] % 16:

@@ -18,11 +18,13 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ..dtypes import BFLOAT16
 
-HOST_DEVICES, CUDA_DEVICES = (1, 3), (2, 13)
-"""DLPack's device types: ordinary and page-locked memory of the host; device memory and managed memory of CUDA."""
+# DLPack's device types.
+HOST_DEVICES = (1, 3)  # ordinary and page-locked memory
+CUDA_DEVICES = (2, 13)  # device memory and managed memory
 
-UINT, BFLOAT = 1, 4
-"""DLPack's type codes."""
+# DLPack's type codes.
+UINT = 1
+BFLOAT = 4
 
 DLPACK_ERRORS = (AttributeError, BufferError, RuntimeError, TypeError, ValueError)
 """Exceptions that libraries raise for an array that they cannot export or import."""
@@ -87,7 +89,10 @@ def import_dlpack(array: Any, from_dlpack: Callable[[Any], Any]) -> Any:
 
 @lru_cache
 def torch_of(kind: type) -> Any:
-    """Return PyTorch if ``kind`` is its class of tensors, whose own DLPack methods are slow Python code; else None."""
+    """Return the module torch if ``kind`` is its Tensor class; else None.
+
+    Callers use it to bypass the DLPack methods of tensors, which are slow Python code.
+    """
     torch = sys.modules.get("torch")
     return torch if kind is getattr(torch, "Tensor", None) else None
 
@@ -101,8 +106,9 @@ class _Exported(tuple[Any]):
 
 def import_tensor(array: Any) -> np.ndarray | None:
     """Return a NumPy array over an ordinary tensor of PyTorch on the host; None for anything else."""
-    if (torch := torch_of(array.__class__)) and array.is_cpu and not (array.requires_grad or array.is_neg()):
-        try:  # Tensor.numpy would forbid to resize the tensor from then on
+    torch = torch_of(array.__class__)
+    if torch and array.is_cpu and not (array.requires_grad or array.is_neg()):
+        try:  # after Tensor.numpy, the tensor could no longer be resized
             return np.from_dlpack(_Exported((torch.to_dlpack(array),)))
         except DLPACK_ERRORS:  # bfloat16, or a tensor that is refused
             return None
@@ -111,7 +117,8 @@ def import_tensor(array: Any) -> np.ndarray | None:
 
 def refuse_negated(array: Any, argument: str) -> None:
     """Raise ArgumentError for a view such as PyTorch's ``z.conj().imag``, which is exported without its sign."""
-    if callable(is_neg := getattr(array, "is_neg", None)) and is_neg():
+    is_neg = getattr(array, "is_neg", None)
+    if callable(is_neg) and is_neg():
         raise ArgumentError(
             argument, "a negated view of a tensor", "stored elements", f"Pass {argument}.resolve_neg()."
         )

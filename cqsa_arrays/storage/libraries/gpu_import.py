@@ -1,4 +1,7 @@
-"""Take the GPU arrays of any library as CuPy arrays: over the same memory, on the same GPU, after their producer."""
+"""Import GPU arrays of any library as CuPy arrays over the same memory, on the same GPU.
+
+Work on an imported array is ordered after the work that computes it.
+"""
 
 from __future__ import annotations
 
@@ -46,12 +49,14 @@ def as_cupy(array: Any, argument: str) -> Any:
     refuse_negated(array, argument)
     kind = f"{type(array).__module__}.{type(array).__qualname__} on a GPU"
     copy_it = f"copy the array with {argument}.get() or {argument}.cpu() first."
-    if (obstacle := cupy_obstacle()) is not None:
+    obstacle = cupy_obstacle()
+    if obstacle is not None:
         raise ArgumentError(
             argument, kind, f"an array on the host, as {obstacle.cause}", f"{obstacle.remedy} Or {copy_it}"
         )
     errors = []
-    for convert in (_from_dlpack, _from_interface) if hasattr(array, "__dlpack__") else (_from_interface,):
+    converters = (_from_dlpack, _from_interface) if hasattr(array, "__dlpack__") else (_from_interface,)
+    for convert in converters:
         try:
             return convert(array)
         except (*DLPACK_ERRORS, KeyError) as error:
@@ -74,6 +79,6 @@ def _from_interface(array: Any) -> Any:
     address = array.__cuda_array_interface__["data"][0]  # 0 for an empty array
     # With another device current, cupy.asarray would copy the array there.
     with gpu_scope(cupy.cuda.runtime.pointerGetAttributes(address).device if address else None) as device:
-        if hasattr(array, "__dlpack__"):  # it has refused CuPy's stream, so nothing has ordered its own
+        if hasattr(array, "__dlpack__"):  # DLPack refused CuPy's stream, so nothing waits for the producer's stream
             device.synchronize()
         return cupy.asarray(array)

@@ -31,8 +31,12 @@ class HostSource(MemorySource):
     """A TokenSource over a NumPy ``array`` in memory, in ``layout``. Only the blocks that are read are copied."""
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str) -> None:
-        self.array = view = layout.logical(array)
-        self.layout, self.shape, self.dtype, self._label = layout, view.shape, view.dtype, label
+        view = layout.logical(array)
+        self.array = view
+        self.layout = layout
+        self.shape = view.shape
+        self.dtype = view.dtype
+        self._label = label
         self.vectors_together = view.strides[3] == view.itemsize or self.shape[3] == 1
         self.in_place = self.vectors_together and self.dtype in _KERNEL_DTYPES and view.flags.aligned
 
@@ -53,11 +57,14 @@ class HostSource(MemorySource):
     def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
         """See ``PlainRuns``."""
         block = self.array[batch.slice, heads.slice, tokens.slice]
+        # Give both arrays two outer axes that number the runs: (1, batch) if token-major, else (batch, heads).
         if self.token_major:
-            block, out = block.swapaxes(1, 2)[None], out.swapaxes(1, 2)[None]
+            block = block.swapaxes(1, 2)[None]
+            out = out.swapaxes(1, 2)[None]
         if not block[0, 0].flags.c_contiguous:
             return None
-        return PlainRuns(-1, [(block[at].ctypes.data, out[at]) for at in np.ndindex(block.shape[:2])], self._count_read)
+        runs = [(block[index].ctypes.data, out[index]) for index in np.ndindex(block.shape[:2])]
+        return PlainRuns(-1, runs, self._count_read)
 
     def _count_read(self, size_bytes: int) -> None:
         self.bytes_read += size_bytes
@@ -75,7 +82,9 @@ class MemmapSource(TokenSource):
     """
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str, owner: np.memmap) -> None:
-        self.layout, self.shape, self.dtype = layout, layout.logical_shape(array.shape), array.dtype
+        self.layout = layout
+        self.shape = layout.logical_shape(array.shape)
+        self.dtype = array.dtype
         self._array = layout.logical(array)
         self._label = label
         assert isinstance(owner.base, mmap.mmap)
@@ -89,7 +98,8 @@ class MemmapSource(TokenSource):
         self._row_bytes: int = max(token_stride, heads_together * self.shape[3] * self.dtype.itemsize)
         kept = "" if self._is_shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
-        self.identity, self.is_writable = _map_identity(array, owner), owner.mode in ("r+", "w+")
+        self.identity = _map_identity(array, owner)
+        self.is_writable = owner.mode in ("r+", "w+")
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """Bytes of the map that are in memory while one slice is copied: the slice and a window on either side."""
@@ -122,7 +132,8 @@ class MemmapSource(TokenSource):
     def _pages_of(self, array: np.ndarray, unit: int) -> Range:
         """The bytes of the map that hold ``array``, with addresses rounded outward to multiples of ``unit``."""
         low, high = np.lib.array_utils.byte_bounds(array)
-        first, past = low // unit * unit, -(-high // unit) * unit
+        first = low // unit * unit
+        past = -(-high // unit) * unit
         return Range(first - self._address, past - self._address) & Range(0, len(self._map))
 
 
@@ -145,13 +156,13 @@ def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:
     if owner.filename is None:
         return identity
     try:
-        found = os.stat(owner.filename)
+        status = os.stat(owner.filename)
     except OSError:  # the file was removed after it was mapped, as temporary files are
         return identity
     return identity | {
         "path": os.path.abspath(owner.filename),
-        "size": found.st_size,
-        "mtime_ns": found.st_mtime_ns,
+        "size": status.st_size,
+        "mtime_ns": status.st_mtime_ns,
         "offset": owner.offset + array.ctypes.data - owner.ctypes.data,
         "strides": list(array.strides),
     }

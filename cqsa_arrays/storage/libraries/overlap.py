@@ -32,8 +32,11 @@ def overlaps_itself(array: Any) -> bool:
     >>> overlaps_itself(np.zeros((3, 4)).T[::2]), overlaps_itself(np.broadcast_to(np.zeros(3), (2, 3)))
     (False, True)
     """
-    reach = array.itemsize
-    for stride, length in sorted((abs(s), n) for s, n in zip(array.strides, array.shape, strict=True) if n > 1):
+    axes = sorted(
+        (abs(stride), length) for stride, length in zip(array.strides, array.shape, strict=True) if length > 1
+    )
+    reach = array.itemsize  # bytes spanned by the axes with smaller strides
+    for stride, length in axes:
         if stride < reach:
             return True
         reach += stride * (length - 1)
@@ -46,6 +49,7 @@ def _addresses(array: Any) -> np.ndarray:
         return array.view(np.ndarray)
     address = array.__cuda_array_interface__["data"][0]
     # Bytes, on a last axis of their own: NumPy 2.1.0 would read elements of type void.
-    shape, strides = (*array.shape, array.itemsize), (*array.strides, 1)
+    shape = (*array.shape, array.itemsize)
+    strides = (*array.strides, 1)
     interface = {"version": 3, "data": (address, True), "shape": shape, "strides": strides, "typestr": "|u1"}
     return np.asarray(SimpleNamespace(__array_interface__=interface))

@@ -28,8 +28,8 @@ def dlpack_importer(model: Any) -> Callable[[Any], Any] | None:
     libraries = [sys.modules.get(name) for name in names]
     if hasattr(model, "__array_namespace__"):  # array API standard
         libraries.insert(0, model.__array_namespace__())
-    found = (getattr(library, "from_dlpack", None) for library in libraries)
-    return next((take for take in found if take is not None), None)
+    importers = (getattr(library, "from_dlpack", None) for library in libraries)
+    return next((importer for importer in importers if importer is not None), None)
 
 
 def like(array: Any, model: Any) -> Any:
@@ -40,12 +40,15 @@ def like(array: Any, model: Any) -> Any:
     """
     if type(array) is type(model):
         return array
-    if (torch := torch_of(model.__class__)) and type(array) is np.ndarray and array.dtype != BFLOAT16:
+    torch = torch_of(model.__class__)
+    if torch and type(array) is np.ndarray and array.dtype != BFLOAT16:
         return torch.from_numpy(array)
-    if (take := dlpack_importer(model)) is None:
+    importer = dlpack_importer(model)
+    if importer is None:
         return array
     with scope_of(array):  # CuPy orders the importer's stream after the stream of the current device
-        result = take(WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array)
+        exported = WithTypeCode(array.view(np.uint16), UINT, BFLOAT) if array.dtype == BFLOAT16 else array
+        result = importer(exported)
         # By default, JAX silently keeps the lower 32 bits of integers.
         is_truncated = array.dtype == np.int64 and "int32" in str(result.dtype) and array.max() >= 1 << 31
         return array if is_truncated else result
@@ -64,8 +67,8 @@ def check_like(array: Any, model: Any) -> None:
     A library may not support the type, or may convert it to a narrower one.
     """
     try:
-        found = like(array, model)
-        dtype = array.dtype if found is array else as_source(found, "dtype").dtype
+        converted = like(array, model)
+        dtype = array.dtype if converted is array else as_source(converted, "dtype").dtype
         reason = None if dtype == array.dtype else f"it converts them to {dtype}"
     except DLPACK_ERRORS as error:
         reason = str(error)

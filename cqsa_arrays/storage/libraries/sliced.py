@@ -27,9 +27,11 @@ from ..layout import Layout
 from ..source import TokenSource
 from .views import RowSliced, viewed_dataset
 
-# Memory that a library takes besides, and copies of a chunk that it has while it decodes it. Measured with zarr, whose
-# threads rarely have so many at once.
-LIBRARY_BYTES, CHUNK_COPIES = 1 << 20, 8
+# Memory that a library needs in addition to chunks.
+LIBRARY_BYTES = 1 << 20
+# Copies of a chunk that a library holds while it decodes it. Both were measured with zarr, whose threads rarely hold
+# this many copies at once.
+CHUNK_COPIES = 8
 # What an array raises if its file is damaged or closed, or if it takes no such slices.
 _SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
@@ -56,8 +58,8 @@ def is_sliced(array: Any) -> bool:
         return True
     if any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__")):
         return False
-    named = all(hasattr(array, name) for name in ("shape", "dtype", "__getitem__"))
-    return named and isinstance(array.shape, (tuple, list)) and len(array.shape) > 0
+    is_array_like = all(hasattr(array, name) for name in ("shape", "dtype", "__getitem__"))
+    return is_array_like and isinstance(array.shape, (tuple, list)) and len(array.shape) > 0
 
 
 def is_sparse(array: object) -> bool:
@@ -76,9 +78,11 @@ class FrameArray:
     """The values of ``frame`` in the common type of its columns. Raises ArgumentError for a column without numbers."""
 
     def __init__(self, frame: Any, argument: str) -> None:
-        self._frame, self.shape = frame, frame.shape
+        self._frame = frame
+        self.shape = frame.shape
         dtypes = {np.dtype(bool)}
-        for name, declared in frame.dtypes.items() if frame.ndim == 2 else [(frame.name, frame.dtype)]:
+        columns = frame.dtypes.items() if frame.ndim == 2 else [(frame.name, frame.dtype)]
+        for name, declared in columns:
             dtype = getattr(declared, "numpy_dtype", getattr(declared, "subtype", declared))  # nullable, or sparse
             if declared.kind not in "biuf":
                 if frame.ndim == 1:
@@ -91,7 +95,8 @@ class FrameArray:
 
     def __getitem__(self, key: tuple[Any, ...]) -> np.ndarray:
         block = self._frame.iloc[key[0]]  # rows first: selecting columns may copy them whole
-        block = block.iloc[:, key[1]] if len(key) > 1 else block
+        if len(key) > 1:
+            block = block.iloc[:, key[1]]
         missing = block.isna().to_numpy()
         if not missing.any():
             return block.to_numpy(self.dtype)
@@ -116,10 +121,11 @@ def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
     Raises ArgumentError for other missing elements, and if attributes give the elements another meaning.
     """
-    return _filled(masked_slice(array, key, argument), argument)
+    return _fill_masked(masked_slice(array, key, argument), argument)
 
 
-def _filled(block: np.ndarray, argument: str) -> np.ndarray:
+def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
+    """Return ``block`` as a plain array, with NaN for masked floats. Raises ArgumentError for other masked elements."""
     if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
         if block.dtype.name not in SUPPORTED:
             remedy = "Say what they stand for: np.ma.filled(array[...], value), or fillna(value) in pandas."
@@ -132,12 +138,15 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
     with read_errors(argument, key):
         block = _stored_slice(array, key, argument)
-    if marks := missing_marks(array, argument):
-        decode_missing(block := block.copy(), block.dtype, marks, argument)
+    marks = missing_marks(array, argument)
+    if marks:
+        block = block.copy()
+        decode_missing(block, block.dtype, marks, argument)
     return block
 
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    """Return ``array[key]`` as a dense NumPy array, masked or not, without applying attributes."""
     block = sliceable(array, argument)[key]
     if library_of(block) == "xarray":
         block = block.data
@@ -153,16 +162,19 @@ def element_type(array: Any, argument: str) -> np.dtype:
 
     Raises ArgumentError if the values are scaled, and the library does not decode them.
     """
-    missing_marks(array, argument)
+    missing_marks(array, argument)  # only for its error
     array = sliceable(array, argument)
     if getattr(array.dtype, "kind", None) == "M":  # times with a zone slice to objects
         return np.dtype("datetime64[ns]")
     if argument in VECTOR_INPUTS:
         check_zero_fill(array, argument)
     with suppress(TypeError):  # a type of the library's own
-        if (said := np.dtype(array.dtype)).name in SUPPORTED:
-            return SUPPORTED[said.name]  # in this machine's byte order, to which slices are converted
-    with read_errors(argument, key := (slice(0, 1),) * len(array.shape)):
+        declared = np.dtype(array.dtype)
+        if declared.name in SUPPORTED:
+            return SUPPORTED[declared.name]  # in this machine's byte order, to which slices are converted
+    # Any other declared type may be decoded to floats, so read one element.
+    key = (slice(0, 1),) * len(array.shape)
+    with read_errors(argument, key):
         dtype = _stored_slice(array, key, argument).dtype
     attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
     if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
@@ -193,10 +205,13 @@ class SlicedSource(TokenSource):
         *,
         positions: Mapping[str, np.ndarray] | None = None,
     ) -> None:
-        self._array, self._label, self.array = sliceable(array, label), label, array
+        self.array = array  # as the caller passed it
+        self._array = sliceable(array, label)  # with NumPy's slicing
+        self._label = label
         self._positions = positions or {}
         self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self._positions.values())
-        self.layout, self.dtype = layout, dtype
+        self.layout = layout
+        self.dtype = dtype
         if not all(isinstance(length, Integral) for length in array.shape):
             remedy = "Pass an array that knows the length of each axis."
             if hasattr(array, "compute_chunk_sizes"):
@@ -214,7 +229,8 @@ class SlicedSource(TokenSource):
         self.cell = self._grid.cell
         how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
         self.description = f"{label}, {library_of(array)}.{type(array).__name__}{how}, sliced block by block"
-        self.description += ", reordered by its labels" if positions else ""
+        if positions:
+            self.description += ", reordered by its labels"
         self.identity = identity or {"shape": list(shape), "dtype": dtype.name}
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
             self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
@@ -239,7 +255,7 @@ class SlicedSource(TokenSource):
         )
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
         with read_errors(self._label, slices), self._lock:
-            block = _filled(_stored_slice(self._array, key, self._label), self._label)
+            block = _fill_masked(_stored_slice(self._array, key, self._label), self._label)
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
         if block.dtype.kind in "cmMOSU" or block.dtype.names:
@@ -250,7 +266,8 @@ class SlicedSource(TokenSource):
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
         unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
-        with read_errors(self._label, key := (slice(0, 1),) * len(self._array.shape)):
+        key = (slice(0, 1),) * len(self._array.shape)
+        with read_errors(self._label, key):
             owner = _stored_slice(unmasked, key, self._label)
         while isinstance(owner.base, np.ndarray):
             owner = owner.base
@@ -259,16 +276,16 @@ class SlicedSource(TokenSource):
 
 def chunks_of(array: Any) -> tuple[int, ...] | None:
     """The shape of the largest chunks; None if the array names none."""
-    for named in _CHUNKS_OF:
+    for get_chunks in _CHUNK_GETTERS:
         with suppress(AttributeError, KeyError, TypeError, ValueError):
-            lengths = tuple(max(one) if isinstance(one, tuple) else one for one in named(array))
-            if len(lengths) == len(array.shape) and all(isinstance(one, int) and one > 0 for one in lengths):
+            lengths = tuple(max(axis) if isinstance(axis, tuple) else axis for axis in get_chunks(array))
+            if len(lengths) == len(array.shape) and all(isinstance(length, int) and length > 0 for length in lengths):
                 return lengths
     return None
 
 
 # How libraries name the shape of chunks. Dask lists the lengths of all chunks of an axis.
-_CHUNKS_OF: tuple[Callable[[Any], Any], ...] = (
+_CHUNK_GETTERS: tuple[Callable[[Any], Any], ...] = (
     lambda array: array.chunks,  # dask, zarr, and xarray over dask
     lambda array: array.encoding["chunksizes"],  # xarray over netCDF
     lambda array: array.encoding["chunks"],  # xarray over zarr

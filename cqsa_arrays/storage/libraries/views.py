@@ -15,9 +15,9 @@ def viewed_dataset(array: object) -> Any:
 
 
 class RowSliced:
-    """An ``array`` of vectors, with NumPy's shape, type and slices. Its own slices take only the first ``rank`` axes.
+    """Gives NumPy's shape, type and slicing to an ``array`` of vectors that slices only its first ``rank`` axes.
 
-    So are the fields of a table in h5py, whose type holds the further axes, and the columns of PyTables.
+    Examples are the fields of a table in h5py, whose type holds the further axes, and the columns of PyTables.
     """
 
     def __init__(self, array: Any, rank: int) -> None:
