@@ -115,6 +115,8 @@ NAMES = {
         "RowError": "proof.error_report",
         **dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
     },
+    "proof.partial": dict.fromkeys(("PartialReport", "PlaceReport"), "proof.attention_partial"),
+    "proof.recomputation": {"PathComparison": "proof.attention_recomputation"},
     "storage": {
         **dict.fromkeys(("ComputedPairs", "NewDataset", "PartFile", "output_staging_bytes"), "compat.retired"),
     },

@@ -162,8 +162,6 @@ class Verified(Ability):
 
     # The common name of several reductions that store the same results, each beside its own statistics.
     operation: ClassVar[str | None] = None
-    # Whether a file holds a softmax state as ``out`` and ``lse``. Then saved states can be checked like finished rows.
-    stores_softmax: ClassVar[bool] = False
 
     def row_owners(self) -> tuple[Reduction, ...]:
         """Return the reductions that compute the rows of its outputs again; none if it does so itself."""

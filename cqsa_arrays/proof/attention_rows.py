@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, cast
 
 import numpy as np
 
-from ..operations.attention.reference.rows import ReferenceRows
+from ..operations.attention.reference.rows import ExpectedAttention, ReferenceRows
 from ..operations.exact import MIN_WEIGHTS, finite, norms
+from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, allowance, tolerance_of
+
+
+def attention_reference(expected: Mapping[str, Expected]) -> ReferenceRows:
+    """Return the float64 rows and their bounds, from the ``reference`` of attention or of its statistics."""
+    return cast("ExpectedAttention", expected["out"]).exact
 
 
 def compare_rows(

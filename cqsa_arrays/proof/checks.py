@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import compute_dtype
+from ..calls.prepare import Job
 from ..engine import Inputs
 from ..engine.progress import ShareBar
-from ..operations.attention.reference.rows import ExpectedAttention, TokenBlocks, sample_rows
+from ..operations.attention.reference.rows import TokenBlocks, sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, Fusing, Reshaping, Verified
@@ -22,12 +23,14 @@ from ..planner.sample import Expected, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
-from .attention_rows import compare_rows
+from ..storage.converted import RepeatedHeads
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
 
-# Returns the ascending rows to check of so many tokens.
+# Takes the number of tokens, and returns the rows to check in ascending order.
 RowChoice = Callable[[int], np.ndarray]
+# Takes R rows, and returns which of them count in each batch entry and head. It broadcasts to (batch, heads, R).
+RowFilter = Callable[[np.ndarray], Any]
 _BY_PRECISION = ("bfloat16", "float16", "float32", "float64")
 
 
@@ -36,9 +39,17 @@ def sampled(count: int | None, seed: int) -> RowChoice:
     return np.arange if count is None else partial(sample_rows, count=count, seed=seed)
 
 
+def every_row(rows: np.ndarray) -> np.bool_:
+    """The ``RowFilter`` by which all rows count."""
+    return np.True_
+
+
 @dataclass(frozen=True, slots=True)
 class Computation:
-    """A ``reduction`` of the caller's promoted ``inputs``, which ``device`` has computed, perhaps ``by_numba``."""
+    """The call under test: a ``reduction`` of the caller's ``inputs``, which are promoted to their common type.
+
+    ``device`` computed it. ``by_numba`` says whether it used the Numba kernel.
+    """
 
     reduction: Reduction
     inputs: Inputs
@@ -59,57 +70,76 @@ class Computation:
     def expected(self, outputs: Inputs, rows: RowChoice, progress: bool = False) -> dict[str, Expected]:
         """Return the reference of the reduction. It avoids the Numba loops if these are under test."""
         compiled = Compiled.of(self.reduction)
-        reduction = compiled.with_numba() if self.by_numba and NUMBA in compiled.cpu_kernels else self.reduction
+        reduction = self.reduction
+        if self.by_numba and NUMBA in compiled.cpu_kernels:
+            reduction = compiled.with_numba()
         with closing(ShareBar("verify", progress)) as bar:
-            sources = exact_sources(self.inputs), exact_sources(outputs)
-            expected = reduction.reference(Sample(*sources, self.attention, rows, self.arithmetic, bar.reach))
+            inputs = exact_sources(self.inputs)
+            sample = Sample(inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach)
+            expected = reduction.reference(sample)
             bar.reach(1)
         return expected
 
-    def check(
-        self, outputs: Inputs, rows: RowChoice, *, seed: int | None = None, tolerance: float | None = None,
-        progress: bool = False, arrays: Mapping[str, DiskArray] | None = None,
-        only: Mapping[str, Callable[..., Any]] | None = None,
-    ) -> Any:  # fmt: skip
-        """Return the errors of ``outputs``: an OutputsReport, or the ErrorReport of a reference that has its bounds.
-
-        ``arrays`` are those of a file. ``seed`` is only reported. ``only`` names the outputs to report, and tells for
-        each which of some rows count, (batch, heads, R).
-        """
-        errors = []
-        for name, expected in self.expected(outputs, rows, progress).items():
-            if only is not None and name not in only:
-                continue
-            got, dtype = _read(outputs, arrays, name, expected.rows), outputs[name].dtype
-            if isinstance(expected, ExpectedAttention):
-                lse = _read(outputs, arrays, "lse", expected.rows)[..., 0] if "lse" in outputs.named else None
-                precision = tolerance_dtype(dtype, self.dtype, self.device)
-                return compare_rows(
-                    got, lse, expected.exact, precision, seed=seed, tolerance=tolerance,
-                    has_float16_weights=self.arithmetic == "float16",
-                )  # fmt: skip
-            # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
-            values, allowed = expected.values.reshape(got.shape), expected.allowed.reshape(got.shape[:3])
-            may_be_nan = None if expected.may_be_nan is None else expected.may_be_nan.reshape(got.shape)
-            counted = None if only is None else only[name](expected.rows)
-            shaped = Expected(expected.rows, values, allowed, may_be_nan=may_be_nan)
-            errors.append(output_errors(name, got, dtype, shaped, tolerance, self.arithmetic, counted))
-        return OutputsReport(str(self.reduction), tuple(errors))
-
     def output_shapes(self) -> dict[str, tuple[int, ...]]:
-        """Return the logical shape of each array of an output file."""
-        reduction, inputs, shapes = self.reduction, self.inputs, self._row_shapes(self.reduction)
-        for field in Fusing.of(reduction).column_outputs(inputs, self.dtype.name):
-            shapes[field.name] = *inputs[reduction.labelled_like(field.name)[0]].shape[:3], field.width or 1
-        for one in filter(lambda one: one.copied, reduction.inputs):
-            shapes[one.name] = self._row_shapes(one.made_by)[one.name] if one.made_by else inputs[one.name].shape
+        """Return the logical shape of each array of an output file: results of rows and columns, and copied inputs."""
+        reduction = self.reduction
+        shapes = self._row_shapes(reduction)
+        for field in Fusing.of(reduction).column_outputs(self.inputs, self.dtype.name):
+            rows_from, _ = reduction.labelled_like(field.name)
+            shapes[field.name] = (*self.inputs[rows_from].shape[:3], field.width or 1)
+        for declared in reduction.inputs:
+            if not declared.copied:
+                continue
+            if declared.made_by:
+                shapes[declared.name] = self._row_shapes(declared.made_by)[declared.name]
+            else:
+                shapes[declared.name] = self.inputs[declared.name].shape
         return shapes
 
     def _row_shapes(self, reduction: Reduction) -> dict[str, tuple[int, ...]]:
-        batch, heads, tokens, _ = self.inputs[reduction.inputs[0].name].shape
-        heads = Reshaping.of(reduction).mixed_heads or Verified.of(reduction).output_heads(self.inputs) or heads
+        """Return the logical shapes of the outputs that ``reduction`` computes for its rows."""
+        batch, input_heads, tokens, _ = self.inputs[reduction.inputs[0].name].shape
+        heads = Reshaping.of(reduction).mixed_heads or Verified.of(reduction).output_heads(self.inputs) or input_heads
         fields = reduction.outputs(self.inputs, self.dtype.name, compute_dtype(self.dtype), in_file=True)
         return {field.name: (batch, heads, reduction.row_count(tokens), field.width or 1) for field in fields}
+
+
+def computation_of(job: Job) -> Computation:
+    """Return the computation of the call whose last pass is ``job``, with the inputs as the caller gave them."""
+    reduction = job.request.reduction
+    from_earlier_passes = {declared.name: None for declared in reduction.inputs if declared.made_by}
+    given = job.inputs.updated(**from_earlier_passes).named
+    sources = {name: source.original if isinstance(source, RepeatedHeads) else source for name, source in given.items()}
+    return Computation(reduction, Inputs(**sources), job.plan.problem.definition, "cpu")
+
+
+def check_outputs(
+    computation: Computation, outputs: Inputs, rows: RowChoice, *, tolerance: float | None = None,
+    progress: bool = False, arrays: Mapping[str, DiskArray] | None = None, only: Mapping[str, RowFilter] | None = None,
+) -> OutputsReport:  # fmt: skip
+    """Compare the chosen ``rows`` of ``outputs`` with the reference of ``computation``.
+
+    ``arrays`` are the same outputs as arrays of a file, if they are in one. ``only`` limits the report to the outputs
+    that it names, and to the rows that pass their filters.
+    """
+    errors = []
+    for name, expected in computation.expected(outputs, rows, progress).items():
+        if only is not None and name not in only:
+            continue
+        got = read_output_rows(outputs, arrays, name, expected.rows)
+        # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
+        reshaped = _reshaped(expected, got.shape)
+        counted = None if only is None else only[name](expected.rows)
+        dtype = outputs[name].dtype
+        errors.append(output_errors(name, got, dtype, reshaped, tolerance, computation.arithmetic, counted))
+    return OutputsReport(str(computation.reduction), tuple(errors))
+
+
+def _reshaped(expected: Expected, shape: tuple[int, ...]) -> Expected:
+    values = expected.values.reshape(shape)
+    allowed = expected.allowed.reshape(shape[:3])
+    may_be_nan = None if expected.may_be_nan is None else expected.may_be_nan.reshape(shape)
+    return Expected(expected.rows, values, allowed, may_be_nan=may_be_nan)
 
 
 def tolerance_dtype(output: np.dtype, inputs: np.dtype, device: str) -> str:
@@ -117,7 +147,9 @@ def tolerance_dtype(output: np.dtype, inputs: np.dtype, device: str) -> str:
 
     On any ``device`` but a CPU, weights have 16 bits if the inputs have.
     """
-    return coarsest(output.name, compute_dtype(inputs), compute_dtype(inputs) if device == "cpu" else inputs.name)
+    sums = compute_dtype(inputs)
+    weights = sums if device == "cpu" else inputs.name
+    return coarsest(output.name, sums, weights)
 
 
 def coarsest(*dtypes: str) -> str:
@@ -125,17 +157,24 @@ def coarsest(*dtypes: str) -> str:
     return min(dtypes, key=_BY_PRECISION.index)
 
 
-def _read(outputs: Inputs, arrays: Mapping[str, DiskArray] | None, name: str, rows: np.ndarray) -> np.ndarray:
-    if arrays and name in arrays and (array := arrays[name]).stored.chunks is not None:
+def read_output_rows(
+    outputs: Inputs, arrays: Mapping[str, DiskArray] | None, name: str, rows: np.ndarray
+) -> np.ndarray:
+    """Return ``rows`` of the output ``name``, (B, H, R, dim) in float64."""
+    array = arrays.get(name) if arrays else None
+    if array is not None and array.stored.chunks is not None:
         key = tuple(rows if axis == "n" else slice(None) for axis in array.layout.name)
         return array.layout.logical(array[key]).astype(np.float64)  # one selection reads each chunk once
     return rows_of(outputs[name], rows)
 
 
 def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -> np.ndarray:
-    """Return the chosen tokens, (B, H, R, dim) in float64; of the heads of ``group``, if there is one."""
-    batch, heads = (group.batch, group.query_heads) if group else (Range(0, n) for n in source.shape[:2])
-    found = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
+    """Return ``rows`` of the heads of ``group``, or else of all heads, as (B, H, R, dim) in float64."""
+    if group:
+        batch, heads = group.batch, group.query_heads
+    else:
+        batch, heads = Range(0, source.shape[0]), Range(0, source.shape[1])
+    values = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
     for i, row in enumerate(rows.tolist()):
-        read_exactly(source, batch, heads, Range(row, row + 1), found[:, :, i : i + 1])
-    return found
+        read_exactly(source, batch, heads, Range(row, row + 1), values[:, :, i : i + 1])
+    return values

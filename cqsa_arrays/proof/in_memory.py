@@ -22,14 +22,14 @@ from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
 from ..storage.adapters import check_open
-from ..storage.converted import RepeatedHeads
 from ..storage.libraries.sliced import element_type
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
-from .checks import Computation, RowChoice
+from .checks import Computation, RowChoice, computation_of
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .sources import exact_sources
+from .verifiers import verifier_for
 
 # Memory budget for plans that only tell what was computed, and are not run.
 NO_LIMIT = 1 << 60
@@ -62,16 +62,10 @@ def verify_result(
         }
         if any(one.copied for one in request.reduction.inputs):
             outputs |= _forward_statistics(passes[0], computation)
-        return computation.check(Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
-
-
-def computation_of(job: Job) -> Computation:
-    """Return what the call computes whose last pass is ``job``, with the shapes that the caller gave its inputs."""
-    reduction = job.request.reduction
-    made = {one.name: None for one in reduction.inputs if one.made_by}
-    given = job.inputs.updated(**made).named
-    inputs = Inputs(**{name: one.original if isinstance(one, RepeatedHeads) else one for name, one in given.items()})
-    return Computation(reduction, inputs, job.plan.problem.definition, "cpu")
+        verifier = verifier_for(computation.reduction)
+        return verifier.check_rows(
+            computation, Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress
+        )
 
 
 def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:

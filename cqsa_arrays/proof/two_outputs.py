@@ -6,82 +6,51 @@ differently, and near ties change places. So the float64 reference judges the ro
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Mapping
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
-from itertools import product
-from textwrap import indent
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from ..durable import require_finished
 from ..operations.attention.reference.rows import sample_rows
-from ..operations.exact import finite, norms
 from ..planner.protocols import Verified
-from ..scoring.ranges import Range
-from ..storage import Locking, TokenSource, dataset, split_reference
+from ..storage import Locking, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
-from .arrays import differences
 from .checks import coarsest, tolerance_dtype
 from .error_report import ErrorReport
+from .output_differences import OutputComparison, differences_of
 from .outputs_report import OutputErrors, OutputsReport
-from .sources import read_exactly
-from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
+from .tolerance import Tolerance
 from .tuples import compare_results, has_several_arrays
 from .verification import StoredCall, opened_inputs, stored_call
+from .verifiers import verifier_for
 
-# The reference judges so many of the rows of each output that differ most, and so many random rows.
-WORST_ROWS, RANDOM_ROWS = 32, 256
-_BLOCK_ELEMENTS = 1 << 20
-
-
-@dataclass(frozen=True, slots=True, repr=False)
-class OutputComparison(Report):
-    """The ``differences`` of two results of an operation, and ``checks`` of each against float64, if any were made."""
-
-    subject: str
-    differences: tuple[OutputErrors, ...]
-    checks: Mapping[str, ErrorReport | OutputsReport]
-    note: str = ""
-
-    @property
-    def verdict(self) -> Verdict:
-        """The checks decide, if there are any."""
-        return worst_verdict(one.verdict for one in (self.checks.values() or self.differences))
-
-    def __bool__(self) -> bool:
-        return self.passed
-
-    def __str__(self) -> str:
-        lines = [f"{HEADINGS[self.verdict]}: {self.subject}"]
-        for one in self.differences:
-            place = "batch {}, head {}, token {}".format(*one.worst)
-            worst = f"; worst row {one.worst_share:.2g} of it ({place})" if one.worst_share else ""
-            lines.append(
-                f"  /{one.name:<10} relative difference {one.frobenius:.2g}, {one.failed + one.undetermined} of"
-                f" {one.rows} rows beyond the tolerance{worst}"
-            )
-        lines += [f"  {self.note}"] if self.note else []
-        return "\n".join(lines + [indent(f"{name}: {report}", "  ") for name, report in self.checks.items()])
+# The reference judges this many random rows, besides those that differ most.
+RANDOM_ROWS = 256
 
 
 def compare_files(
     result: Any, reference: Any, *, tolerance: Tolerance | float | None = None, seed: int = 0,
     layout: str | None = None, locking: Locking = None, follow_links: bool = False,
 ) -> ErrorReport | OutputComparison:  # fmt: skip
-    """Compare two output files. If one is an array or names one, the other stands for its results."""
+    """Compare two output files, or arrays in files or in memory.
+
+    A path that opens as one array is that array. Two output files are compared by their operation. An output file
+    beside an array or a tuple of arrays stands for the arrays that its call returns.
+    """
     given = {"result": result, "reference": reference}
-    paths = {name: os.fspath(one) for name, one in given.items() if isinstance(one, (str, os.PathLike))}
+    paths = {name: os.fspath(value) for name, value in given.items() if isinstance(value, (str, os.PathLike))}
     calls = {name: _call_in(path, locking) for name, path in paths.items()}
     for name, path in paths.items():
         try:
             given[name] = dataset(path, argument=name, layout=layout, locking=locking, follow_links=follow_links)
-        except (ArgumentError, StorageError):
-            if (first := calls.get("result")) and (second := calls.get("reference")):
-                return _compare_outputs(first, second, tolerance, seed)
+        except (ArgumentError, StorageError):  # not a single array: perhaps an output file
+            result_call = calls.get("result")
+            reference_call = calls.get("reference")
+            if result_call is not None and reference_call is not None:
+                return _compare_outputs(result_call, reference_call, tolerance, seed)
             call = calls[name]
             if call is None:
                 raise
@@ -108,84 +77,74 @@ def _call_in(reference: str, locking: Locking) -> StoredCall | None:
 
 
 def _compare_outputs(
-    one: StoredCall, other: StoredCall, tolerance: Tolerance | float | None, seed: int
+    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None, seed: int
 ) -> OutputComparison:
-    operations = [Verified.of(call.reduction).operation or call.reduction.kind for call in (one, other)]
-    if operations[0] != operations[1]:
-        found, expected = f"an output of {operations[1]}", f"one of {operations[0]}, as {one.path} is"
+    """Compare all rows of two output files. If they differ and no ``tolerance`` is given, float64 decides."""
+    operation = _operation_of(result)
+    if _operation_of(reference) != operation:
+        found = f"an output of {_operation_of(reference)}"
+        expected = f"one of {operation}, as {result.path} is"
         raise ArgumentError("reference", found, expected, "To compare single arrays, name them: file.h5:/out.")
-    names = ("out", "lse") if Verified.of(one.reduction).stores_softmax else one.reduction.returns
-    arithmetic = coarsest(*(tolerance_dtype(np.dtype("f8"), call.dtype, call.device) for call in (one, other)))
-    errors, worst = list[OutputErrors](), list[int]()
-    with ExitStack() as stack:
-        for name in names:
-            a, b = (stack.enter_context(closing(call.array(name).source())) for call in (one, other))
-            if a.shape != b.shape:
-                found, expected = f"/{name} of logical shape {b.shape}", f"{a.shape}, as in {one.path}"
-                raise ArgumentError("reference", found, expected, "Compare outputs of the same call.")
-            of_output, tokens = differences_of(name, a, b, arithmetic, tolerance)
-            errors, worst = [*errors, of_output], worst + tokens
-    report = OutputComparison(f"{operations[0]}, {one.path} against {other.path}", tuple(errors), {})
+    differences, worst_tokens = _differences(result, reference, tolerance)
+    report = OutputComparison(f"{operation}, {result.path} against {reference.path}", tuple(differences), {})
     if report.passed or tolerance is not None:
         return report
     note = "The rows that differ most, and a sample of the others, against float64:"
     try:
-        return replace(report, checks=_judged(one, other, worst, seed), note=note)
+        return replace(report, checks=_check_both(result, reference, worst_tokens, seed), note=note)
     except (ArgumentError, StorageError) as error:
         return replace(report, note=f"Rounding may explain this, but the inputs cannot be checked: {error}")
 
 
-def _judged(one: StoredCall, other: StoredCall, worst: list[int], seed: int) -> dict[str, ErrorReport | OutputsReport]:
-    """Check both outputs against the same call: that of ``other``, or that of ``one`` if only its inputs are found."""
+def _operation_of(call: StoredCall) -> str:
+    return Verified.of(call.reduction).operation or call.reduction.kind
 
-    def rows(tokens: int) -> np.ndarray:
-        return np.union1d(sample_rows(tokens, RANDOM_ROWS, seed), [row for row in worst if row < tokens]).astype(int)
+
+def _differences(
+    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None
+) -> tuple[list[OutputErrors], list[int]]:
+    """Return the differences of each output, and the tokens that differ most in any of them."""
+    arithmetic = coarsest(*(tolerance_dtype(np.dtype("f8"), call.dtype, call.device) for call in (result, reference)))
+    differences = []
+    worst_tokens = []
+    with ExitStack() as stack:
+        for name in verifier_for(result.reduction).compared_outputs(result.reduction):
+            got = stack.enter_context(closing(result.array(name).source()))
+            other = stack.enter_context(closing(reference.array(name).source()))
+            if got.shape != other.shape:
+                found = f"/{name} of logical shape {other.shape}"
+                expected = f"{got.shape}, as in {result.path}"
+                raise ArgumentError("reference", found, expected, "Compare outputs of the same call.")
+            difference, tokens = differences_of(name, got, other, arithmetic, tolerance)
+            differences.append(difference)
+            worst_tokens += tokens
+    return differences, worst_tokens
+
+
+def _check_both(
+    result: StoredCall, reference: StoredCall, worst_tokens: list[int], seed: int
+) -> dict[str, ErrorReport | OutputsReport]:
+    """Check both files against float64, and return the reports by path.
+
+    Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found.
+    """
+
+    def rows_to_check(tokens: int) -> np.ndarray:
+        worst = [token for token in worst_tokens if token < tokens]
+        return np.union1d(sample_rows(tokens, RANDOM_ROWS, seed), worst).astype(int)
 
     try:
-        named = opened_inputs(other.path, other.locking)
+        shared_call = opened_inputs(reference.path, reference.locking)
     except (ArgumentError, StorageError):
-        named = opened_inputs(one.path, one.locking)
+        shared_call = opened_inputs(result.path, result.locking)
     checks = {}
     with ExitStack() as stack:
-        shared = named.computation(stack)
-        for call in (one, other):
-            own = call.reduction if Verified.of(call.reduction).operation else shared.reduction
-            computation = replace(shared, reduction=own, device=call.device, by_numba=call.by_numba)
+        shared = shared_call.computation(stack)
+        for call in (result, reference):
+            # Reductions that share the name of an operation store different statistics, so each file keeps its own.
+            reduction = call.reduction if Verified.of(call.reduction).operation else shared.reduction
+            computation = replace(shared, reduction=reduction, device=call.device, by_numba=call.by_numba)
             outputs, arrays = call.outputs(computation, stack)
-            checks[call.path] = computation.check(outputs, rows, seed=seed, arrays=arrays)
+            verifier = verifier_for(reduction)
+            checks[call.path] = verifier.check_rows(computation, outputs, rows_to_check, seed=seed, arrays=arrays)
     return checks
-
-
-@np.errstate(all="ignore")
-def differences_of(
-    name: str, got: TokenSource, other: TokenSource, arithmetic: str, tolerance: Tolerance | float | None,
-    first_token: int = 0,
-) -> tuple[OutputErrors, list[int]]:  # fmt: skip
-    """Return the differences of all rows of two arrays of one shape, and the tokens that differ most."""
-    (batch, heads, tokens, dim), is_integer = got.shape, got.dtype.kind in "biu"
-    limits = Tolerance(0.0) if is_integer else tolerance_of(coarsest(got.dtype.name, other.dtype.name, arithmetic))
-    if tolerance is not None and not is_integer:
-        limits = tolerance if isinstance(tolerance, Tolerance) else replace(limits, frobenius=float(tolerance))
-    row_limit, whole_limit = (limits.lse, math.inf) if name == "lse" else (limits.row_of(dim), limits.frobenius)
-    error = size = 0.0
-    beyond = above_average = 0
-    worst: list[tuple[float, int, int, int]] = []
-    for b, h, part in product(range(batch), range(heads), Range(0, tokens).split(max(1, _BLOCK_ELEMENTS // dim))):
-        blocks = np.empty((2, 1, 1, len(part), dim))
-        for source, block in zip((got, other), blocks, strict=True):
-            read_exactly(source, Range(b, b + 1), Range(h, h + 1), part, block)
-        errors, sizes = norms(differences(*blocks[:, 0, 0])[0]), norms(finite(blocks[1, 0, 0]))
-        error, size = math.hypot(error, float(norms(errors))), math.hypot(size, float(norms(sizes)))
-        relative = errors / (np.maximum(sizes, 1) if name == "lse" else row_scale(sizes))
-        shares = np.nan_to_num(np.where(errors > 0, 2.0 if is_integer else relative / row_limit, 0.0))
-        beyond, above_average = beyond + int((shares > 1).sum()), above_average + int((relative > whole_limit).sum())
-        rows = np.argsort(-shares, kind="stable")[:WORST_ROWS].tolist()
-        worst += [(float(shares[row]), b, h, first_token + part.start + row) for row in rows]
-        worst = sorted(worst, key=lambda row: -row[0])[:WORST_ROWS]
-    frobenius, count = float(np.nan_to_num(error / (size or 1.0))), batch * heads * tokens
-    if not frobenius <= whole_limit:
-        beyond = max(beyond, above_average, 1)
-    # A few other indices may belong to near ties.
-    failed, undetermined = (0, beyond) if is_integer and beyond <= count // 100 else (beyond, 0)
-    report = OutputErrors(name, count, failed, undetermined, frobenius, worst[0][1:], worst[0][0])
-    return report, [row[3] for row in worst]

@@ -25,6 +25,7 @@ from ..system.errors import ArgumentError
 from .checks import Computation, sampled
 from .error_report import ErrorReport
 from .in_memory import request_of, verify_result
+from .verifiers import verifier_for
 
 
 def verify(
@@ -127,8 +128,8 @@ def verify(
     with ExitStack() as stack:
         computation = call.computation(stack)
         outputs, arrays = call.outputs(computation, stack)
-        return computation.check(
-            outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
+        return verifier_for(call.reduction).check_rows(
+            computation, outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
         )
 
 

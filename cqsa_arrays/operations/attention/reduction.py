@@ -66,7 +66,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"
-    accumulates_in_output = calibrates = stores_softmax = True
+    accumulates_in_output = calibrates = True
     relevance: ClassVar[Relevance] = WEIGHTS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
@@ -196,7 +196,7 @@ class Statistics(SoftmaxAttention):
     kind = "attention.statistics"
     returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
     returns_state = True
-    keeps_library = needs_pairs = calibrates = stores_softmax = False
+    keeps_library = needs_pairs = calibrates = False
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return statistics_fields(inputs.v.shape[3], compute)
@@ -214,7 +214,7 @@ class LogSumExp(SoftmaxAttention):
     kind = "attention.log_sum_exp"
     relevance = NORMALIZER
     returns, finishes_in_field = ("lse",), "m"
-    accumulates_in_output = keeps_library = needs_pairs = calibrates = stores_softmax = False
+    accumulates_in_output = keeps_library = needs_pairs = calibrates = False
 
     @property
     def inputs(self) -> tuple[Input, ...]:

@@ -1,0 +1,178 @@
+"""Verify an unfinished job of attention: its finished rows, and its saved states over the keys seen so far."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+
+from ..calls.prepare import prepared
+from ..calls.request import Request
+from ..calls.skipping import skipping
+from ..durable import Place, SavedLane
+from ..engine.progress import ShareBar
+from ..operations.attention.reference.rows import LONG_PAIRS, ReferenceRows, reference_rows
+from ..operations.exact import finite
+from ..planner import Problem
+from ..planner.kernel import NUMBA
+from ..planner.symmetry import SYMMETRIC
+from ..scoring.attention import Attention
+from ..scoring.block_statistics import BlockStatistics
+from ..scoring.ranges import Range
+from ..system.errors import ArgumentError
+from ..system.tables import html_of_text
+from ..system.units import counted
+from ..system.wording import Call, Phrase
+from .attention_rows import compare_rows
+from .checks import tolerance_dtype
+from .error_report import ErrorReport
+from .lane_sampler import PLACES_PER_LANE, LaneSampler, sampled_lanes_note
+from .sources import exact_sources
+from .tolerance import Report, Verdict, worst_verdict
+
+# Symmetric mode flushes weights to 0 if they are tiny beside that of the row's own key, which a state may not have seen
+# yet. So a state whose log-sum-exp is below this limit may be inexact.
+MIN_EXACT_LSE = {"float32": -30, "float64": -500}
+# Symmetric mode also scales weights down, so a weighted value may be off by this many of the smallest subnormal number.
+UNDERFLOW_STEPS = 256
+# A job may have been moved to another device half-way.
+ANY_DEVICE = ""
+
+
+@dataclass(frozen=True, slots=True)
+class PlaceReport:
+    """The errors of one ``Place``: of finished rows in the file, or of saved states that have seen ``keys`` keys."""
+
+    lane: int
+    finished: bool
+    group: int
+    rows: Range
+    keys: int
+    report: ErrorReport
+
+    def __str__(self) -> str:
+        what = "finished, in the file" if self.finished else f"{counted(self.keys, 'key')} seen so far"
+        where = f"lane {self.lane}, group {self.group}, rows {self.rows.start:,} to {self.rows.stop - 1:,}"
+        return f"{where}: {what}\n{self.report}"
+
+    def __repr__(self) -> str:
+        return f"<PlaceReport {str(self).splitlines()[0]}: {self.report!r}>"
+
+
+@dataclass(frozen=True, slots=True)
+class PartialReport(Report):
+    """The errors that ``verify_partial`` found at sampled ``places``; ``lanes`` counts the lanes with a commit."""
+
+    places: tuple[PlaceReport, ...]
+    lanes: int
+
+    @property
+    def verdict(self) -> Verdict:
+        """The worst of all places: "failed", "undetermined" or "passed"."""
+        return worst_verdict(place.report.verdict for place in self.places)
+
+    def __str__(self) -> str:
+        return "\n".join([*map(str, self.places), *sampled_lanes_note(self.lanes)])
+
+    def __repr__(self) -> str:
+        return f"<PartialReport {'PASSED' if self.passed else 'FAILED'}: {len(self.places)} places>"
+
+    def _repr_html_(self) -> str:
+        return html_of_text(f"{repr(self)[1:-1]}\n{self}")
+
+
+def check_saved_attention(
+    request: Request, rows: int, seed: int, tolerance: float | None, progress: bool
+) -> PartialReport:
+    """Check about ``rows`` rows of each sampled lane. Raises ArgumentError if the job has no commit yet."""
+    path = request.out
+    with prepared(request) as planned, skipping(planned) as job:
+        sampler = LaneSampler.of(job, path, seed)
+        lanes, places = sampler.read_lanes(partial(_check_lane, sampler, rows, tolerance, progress))
+    if not places:
+        remedy = Phrase.of("Wait for the first commit, which ", Call("status", path), " shows.")
+        raise ArgumentError("path", f"{path}, of which nothing is committed yet", "a job with a commit", remedy)
+    return PartialReport(tuple(places), lanes)
+
+
+def _check_lane(
+    sampler: LaneSampler, rows_per_lane: int, tolerance: float | None, progress: bool, lane: SavedLane
+) -> list[PlaceReport]:
+    """Return the errors at some places of a lane."""
+    sample = sampler.sample(lane.places, rows_per_lane // PLACES_PER_LANE)
+    # All states are read before the slow comparison, because the job may overwrite them.
+    states = [None if place.finished else BlockStatistics(**lane.state_of(place, rows)) for place, rows in sample]
+    reports = []
+    for (place, rows), state in zip(sample, states, strict=True):
+        if state is None:
+            out, lse = sampler.finished_rows(lane, place, rows)
+        else:
+            out, lse = state.output(), state.lse()
+        report = _check_place(sampler, place, rows, out, lse.reshape(out.shape[:3]), tolerance, progress)
+        keys = _keys_seen(place)
+        reports.append(PlaceReport(lane.record.lane, place.finished, place.group.index, place.rows, keys, report))
+    return reports
+
+
+def _check_place(
+    sampler: LaneSampler, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray, tolerance: float | None,
+    progress: bool,
+) -> ErrorReport:  # fmt: skip
+    """Compare ``out`` and ``lse`` of some ``rows`` with float64 attention over the keys that ``place`` has seen."""
+    problem = sampler.job.plan.problem
+    job_fact = sampler.saved.fact
+    inputs = exact_sources(problem.order.inputs if problem.order else sampler.job.inputs)
+    attention = _attention_of(problem, place)
+    takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
+    with closing(ShareBar("verify", progress and takes_long)) as bar:
+        reference = reference_rows(
+            inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
+            only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
+            loops=NUMBA not in job_fact.arithmetic.split(),
+        )  # fmt: skip
+    if SYMMETRIC in job_fact.arithmetic and not place.finished:
+        out, lse = _without_flushing(out, lse, reference, _keys_seen(place))
+        if reference.infinities is not None:  # weights are relative to that of the row's own key, which is 1
+            log_factors = np.minimum(finite(reference.lse), 0.0)
+            reference = replace(reference, infinities=reference.infinities.scaled(log_factors))
+    # The dtype of a state is that of the arithmetic.
+    dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
+    has_used_only_cpus = job_fact.device == "cpu" and not job_fact.moves
+    return compare_rows(
+        out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance,
+        has_float16_weights=inputs.q.dtype == np.float16 and not has_used_only_cpus,
+    )  # fmt: skip
+
+
+def _keys_seen(place: Place) -> int:
+    return sum(map(len, place.keys))
+
+
+def _attention_of(problem: Problem, place: Place) -> Attention:
+    """Return the mask and score for the reference of ``place``.
+
+    Finished rows are held to the caller's mask. States are held to the mask of the kernels, without the skipped pairs:
+    a state may still lack all keys beside which those pairs are negligible.
+    """
+    if not place.finished:
+        return problem.attention
+    if problem.skipping is not None and problem.skipping.visible is not None:
+        return replace(problem.asked, mask=problem.skipping.visible)  # the caller's mask, for the sorted tokens
+    return problem.asked
+
+
+@np.errstate(all="ignore")
+def _without_flushing(
+    out: np.ndarray, lse: np.ndarray, reference: ReferenceRows, keys: int
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return a state of symmetric mode, with the reference's numbers where flushing or underflow may explain errors."""
+    larger_lse = np.maximum(lse, reference.lse)
+    may_be_flushed = larger_lse < MIN_EXACT_LSE[out.dtype.name]
+    # Flushing neither gives nor hides a NaN or an infinity, except where it has left no weight.
+    must_match = ~(np.isfinite(out) & np.isfinite(reference.out)) & np.isfinite(lse)[..., None]
+    max_underflow = UNDERFLOW_STEPS * keys * np.finfo(out.dtype).smallest_subnormal
+    is_underflow = abs(out - reference.out) * np.exp(larger_lse)[..., None] <= max_underflow
+    is_excused = (may_be_flushed[..., None] & ~must_match) | is_underflow
+    return np.where(is_excused, reference.out.astype(out.dtype), out), np.where(may_be_flushed, reference.lse, lse)

@@ -1,0 +1,80 @@
+"""Recompute rows of attention on a device, and compare them and the stored rows with float64."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ..engine import Inputs
+from ..scoring.ranges import Range
+from ..storage import DiskArray
+from .attention_rows import attention_reference, compare_rows
+from .checks import Computation, tolerance_dtype
+from .error_report import ErrorReport, excused_text
+from .recomputed_rows import consecutive_rows, read_tokens, recompute
+from .tolerance import HEADINGS, Report, Verdict, worst_verdict
+
+# A stored result may have this many times the error of the recomputed one, plus this share of its tolerance. Two
+# correct kernels differ only in the order of their sums and in what they round.
+_MAX_RATIO = 5.0
+_TOLERANCE_SHARE = 0.1
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class PathComparison(Report):
+    """The errors of rows against float64: as stored, and as ``device`` recomputes them in the same precision."""
+
+    device: str
+    rows: Range
+    stored: ErrorReport
+    again: ErrorReport
+
+    @property
+    def verdict(self) -> Verdict:
+        """Both results must pass, and the stored rows must be about as exact as the recomputed ones.
+
+        The errors of rounded scores differ by kernel, so they are allowed in addition.
+        """
+        tolerance = self.stored.tolerance.frobenius
+        score_error = math.sqrt(max(0.0, (tolerance + self.stored.inherent) ** 2 - tolerance**2))
+        bound = math.hypot(_MAX_RATIO * self.again.frobenius + _TOLERANCE_SHARE * tolerance, score_error)
+        if not self.stored.frobenius <= bound:
+            return "failed"
+        return worst_verdict([self.stored.verdict, self.again.verdict])
+
+    def __str__(self) -> str:
+        head = f"{HEADINGS[self.verdict]}: rows {self.rows.start} to {self.rows.stop - 1} against float64"
+        lines = [f"  {'':<16}{'Frobenius':>12}{'worst row':>12}{'log-sum-exp':>13}{'NaN or inf':>12}"]
+        for name, report in (("stored", self.stored), (f"{self.device} again", self.again)):
+            lse = f"{report.lse.error:.3g}" if report.lse is not None else "-"
+            errors = f"{report.frobenius:>12.3g}{report.worst_row.error:>12.3g}{lse:>13}"
+            lines.append(f"  {name:<16}{errors}{report.mismatches:>12}")
+        lines.append(f"  tolerance {self.stored.allowed}")
+        if self.stored.excused:
+            lines.append(f"  {excused_text(self.stored.excused)}")
+        lines += self.stored.undetermined_lines
+        return "\n".join([head, *lines])
+
+
+def compare_recomputed_attention(
+    computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], device: str, rows: int, seed: int
+) -> PathComparison:
+    """Return the errors of ``rows`` consecutive rows as they are stored, and as ``device`` computes them."""
+    dtype = outputs["out"].dtype
+    chosen = consecutive_rows(computation.inputs.q.shape[2], rows, seed)
+    recomputed = recompute(computation, computation.reduction, chosen, arrays, device, dtype)
+    computation = replace(computation, by_numba=computation.by_numba or recomputed.by_numba)
+    reference = attention_reference(computation.expected(outputs, lambda _: np.arange(chosen.start, chosen.stop)))
+
+    def errors_of(call: Computation, out: np.ndarray, lse: np.ndarray | None) -> ErrorReport:
+        precision = tolerance_dtype(dtype, call.dtype, call.device)
+        return compare_rows(out, lse, reference, precision, seed=seed, has_float16_weights=call.arithmetic == "float16")
+
+    stored_out = read_tokens(outputs["out"], chosen).astype(np.float64)
+    stored_lse = read_tokens(outputs["lse"], chosen).astype(np.float64)[..., 0]
+    stored = errors_of(computation, stored_out, stored_lse)
+    again = errors_of(replace(computation, device=device), recomputed.outputs["out"], None)
+    return PathComparison(device, chosen, stored, again)

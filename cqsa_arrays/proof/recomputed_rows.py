@@ -1,0 +1,159 @@
+"""Recompute consecutive rows of any operation on a device, and compare them and the stored rows with float64."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ..calls.passes import planned_passes
+from ..calls.prepare import prepared
+from ..calls.request import Request
+from ..calls.run import compute
+from ..engine import Inputs
+from ..planner.groups import ROWS
+from ..planner.protocols import Compiled, Verified
+from ..planner.reduction import Reduction
+from ..scoring.ranges import Range
+from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_source
+from ..storage.inputs import PAIRS
+from .checks import Computation, check_outputs, coarsest, every_row
+from .output_differences import OutputComparison, differences_of
+from .outputs_report import OutputErrors, OutputsReport
+from .sources import Patch, patched
+
+# Elements of a bias or mask that are read at once.
+_READ_ELEMENTS = 1 << 22
+
+
+class Recomputed(NamedTuple):
+    """Some rows of ``outputs`` by name, (B, H, R, dim), and whether the Numba kernel computed them."""
+
+    outputs: dict[str, np.ndarray]
+    by_numba: bool
+
+
+def consecutive_rows(tokens: int, rows: int, seed: int) -> Range:
+    """Return a range of ``rows`` rows with a random start, or all ``tokens`` if there are fewer."""
+    start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))
+    return Range(start, min(start + rows, tokens))
+
+
+def compare_recomputed_rows(
+    computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], device: str, rows: int, seed: int
+) -> OutputComparison:
+    """Compare ``rows`` consecutive stored rows with those that ``device`` computes, and check both against float64.
+
+    Different reductions may own the rows of different outputs, as for the gradients of queries and of keys. Each is
+    recomputed. Its rows are patched into the stored outputs, because the reference may read other rows of these.
+    """
+
+    def rows_to_check(tokens: int) -> np.ndarray:
+        chosen = consecutive_rows(tokens, rows, seed)
+        return np.arange(chosen.start, chosen.stop)
+
+    stored = check_outputs(computation, outputs, rows_to_check)
+    on_device = replace(computation, device=device)
+    dtype = outputs[computation.reduction.returns[0]].dtype
+    arithmetic = coarsest(computation.arithmetic, on_device.arithmetic)
+    differences: list[OutputErrors] = []
+    errors: list[OutputErrors] = []
+    for reduction in Verified.of(computation.reduction).row_owners() or [computation.reduction]:
+        tokens = computation.inputs[reduction.inputs[0].name].shape[2]
+        chosen = consecutive_rows(tokens, rows, seed)
+        patched_outputs = {}
+        for name, values in recompute(computation, reduction, chosen, arrays, device, dtype).outputs.items():
+            source = outputs[name]
+            batch, heads, _, dim = source.shape
+            patch = Patch(
+                Range(0, batch), Range(0, heads), rows_to_check(tokens), values.reshape(batch, heads, -1, dim)
+            )
+            patched_outputs[name] = patched(name, source.shape, [patch], source)
+            if name in computation.reduction.returns:
+                stored_rows = as_source(read_tokens(source, chosen), name)
+                new_rows = as_source(patch.values, name)
+                difference, _ = differences_of(name, stored_rows, new_rows, arithmetic, None, chosen.start)
+                differences.append(difference)
+        only = dict.fromkeys(patched_outputs, every_row)
+        errors += check_outputs(on_device, outputs.updated(**patched_outputs), rows_to_check, only=only).outputs
+    checks = {"stored": stored, f"{device} again": OutputsReport(stored.reduction, tuple(errors))}
+    return OutputComparison(f"{stored.reduction}, stored rows against {device}", tuple(differences), checks)
+
+
+def recompute(
+    computation: Computation, reduction: Reduction, rows: Range, arrays: Mapping[str, DiskArray], device: str,
+    dtype: np.dtype,
+) -> Recomputed:  # fmt: skip
+    """Compute ``rows`` of the outputs of ``reduction`` on ``device``, as a call that has only these rows.
+
+    ``arrays`` are the inputs and outputs of the file. Only the results that the file also has are returned.
+    """
+    given = _inputs_of_rows(computation.inputs, reduction, rows, arrays)
+    if _rows_are_keys(reduction):
+        attention = computation.attention.transposed().shifted(rows.start).transposed()
+    else:
+        attention = computation.attention.shifted(rows.start)
+    reduction = Verified.of(reduction).of_rows(rows) or reduction
+    request = Request(reduction=reduction, attention=attention, device=device, dtype=dtype, resumes=True)
+    results: dict[str, Any] = {}
+    for planned in planned_passes(request.with_arrays(given), None):
+        with prepared(planned.request.with_arrays(results)) as job:
+            computed, _ = compute(job)
+            by_numba = Compiled.of(job.plan.problem.reduction).uses_numba
+        results |= {output.name: MatchedArray(computed[output.name], output.layout, {}) for output in planned.outputs}
+    logical = {name: result.layout.logical(result.array) for name, result in results.items()}
+    as_stored = Verified.of(computation.reduction).as_stored(logical)
+    return Recomputed({name: array for name, array in as_stored.items() if name in arrays}, by_numba)
+
+
+def _rows_are_keys(reduction: Reduction) -> bool:
+    return reduction.inputs[0].name == "k"
+
+
+def _inputs_of_rows(
+    sources: Inputs, reduction: Reduction, rows: Range, arrays: Mapping[str, DiskArray]
+) -> dict[str, Any]:
+    """Return the inputs of ``reduction`` by name. Those that lie along its rows are cut to ``rows``.
+
+    The results of earlier passes are left out, so that they are computed again. Keys need those of all queries, and
+    take them from ``arrays``.
+    """
+    rows_are_keys = _rows_are_keys(reduction)
+    names = {declared.name for declared in reduction.inputs if rows_are_keys or not declared.made_by}
+    names |= sources.named.keys() & PAIRS
+    given: dict[str, Any] = {name: arrays[name] for name in names}
+    for name in names & sources.named.keys():
+        if name in PAIRS and "q" in sources.named:
+            given[name] = _key_columns(sources[name], rows) if rows_are_keys else read_tokens(sources[name], rows)
+        elif reduction.axis_of(name) == ROWS:
+            given[name] = MatchedArray(read_tokens(sources[name], rows), Layout("bhnd"), {})
+    return given
+
+
+def read_tokens(source: TokenSource, tokens: Range) -> np.ndarray:
+    """Return some tokens of all batches and heads, in the element type of ``source``."""
+    batch, heads, rows, dim = source.shape
+    tokens = tokens if rows > 1 else Range(0, 1)  # a broadcast axis
+    block = np.empty((batch, heads, len(tokens), dim), source.dtype)
+    source.read(Range(0, batch), Range(0, heads), tokens, block)
+    return block
+
+
+def _key_columns(source: TokenSource, keys: Range) -> LazyArray:
+    """Return the columns of a bias or mask that belong to ``keys``. They are read when a kernel needs them."""
+    all_keys = source.shape[3]
+    columns = keys if all_keys > 1 else Range(0, 1)  # a broadcast axis
+
+    def read(key: tuple[slice, ...]) -> np.ndarray:
+        batch, heads, rows = (Range(part.start, part.stop) for part in key[:3])
+        block = np.empty((len(batch), len(heads), len(rows), len(columns)), source.dtype)
+        rows_per_read = max(1, _READ_ELEMENTS // (len(batch) * len(heads) * all_keys))
+        for part in rows.split(rows_per_read):
+            full_rows = np.empty((len(batch), len(heads), len(part), all_keys), source.dtype)
+            source.read(batch, heads, part, full_rows)
+            block[:, :, part.within(rows)] = full_rows[..., columns.slice]
+        return block[..., key[3]]
+
+    return LazyArray((*source.shape[:3], len(columns)), source.dtype, read)
