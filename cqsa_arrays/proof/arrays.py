@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from itertools import product
 from typing import Any
 
@@ -21,6 +22,7 @@ from .tolerance import Tolerance, row_scale, tolerance_of
 
 # Number of float64 elements of a block: 8 MiB each for the result, the reference and a few temporaries.
 _BLOCK_ELEMENTS = 1 << 20
+# The default for integers. It is recognized by identity, and then the stored elements are compared.
 _EQUAL = Tolerance(0.0)
 
 
@@ -40,13 +42,14 @@ def is_integer(array: Any) -> bool:
 
 
 def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorReport:
-    """A block has one index of each leading axis, and a range of the next. It splits a row only if that is too long."""
+    """Sum up the errors block by block, and keep the worst row and the worst element."""
     shape = tuple(reference.shape)
-    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
-    parts = Range(0, shape[axis]).split(_BLOCK_ELEMENTS // math.prod(shape[axis + 1 :]))
-    error, size, nans, infs, mismatches = 0.0, 0.0, 0, 0, 0
-    worst_row, worst_element = RowError((), -1.0), ElementError((), -1.0, 0.0, 0.0)
-    for leading, part in product(np.ndindex(shape[:axis]), parts):
+    error_norm = 0.0
+    reference_norm = 0.0
+    nans = infs = mismatches = 0
+    worst_row = RowError((), -1.0)
+    worst_element = ElementError((), -1.0, 0.0, 0.0)
+    for leading, part in _blocks(shape):
         key = (*leading, part.slice)
         stored = read_block(out, key, "out")
         stored_reference = read_block(reference, key, "reference")
@@ -56,21 +59,40 @@ def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorRepo
         difference, mismatch = differences(got, expected)
         if tolerance is _EQUAL:  # float64 does not hold all integers
             mismatch = stored != stored_reference
-        errors, sizes = norms(difference), norms(finite(expected))
-        error, size = math.hypot(error, float(norms(errors.ravel()))), math.hypot(size, float(norms(sizes.ravel())))
+
+        errors = norms(difference)
+        sizes = norms(finite(expected))
+        error_norm = math.hypot(error_norm, float(norms(errors.ravel())))
+        reference_norm = math.hypot(reference_norm, float(norms(sizes.ravel())))
         nans += int(np.isnan(got).sum())
         infs += int(np.isinf(got).sum())
         mismatches += int(mismatch.sum())
+
         with np.errstate(over="ignore"):  # an overflow is an infinite error
             errors = errors / row_scale(sizes)
-        if errors[row := argmax(errors)] > worst_row.error:
+        row = argmax(errors)
+        if errors[row] > worst_row.error:
             index = (*leading, part.start + row[0], *row[1:]) if row else leading  # a block may be a single row
             worst_row = RowError(index, float(errors[row]), tolerance.row_of(shape[-1]) - tolerance.row)
-        if difference[element := argmax(difference)] > worst_element.error:
-            values = (float(array[element]) for array in (difference, got, expected))
-            worst_element = ElementError((*leading, part.start + element[0], *element[1:]), *values)
+        element = argmax(difference)
+        if difference[element] > worst_element.error:
+            index = (*leading, part.start + element[0], *element[1:])
+            worst_element = ElementError(
+                index, float(difference[element]), float(got[element]), float(expected[element])
+            )
+    frobenius = ratio(error_norm, reference_norm)
     rows = math.prod(shape[:-1])
-    return ErrorReport(ratio(error, size), worst_row, worst_element, nans, infs, mismatches, rows, tolerance)
+    return ErrorReport(frobenius, worst_row, worst_element, nans, infs, mismatches, rows, tolerance)
+
+
+def _blocks(shape: Index) -> Iterator[tuple[Index, Range]]:
+    """Return the blocks of an array: each is one index of the leading axes, and a range of the next axis.
+
+    A row is split only if it is longer than a block.
+    """
+    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
+    parts = Range(0, shape[axis]).split(_BLOCK_ELEMENTS // math.prod(shape[axis + 1 :]))
+    return product(np.ndindex(shape[:axis]), parts)
 
 
 def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
@@ -85,7 +107,10 @@ def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
 
 
 def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the absolute differences, and where they are inf: not both finite, and not the same NaN or infinity."""
+    """Return the absolute differences, and the mismatches, whose difference is inf.
+
+    Two elements mismatch if they are neither both finite, nor the same NaN or infinity.
+    """
     alike = (got == expected) | (np.isnan(got) & np.isnan(expected))
     mismatch = ~alike & ~(np.isfinite(got) & np.isfinite(expected))
     with np.errstate(invalid="ignore", over="ignore"):  # inf - inf, replaced here; a difference beyond float64 is inf

@@ -13,7 +13,7 @@ from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .tolerance import Tolerance, allowance, tolerance_of
+from .tolerance import Allowance, Tolerance, allowance, tolerance_of
 
 
 def attention_reference(expected: Mapping[str, Expected]) -> ReferenceRows:
@@ -37,7 +37,8 @@ def compare_rows(
     what ``reference.rounding`` adds for large scores. For the output, ``tolerance`` replaces both. Row indices in the
     report are token numbers. ``seed`` is only reported. Raises ArgumentError as ``compare`` does.
 
-    An infinite value of negligible weight may give its infinity or NaN. Kernels with float16 weights neglect more.
+    If an infinite value has a negligible weight, both its infinity and NaN pass. With ``has_float16_weights``, larger
+    weights count as negligible.
 
     >>> exact = ReferenceRows(np.array([7]), out=np.ones((1, 1, 1, 4)), lse=np.zeros((1, 1, 1)))
     >>> compare_rows(np.zeros((1, 1, 1, 4)), None, exact, "float32").worst_row
@@ -46,39 +47,35 @@ def compare_rows(
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
     limits = tolerance_of(name) if tolerance is None else Tolerance(tolerance, tolerance_of(name).lse)
     allowed = allowance(reference, name, limits, with_scores=tolerance is None)
-    got, expected = as_numpy(comparable(out, "out"), "out").astype(np.float64), reference.out
-    check_shape("out", got.shape, expected.shape)
-    excused = np.zeros(got.shape, bool)
-    if reference.infinities is not None:
-        weights = "float16" if has_float16_weights else reference.arithmetic
-        may_be_nan = reference.infinities.may_be_nan(MIN_WEIGHTS[weights or "float64"])
-        excused = may_be_nan & (np.isnan(got) | (got == reference.infinities.sums))
-        expected = np.where(may_be_nan, reference.infinities.sums, expected)
+    got = as_numpy(comparable(out, "out"), "out").astype(np.float64)
+    check_shape("out", got.shape, reference.out.shape)
+    expected, excused = _expected_and_excused(got, reference, has_float16_weights)
     difference, mismatch = differences(got, np.where(excused, got, expected))
+    # In rows that are not determined, only mismatches count.
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
-    determined, lse_error = allowed.out_determined, None
+
+    determined = allowed.out_determined
+    lse_error = None
     if lse is not None:
-        lse = as_numpy(comparable(lse, "lse"), "lse").astype(np.float64)
-        check_shape("lse", lse.shape, reference.lse.shape)
-        errors, lse_mismatch = differences(lse, reference.lse)
-        errors = np.where(allowed.lse_determined | lse_mismatch, errors, 0.0)
-        errors /= np.maximum(1.0, np.abs(finite(reference.lse)))
-        lse_error = _worst_row(errors, allowed.lse, limits.lse, reference.rows)
+        lse_error = _lse_error(lse, reference, allowed, limits)
         determined = determined & allowed.lse_determined
-    row_norms, element = norms(difference), argmax(difference)
-    size = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())
+
+    row_errors = norms(difference)
+    reference_norm = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())
     with np.errstate(over="ignore"):  # an overflow is an infinite error
-        row = _worst_row(row_norms / allowed.size, allowed.row, limits.row, reference.rows)
+        worst_row = _worst_row(row_errors / allowed.size, allowed.row, limits.row, reference.rows)
+    element = argmax(difference)
+    worst_element = ElementError(
+        _at_token(element, reference.rows), float(difference[element]), float(got[element]), float(expected[element])
+    )
     return ErrorReport(
-        frobenius=ratio(float(norms(row_norms.ravel())), float(size)),
-        worst_row=row,
-        worst_element=ElementError(
-            _at_token(element, reference.rows), *(float(array[element]) for array in (difference, got, expected))
-        ),
+        frobenius=ratio(float(norms(row_errors.ravel())), float(reference_norm)),
+        worst_row=worst_row,
+        worst_element=worst_element,
         nans=int(np.isnan(got).sum()),
         infs=int(np.isinf(got).sum()),
         mismatches=int(mismatch.sum()),
-        rows=row_norms.size,
+        rows=row_errors.size,
         tolerance=limits,
         lse=lse_error,
         seed=seed,
@@ -89,9 +86,33 @@ def compare_rows(
     )
 
 
+def _expected_and_excused(
+    got: np.ndarray, reference: ReferenceRows, has_float16_weights: bool
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the expected output, and the elements of ``got`` that an infinite value of negligible weight explains."""
+    infinities = reference.infinities
+    if infinities is None:
+        return reference.out, np.zeros(got.shape, bool)
+    weight_dtype = "float16" if has_float16_weights else reference.arithmetic
+    may_be_nan = infinities.may_be_nan(MIN_WEIGHTS[weight_dtype or "float64"])
+    excused = may_be_nan & (np.isnan(got) | (got == infinities.sums))
+    return np.where(may_be_nan, infinities.sums, reference.out), excused
+
+
+def _lse_error(lse: np.ndarray, reference: ReferenceRows, allowed: Allowance, limits: Tolerance) -> RowError:
+    """Return the worst error of the log-sum-exp, relative to max(1, abs(lse))."""
+    lse = as_numpy(comparable(lse, "lse"), "lse").astype(np.float64)
+    check_shape("lse", lse.shape, reference.lse.shape)
+    errors, mismatch = differences(lse, reference.lse)
+    errors = np.where(allowed.lse_determined | mismatch, errors, 0.0)
+    errors /= np.maximum(1.0, np.abs(finite(reference.lse)))
+    return _worst_row(errors, allowed.lse, limits.lse, reference.rows)
+
+
 def _worst_row(errors: np.ndarray, inherent: np.ndarray, tolerance: float, rows: np.ndarray) -> RowError:
     """Return the row that fails by the most, or else the one with the largest error, with its token number."""
-    worst = argmax(errors if (errors <= tolerance + inherent).all() else errors - inherent)
+    all_pass = (errors <= tolerance + inherent).all()
+    worst = argmax(errors if all_pass else errors - inherent)
     return RowError(_at_token(worst, rows), float(errors[worst]), float(inherent[worst]))
 
 

@@ -30,10 +30,13 @@ from ..system.gpu_scope import gpu_scope, synchronize
 from .comparison import compare
 from .error_report import ErrorReport
 from .in_memory import verify_result
+from .outputs_report import OutputsReport
 
 logger = logging.getLogger("cqsa_arrays")
-# For its rate, a problem is doubled until it takes this long, or until an input has this size.
-RATE_S, MAX_INPUT_BYTES = 0.05, 128 << 20
+# To measure a rate, the problem is doubled until it takes this long.
+RATE_S = 0.05
+# It stops growing before an input exceeds this size.
+MAX_INPUT_BYTES = 128 << 20
 CASES: tuple[Case, ...] = tuple(collect("check", "CASES"))
 _LEGEND = "Errors are relative Frobenius norms against float64; GPU-CPU is that of one device against the other."
 
@@ -63,12 +66,13 @@ class CaseResult:
     @property
     def failures(self) -> list[str]:
         """A line for each device that failed."""
-        failed = (one for one in (self.gpu, self.cpu) if one is not None and one.failure)
-        return [f"{self.case}, {self.dtype}, on {one.device}: {one.failure}" for one in failed]
+        failed = (run for run in (self.gpu, self.cpu) if run is not None and run.failure)
+        return [f"{self.case}, {self.dtype}, on {run.device}: {run.failure}" for run in failed]
 
     def cells(self) -> dict[str, str]:
         """Return its row of the table, by heading; "" for what was not measured."""
-        gpu, cpu = self.gpu or Measurement(""), self.cpu
+        gpu = self.gpu or Measurement("")
+        cpu = self.cpu
         errors = {"GPU error": gpu.error, "CPU error": cpu.error, "allowed": cpu.allowed_error}
         errors["GPU-CPU"] = self.difference
         rates = {"GPU GFLOP/s": gpu.rate, "CPU GFLOP/s": cpu.rate}
@@ -102,30 +106,39 @@ class DeviceReport:
         return not any(result.failures for result in self.results)
 
     def __str__(self) -> str:
-        rows = [result.cells() for result in self.results]
-        columns = [[name, *(row[name] or "-" for row in rows)] for name in rows[0] if any(row[name] for row in rows)]
-        padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
-        table = ["  ".join(line).rstrip() for line in zip(*padded, strict=True)]
         failures = [line for result in self.results for line in result.failures]
         good = sum(not result.failures for result in self.results)
-        verdict = f"{'PASSED' if self.passed else 'FAILED'}: {good} of {len(rows)} cases agree with float64."
+        verdict = f"{'PASSED' if self.passed else 'FAILED'}: {good} of {len(self.results)} cases agree with float64."
         if self.kernel_failures:
             failures += [f"not used on {failure.machine}: {failure.cause}" for failure in self.kernel_failures]
             verdict += f" Some kernels have failed here. {REPORT} {retry_advice()}".rstrip()
         if not any(result.gpu for result in self.results):
             verdict += " No GPU was checked; the top of this report says why."
-        return "\n".join([str(self.machine), "", *table, "", _LEGEND, *failures, verdict])
+        return "\n".join([str(self.machine), "", *self._table(), "", _LEGEND, *failures, verdict])
+
+    def _table(self) -> list[str]:
+        """Return the lines of the table, without the columns in which nothing was measured."""
+        rows = [result.cells() for result in self.results]
+        headings = [heading for heading in rows[0] if any(row[heading] for row in rows)]
+        columns = []
+        for heading in headings:
+            cells = [heading, *(row[heading] or "-" for row in rows)]
+            width = max(map(len, cells))
+            columns.append([cell.ljust(width) for cell in cells])
+        return ["  ".join(line).rstrip() for line in zip(*columns, strict=True)]
 
     def to_json(self) -> str:
         """Return the report as strict JSON, in which NaN and infinities are text."""
-        fields = {"passed": self.passed, **asdict(self.machine), "results": [asdict(one) for one in self.results]}
+        fields = {"passed": self.passed, **asdict(self.machine)}
+        fields["results"] = [asdict(result) for result in self.results]
         fields["kernel_failures"] = [asdict(failure) for failure in self.kernel_failures]
         return json.dumps(json.loads(json.dumps(fields), parse_constant=str))
 
 
 def check_devices(*, measure: bool = True) -> DeviceReport:
     """Compute ``CASES`` on the CPU and on one GPU of each model. With ``measure``, also find their rates."""
-    models = sorted({gpu.kind: gpu for gpu in reversed(usable_gpus())}.values(), key=lambda gpu: gpu.name)
+    first_of_each_model = {gpu.kind: gpu for gpu in reversed(usable_gpus())}
+    models = sorted(first_of_each_model.values(), key=lambda gpu: gpu.name)
     results = [result for case in CASES for dtype in case.dtypes for result in _check(case, dtype, models, measure)]
     unusable = not models and cupy_obstacle() is not NO_CUPY
     kernel_failures = tuple(failure for gpu in models for failure in failures_on(gpu.index or 0))
@@ -147,19 +160,29 @@ def _measurement(case: Case, dtype: str, gpu: Gpu | None, measure: bool) -> tupl
     """Compute ``case`` on a device; also return its first output. Errors are reported, so that others still run."""
     device = "cpu" if gpu is None else gpu.name
     try:
-        run, request = _run(case, dtype, gpu), _request(case, dtype, gpu)
-        report, (out, *_) = verify_result(run.outputs, request, np.arange), run.outputs
-        if isinstance(report, ErrorReport):
-            error, allowed = report.frobenius, report.tolerance.frobenius + report.inherent
-        else:
-            error, allowed = max(one.frobenius for one in report.outputs if one.name in request.reduction.returns), None
-        failure = "" if report.passed else str(report) if allowed is None else repr(report)
-        if case.route == "resume" and (out != _run(replace(case, route="file"), dtype, gpu).outputs[0]).any():
-            failure = failure or "the bits differ from those of a run without a stop"
-        rate = _rate(case, dtype, gpu, run) if measure and not failure and case.route != "resume" else None
+        run = _run(case, dtype, gpu)
+        request = _request(case, dtype, gpu)
+        report = verify_result(run.outputs, request, np.arange)
+        error, allowed, failure = _summary(report, request.reduction.returns)
+        out = run.outputs[0]
+        if case.route == "resume":
+            uninterrupted = _run(replace(case, route="file"), dtype, gpu)
+            if not failure and (out != uninterrupted.outputs[0]).any():
+                failure = "the bits differ from those of a run without a stop"
+        rate = None
+        if measure and not failure and case.route != "resume":
+            rate = _rate(case, dtype, gpu, run)
     except CqsaError as refusal:
         return Measurement(device, failure=str(refusal)), None
     return Measurement(device, run.kernel, error, allowed, rate, failure), out
+
+
+def _summary(report: ErrorReport | OutputsReport, returned: tuple[str, ...]) -> tuple[float, float | None, str]:
+    """Return the relative error of a result, its limit if the report has a single one, and why it failed, or ""."""
+    if isinstance(report, ErrorReport):
+        return report.frobenius, report.tolerance.frobenius + report.inherent, "" if report.passed else repr(report)
+    error = max(output.frobenius for output in report.outputs if output.name in returned)
+    return error, None, "" if report.passed else str(report)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,41 +194,59 @@ class _Run:
 
 
 def _rate(case: Case, dtype: str, gpu: Gpu | None, run: _Run) -> float:
-    """Return the operations per second of ``case`` at a size that keeps the device busy; ``run`` is of its own size."""
-    best, key_bytes = run.rate, 2 * case.dim * np.dtype(dtype).itemsize
+    """Return the best operations per second of ``case``, which is doubled until it keeps the device busy.
+
+    ``run`` is an earlier run of ``case`` at its given size.
+    """
+    best = run.rate
+    bytes_per_key = 2 * case.dim * np.dtype(dtype).itemsize  # in both heads
     with suppress(BudgetError, DeviceMemoryError):
         run = _run(case, dtype, gpu)  # the first run has also loaded code
-        while run.elapsed_s < RATE_S and 2 * case.keys * key_bytes <= MAX_INPUT_BYTES:
-            case = replace(case, keys=2 * case.keys, queries=case.queries * (2 if case.queries == case.keys else 1))
-            best = max(best, (run := _run(case, dtype, gpu)).rate)
+        while run.elapsed_s < RATE_S and 2 * case.keys * bytes_per_key <= MAX_INPUT_BYTES:
+            queries = 2 * case.queries if case.queries == case.keys else case.queries
+            case = replace(case, keys=2 * case.keys, queries=queries)
+            run = _run(case, dtype, gpu)
+            best = max(best, run.rate)
     return max(best, run.rate)
 
 
 def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
     request = _request(case, dtype, gpu)
     if case.route == "memory":
-        plans, began = plan_call(request), time.perf_counter()
-        results = run_call(request).values()
-        for array in filter(is_on_gpu, results):
-            synchronize(array)
-        elapsed_s, flops = time.perf_counter() - began, sum(plan.problem.flops for plan in plans)
-        return _Run(tuple(as_numpy(one, "out") for one in results), plans[-1].arithmetic, elapsed_s, flops / elapsed_s)
+        return _run_in_memory(request)
     with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
-        request = _through_files(request, folder)
-        if case.route == "resume":
-            with suppress(JobStopped):
-                work_on(request, Share(), Stop(1e-9))  # computes one part, and commits it
-            request = resumed(request.out, device=None, memory=None, options=request.options)
-        ended, plan = work_on(request, Share())
-        stored = stored_results(request.out, request.reduction, None)
-        outputs = tuple(as_numpy(one[...], "out").copy() for one in stored.values())
-        stored.clear()  # Windows does not remove a mapped file
-        return _Run(outputs, plan.arithmetic, ended.report.elapsed_s, ended.report.rate)
+        return _run_job(_through_files(request, folder), with_stop=case.route == "resume")
+
+
+def _run_in_memory(request: Request) -> _Run:
+    plans = plan_call(request)
+    began = time.perf_counter()
+    results = run_call(request).values()
+    for array in filter(is_on_gpu, results):
+        synchronize(array)
+    elapsed_s = time.perf_counter() - began
+    flops = sum(plan.problem.flops for plan in plans)
+    outputs = tuple(as_numpy(array, "out") for array in results)
+    return _Run(outputs, plans[-1].arithmetic, elapsed_s, flops / elapsed_s)
+
+
+def _run_job(request: Request, *, with_stop: bool) -> _Run:
+    """Run a durable job and read its outputs. ``with_stop``: stop it after the first part, and resume it."""
+    if with_stop:
+        with suppress(JobStopped):
+            work_on(request, Share(), Stop(1e-9))  # computes one part, and commits it
+        request = resumed(request.out, device=None, memory=None, options=request.options)
+    ended, plan = work_on(request, Share())
+    stored = stored_results(request.out, request.reduction, None)
+    outputs = tuple(as_numpy(array[...], "out").copy() for array in stored.values())
+    stored.clear()  # Windows does not remove a mapped file
+    return _Run(outputs, plan.arithmetic, ended.report.elapsed_s, ended.report.rate)
 
 
 def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
     """Return the request of ``case``. Its arrays are on ``gpu``, unless they are to be written to a file."""
-    rng, lengths = np.random.default_rng(0), (case.queries, case.keys, case.keys)
+    rng = np.random.default_rng(0)
+    lengths = (case.queries, case.keys, case.keys)
     request = case.build(*(rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype) for tokens in lengths))
     if gpu is not None and case.route == "memory":
         import cupy
@@ -220,7 +261,9 @@ def _through_files(request: Request, folder: str) -> Request:
     import h5py
 
     path = os.path.join(folder, "qkv.h5")
+    arrays = {name: array for name, array in request.arrays.items() if array is not None}
     with h5py.File(path, "w") as file:
-        file.update(arrays := {name: array for name, array in request.arrays.items() if array is not None})
-    out, options = os.path.join(folder, "out.h5"), Options(cover="cqs", chunks=3, durable=True)
+        file.update(arrays)
+    out = os.path.join(folder, "out.h5")
+    options = Options(cover="cqs", chunks=3, durable=True)
     return replace(request, out=out, options=options).with_arrays({name: f"{path}:/{name}" for name in arrays})

@@ -85,7 +85,7 @@ class ErrorReport(Report):
     @property
     def allowed(self) -> str:
         """The tolerance of the relative Frobenius error, as text."""
-        return _sum(self.tolerance.frobenius, self.inherent)
+        return _tolerance_text(self.tolerance.frobenius, self.inherent)
 
     @property
     def undetermined_lines(self) -> list[str]:
@@ -104,13 +104,14 @@ class ErrorReport(Report):
 
     def __str__(self) -> str:
         sampled = "" if self.seed is None else f", sampled with seed {self.seed}"
-        row, element = self.worst_row, self.worst_element
+        row = self.worst_row
+        element = self.worst_element
         lines = [
             f"{HEADINGS[self.verdict]}: relative Frobenius error {self.frobenius:.3g} "
             f"(tolerance {self.allowed}) "
             f"over {counted(self.rows - self.undetermined, 'row')}{sampled}",
             f"  worst row {row.index}: relative error {row.error:.3g} "
-            f"(tolerance {_sum(self.tolerance.row, row.inherent)})",
+            f"(tolerance {_tolerance_text(self.tolerance.row, row.inherent)})",
             f"  worst element {element.index}: off by {element.error:.3g}, got {element.got:.9g}, "
             f"expected {element.expected:.9g}",
             f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} not as in the reference",
@@ -118,7 +119,7 @@ class ErrorReport(Report):
         if self.excused:
             lines.append(f"  {excused_text(self.excused)}")
         if self.lse is not None:
-            lse_tolerance = f"(tolerance {_sum(self.tolerance.lse, self.lse.inherent)})"
+            lse_tolerance = f"(tolerance {_tolerance_text(self.tolerance.lse, self.lse.inherent)})"
             lines.append(f"  log-sum-exp, worst at {self.lse.index}: error {self.lse.error:.3g} {lse_tolerance}")
         return "\n".join([*lines, *self.undetermined_lines])
 
@@ -128,6 +129,6 @@ def excused_text(elements: int) -> str:
     return f"{counted(elements, 'element')} may be NaN or infinite: an infinite value has a negligible weight there"
 
 
-def _sum(tolerance: float, inherent: float) -> str:
+def _tolerance_text(tolerance: float, inherent: float) -> str:
     """Return the tolerance as text, with what large scores add to it unless that is small."""
     return f"{tolerance:g} + {inherent:.2g} for its scores" if inherent > tolerance / 2 else f"{tolerance:g}"

@@ -39,28 +39,31 @@ def verify_result(
     result: Any, asked: Request, rows: RowChoice, *, seed: int | None = None, tolerance: float | None = None,
     progress: bool = False,
 ) -> ErrorReport | OutputsReport:  # fmt: skip
-    """Return the errors of the ``result`` of a call."""
+    """Return the errors of the ``result`` of the call ``asked``.
+
+    The call is planned again, but not run. Its passes tell the shapes of the results, and the device and kernel that
+    computed them.
+    """
     asked = checked_request(asked)
     arrays = _arrays(result, asked)
-    # Like arrays to fill, results lose their further batch axes together with the inputs.
+    # The results take the place of ``out``, so that their batch axes are merged like those of the inputs.
     request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
     options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
-    passes = planned_passes(
-        replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True), None, compares_devices=True
-    )
+    unlimited = replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True)
+    passes = planned_passes(unlimited, None, compares_devices=True)
     with ExitStack() as stack:
         job = stack.enter_context(prepared(passes[-1].request))
         wait_for_inputs(job)
         device = "cuda" if any(map(is_on_gpu, request.out)) else job.plan.device
         computation = replace(computation_of(job), device=device, by_numba=_uses_numba(job))
-        expected = {output.name: output for one in passes for output in one.outputs}
+        expected = {output.name: output for planned in passes for output in planned.outputs}
         if isinstance(result, BlockStatistics):
             expected = {"out": expected["acc"], "lse": expected["m"]}
         outputs = {
             name: stack.enter_context(closing(_source(array, name, expected[name], job.request)))
             for name, array in zip(arrays, request.out, strict=True)
         }
-        if any(one.copied for one in request.reduction.inputs):
+        if any(declared.copied for declared in request.reduction.inputs):
             outputs |= _forward_statistics(passes[0], computation)
         verifier = verifier_for(computation.reduction)
         return verifier.check_rows(
@@ -69,16 +72,18 @@ def verify_result(
 
 
 def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:
-    """Return the request that gave ``result``, without what says only how that was stored or sped up.
+    """Return the request that gave ``result``, without the settings that only store it or speed it up.
 
-    ``arguments`` begin with the function, unless it is attention.
+    ``arguments`` begin with the function of the operation. For attention and its statistics it may be left out.
     """
     function: Any = api.statistics if isinstance(result, BlockStatistics) else api.attention
     if arguments and callable(arguments[0]):
         function, *arguments = arguments
     if not hasattr(function, "request"):
-        found, expected = f"the function {getattr(function, '__name__', function)}", "an operation, such as cqsa.top_k"
-        raise ArgumentError("arguments", found, expected, "To compare two arrays use compare.")
+        found = f"the function {getattr(function, '__name__', function)}"
+        raise ArgumentError(
+            "arguments", found, "an operation, such as cqsa.top_k", "To compare two arrays use compare."
+        )
     keywords = {name: value for name, value in keywords.items() if name not in ("out", "forward")}
     try:
         signature(function).bind(*arguments, **keywords)
@@ -86,8 +91,9 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         remedy = "Pass them after the result, as in verify(out, q, k, v)."
         raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
     request = function.request(*arguments, **keywords)
-    if isinstance(options := request.options, Options):
-        request = replace(request, options=replace(options, durable=False, restart=False, max_time_s=None, trace=None))
+    if isinstance(request.options, Options):
+        options = replace(request.options, durable=False, restart=False, max_time_s=None, trace=None)
+        request = replace(request, options=options)
     return request
 
 
@@ -95,15 +101,19 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
     """Return the arrays of ``result`` by name."""
     names = request.reduction.returns
     if StateOutputs.of(request.reduction).returns_state and isinstance(result, BlockStatistics):
-        names, result = ("out", "lse"), (result.output(), result.lse())
+        names = ("out", "lse")
+        result = (result.output(), result.lse())
     parts = result if isinstance(result, tuple) else (result,)
     if len(parts) != len(names):
-        found, expected = f"a result of {len(parts)} arrays", f"{len(names)}: {', '.join(names)}"
+        found = f"a result of {len(parts)} arrays"
+        expected = f"{len(names)}: {', '.join(names)}"
         raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
     for part in parts:
         check_open(part, "path")
-    arrays = [one.to_numpy() if hasattr(one, "to_numpy") else one for one in parts]  # of xarray or pandas
-    arrays = [one if isinstance(one, DiskArray) or is_sliced(one) else as_array(one, "path") for one in arrays]
+    arrays = [part.to_numpy() if hasattr(part, "to_numpy") else part for part in parts]  # of xarray or pandas
+    arrays = [
+        array if isinstance(array, DiskArray) or is_sliced(array) else as_array(array, "path") for array in arrays
+    ]
     for array in filter(is_on_gpu, arrays):
         synchronize(array)
     return dict(zip(names, arrays, strict=True))
@@ -112,13 +122,15 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
 def _source(array: Any, name: str, output: Output, request: Request) -> TokenSource:
     """Return the source of an array of the result, in the order in which it was computed."""
     if tuple(array.shape) != output.physical_shape:
-        found, remedy = f"{name} of shape {tuple(array.shape)}", "Pass the arguments of the call that computed it."
+        found = f"{name} of shape {tuple(array.shape)}"
+        remedy = "Pass the arguments of the call that computed it."
         raise ArgumentError("path", found, f"{output.physical_shape}, as these arguments give", remedy)
     dtype = element_type(array, name) if is_sliced(array) else array.dtype
     if (dtype.kind in "biu") != (output.dtype.kind in "biu"):
         raise ArgumentError("path", f"{name} of dtype {dtype}", f"{output.dtype}", "Pass the result as it is.")
     for axis, letter in enumerate(output.layout.name):
-        if (positions := request.state.result_positions.get((name, letter))) is not None:
+        positions = request.state.result_positions.get((name, letter))
+        if positions is not None:
             array = array[(slice(None),) * axis + (positions,)]
     return as_source(MatchedArray(array, output.layout, {}), name)
 
@@ -127,14 +139,18 @@ def _uses_numba(job: Job) -> bool:
     """Whether the call asks for the Numba kernel, or gets it in this process."""
     if job.gpus or NUMBA not in Compiled.of(job.request.reduction).cpu_kernels:
         return False
-    return Compiled.of(with_cpu_kernel(replace(job.request, dry_run=False), job.plan.problem).reduction).uses_numba
+    request = with_cpu_kernel(replace(job.request, dry_run=False), job.plan.problem)
+    return Compiled.of(request.reduction).uses_numba
 
 
 def _forward_statistics(first: Job, computation: Computation) -> dict[str, TokenSource]:
-    """Return the numbers of each query that a file would hold for the check of the keys, computed again."""
+    """Run the first pass again, for the statistics of each query. The reference needs them; a file would hold them."""
     options = replace(first.request.options, host_memory=None, progress=False, skip=False)
     results = run_call(replace(first.request, memory=None, options=options, dry_run=False))
-    arrays = {one.name: one.layout.logical(to_host(as_array(results[one.name], one.name))) for one in first.outputs}
-    verified, inputs = Verified.of(computation.reduction), exact_sources(computation.inputs)
-    arrays = verified.row_statistics(arrays, inputs, computation.arithmetic)
+    arrays = {
+        output.name: output.layout.logical(to_host(as_array(results[output.name], output.name)))
+        for output in first.outputs
+    }
+    inputs = exact_sources(computation.inputs)
+    arrays = Verified.of(computation.reduction).row_statistics(arrays, inputs, computation.arithmetic)
     return {name: as_source(array, name) for name, array in arrays.items()}

@@ -13,21 +13,22 @@ from ..system.pickles import defaults_for_new_fields
 from .error_report import excused_text
 from .tolerance import HEADINGS, Report, Verdict, worst_verdict
 
-# Rows are not determined if rounding may change them by this share of their own norm and of the usual one.
+# A row is not determined if its allowed error exceeds this share of both its own norm and the typical norm of a row.
 UNDETERMINED_SHARE = 0.5
-# Bounds are for the worst case, and large scores make them wide. So larger relative errors than these never pass, even
-# within the bounds: of all rows together, by the narrowest type of the arithmetic, and so many times as much of one.
+# Bounds are for the worst case, and large scores make them wide. So a larger relative error of all rows together never
+# passes, even within the bounds. The limit depends on the narrowest type of the arithmetic.
 MAX_ERRORS = {"bfloat16": 7e-3, "float16": 2e-3, "float32": 1e-3, "float64": 1e-3}
+# A single row may have this many times that error.
 ROW_FACTOR = 5
 
 
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class OutputErrors:
-    """The errors of the checked ``rows`` of one output, of which so many have ``failed`` or are ``undetermined``.
+    """The errors of one output. ``rows`` counts the checked rows, ``failed`` and ``undetermined`` some of these.
 
-    ``frobenius`` is their relative error. The ``worst`` row, (batch, head, token), has ``worst_share`` of the error
-    that is allowed for it. In ``excused`` elements, both NaN and an infinity are right.
+    ``frobenius`` is the relative error of all checked rows. The ``worst`` row, (batch, head, token), has
+    ``worst_share`` of the error that is allowed for it. In ``excused`` elements, both NaN and an infinity are right.
     """
 
     name: str
@@ -41,7 +42,9 @@ class OutputErrors:
 
     @property
     def verdict(self) -> Verdict:
-        return "failed" if self.failed else "undetermined" if self.undetermined else "passed"
+        if self.failed:
+            return "failed"
+        return "undetermined" if self.undetermined else "passed"
 
     def __str__(self) -> str:
         place = "batch {}, head {}, token {}".format(*self.worst)
@@ -62,7 +65,7 @@ class OutputsReport(Report):
 
     @property
     def verdict(self) -> Verdict:
-        return worst_verdict(one.verdict for one in self.outputs)
+        return worst_verdict(output.verdict for output in self.outputs)
 
     @property
     def excused(self) -> int:
@@ -81,36 +84,64 @@ def output_errors(
     name: str, got: np.ndarray, dtype: np.dtype, expected: Expected, tolerance: float | None, arithmetic: str,
     counted: np.ndarray | None = None,
 ) -> OutputErrors:  # fmt: skip
-    """Compare the rows ``got`` of an output of ``dtype``, or those that are ``counted`` (batch, heads, R).
+    """Compare the rows ``got``, (batch, heads, R, width) in float64, of an output that was stored in ``dtype``.
 
-    A ``tolerance`` replaces the allowed relative error.
+    A row fails if its error exceeds the reference's bound plus the rounding to ``dtype``. A relative ``tolerance``
+    replaces both. Without one, a row is undetermined if its bound is very wide, or if its error is within the bound
+    but above ``MAX_ERRORS``. ``counted`` (batch, heads, R) selects the rows to compare; by default all.
     """
     counted = np.broadcast_to(True if counted is None else counted, got.shape[:3])
-    got, values, allowed = got[counted], expected.values[counted], finite(expected.allowed[counted])
+    got = got[counted]
+    values = expected.values[counted]
+    allowed = finite(expected.allowed[counted])
     excused = np.zeros(got.shape, bool)
     if expected.may_be_nan is not None:
         excused = expected.may_be_nan[counted] & (np.isnan(got) | (got == values))
         values = np.where(excused, got, values)
+
     sizes = norms(finite(values))
-    usual = float(norms(sizes.ravel())) / np.sqrt(sizes.size)
-    undetermined = (allowed > UNDETERMINED_SHARE * np.maximum(sizes, usual)) & (usual > 0) & (tolerance is None)
-    if is_float := dtype.kind not in "biu":
+    total_size = norms(sizes.ravel())
+    typical_size = float(total_size) / np.sqrt(sizes.size)  # the root mean square
+    scales = np.maximum(sizes, typical_size)
+    can_be_undetermined = tolerance is None and typical_size > 0
+    undetermined = (allowed > UNDETERMINED_SHARE * scales) & can_be_undetermined
+
+    is_float = dtype.kind not in "biu"
+    if is_float:
         info = ml_dtypes.finfo(dtype)
         underflow = np.sqrt(got.shape[1]) * float(info.smallest_subnormal)
-        allowed = allowed + sizes * float(info.eps) / 2 + underflow
-        allowed = allowed if tolerance is None else tolerance * np.maximum(sizes, usual)
-        values = np.where(np.isinf(rounded := values.astype(dtype).astype(np.float64)), rounded, values)
-    differences = np.where((got == values) | (np.isnan(got) & np.isnan(values)), 0.0, got - values)
-    errors = np.nan_to_num(norms(differences), nan=np.finfo(np.float64).max)
-    shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
-    shares[~np.isfinite(differences).all(axis=1)] = np.finfo(np.float64).max  # no bound allows another NaN or infinity
-    batch, head, row = np.argwhere(counted)[shares.argmax()].tolist()
-    frobenius = float(np.nan_to_num(norms(errors.ravel()) / (norms(sizes.ravel()) or 1.0)))
-    if tolerance is None and is_float and usual > 0:
+        with_rounding = allowed + sizes * float(info.eps) / 2 + underflow
+        allowed = with_rounding if tolerance is None else tolerance * scales
+        rounded = values.astype(dtype).astype(np.float64)
+        values = np.where(np.isinf(rounded), rounded, values)  # a value too large for the dtype is stored as infinity
+
+    errors, shares = _errors_and_shares(got, values, allowed)
+    frobenius = float(np.nan_to_num(norms(errors.ravel()) / (total_size or 1.0)))
+    if is_float and can_be_undetermined:
         limit = max(MAX_ERRORS[dtype.name], MAX_ERRORS[arithmetic])
-        relative = (errors - underflow) / np.maximum(sizes, usual)
-        is_large = frobenius > limit + underflow / usual
-        undetermined |= (shares <= 1) & (relative > (limit / 2 if is_large else ROW_FACTOR * limit))
-    counts = shares.size, int((shares > 1).sum()), int(undetermined.sum())
-    worst = batch, head, int(expected.rows[row])
-    return OutputErrors(name, *counts, frobenius, worst, float(shares.max()), int(excused.sum()))
+        total_is_too_large = frobenius > limit + underflow / typical_size
+        row_limit = limit / 2 if total_is_too_large else ROW_FACTOR * limit
+        undetermined |= (shares <= 1) & ((errors - underflow) / scales > row_limit)
+
+    batch, head, row = np.argwhere(counted)[shares.argmax()].tolist()
+    return OutputErrors(
+        name=name,
+        rows=shares.size,
+        failed=int((shares > 1).sum()),
+        undetermined=int(undetermined.sum()),
+        frobenius=frobenius,
+        worst=(batch, head, int(expected.rows[row])),
+        worst_share=float(shares.max()),
+        excused=int(excused.sum()),
+    )
+
+
+def _errors_and_shares(got: np.ndarray, values: np.ndarray, allowed: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the norm of the error of each row, and its ratio to the ``allowed`` error. Neither is NaN or infinite."""
+    largest = np.finfo(np.float64).max
+    alike = (got == values) | (np.isnan(got) & np.isnan(values))
+    differences = np.where(alike, 0.0, got - values)
+    errors = np.nan_to_num(norms(differences), nan=largest)
+    shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
+    shares[~np.isfinite(differences).all(axis=1)] = largest  # no bound allows another NaN or infinity
+    return errors, shares

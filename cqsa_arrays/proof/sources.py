@@ -15,12 +15,15 @@ from ..storage.inputs import Inputs
 
 
 def read_exactly(source: Any, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-    """Do what ``source.read`` does, but leave the conversion of 16-bit floats to NumPy, not to the code of jobs."""
-    source = source.original if type(source) is ConvertedSource else source
-    if (dtype := getattr(source, "dtype", out.dtype)) == out.dtype or dtype not in (SUPPORTED["float16"], BFLOAT16):
+    """Read like ``source.read``, but let NumPy convert 16-bit floats: a reference shares no code with the kernels."""
+    if type(source) is ConvertedSource:
+        source = source.original
+    dtype = getattr(source, "dtype", out.dtype)
+    if dtype == out.dtype or dtype not in (SUPPORTED["float16"], BFLOAT16):
         source.read(batch, heads, tokens, out)
         return
-    source.read(batch, heads, tokens, stored := np.empty(out.shape, dtype))
+    stored = np.empty(out.shape, dtype)
+    source.read(batch, heads, tokens, stored)
     with np.errstate(invalid="ignore"):  # signaling NaN
         out[...] = stored
 
@@ -32,7 +35,7 @@ class _ExactSource(ConvertedSource):
 
 def exact_sources(inputs: Inputs) -> Inputs:
     """Return ``inputs`` as sources that are read by ``read_exactly``."""
-    return Inputs(**{name: _ExactSource(one, one.dtype) for name, one in inputs.named.items()})
+    return Inputs(**{name: _ExactSource(source, source.dtype) for name, source in inputs.named.items()})
 
 
 class Patch(NamedTuple):
@@ -48,7 +51,12 @@ def patched(
     name: str, shape: tuple[int, ...], patches: Sequence[Patch], base: TokenSource | None = None
 ) -> TokenSource:
     """Return the source of an array that has the ``patches``, and elsewhere the elements of ``base`` or 0."""
-    dtype = base.dtype if base else patches[0].values.dtype if patches else np.dtype(np.float32)
+    if base:
+        dtype = base.dtype
+    elif patches:
+        dtype = patches[0].values.dtype
+    else:
+        dtype = np.dtype(np.float32)
 
     def read(key: tuple[slice, ...]) -> np.ndarray:
         batch, heads, tokens = (Range(part.start, part.stop) for part in key[:3])
@@ -56,11 +64,14 @@ def patched(
         if base is not None:
             base.read(batch, heads, tokens, block)
         for patch in patches:
-            b, h = batch & patch.batch, heads & patch.heads
-            rows = slice(*patch.rows.searchsorted((tokens.start, tokens.stop)))
-            if len(b) and len(h):
-                values = patch.values[b.within(patch.batch), h.within(patch.heads), rows]
-                block[b.within(batch), h.within(heads), patch.rows[rows] - tokens.start] = values
+            common_batch = batch & patch.batch
+            common_heads = heads & patch.heads
+            if not len(common_batch) or not len(common_heads):
+                continue
+            in_block = slice(*patch.rows.searchsorted((tokens.start, tokens.stop)))
+            values = patch.values[common_batch.within(patch.batch), common_heads.within(patch.heads), in_block]
+            rows = patch.rows[in_block] - tokens.start
+            block[common_batch.within(batch), common_heads.within(heads), rows] = values
         return block[..., key[3]]
 
     return as_source(LazyArray(shape, dtype, read), name)

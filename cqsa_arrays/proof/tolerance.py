@@ -129,7 +129,7 @@ class Tolerance:
         return self.row_factor * self.frobenius
 
     def row_of(self, dim: int) -> float:
-        """Return the tolerance of a row of ``dim`` elements. It is larger for few, whose roundings do not average."""
+        """Return the tolerance of a row of ``dim`` elements. Short rows get more: their errors do not average out."""
         return max(self.row, min(_ROW_FACTOR, self.row_factor * (1 + 2 / dim)) * self.frobenius)
 
 
@@ -173,47 +173,57 @@ class Allowance:
 def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance, *, with_scores: bool) -> Allowance:
     """Return the errors that a result in ``dtype`` may have in addition to ``tolerance``, row by row.
 
-    Those that rounded scores cause in the output count only ``with_scores``.
+    The errors that rounded scores cause in the output are included only ``with_scores``. The formulas are those of
+    "What is allowed" in docs/design/exactness.md.
     """
-    own = norms(finite(reference.out))
-    dim, rounding = reference.out.shape[-1], reference.rounding
-    short = tolerance.row_of(dim) - tolerance.row
+    row_norms = norms(finite(reference.out))
+    dim = reference.out.shape[-1]
+    short_row_extra = tolerance.row_of(dim) - tolerance.row
+    rounding = reference.rounding
     if rounding is None:
-        none, every = np.zeros(own.shape), np.ones(own.shape, bool)
-        return Allowance(row_scale(own), none + short, none, 0.0, every, every)
-    natural = np.maximum(own, rounding.spread)  # if a row's values cancel: its norm with random signs
-    sums = min(1.0, TOLERANCES["float32"].frobenius / tolerance_of(dtype).frobenius)  # 16-bit rows are float32 sums
+        zeros = np.zeros(row_norms.shape)
+        all_rows = np.ones(row_norms.shape, bool)
+        return Allowance(row_scale(row_norms), zeros + short_row_extra, zeros, 0.0, all_rows, all_rows)
+
+    # Rows of 16 bits are summed in float32, so the rounding of their sums takes only this share of their tolerance.
+    sum_share = min(1.0, TOLERANCES["float32"].frobenius / tolerance_of(dtype).frobenius)
     # Rounding of the output is relative to its norm, that of the weights to the spread: take the root mean square.
-    size = np.maximum(np.hypot(own, rounding.spread) / math.sqrt(2), sums * rounding.running)
-    size = np.where(np.isfinite(size), size, own)
+    size = np.maximum(np.hypot(row_norms, rounding.spread) / math.sqrt(2), sum_share * rounding.running)
+    size = np.where(np.isfinite(size), size, row_norms)
+    scale = np.where(size > 0, size, row_scale(row_norms))
+
+    uncancelled = np.maximum(row_norms, rounding.spread)  # if a row's values cancel: its norm with random signs
     underflow = math.sqrt(dim) * float(ml_dtypes.finfo(np.dtype(dtype)).smallest_subnormal) / 2
-    lost = (rounding.out if with_scores else 0.0) + np.where(natural > 0, underflow, 0.0)
-    determined = lost <= UNDETERMINED * natural
+    score_error = rounding.out if with_scores else 0.0
+    inherent = score_error + np.where(uncancelled > 0, underflow, 0.0)
+    determined = inherent <= UNDETERMINED * uncancelled
     lse_size = np.maximum(1.0, np.abs(finite(reference.lse)))
-    scale = np.where(size > 0, size, row_scale(own))
     return Allowance(
         size=scale,
-        row=lost / scale + short,
+        row=inherent / scale + short_row_extra,
         lse=rounding.lse / lse_size,
-        frobenius=_allowed_frobenius(own[determined], size[determined], lost[determined], tolerance.frobenius),
+        frobenius=_allowed_frobenius(
+            row_norms[determined], size[determined], inherent[determined], tolerance.frobenius
+        ),
         out_determined=determined,
         lse_determined=rounding.lse <= UNDETERMINED * lse_size,
     )
 
 
-def _allowed_frobenius(own: np.ndarray, size: np.ndarray, lost: np.ndarray, tolerance: float) -> float:
+def _allowed_frobenius(row_norms: np.ndarray, size: np.ndarray, inherent: np.ndarray, tolerance: float) -> float:
     """Return the error allowed in addition to ``tolerance`` for all rows together, relative to their norm.
 
-    ``own`` are the norms of the rows. ``lost`` is ``DEVIATIONS`` standard deviations of the independent error of each.
+    ``inherent`` is ``DEVIATIONS`` standard deviations of the error of each row, and rows are independent.
     The sum of the squared errors may be off by as many of its own standard deviations. So one row that outweighs all
-    others may have all of its ``lost``, but many rows together hardly more than one standard deviation.
+    others may have all of its ``inherent`` error, but many rows together hardly more than one standard deviation.
     """
-    whole = float(norms(own)) if own.size else 0.0
-    whole = whole if 0 < whole < math.inf else 1.0
-    variance = np.square(lost / whole / DEVIATIONS)
-    scores = math.sqrt(variance.sum() + (DEVIATIONS**2 - 1) * math.sqrt(np.square(variance).sum()))
-    sizes = float(norms(size / whole)) if size.size else 0.0
-    return max(0.0, math.hypot(tolerance * sizes, scores) - tolerance)
+    total_norm = float(norms(row_norms)) if row_norms.size else 0.0
+    if not 0 < total_norm < math.inf:
+        total_norm = 1.0
+    variance = np.square(inherent / total_norm / DEVIATIONS)
+    score_error = math.sqrt(variance.sum() + (DEVIATIONS**2 - 1) * math.sqrt(np.square(variance).sum()))
+    relative_size = float(norms(size / total_norm)) if size.size else 0.0
+    return max(0.0, math.hypot(tolerance * relative_size, score_error) - tolerance)
 
 
 def row_scale(sizes: np.ndarray) -> np.ndarray:

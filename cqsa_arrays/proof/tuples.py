@@ -22,8 +22,8 @@ from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 class TupleReport(ErrorReport):
     """The reports on the ``arrays`` of a result, in their order.
 
-    Counts are those of all arrays together. Errors and tolerance are those of the array that has the worst verdict and
-    the largest error, and indices begin with its position.
+    Counts are summed over all arrays. Errors and tolerance are those of the worst array: the one with the largest error
+    among those with the worst verdict. Indices begin with its position.
     """
 
     arrays: tuple[ErrorReport, ...] = ()
@@ -103,7 +103,7 @@ def _is_top_k(arrays: Sequence[Any]) -> bool:
 
 
 class _IndicesUpToTies:
-    """The indices of ``top_k``, but the reference's index in each place where a near tie explains another one.
+    """The indices of ``top_k``. A row that differs from the reference only by near ties reads as the reference's.
 
     Keys may change places if their scores differ by at most ``tolerance`` of the largest in the row. A key that the
     reference does not list may have tied with its last one, or be wrong: such rows count as ``undetermined_rows``.
@@ -124,7 +124,8 @@ class _IndicesUpToTies:
         scores = read_block(self._expected_scores, key, "reference").astype(np.float64)
         for row in map(tuple, np.argwhere((indices != expected).any(axis=-1))):
             if self._differ_by_ties(indices[row], expected[row], scores[row]):
-                self.undetermined_rows += not np.isin(indices[row], expected[row]).all()
+                if not np.isin(indices[row], expected[row]).all():
+                    self.undetermined_rows += 1
                 indices[row] = expected[row]
         return indices
 
@@ -132,10 +133,12 @@ class _IndicesUpToTies:
     def _differ_by_ties(self, indices: np.ndarray, expected: np.ndarray, scores: np.ndarray) -> bool:
         """Whether near ties explain all differences in one row."""
         listed = indices[indices >= 0]
-        if len(np.unique(listed)) < len(listed) or ((indices < 0) != (expected < 0)).any():
+        has_repeats = len(np.unique(listed)) < len(listed)
+        if has_repeats or ((indices < 0) != (expected < 0)).any():
             return False
         places = np.flatnonzero(indices != expected)
         place_of = {index: place for place, index in enumerate(expected.tolist())}
+        # A key that the reference does not list is compared with its last one.
         expected_places = [place_of.get(index, -1) for index in indices[places].tolist()]
         gaps = np.abs(scores[places] - scores[expected_places])
         return bool((gaps <= self._tolerance * np.abs(finite(scores)).max()).all())

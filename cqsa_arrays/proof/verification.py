@@ -114,7 +114,8 @@ def verify(
     seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
     check_depth(check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
-    chosen, reported_seed = sampled(rows, seed), None if rows is None else seed
+    chosen = sampled(rows, seed)
+    reported_seed = None if rows is None else seed
     given = {name: value for name, value in named.items() if value is not None}
     first = path[0] if isinstance(path, tuple) and path else path
     if isinstance(first, DiskArray) and not (arguments or keywords or given):  # what a call with out= has returned
@@ -135,9 +136,10 @@ def verify(
 
 @dataclass(frozen=True, slots=True)
 class StoredCall:
-    """What the output file ``path`` says of its call. ``records`` are those of its ``inputs``, as they are stored.
+    """The call that wrote the output file ``path``, as the attributes of the file describe it.
 
-    ``arrays`` are the inputs once ``opened_inputs`` has found them.
+    ``inputs`` identify the inputs, and ``records`` are their stored descriptions. ``arrays`` are the inputs themselves,
+    once ``opened_inputs`` has found them.
     """
 
     path: str
@@ -162,13 +164,17 @@ class StoredCall:
 
     def outputs(self, computation: Computation, stack: ExitStack) -> tuple[Inputs, dict[str, DiskArray]]:
         """Open the arrays of the file, also as sources. Raises ArgumentError if they do not fit the inputs."""
-        shapes, remedy = computation.output_shapes(), "It has changed: compute it again."
+        shapes = computation.output_shapes()
         arrays = {name: self.array(name) for name in shapes}
         for name, expected in shapes.items():
             shape = arrays[name].stored.logical_shape
-            if shape != expected and not (expected[1] == 1 and shape == (1, expected[0], *expected[2:])):
+            # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
+            has_batch_as_heads = expected[1] == 1 and shape == (1, expected[0], *expected[2:])
+            if shape != expected and not has_batch_as_heads:
                 found = f"{arrays[name].stored.label} of logical shape {shape}"
-                raise ArgumentError("path", found, f"{expected}, as its inputs give", remedy)
+                raise ArgumentError(
+                    "path", found, f"{expected}, as its inputs give", "It has changed: compute it again."
+                )
         return _sources(arrays, stack), arrays
 
 
@@ -181,23 +187,26 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     require_finished(path)
     attributes = describe(path, locking=locking).attributes
     try:
-        stored, facts = read_call(attributes)
-        known, attention, reduction = read_inputs(stored), Attention.from_dict(facts), Reduction.from_dict(facts)
-        needed = {one.name for one in reduction.inputs if not one.made_by}
-        if not needed <= known.keys() <= {*needed, *PAIRS}:
+        records, facts = read_call(attributes)
+        inputs = read_inputs(records)
+        attention = Attention.from_dict(facts)
+        reduction = Reduction.from_dict(facts)
+        needed = {declared.name for declared in reduction.inputs if not declared.made_by}
+        if not needed <= inputs.keys() <= {*needed, *PAIRS}:
             raise ValueError(f"it does not name {', '.join(sorted(needed))}")
     except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
         expected = "an output of cqsa attend, whose attributes name its inputs"
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
-    plan, dtype = {}, SUPPORTED["float64"]
+    plan = {}
+    dtype = SUPPORTED["float64"]
     with suppress(KeyError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
         plan = {**json.loads(str(attributes["plan"]))}
         dtype = SUPPORTED[plan["problem"][reduction.inputs[0].name]["dtype"]]
     device = str(plan.get("device", ""))
     by_numba = NUMBA in str(plan.get("arithmetic", "")).split()
-    return StoredCall(path, reduction, attention, known, stored, device, by_numba, dtype, locking)
+    return StoredCall(path, reduction, attention, inputs, records, device, by_numba, dtype, locking)
 
 
 def opened_inputs(
@@ -208,9 +217,10 @@ def opened_inputs(
     ``named`` says where inputs are that have moved. Raises ArgumentError if the file is not an output, StorageError if
     the inputs are not found or have changed.
     """
-    call, arrays = stored_call(path, locking), {}
+    call = stored_call(path, locking)
     named = named_inputs(named or {}, call.inputs)
-    for name, one in call.inputs.items():
-        own_locking = stored_locking(call.records[name]) if locking is None else locking
-        arrays[name] = Finder(path, "verify", own_locking, depth).find(name, one, named.get(name))
+    arrays = {}
+    for name, known_input in call.inputs.items():
+        input_locking = stored_locking(call.records[name]) if locking is None else locking
+        arrays[name] = Finder(path, "verify", input_locking, depth).find(name, known_input, named.get(name))
     return replace(call, arrays=arrays)
