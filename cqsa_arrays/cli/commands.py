@@ -1,11 +1,12 @@
 """The subcommands of ``cqsa``. Each takes the parsed arguments and prints its result.
 
-One that has no plain success returns its outcome, a key of ``main.EXIT_CODES``.
+A subcommand with several outcomes returns a key of ``main.EXIT_CODES``. None means success.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import shutil
 import sys
 import time
@@ -70,28 +71,30 @@ def operation(arguments: Namespace) -> None:
         return attend(arguments)
     plans = plan_call(request_of(arguments))
     if arguments.json:
-        print(json.dumps({"passes": [json.loads(one.to_json()) for one in plans]}, indent=1))
+        print(json.dumps({"passes": [json.loads(of_pass.to_json()) for of_pass in plans]}, indent=1))
     else:
         print(*plans, sep="\n\n")
 
 
 def resume(arguments: Namespace) -> None:
     """Continue an unfinished job. If it is finished, print its status."""
-    if (found := finished(arguments.out)) is None:
+    final_status = finished(arguments.out)
+    if final_status is None:
         try:
             return _run(resumed(arguments.out, **_changes(arguments)), arguments)
         except (ArgumentError, StorageError):
-            if (found := finished(arguments.out)) is None:  # otherwise another process has finished it
+            final_status = finished(arguments.out)  # another process may have finished it meanwhile
+            if final_status is None:
                 raise
     if arguments.json or not arguments.quiet:
-        print(_text(arguments, found))
+        print(_text(arguments, final_status))
 
 
 def _prepare(arguments: Namespace) -> None:
     """Begin the job, and compute nothing."""
-    ended, first = work_on(request_of(arguments), BEGIN, _stop(arguments))
+    ended, first_plan = work_on(request_of(arguments), BEGIN, _stop(arguments))
     if arguments.json:
-        print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first.to_dict()}))
+        print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first_plan.to_dict()}))
     elif not arguments.quiet:
         out = one_line(arguments.out)
         to_do = f"{counted(ended.left, 'lane')} to compute" if ended.left else "all lanes are done"
@@ -126,7 +129,7 @@ def _what_is_left(ended: Ended, out: str) -> str:
 
 
 def _changes(arguments: Namespace) -> dict[str, Any]:
-    """Return what a command changes in a job that it continues."""
+    """Return the settings that a command passes to a job that it continues."""
     options = Options(
         progress=not arguments.quiet, locking=arguments.locking, check_inputs=arguments.check_inputs,
         trace=arguments.trace,
@@ -136,7 +139,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
 
 
 def _stop(arguments: Namespace) -> Stop:
-    """Return what stops a job: the time limit, or a signal, which may have arrived already."""
+    """Return the ``Stop`` for the time limit and for signals. A signal that has arrived already counts too."""
     stop = Stop(arguments.max_time_s, arguments.began, REASONS)
     if arguments.termination.reason is not None:
         stop.ask(arguments.termination.reason)
@@ -145,16 +148,17 @@ def _stop(arguments: Namespace) -> Stop:
 
 def _run(request: Request, arguments: Namespace) -> None:
     """Run a durable job and print a summary. A signal or the time limit makes it commit its progress and stop."""
-    ended, last = work_on(request, Share(), _stop(arguments))
+    ended, last_plan = work_on(request, Share(), _stop(arguments))
     require_ended(arguments.out, ended)
     if arguments.json:
-        print(json.dumps({"out": arguments.out, **asdict(ended.report), "plan": last.to_dict()}))
+        print(json.dumps({"out": arguments.out, **asdict(ended.report), "plan": last_plan.to_dict()}))
     elif not arguments.quiet:
-        out, arrays = one_line(arguments.out), stored_results(arguments.out, request.reduction, request.locking)
-        shown = [f"/{name} {one.layout}{one.shape} {one.dtype.name}" for name, one in arrays.items()]
-        shown += [f"and /{one.name}" for one in last.problem.result.outputs if one.name not in arrays]
+        out = one_line(arguments.out)
+        arrays = stored_results(arguments.out, request.reduction, request.locking)
+        shown = [f"/{name} {array.layout}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
+        shown += [f"and /{output.name}" for output in last_plan.problem.result.outputs if output.name not in arrays]
         print(f"{out}: {', '.join(shown)}")
-        print(_summary(ended.report, last))
+        print(_summary(ended.report, last_plan))
         print(f"check it: cqsa verify {out}")
 
 
@@ -179,9 +183,9 @@ def submit(arguments: Namespace) -> None:
         arguments.out, tasks=arguments.tasks, cpus=arguments.cpus, time_s=arguments.time_s,
         directives=tuple(arguments.directives),
     )  # fmt: skip
-    script, tasks = write_script(array), counted(array.tasks, "task")
-    done = submit_script(script) if arguments.go else f"{one_line(script)}: submit it with sbatch"
-    print(f"{done}, {tasks}")
+    path = write_script(array)
+    outcome = submit_script(path) if arguments.go else f"{one_line(path)}: submit it with sbatch"
+    print(f"{outcome}, {counted(array.tasks, 'task')}")
 
 
 def status(arguments: Namespace) -> None:
@@ -197,26 +201,31 @@ def _watch(arguments: Namespace) -> None:
     """Print the status until the job is finished, in place if standard output is a terminal."""
     height = 0
     while True:
-        text = _text(arguments, now := job_status(arguments.out))
+        current = job_status(arguments.out)
+        text = _text(arguments, current)
         # Move the cursor to the first line of the last text, and clear from there on.
         print(f"\x1b[{height}F\x1b[J{text}" if height else text, flush=True)
-        if now.finished:
+        if current.finished:
             return
         if sys.stdout.isatty():
             columns = shutil.get_terminal_size().columns
-            height = sum(max(1, -(-len(line) // columns)) for line in text.splitlines())
+            height = sum(max(1, math.ceil(len(line) / columns)) for line in text.splitlines())
         time.sleep(WATCH_EVERY_S)
 
 
 def plan(arguments: Namespace) -> None:
     """Print the plan."""
     [chosen] = plan_call(request_of(arguments))
-    expected = None if arguments.workers is None else forecast(chosen, arguments.workers)
+    for_workers = None if arguments.workers is None else forecast(chosen, arguments.workers)
     if arguments.json:
-        more = {} if expected is None else {"workers": asdict(expected)}
-        print(json.dumps({**json.loads(chosen.to_json()), **more}, indent=1))
+        described = json.loads(chosen.to_json())
+        if for_workers is not None:
+            described["workers"] = asdict(for_workers)
+        print(json.dumps(described, indent=1))
+    elif for_workers is None:
+        print(chosen)
     else:
-        print(chosen, *([] if expected is None else ["", expected]), sep="\n")
+        print(chosen, for_workers, sep="\n\n")
 
 
 def verify(arguments: Namespace) -> Verdict:
@@ -263,7 +272,7 @@ def convert(arguments: Namespace) -> None:
     arrays = _to_convert(arguments)
     with ExitStack() as stack:
         sources = {name: stack.enter_context(closing(array.source())) for name, array in arrays.items()}
-        total_bytes = sum(one.nbytes for one in arrays.values())
+        total_bytes = sum(array.nbytes for array in arrays.values())
         bar = stack.enter_context(closing(ProgressBar(total_bytes, total_bytes, what="convert", unit="B")))
         dtype = None if arguments.dtype is None else resolve_dtype(arguments.dtype, np.dtype("f4"))
         inputs = [path for array in arrays.values() for path in (array.stored.path, *array.stored.linked_from)]
@@ -277,16 +286,18 @@ def convert(arguments: Namespace) -> None:
 def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
     """Return the arrays to copy by name."""
     options = {"layout": arguments.layout, "locking": arguments.locking, "follow_links": arguments.follow_links}
-    named = {name: one for name in "qkv" if (one := getattr(arguments, name)) is not None}
-    if (arguments.source is None) == (not named):
-        found, expected = "both a file and arrays" if named else "nothing to copy", "a file, or arrays"
-        raise ArgumentError("source", found, expected, "Name the arrays with --q, --k and --v.")
+    named = {name: getattr(arguments, name) for name in "qkv" if getattr(arguments, name) is not None}
+    has_file = arguments.source is not None
+    if has_file == bool(named):
+        found = "both a file and arrays" if named else "nothing to copy"
+        raise ArgumentError("source", found, "a file, or arrays", "Name the arrays with --q, --k and --v.")
     if named:
-        return {name: dataset(one, argument=name, **options) for name, one in named.items()}
+        return {name: dataset(place, argument=name, **options) for name, place in named.items()}
     opened = open_file(arguments.source, **options)
     if isinstance(opened, DiskArray):
         return {opened.stored.short_name: opened}
-    if not (arrays := {name: opened[name] for name in opened}):
+    arrays = {name: opened[name] for name in opened}
+    if not arrays:
         remedy = "Name one of its arrays."
         raise ArgumentError("source", f"{arguments.source} without /q, /k and /v", "a file that has them", remedy)
     return arrays
@@ -294,12 +305,15 @@ def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
 
 def info(arguments: Namespace) -> None:
     """Print the data sets of a file, and what it costs to read them."""
-    found = describe(arguments.path, locking=arguments.locking)
-    cost = reading_cost(found, arguments.locking)
+    file_info = describe(arguments.path, locking=arguments.locking)
+    cost = reading_cost(file_info, arguments.locking)
     if arguments.json:
-        print(json.dumps({**asdict(found), "reading": cost and asdict(cost)}, indent=2))
+        reading = None if cost is None else asdict(cost)
+        print(json.dumps({**asdict(file_info), "reading": reading}, indent=2))
     else:
-        print(found, *([] if cost is None else [cost]), sep="\n")
+        print(file_info)
+        if cost is not None:
+            print(cost)
 
 
 def demo(arguments: Namespace) -> Verdict:
@@ -329,9 +343,13 @@ def plot(arguments: Namespace) -> None:
 
 def doctor(arguments: Namespace) -> str | None:
     """Print what this machine offers, or check its devices."""
-    report: Any = (check_devices if arguments.check else examine)(measure=not arguments.quick)
+    measure = not arguments.quick
+    if not arguments.check:
+        print(_text(arguments, examine(measure=measure)))
+        return None
+    report = check_devices(measure=measure)
     print(_text(arguments, report))
-    return "failed" if arguments.check and not report.passed else None
+    return None if report.passed else "failed"
 
 
 def tune(arguments: Namespace) -> None:

@@ -41,18 +41,22 @@ def script(parser: Parser, shell: str) -> str:
     commands = parser.commands
     if shell == "fish":
         return "\n".join(_fish(commands)) + "\n"
-    made = _BASH.format(
+    bash = _BASH.format(
         commands=" ".join(commands),
         choices="\n".join(_bash_choices(commands)),
-        options="\n".join(
-            f'                {name}) words="{" ".join(_names(one))}" ;;' for name, one in commands.items()
-        ),
+        options="\n".join(_bash_options(commands)),
     )
-    return _ZSH + made.partition("\n")[2] if shell == "zsh" else made
+    if shell == "zsh":
+        _heading, _, body = bash.partition("\n")
+        return _ZSH + body
+    return bash
 
 
-def _names(parser: Parser) -> list[str]:
-    return [name for action in parser.actions for name in action.option_strings]
+def _bash_options(commands: dict[str, Parser]) -> Iterator[str]:
+    """Yield a line of the ``case`` statement for every command, with the names of its options."""
+    for command, parser in commands.items():
+        names = [name for action in parser.actions for name in action.option_strings]
+        yield f'                {command}) words="{" ".join(names)}" ;;'
 
 
 def _bash_choices(commands: dict[str, Parser]) -> Iterator[str]:
@@ -60,7 +64,9 @@ def _bash_choices(commands: dict[str, Parser]) -> Iterator[str]:
     for command, parser in commands.items():
         for action in parser.actions:
             words = parser.words[action.dest]
-            for name in (action.option_strings or [command]) if words else ():
+            if not words:
+                continue
+            for name in action.option_strings or [command]:  # a positional argument follows the command
                 yield f'            "{command} {name}") words="{" ".join(words)}" ;;'
 
 
@@ -68,16 +74,16 @@ def _fish(commands: dict[str, Parser]) -> Iterator[str]:
     yield '# fish completion of cqsa; made by "cqsa completion fish".'
     yield f"complete -c cqsa -n __fish_use_subcommand -f -a '{' '.join(commands)}'"
     for command, parser in commands.items():
-        here = f"complete -c cqsa -n '__fish_seen_subcommand_from {command}'"
+        prefix = f"complete -c cqsa -n '__fish_seen_subcommand_from {command}'"
         for action in parser.actions:
             words = parser.words[action.dest]
             choices = f" -f -a '{' '.join(words)}'" if words else ""
-            takes = "" if action.nargs == 0 or not action.option_strings else " -r"
+            needs_value = "" if action.nargs == 0 or not action.option_strings else " -r"
             for name in action.option_strings:
                 flag = f"-l {name[2:]}" if name.startswith("--") else f"-s {name[1:]}"
-                yield f"{here} {flag}{takes}{choices} -d {_quoted(action.help or '')}"
+                yield f"{prefix} {flag}{needs_value}{choices} -d {_quoted(action.help or '')}"
             if choices and not action.option_strings:
-                yield f"{here}{choices}"
+                yield f"{prefix}{choices}"
 
 
 def _quoted(text: str) -> str:

@@ -1,4 +1,4 @@
-"""The options that say what is computed from which arrays."""
+"""The options for the input arrays, masks and scores."""
 
 from __future__ import annotations
 
@@ -14,17 +14,24 @@ def flag_of(name: str) -> str:
 
 
 def add_inputs(parser: Parser, arrays: tuple[str, ...] = ("q", "k", "v"), lacks: tuple[str, ...] = ()) -> None:
-    """Options for the data sets ``arrays``, and for "masks", "scores" and "dtype" unless the command ``lacks`` them."""
-    add, names = parser.add_option, ", ".join(f"/{name}" for name in arrays)
+    """Add options for the data sets ``arrays``, and the groups "masks", "scores" and "dtype" that are not in ``lacks``.
+
+    If the command lacks masks or scores, its parsed arguments still get the defaults of these options.
+    """
+    add = parser.add_option
+    names = ", ".join(f"/{name}" for name in arrays)
     parser.set_defaults(arrays=arrays)
     text = f"file with {names} (not needed if options name them all)"
     parser.add_argument("input", nargs="?", metavar="QKV.h5", help=text)
     for name in arrays:
         add(flag_of(name), PLACE, f"data set for {name}", f"/{name} of QKV.h5")
-    for group, add_some in {"masks": _add_masks, "scores": _add_scores}.items():
-        add_some(offered := Parser() if group in lacks else parser)
+    for group, add_group in {"masks": _add_masks, "scores": _add_scores}.items():
         if group in lacks:
-            parser.set_defaults(**vars(offered.parse_args([])))
+            hidden = Parser()
+            add_group(hidden)
+            parser.set_defaults(**vars(hidden.parse_args([])))
+        else:
+            add_group(parser)
     add("--layout", LAYOUT, f"order of the axes: {listed(LAYOUT.words)}", LAYOUT_DEFAULT)
     if "dtype" not in lacks:
         add("--dtype", DTYPE, f"element type of the output: {listed(DTYPE.words)}", "that of the inputs")

@@ -24,8 +24,15 @@ from .parser import build_parser, check_not_empty, parsed
 from .spelling import message_for
 
 RUNS_JOBS = ("attend", "resume", "lane", *OPERATIONS)
-DONE, ERROR, UNFINISHED, NO_LANE, INTERRUPTED, OUTPUT_CLOSED, TERMINATED = 0, 2, 3, 5, 130, 141, 143
-# By the outcome of a subcommand, or the reason for which its job has stopped.
+
+DONE = 0
+ERROR = 2
+UNFINISHED = 3
+NO_LANE = 5
+INTERRUPTED = 130
+OUTPUT_CLOSED = 141
+TERMINATED = 143
+# The exit code for each outcome of a subcommand, and for each reason that stops a job.
 EXIT_CODES = {
     None: DONE, "passed": DONE, "failed": 1, "undetermined": 4, "no lane": NO_LANE,
     process.INTERRUPTED_BY: INTERRUPTED, process.TERMINATED_BY: TERMINATED,
@@ -43,6 +50,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _main(argv: Sequence[str] | None, began: float) -> int:
+    """Run the subcommand, and turn its outcome or its error into an exit code."""
     parser = build_parser()
     arguments = parsed(parser, argv)
     arguments.began = began
@@ -58,7 +66,8 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         from .trial import try_inputs
 
         try_inputs(arguments)
-        outcome = getattr(commands, "operation" if arguments.command in OPERATIONS else arguments.command)(arguments)
+        subcommand = commands.operation if arguments.command in OPERATIONS else getattr(commands, arguments.command)
+        outcome = subcommand(arguments)
         sys.stdout.flush()
         return EXIT_CODES[outcome]
     except JobBusyError as error:  # this process has finished its share
@@ -81,7 +90,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
     except Exception as error:
         if process.memory_was_refused(error):
             message = process.refusal_message(error)
-        elif isinstance(error, OSError):  # from a disk or directory, with no message of ours
+        elif isinstance(error, OSError):  # from a disk or directory, and not wrapped in a CqsaError
             where = "" if error.filename is None else f"{error.filename}: "
             message = f"{where}{error.strerror or error}"
         else:

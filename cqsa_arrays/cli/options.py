@@ -26,8 +26,10 @@ def _attend(parser: Parser) -> None:
 
 def _operation(parser: Parser, command: Command) -> None:
     for flag, settings in command.options.items():
-        converter = {"type": getattr(values, settings["type"].upper()).convert} if "type" in settings else {}
-        parser.add_argument(flag, **{**settings, **converter})
+        keywords = dict(settings)
+        if "type" in settings:  # the name of a Kind, in lower case
+            keywords["type"] = getattr(values, settings["type"].upper()).convert
+        parser.add_argument(flag, **keywords)
     add_inputs(parser, command.arrays, command.lacks)
     parser.add_flag("--plan", "only show the plan of each pass", dest="dry_run")
     _new_job(parser, command.outputs)
@@ -147,7 +149,8 @@ def _make(parser: Parser) -> None:
 
 
 def _convert(parser: Parser) -> None:
-    add, text = parser.add_option, "file with /q, /k and /v, or one array, such as store.zarr/q"
+    add = parser.add_option
+    text = "file with /q, /k and /v, or one array, such as store.zarr/q"
     parser.add_argument("source", nargs="?", metavar="FILE", help=text)
     for name in "qkv":
         add(f"--{name}", PLACE, f"array to be copied as /{name}", f"/{name} of FILE")

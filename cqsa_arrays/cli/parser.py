@@ -33,7 +33,8 @@ def parsed(parser: Parser, argv: Sequence[str] | None) -> Namespace:
     """Return the parsed arguments. Exits with the usage if they are invalid, or if an input is missing."""
     arguments = parser.parse_args(argv)
     missing = [flag_of(name) for name in getattr(arguments, "arrays", ()) if getattr(arguments, name, None) is None]
-    if getattr(arguments, "input", "") is None and missing:
+    lacks_input_file = hasattr(arguments, "input") and arguments.input is None
+    if lacks_input_file and missing:
         message = f"the following arguments are required: QKV.h5, or {' and '.join(missing)}"
         parser.commands[arguments.command].error(message)
     return arguments

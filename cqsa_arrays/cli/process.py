@@ -13,8 +13,9 @@ from types import FrameType
 from ..system.errors import JobStopped
 from ..system.platforms import host
 
-# Reasons to stop a job. They are printed, and decide the exit code. A second Ctrl-C ends it at once.
-INTERRUPTED_BY, TERMINATED_BY = "interrupted", "terminated"
+# Reasons to stop a job. They are printed, and decide the exit code. A second Ctrl-C ends a job at once.
+INTERRUPTED_BY = "interrupted"
+TERMINATED_BY = "terminated"
 REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, **dict.fromkeys(host.ENDING_SIGNALS, TERMINATED_BY)}
 # ulimit -d counts the whole stack that a thread reserves, by default 8 MiB. Our threads use 0.1 MiB of it.
 STACK_BYTES = 1 << 20
@@ -58,7 +59,7 @@ def limit_reservations() -> None:
     """Limit the memory that threads and OpenBLAS reserve. Raises MemoryError if the libraries of a job would not fit.
 
     OpenBLAS, which NumPy loads, reserves 40 MiB for every processor. Jobs do not use it: they have their own kernels.
-    If NumPy is already loaded, the process belongs to somebody else, and nothing is changed.
+    If NumPy is already loaded, another program has called the command in its own process, and nothing is changed.
     """
     if "numpy" not in sys.modules:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

@@ -1,4 +1,4 @@
-"""What the options of ``attend``, ``plan`` and ``tune`` ask for, as the request that the library runs."""
+"""Turn the options of ``attend``, ``plan``, ``tune`` and other operations into the request that the library runs."""
 
 from __future__ import annotations
 
@@ -24,47 +24,64 @@ from .parser import input_references
 
 def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
     """Return the request of ``attend``, ``plan`` or the command of another operation."""
+    options = _options(arguments, progress)
+    command = OPERATIONS.get(arguments.command)
+    function = getattr(sys.modules["cqsa_arrays"], command.function if command else "attention")
+    # Where the command has --offset, --causal becomes a part of the mask. Otherwise it sets the argument ``causal``.
+    has_offset = command is None or "scores" not in command.lacks
+    given = {
+        **vars(arguments),
+        **input_references(arguments),
+        "options": options,
+        "causal": arguments.causal and not has_offset,
+        "mask": _mask(arguments, causal=arguments.causal and has_offset),
+        "score": _score(arguments),
+        "bias": _bias(arguments),
+    }
+    keywords = {name: given[name] for name in signature(function.request).parameters if name in given}
+    return replace(function.request(**keywords), dry_run=arguments.command == "plan")
+
+
+def _options(arguments: Namespace, progress: bool) -> Options:
+    """Return the ``Options`` of a durable job. Each argument that has the name of an option sets it."""
     settings = {name: getattr(arguments, name) for name in vars(arguments).keys() & signature(Options).parameters}
     settings.pop("max_time_s", None)  # the command counts it from its own start
-    settings.setdefault("overwrite", True)  # of commands that write no output
+    settings.setdefault("overwrite", True)  # commands without --overwrite write no output
     settings.update(progress=progress, durable=True, lanes=_lanes(arguments))
-    options, command = Options(**settings), OPERATIONS.get(arguments.command)
-    build = getattr(sys.modules["cqsa_arrays"], command.function if command else "attention").request
-    in_mask = arguments.causal and not (command and "scores" in command.lacks)  # where it may have an offset
-    given = vars(arguments) | input_references(arguments) | {"options": options, "causal": arguments.causal != in_mask}
-    given |= {"mask": _mask(arguments, in_mask), "score": _score(arguments), "bias": _bias(arguments)}
-    request = build(**{name: given[name] for name in signature(build).parameters if name in given})
-    return replace(request, dry_run=arguments.command == "plan")
+    return Options(**settings)
 
 
 def _lanes(arguments: Namespace) -> int:
     """Return the number of lanes: as given, or as it suits the number of workers; else 1."""
-    given: int | None = arguments.lanes
-    if given is not None or arguments.workers is None:
-        return 1 if given is None else given
-    most, remedy = MAX_LANES // LANES_OF_WORKER, "Leave it out for one."
-    return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, remedy, most)
+    lanes: int | None = arguments.lanes
+    if lanes is not None:
+        return lanes
+    if arguments.workers is None:
+        return 1
+    max_workers = MAX_LANES // LANES_OF_WORKER
+    return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, "Leave it out for one.", max_workers)
 
 
-def _mask(arguments: Namespace, causal: bool) -> Mask | None:
-    """Return the mask that shows what all options show; None without any."""
-    found = []
+def _mask(arguments: Namespace, *, causal: bool) -> Mask | None:
+    """Return the intersection of the masks that the options describe; None without any."""
+    parts = []
     if arguments.window is not None:
-        found.append(masks.window(*arguments.window, offset=arguments.offset or 0))
+        parts.append(masks.window(*arguments.window, offset=arguments.offset or 0))
+    # An --offset with no window or bias to shift means a causal mask.
     shifts_nothing = arguments.window is None and arguments.slopes is None and arguments.table is None
     if causal or (arguments.offset is not None and shifts_nothing):
-        found.append(masks.causal(arguments.offset or 0))
-    if vars(arguments).get("exclude_self"):  # of top-k
-        found.append(~masks.window(0, 0))
+        parts.append(masks.causal(arguments.offset or 0))
+    if vars(arguments).get("exclude_self"):  # an option of top-k
+        parts.append(~masks.window(0, 0))
     if arguments.keys is not None:
-        found.append(masks.lengths(arguments.keys))
+        parts.append(masks.lengths(arguments.keys))
     if arguments.query_ids is not None:
-        found.append(masks.segments(arguments.query_ids, arguments.key_ids))
+        parts.append(masks.segments(arguments.query_ids, arguments.key_ids))
     elif arguments.key_ids is not None:
         raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", "Pass --segments.")
     if arguments.mask is not None:
-        found.append(as_mask(arguments.mask))
-    return reduce(and_, found) if found else None
+        parts.append(as_mask(arguments.mask))
+    return reduce(and_, parts) if parts else None
 
 
 def _score(arguments: Namespace) -> Distance | None:
@@ -78,7 +95,12 @@ def _score(arguments: Namespace) -> Distance | None:
 
 def _bias(arguments: Namespace) -> object:
     """Return the sum of all biases; None without any."""
-    makers = (biases.alibi, arguments.slopes), (biases.relative_bias, arguments.table)
-    terms = [make(numbers, arguments.offset or 0) for make, numbers in makers if numbers is not None]
-    terms += [] if arguments.bias is None else [arguments.bias]
+    offset = arguments.offset or 0
+    terms = []
+    if arguments.slopes is not None:
+        terms.append(biases.alibi(arguments.slopes, offset))
+    if arguments.table is not None:
+        terms.append(biases.relative_bias(arguments.table, offset))
+    if arguments.bias is not None:
+        terms.append(arguments.bias)
     return reduce(add, terms) if terms else None

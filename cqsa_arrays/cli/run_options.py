@@ -1,4 +1,4 @@
-"""The options that several subcommands share, and that say how they run."""
+"""Groups of options that several subcommands share: resources, division of the work, time limits and files."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from .values import COVER, DEPTH, DEVICE, KERNEL, NAMED, PLACE, READS, SIZE, TIM
 
 def add_resources(parser: Parser, *, models: bool = False) -> None:
     """Memory, devices and threads that the run may use; ``models`` allows GPU models that this machine lacks."""
-    devices = ("auto", *DEVICE.words, *(f"cuda:{key}" for key in MODELS if models))
+    devices: tuple[str, ...] = ("auto", *DEVICE.words)
     text = "auto (a GPU if it pays), cpu, cuda:1, cuda:0,cuda:1, cuda (all equal GPUs)"
-    text += ", or a model that this machine lacks: cuda:h200, cuda:a100, ..." if models else ""
+    if models:
+        devices += tuple(f"cuda:{key}" for key in MODELS)
+        text += ", or a model that this machine lacks: cuda:h200, cuda:a100, ..."
     add = parser.add_option
     add("--memory", SIZE, "memory budget, such as 512MiB or 1G", "half of the device's memory")
     add("--device", DEVICE._replace(words=devices), text, default="auto")
@@ -69,7 +71,7 @@ def add_check_inputs(parser: Parser, purpose: str) -> None:
 
 
 def add_files(parser: Parser, *, links: bool = False) -> None:
-    """How files are opened, with ``links`` also those that others link to."""
+    """How files are opened. ``links`` adds --follow-links."""
     if links:
         parser.add_flag("--follow-links", "follow external links to files outside the folder of the input")
     text = "lock HDF5 files while they are open: on, off (for disks without locks) or best-effort"

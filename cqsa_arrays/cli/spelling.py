@@ -13,12 +13,13 @@ from .suggesting import Parser, nearest
 
 def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     """Return the message of ``error`` on one line, with the options of the command, and a suggestion for a typo."""
-    words = one_line(error.phrase.spelled(spelling_of(parser, arguments.command)))
+    message = one_line(error.phrase.spelled(spelling_of(parser, arguments.command)))
     if not isinstance(error, ArgumentError):
-        return words
-    typed, usual = getattr(arguments, error.argument, None), parser.commands[arguments.command].words
-    near = nearest(typed, usual.get(error.argument, ())) if isinstance(typed, str) else None
-    return words if near is None else f"{words} Did you mean {near}?"
+        return message
+    typed = getattr(arguments, error.argument, None)
+    usual_values = parser.commands[arguments.command].words.get(error.argument, ())
+    suggestion = nearest(typed, usual_values) if isinstance(typed, str) else None
+    return message if suggestion is None else f"{message} Did you mean {suggestion}?"
 
 
 def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:
@@ -43,7 +44,9 @@ def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:
 
 
 def _call(parser: Parser, call: Call) -> str:
-    words = [parser.prog, *([] if call.path is None else [host.quote(call.path)])]
+    words = [parser.prog]
+    if call.path is not None:
+        words.append(host.quote(call.path))
     for choice in call.settings:
         if action := _action_of(parser, choice):
             words.append(_option(action, choice))
@@ -62,5 +65,7 @@ def _option(action: Action, choice: Choice) -> str:
         return name
     if choice.value is ...:
         return f"{name} {action.metavar}"
-    value = ("off", "on")[choice.value] if isinstance(choice.value, bool) else str(choice.value)
+    value = str(choice.value)
+    if isinstance(choice.value, bool):
+        value = "on" if choice.value else "off"
     return f"{name} {host.quote(value)}"

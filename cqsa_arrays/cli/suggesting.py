@@ -31,8 +31,10 @@ class Parser(argparse.ArgumentParser):
     @property
     def commands(self) -> dict[str, Parser]:
         """The parsers of the subcommands by name."""
-        found = (action.choices for action in self.actions if isinstance(action, argparse._SubParsersAction))
-        return dict(next(found, {}))
+        for action in self.actions:
+            if isinstance(action, argparse._SubParsersAction):
+                return dict(action.choices)
+        return {}
 
     def add_argument(self, *names: Any, words: Sequence[str] = (), **settings: Any) -> argparse.Action:
         """Add an argument as argparse does. ``words`` are its usual values, ``choices`` all that are allowed."""
@@ -66,6 +68,7 @@ class Parser(argparse.ArgumentParser):
                 self.error(f"unknown option {typed}{_suggestion(typed, known)}")
 
     def _get_option_tuples(self, option_string: str) -> Any:
+        """Return the options that an abbreviation may mean: tuples of argparse, with the option's name second."""
         matches = super()._get_option_tuples(option_string)
         meant = released_meaning(self.prog, option_string, [match[1] for match in matches])
         return [match for match in matches if match[1] in meant]
@@ -87,8 +90,10 @@ def nearest(typed: str, known: Sequence[str]) -> str | None:
     >>> nearest("atend", ["attend", "plan"]), nearest("plan", ["attend", "plan"]), nearest("xyz", ["attend", "plan"])
     ('attend', None, None)
     """
-    near = get_close_matches(typed.lower(), known, n=1) if typed not in known else ()
-    return near[0] if near else None
+    if typed in known:
+        return None
+    matches = get_close_matches(typed.lower(), known, n=1)
+    return matches[0] if matches else None
 
 
 def _suggestion(typed: str, known: Sequence[str]) -> str:

@@ -25,11 +25,13 @@ def try_inputs(arguments: Namespace) -> None:
     """Raise StorageError, naming the file, if reading an input of the command would crash or hang this process."""
     given = vars(arguments)
     named = {name: given.get(name) for name in INPUTS} | dict(given.get("inputs") or ())
-    locking, follow_links = given.get("locking"), given.get("follow_links", False)
+    locking = given.get("locking")
+    follow_links = given.get("follow_links", False)
     if arguments.command == "verify":  # its inputs are found through the output
         named["mask"] = arguments.mask
         return run_in_child(arguments.path, partial(opened_inputs, arguments.path, locking, named, "structure"))
-    if described := (arguments.path if arguments.command == "info" else given.get("forward")):
+    described = arguments.path if arguments.command == "info" else given.get("forward")
+    if described:  # the command reads the structure of this whole file
         run_in_child(described, lambda: describe(split_reference(described)[0], locking=locking))
     if "arrays" in given:
         named |= input_references(arguments)
@@ -37,7 +39,7 @@ def try_inputs(arguments: Namespace) -> None:
     compared = [given[name] for name in ("result", "reference") if given.get(name)]
     for reference in filter(None, (*named.values(), *masks, given.get("source"), *compared)):
         run_in_child(reference, partial(dataset, reference, locking=locking, follow_links=follow_links))
-    for output in compared:  # it names further files
+    for output in compared:  # an output names its inputs, which may be read too
         run_in_child(output, partial(opened_inputs, output, locking, depth="structure"))
 
 
